@@ -1,20 +1,20 @@
 //! The listing state machine: merges the replies of many replicas into one page.
 //!
-//! It asks as few nodes as possible for a majority of every slot, each of them once for all its
-//! slots. Then it walks through their keys in order, and the newest copy of each key counts. The
-//! walk stops where the known keys of any node end, so the page is complete up to its end. Such a
-//! node is asked for more keys.
+//! It picks as few nodes as possible that form a majority for every slot, and sends each of these
+//! *sources* one scan for all of its slots. It then *walks* through their keys in order, taking the
+//! newest copy of each. Whenever a source runs out of buffered keys, the walk pauses and requests
+//! more, so the page never has gaps.
 //!
 //! Invariants:
 //! - Keys are in ascending order. Each live key that a majority has when the walk passes it is
 //!   listed once.
 //! - A common prefix is listed if the newest copy of one of its keys is live.
 //! - A damaged copy does not count. The key is read at quorum ([`ListingState::Unsure`]), which
-//!   repairs the copy. If the read fails, the page has the key without its record.
+//!   repairs the copy. If the read fails, the key is listed without its record.
 //!
-//! Behind many tombstones, replicas leave out further ones. A key that is live on one replica and
-//! missing on such a one is read at quorum, too. If a replica lags, that would be many reads. So
-//! nothing is left out once the walk has seen a deleted key that a replica still has.
+//! After a long run of tombstones, replicas are allowed to omit further ones. A live key that is
+//! missing from such a reply may have been deleted, so it is also read at quorum. A lagging replica
+//! would cause many such reads, so omission stops once the walk sees a live copy of a deleted key.
 //!
 //! A listing repairs nothing else: an unacknowledged write may be on one page and not on the next.
 
@@ -24,19 +24,19 @@ use a3_types::limits::{LISTING_BYTES_MAX, LISTING_ROWS_MAX};
 use a3_types::{Hlc, Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
 use bytes::Bytes;
 
-use super::sources::ScanSources;
+use super::sources::{ScanFailure, ScanSources};
 use super::{Coverage, behind, common, prefix_end};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::ReachabilityOf;
 use crate::topology::ring::Ring;
 
-/// After so many deleted keys on a page, replicas may leave out tombstones.
-const DELETED_BEFORE_OMITTING: usize = 1_000;
-/// The tombstones of each slot that a scan may leave out at first. A replica reads them even if the
-/// page ends sooner, so the number grows only with the scans of a page.
-const OMITTED_FIRST: u32 = 16;
-/// A page ends after so many reads of keys whose tombstones may have been left out.
-const CHECKS_MAX: usize = 32;
+/// Once a page has passed this many deleted keys, replicas may omit tombstones.
+const OMIT_TOMBSTONES_THRESHOLD: usize = 1_000;
+/// How many tombstones per slot a scan may omit initially. The replica still has to read them, even
+/// if the page ends sooner, so the allowance starts small and grows with each scan.
+const INITIAL_OMISSION_LIMIT: u32 = 16;
+/// A page is cut short after this many quorum reads to check for omitted tombstones.
+const TOMBSTONE_CHECKS_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListRequest {
@@ -55,7 +55,7 @@ pub struct ListRequest {
 /// A scan request that the driver must send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanToSend {
-    /// The number of the source. The driver passes it to the state machine with the reply.
+    /// Identifies the source. The driver passes it back along with the reply.
     pub number: usize,
     pub to: NodeNum,
     pub scan: ScanRequest,
@@ -64,7 +64,7 @@ pub struct ScanToSend {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListingState {
     Waiting,
-    /// A copy of this key is damaged or left out. Read the key at quorum, then call
+    /// A copy of this key is damaged or may have been omitted. Read the key at quorum, then call
     /// [`ListingMachine::on_read`].
     Unsure(Key),
     /// The page is complete.
@@ -81,7 +81,7 @@ pub struct ListedKey {
 }
 
 impl ListedKey {
-    /// In a listing with values, such a key is the last one of its page.
+    /// Whether the value was too large to include. In a listing with values, this ends the page.
     pub fn lacks_huge_value(&self) -> bool {
         self.outline.as_ref().is_some_and(RecordInfo::lacks_huge_value)
     }
@@ -101,31 +101,41 @@ pub struct KeyPage {
     pub missing: SlotSet,
 }
 
-/// A key that must be read, and the sources that skipped keys after it.
+/// A key that needs a quorum read before the walk can continue.
 #[derive(Debug)]
 struct UnsureKey {
     key: Key,
-    /// Otherwise a source may have left out its tombstone.
+    /// True if a copy is damaged, and false if a source may have omitted the key's tombstone.
     is_damaged: bool,
-    skippers: Vec<usize>,
+    /// The sources that skipped the rest of this key's common prefix.
+    skipping_sources: Vec<usize>,
 }
 
-/// The state of one page.
+/// The merged copies of one key from all sources.
+#[derive(Default)]
+struct KeyCopies {
+    newest: Option<RecordInfo>,
+    any_live: bool,
+    any_damaged: bool,
+    skipping_sources: Vec<usize>,
+}
+
+/// Assembles one page of a listing.
 #[derive(Debug)]
 pub struct ListingMachine {
     ring: Arc<Ring>,
     now: Hlc,
     request: ListRequest,
     sources: ScanSources,
-    /// The position of the walk; `None` at the end.
-    at: Option<Bytes>,
-    unsure: Option<UnsureKey>,
+    /// How far the walk has come, or `None` once it has reached the end.
+    position: Option<Bytes>,
+    unsure_key: Option<UnsureKey>,
     items: Vec<ListedKey>,
     common_prefixes: Vec<Bytes>,
-    examined: usize,
+    keys_examined: usize,
     /// Whether a replica had a live copy of a deleted key.
     has_seen_lag: bool,
-    /// The reads of keys that are left for this page. Without any, it ends before an unsure key.
+    /// The remaining budget of tombstone checks. At zero, the page ends before the next check.
     checks_left: usize,
     /// The weakest coverage of any read, or of any scan under an earlier topology.
     coverage: Coverage,
@@ -139,33 +149,36 @@ impl ListingMachine {
         ring: Arc<Ring>,
         now: Hlc,
     ) -> Self {
-        let at = Some(request.from.clone().max(request.prefix.clone()));
-        let at = at.filter(|at| prefix_end(&request.prefix).is_none_or(|end| *at < end));
+        let position = Some(request.from.clone().max(request.prefix.clone()));
+        let position = position
+            .filter(|position| prefix_end(&request.prefix).is_none_or(|end| *position < end));
+
         Self {
             ring,
             now,
             request,
             sources: ScanSources::new(health_view),
-            at,
-            unsure: None,
+            position,
+            unsure_key: None,
             items: Vec::new(),
             common_prefixes: Vec::new(),
-            examined: 0,
+            keys_examined: 0,
             has_seen_lag: false,
-            checks_left: CHECKS_MAX,
+            checks_left: TOMBSTONE_CHECKS_MAX,
             coverage: Coverage::Strict,
             bytes: 0,
         }
     }
 
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> Vec<ScanToSend> {
-        let Some(at) = self.at.clone() else { return Vec::new() };
-        self.sources.begin(&self.ring, &at, reachability);
+        let Some(position) = self.position.clone() else { return Vec::new() };
+        self.sources.begin(&self.ring, &position, reachability);
         self.walk();
         self.next_requests()
     }
 
-    /// Continues under a new topology. Finished keys stay, and the rest is requested again.
+    /// Continues under a new topology, keeping the keys listed so far and requesting the rest
+    /// again.
     pub fn restart(
         &mut self,
         ring: Arc<Ring>,
@@ -174,120 +187,144 @@ impl ListingMachine {
         if self.has_advanced() {
             self.coverage = self.coverage.min(self.sources.coverage());
         }
-        (self.ring, self.sources, self.unsure) =
-            (ring, ScanSources::new(self.sources.health_view()), None);
+
+        self.ring = ring;
+        self.sources = ScanSources::new(self.sources.health_view());
+        self.unsure_key = None;
         self.start(reachability)
     }
 
-    /// Handles the reply to a scan, or the reason why there is none.
+    /// Handles a source's reply to a scan, or its failure.
     pub fn on_answer(
         &mut self,
         number: usize,
         reply: Result<ScanPage, String>,
         reachability: ReachabilityOf<'_>,
     ) -> Vec<ScanToSend> {
-        let Some(at) = self.at.clone() else { return Vec::new() };
+        let Some(position) = self.position.clone() else { return Vec::new() };
         let Some(source) = self.sources.get_mut(number).filter(|source| source.pending) else {
             return Vec::new();
         };
+
         match reply {
             Ok(page) => {
                 let doubtful = page.doubtful;
-                source.take(page, &self.ring, &at);
+                source.on_page(page, &self.ring, &position);
                 if !doubtful.is_empty() {
-                    let why = ("rows of these slots are damaged", false);
-                    self.sources.fail(number, doubtful, why, (&self.ring, &at, reachability));
+                    let failure = ScanFailure::Error("these slots contain damaged rows");
+                    self.sources.fail(
+                        number,
+                        doubtful,
+                        failure,
+                        &self.ring,
+                        &position,
+                        reachability,
+                    );
                 }
             }
-            Err(why) => {
+            Err(reason) => {
                 source.pending = false;
                 let slots = source.slots;
-                self.sources.fail(number, slots, (&why, false), (&self.ring, &at, reachability));
+                let failure = ScanFailure::Error(&reason);
+                self.sources.fail(number, slots, failure, &self.ring, &position, reachability);
             }
         }
+
         self.walk();
         self.next_requests()
     }
 
-    /// Handles the timeout of a source: other nodes are asked in its place. If there are none, the
-    /// state machine waits for this source.
+    /// Handles a source that has timed out by asking other nodes instead. If there are none, the
+    /// listing keeps waiting for that source.
     pub fn on_silence(
         &mut self,
         number: usize,
         reachability: ReachabilityOf<'_>,
     ) -> Vec<ScanToSend> {
-        let Some(at) = self.at.clone() else { return Vec::new() };
+        let Some(position) = self.position.clone() else { return Vec::new() };
         let Some(source) = self.sources.get(number).filter(|source| source.pending) else {
             return Vec::new();
         };
+
         let slots = source.slots;
-        self.sources.fail(number, slots, ("no reply yet", true), (&self.ring, &at, reachability));
+        self.sources.fail(number, slots, ScanFailure::Timeout, &self.ring, &position, reachability);
         self.walk();
         self.next_requests()
     }
 
-    /// Handles the quorum read of an unsure key: its record, and the coverage of the read. `Err`
-    /// if the read failed.
+    /// Handles the result of the quorum read that [`ListingState::Unsure`] asked for.
     pub fn on_read(
         &mut self,
-        found: Result<(Option<RecordInfo>, Coverage), ()>,
+        result: Result<(Option<RecordInfo>, Coverage), ()>,
     ) -> Vec<ScanToSend> {
-        let Some(unsure) = self.unsure.take_if(|unsure| unsure.is_damaged || found.is_ok()) else {
+        let Some(unsure_key) =
+            self.unsure_key.take_if(|unsure_key| unsure_key.is_damaged || result.is_ok())
+        else {
+            // The key may have been deleted, so end the page before it.
             self.checks_left = 0;
             return Vec::new();
         };
-        let (UnsureKey { key, skippers, is_damaged }, values) = (unsure, self.request.values);
-        self.checks_left = self.checks_left.saturating_sub(usize::from(!is_damaged));
-        let as_asked =
-            |info: RecordInfo| RecordInfo { value: info.value.filter(|_| values), ..info };
-        match found {
-            Ok((newest, coverage)) => {
-                self.coverage = self.coverage.min(coverage);
-                self.settle(key, newest.map(as_asked).map(Some), &skippers);
-            }
-            Err(()) => self.settle(key, Some(None), &skippers),
+        if !unsure_key.is_damaged {
+            self.checks_left = self.checks_left.saturating_sub(1);
         }
+
+        match result {
+            Ok((mut newest, coverage)) => {
+                if !self.request.values
+                    && let Some(record) = &mut newest
+                {
+                    record.value = None;
+                }
+                self.coverage = self.coverage.min(coverage);
+                self.list_if_live(unsure_key.key, newest, &unsure_key.skipping_sources);
+            }
+            Err(()) => self.list(unsure_key.key, None),
+        }
+
         self.walk();
         self.next_requests()
     }
 
     pub fn state(&self) -> ListingState {
-        match &self.unsure {
+        match &self.unsure_key {
             _ if self.is_failed() => ListingState::Failed,
-            Some(unsure) if !unsure.is_damaged && self.checks_left == 0 => ListingState::Met,
-            Some(unsure) => ListingState::Unsure(unsure.key.clone()),
-            None if self.at.is_none() || self.is_full() => ListingState::Met,
+            Some(unsure_key) if !unsure_key.is_damaged && self.checks_left == 0 => {
+                ListingState::Met
+            }
+            Some(unsure_key) => ListingState::Unsure(unsure_key.key.clone()),
+            None if self.position.is_none() || self.is_full() => ListingState::Met,
             None => ListingState::Waiting,
         }
     }
 
-    /// Whether the walk has moved from its start. If so, the listing can return a short page.
+    /// Whether the walk has made progress, in which case the listing can return a short page.
     pub fn has_advanced(&self) -> bool {
-        self.at
-            .as_ref()
-            .is_none_or(|at| *at > self.request.from.clone().max(self.request.prefix.clone()))
+        self.position.as_ref().is_none_or(|position| {
+            *position > self.request.from.clone().max(self.request.prefix.clone())
+        })
     }
 
     pub fn missing(&self) -> SlotSet {
         self.sources.missing()
     }
 
-    /// Returns the nodes that did not reply, with the reasons.
+    /// Returns each node whose scan failed, and why.
     pub fn failed(&self) -> Vec<(NodeNum, String)> {
         self.sources.failed()
     }
 
-    /// Returns the page up to the position of the walk.
+    /// Returns the page, which covers everything up to the walk's current position.
     pub fn into_page(self) -> KeyPage {
         let coverage = self.coverage.min(self.sources.coverage());
-        let is_complete =
-            self.sources.live().all(|source| source.next.is_none() && source.entries.is_empty());
-        let is_complete = is_complete && !self.is_failed();
+        let is_exhausted =
+            self.sources.active().all(|source| source.next.is_none() && source.entries.is_empty());
+        let is_last_page = is_exhausted && !self.is_failed() && self.unsure_key.is_none();
+
         KeyPage {
             strict: coverage == Coverage::Strict,
             covered: coverage >= Coverage::Covered,
             missing: if self.request.partial { self.sources.missing() } else { SlotSet::NONE },
-            next: self.at.filter(|_| !is_complete || self.unsure.is_some()),
+            next: if is_last_page { None } else { self.position },
             items: self.items,
             common_prefixes: self.common_prefixes,
         }
@@ -295,7 +332,7 @@ impl ListingMachine {
 
     // ----------------------------------------------------------------------------------- internals
 
-    /// Whether required slots are unavailable. The page keeps its keys, but gets no more.
+    /// Whether a required slot is unavailable. The keys listed so far remain valid.
     fn is_failed(&self) -> bool {
         !self.request.partial && !self.sources.missing().is_empty()
     }
@@ -306,86 +343,97 @@ impl ListingMachine {
 
     fn is_full(&self) -> bool {
         self.listed_count() >= self.request.limit
-            || self.examined >= LISTING_ROWS_MAX
+            || self.keys_examined >= LISTING_ROWS_MAX
             || self.bytes >= LISTING_BYTES_MAX
-            || self.request.values && self.items.last().is_some_and(ListedKey::lacks_huge_value)
+            || (self.request.values && self.items.last().is_some_and(ListedKey::lacks_huge_value))
     }
 
-    /// Walks as far as the keys of all sources are known.
+    /// Processes keys in order until the page is full or more input is needed.
     fn walk(&mut self) {
-        while self.unsure.is_none() && !self.is_full() && self.at.is_some() && !self.is_failed() {
-            let bound = self.sources.live().filter_map(|source| source.next.clone()).min();
-            let head = self
-                .sources
-                .live()
-                .filter_map(|source| source.entries.front())
-                .map(|entry| &entry.key)
-                .min();
-            match (head.cloned(), bound) {
-                (Some(key), bound)
-                    if bound.as_ref().is_none_or(|bound| key.as_bytes() < &bound[..]) =>
-                {
-                    self.take(key)
-                }
-                (_, Some(bound)) => {
-                    if self.at.as_ref().is_none_or(|at| *at < bound) {
-                        self.advance(Some(bound));
-                    }
-                    return;
-                }
-                (_, None) => return self.advance(None),
+        while self.unsure_key.is_none()
+            && !self.is_full()
+            && self.position.is_some()
+            && !self.is_failed()
+        {
+            // Every source has returned all of its keys before `bound`.
+            let bound = self.sources.active().filter_map(|source| source.next.clone()).min();
+            let heads = self.sources.active().filter_map(|source| source.entries.front());
+            let next_key = heads.map(|entry| &entry.key).min().cloned();
+            if let Some(key) = next_key
+                && bound.as_ref().is_none_or(|bound| key.as_bytes() < &bound[..])
+            {
+                self.visit(key);
+                continue;
             }
+
+            // No keys remain before the bound. Without a bound, the listing is complete.
+            if bound.is_none() || self.position < bound {
+                self.advance(bound);
+            }
+            return;
         }
     }
 
-    /// Processes the next key: its newest copy counts.
-    fn take(&mut self, key: Key) {
-        let (mut newest, mut damaged, mut skippers) = (None::<RecordInfo>, false, Vec::new());
-        let may_be_hidden = self.sources.live().any(|source| source.may_hide(&key, &self.ring));
-        let mut has_live_copy = false;
-        for (number, source) in self.sources.live_mut() {
-            if source.entries.front().is_none_or(|entry| entry.key != key) {
+    /// Decides from its newest copy whether to list a key, or pauses the walk for a quorum read.
+    fn visit(&mut self, key: Key) {
+        let may_be_deleted =
+            self.sources.active().any(|source| source.may_have_omitted(&key, &self.ring));
+        let KeyCopies { newest, any_live, any_damaged, skipping_sources } = self.pop_copies(&key);
+        let is_live = newest.as_ref().is_some_and(|newest| newest.is_live(self.now));
+
+        self.keys_examined += 1;
+        self.has_seen_lag |= any_live && !is_live;
+
+        if any_damaged || (is_live && may_be_deleted) {
+            self.unsure_key = Some(UnsureKey { key, is_damaged: any_damaged, skipping_sources });
+        } else {
+            self.list_if_live(key, newest, &skipping_sources);
+        }
+    }
+
+    /// Removes the key from the front of every source's buffer, and merges its copies.
+    fn pop_copies(&mut self, key: &Key) -> KeyCopies {
+        let mut copies = KeyCopies::default();
+        for (number, source) in self.sources.active_mut() {
+            if source.entries.front().is_none_or(|entry| entry.key != *key) {
                 continue;
             }
             let Some(entry) = source.entries.pop_front() else { continue };
             if entry.skips {
-                skippers.push(number);
+                copies.skipping_sources.push(number);
             }
-            has_live_copy |= entry.copy.as_ref().is_some_and(|copy| copy.is_live(self.now));
-            match entry.copy {
-                None => damaged = true,
-                Some(copy) if newest.as_ref().is_none_or(|newest| copy.supersedes(newest)) => {
-                    newest = Some(copy)
-                }
-                Some(_) => {}
+
+            let Some(copy) = entry.copy else {
+                copies.any_damaged = true;
+                continue;
+            };
+            copies.any_live |= copy.is_live(self.now);
+            if copies.newest.as_ref().is_none_or(|newest| copy.supersedes(newest)) {
+                copies.newest = Some(copy);
             }
         }
-        self.examined += 1;
-        let is_live = newest.as_ref().is_some_and(|newest| newest.is_live(self.now));
-        self.has_seen_lag |= has_live_copy && !is_live;
-        if damaged || is_live && may_be_hidden {
-            self.unsure = Some(UnsureKey { key, is_damaged: damaged, skippers });
-        } else {
-            self.settle(key, newest.map(Some), &skippers);
-        }
+        copies
     }
 
-    /// Puts the key on the page if it is live. `found` is `None` if there is no record, and
-    /// `Some(None)` if the record could not be read.
-    fn settle(&mut self, key: Key, found: Option<Option<RecordInfo>>, skippers: &[usize]) {
-        let next = behind(&key);
-        let live =
-            found.filter(|found| found.as_ref().is_none_or(|outline| outline.is_live(self.now)));
-        let Some(outline) = live else {
-            // These sources skipped the rest of the common prefix, because their copies of the key
-            // are live.
-            for number in skippers {
-                if let Some(source) = self.sources.get_mut(*number) {
-                    source.unskip(&key);
-                }
+    /// Lists the key if its newest copy is live, and moves past it either way.
+    fn list_if_live(&mut self, key: Key, newest: Option<RecordInfo>, skipping_sources: &[usize]) {
+        if newest.as_ref().is_some_and(|record| record.is_live(self.now)) {
+            self.list(key, newest);
+            return;
+        }
+
+        // These sources skipped the rest of the common prefix because their stale copies were live.
+        // We now need those keys after all, to tell whether the prefix exists.
+        for number in skipping_sources {
+            if let Some(source) = self.sources.get_mut(*number) {
+                source.rescan_after(&key);
             }
-            return self.advance(Some(next));
-        };
+        }
+        self.advance(Some(behind(&key)));
+    }
+
+    /// Adds the key or its common prefix to the page. `outline` is `None` if it could not be read.
+    fn list(&mut self, key: Key, outline: Option<RecordInfo>) {
         match common(&self.request.prefix, &self.request.delimiter, &key) {
             Some(common) => {
                 self.bytes += common.len();
@@ -393,6 +441,7 @@ impl ListingMachine {
                 self.advance(prefix_end(common));
             }
             None => {
+                let next = behind(&key);
                 self.bytes += key.as_bytes().len() + outline.as_ref().map_or(0, RecordInfo::weight);
                 self.items.push(ListedKey { key, outline });
                 self.advance(Some(next));
@@ -400,55 +449,61 @@ impl ListingMachine {
         }
     }
 
-    fn advance(&mut self, at: Option<Bytes>) {
+    fn advance(&mut self, position: Option<Bytes>) {
         let end = prefix_end(&self.request.prefix);
-        self.at = at.filter(|at| end.as_ref().is_none_or(|end| at < end));
-        for (_, source) in self.sources.live_mut() {
-            source.advance(self.at.as_ref());
+        self.position = position.filter(|position| end.as_ref().is_none_or(|end| position < end));
+        for (_, source) in self.sources.active_mut() {
+            source.advance(self.position.as_ref());
         }
     }
 
-    /// Returns scans for the sources that have no known keys left.
+    /// Returns a scan for each source that has run out of buffered keys.
     fn next_requests(&mut self) -> Vec<ScanToSend> {
         if self.state() != ListingState::Waiting {
             return Vec::new();
         }
-        let left = self.request.limit - self.listed_count();
-        let deleted = self.examined.saturating_sub(self.listed_count());
-        let omits_tombstones = deleted >= DELETED_BEFORE_OMITTING && !self.has_seen_lag;
-        let Self { request, now, sources, .. } = self;
-        let due =
-            |source: &super::sources::ScanSource| !source.pending && source.entries.is_empty();
-        let requests =
-            sources.live_mut().filter(|(_, source)| due(source)).filter_map(|(number, source)| {
-                source.omitted_max = match omits_tombstones {
-                    true => source.omitted_max.saturating_mul(8).max(OMITTED_FIRST),
-                    false => 0,
-                };
-                let scan = ScanRequest {
-                    slots: source.slots,
-                    prefix: request.prefix.clone(),
-                    from: source.next.clone()?,
-                    delimiter: request.delimiter.clone(),
-                    samples: source.samples,
-                    limit: share(left, &source.slots, !request.delimiter.is_empty()),
-                    values: request.values,
-                    omits_huge: true,
-                    now: *now,
-                    omitted_max: source.omitted_max,
-                };
-                source.pending = true;
-                Some(ScanToSend { number, to: source.node, scan })
-            });
-        requests.collect()
+
+        let remaining = self.request.limit - self.listed_count();
+        let deleted = self.keys_examined.saturating_sub(self.listed_count());
+        let omits_tombstones = deleted >= OMIT_TOMBSTONES_THRESHOLD && !self.has_seen_lag;
+
+        let request = &self.request;
+        let mut scans = Vec::new();
+        for (number, source) in self.sources.active_mut() {
+            if source.pending || !source.entries.is_empty() {
+                continue;
+            }
+            source.omitted_max = if omits_tombstones {
+                source.omitted_max.saturating_mul(8).max(INITIAL_OMISSION_LIMIT)
+            } else {
+                0
+            };
+            let Some(from) = source.next.clone() else { continue };
+
+            let scan = ScanRequest {
+                slots: source.slots,
+                prefix: request.prefix.clone(),
+                from,
+                delimiter: request.delimiter.clone(),
+                samples: source.samples,
+                limit: scan_limit(remaining, &source.slots, !request.delimiter.is_empty()),
+                values: request.values,
+                omits_huge: true,
+                now: self.now,
+                omitted_max: source.omitted_max,
+            };
+            source.pending = true;
+            scans.push(ScanToSend { number, to: source.node, scan });
+        }
+        scans
     }
 }
 
-/// Estimates how many of the `left` entries a source of these slots has. Keys are spread evenly
-/// over slots, but common prefixes are in all slots. The result is slightly higher, so that most
-/// pages need one reply from each source.
-fn share(left: usize, slots: &SlotSet, all: bool) -> u32 {
-    let even = if all { left } else { left * slots.count() / Slot::COUNT };
-    let limit = even + even / 8 + 8;
-    limit.min(left) as u32
+/// Estimates how many of the `remaining` entries will come from these slots, with enough headroom
+/// that most pages need only one scan per source.
+fn scan_limit(remaining: usize, slots: &SlotSet, has_delimiter: bool) -> u32 {
+    // Keys are spread evenly over the slots, but a common prefix can appear in all of them.
+    let expected = if has_delimiter { remaining } else { remaining * slots.count() / Slot::COUNT };
+    let limit = expected + expected / 8 + 8;
+    limit.min(remaining) as u32
 }

@@ -1,9 +1,8 @@
-//! Pages of keys: the replicas that each needs, and the merge of their replies.
+//! Lists keys in order, one page at a time, by merging scans from the replicas of all slots.
 //!
-//! [`ScanPageBuilder`] selects the keys that one replica returns. [`ListingMachine`] merges the
-//! replies of many replicas into one page. Both process keys in order, from a *position* on. A
-//! position is a byte string that need not be a key, and may be one byte longer than a key. All
-//! keys at or after it are still to come.
+//! [`ScanPageBuilder`] selects the keys that one replica returns, and [`ListingMachine`] merges the
+//! replies of many replicas into one page. Both start at a *position*, which is an inclusive lower
+//! bound on the remaining keys. It need not be a valid key, and may be one byte longer than any.
 
 mod machine;
 mod scan_page;
@@ -22,10 +21,10 @@ use bytes::Bytes;
 
 use crate::topology::ring::Placement;
 
-/// What the replicas that were asked can vouch for, from least to most.
+/// How complete a read is guaranteed to be, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Coverage {
-    /// A strict write may be only on replicas that were not asked.
+    /// A strict write may have been missed, because none of its replicas replied.
     Partial,
     /// Fallbacks were counted, but the home replicas that replied have every strict write.
     Covered,
@@ -62,9 +61,13 @@ pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
 /// Returns the common prefix of a key that begins with `prefix`. It ends with the first delimiter
 /// after `prefix`. `None` if there is no such delimiter, or `delimiter` is empty.
 pub fn common<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Option<&'a [u8]> {
-    let rest = key.as_bytes().get(prefix.len()..).filter(|_| !delimiter.is_empty())?;
-    let at = rest.windows(delimiter.len()).position(|window| window == delimiter)?;
-    key.as_bytes().get(..prefix.len() + at + delimiter.len())
+    if delimiter.is_empty() {
+        return None;
+    }
+
+    let rest = key.as_bytes().get(prefix.len()..)?;
+    let offset = rest.windows(delimiter.len()).position(|window| window == delimiter)?;
+    key.as_bytes().get(..prefix.len() + offset + delimiter.len())
 }
 
 // Former names, kept for compatibility.
@@ -82,14 +85,19 @@ mod position_tests {
         assert_eq!(prefix_end(b"ab").as_deref(), Some(&b"ac"[..]));
         assert_eq!(prefix_end(b"a\xff\xff").as_deref(), Some(&b"b"[..]));
         assert_eq!((prefix_end(b"\xff"), prefix_end(b"")), (None, None));
-        let of = |prefix: &str, delimiter: &str, k: &str| {
+
+        let common_prefix = |prefix: &str, delimiter: &str, k: &str| {
             common(prefix.as_bytes(), delimiter.as_bytes(), &key(k))
                 .map(|c| String::from_utf8_lossy(c).into_owned())
         };
-        assert_eq!(of("", "/", "a/b/c").as_deref(), Some("a/"));
-        assert_eq!(of("a/", "/", "a/b/c").as_deref(), Some("a/b/"));
-        assert_eq!(of("a", "/", "a/b").as_deref(), Some("a/"), "the delimiter may follow at once");
-        assert_eq!((of("a/", "/", "a/b"), of("", "", "a/b")), (None, None));
-        assert_eq!(of("", "::", "a:b::c").as_deref(), Some("a:b::"));
+        assert_eq!(common_prefix("", "/", "a/b/c").as_deref(), Some("a/"));
+        assert_eq!(common_prefix("a/", "/", "a/b/c").as_deref(), Some("a/b/"));
+        assert_eq!(
+            common_prefix("a", "/", "a/b").as_deref(),
+            Some("a/"),
+            "the delimiter may follow at once"
+        );
+        assert_eq!((common_prefix("a/", "/", "a/b"), common_prefix("", "", "a/b")), (None, None));
+        assert_eq!(common_prefix("", "::", "a:b::c").as_deref(), Some("a:b::"));
     }
 }

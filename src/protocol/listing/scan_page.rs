@@ -1,9 +1,8 @@
-//! The page that a replica returns for a scan: its keys, the keys to skip, and its end.
+//! Builds a replica's reply to a scan.
 //!
-//! With a delimiter, one live key is enough to show its common prefix. So the replica skips the
-//! other keys of the prefix, in all slots. Other replicas may have a newer copy, in which the key
-//! is not live. The state machine then asks again from the position after the key, for more keys of
-//! the prefix.
+//! With a delimiter, one live key proves that its common prefix exists, so the replica skips the
+//! remaining keys with that prefix, in all slots. If another replica knows that this key has been
+//! deleted, the coordinator scans again from just after the key.
 
 use a3_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use a3_types::{Key, RecordInfo, ScanEntry, ScanPage, ScanRequest};
@@ -27,67 +26,68 @@ pub struct ScanPageBuilder<'a> {
     scan: &'a ScanRequest,
     page: ScanPage,
     /// The number of live keys and common prefixes on the page.
-    listed: u32,
+    listed_count: u32,
     bytes: usize,
     /// The common prefix of the last live key, and how many of its live keys are on the page.
-    within: Option<(Bytes, u32)>,
+    current_prefix: Option<(Bytes, u32)>,
 }
 
 impl<'a> ScanPageBuilder<'a> {
     pub fn new(scan: &'a ScanRequest) -> Self {
-        Self { scan, page: ScanPage::default(), listed: 0, bytes: 0, within: None }
+        Self { scan, page: ScanPage::default(), listed_count: 0, bytes: 0, current_prefix: None }
     }
 
-    /// Adds a key with its newest copy; `None` if a copy is damaged. Returns the step to the next
-    /// key.
+    /// Adds a key, and returns where the scan should continue. `copy` is the key's newest copy, or
+    /// `None` if one of its copies is damaged.
     pub fn tell(&mut self, key: Key, copy: Option<RecordInfo>) -> ScanStep {
         if !key.as_bytes().starts_with(&self.scan.prefix) {
             return ScanStep::Stop;
         }
+
         self.bytes += key.as_bytes().len() + copy.as_ref().map_or(0, RecordInfo::weight);
-        let live = copy.as_ref().is_some_and(|copy| copy.is_live(self.scan.now));
-        let skipped = if live { self.sample(&key) } else { None };
-        let next = match &skipped {
+        let is_live = copy.as_ref().is_some_and(|copy| copy.is_live(self.scan.now));
+        let skipped_prefix = if is_live { self.count_live_key(&key) } else { None };
+        let next = match &skipped_prefix {
             Some(common) => prefix_end(common),
             None => Some(behind(&key)),
         };
-        self.page.entries.push(ScanEntry { key, copy, skips: skipped.is_some() });
-        let full = self.listed >= self.scan.limit
-            || self.bytes >= SCAN_BYTES_MAX
-            || self.page.entries.len() >= SCAN_ROWS_MAX;
-        match (next, skipped) {
-            (Some(next), _) if full => {
-                self.page.next = Some(next);
-                ScanStep::Stop
-            }
-            (Some(next), Some(_)) => ScanStep::Skip(next),
-            (Some(_), None) => ScanStep::On,
-            // No key can follow.
-            (None, _) => ScanStep::Stop,
+        self.page.entries.push(ScanEntry { key, copy, skips: skipped_prefix.is_some() });
+
+        // No key can sort after a prefix that consists only of 0xff bytes.
+        let Some(next) = next else { return ScanStep::Stop };
+        if self.is_full() {
+            self.page.next = Some(next);
+            return ScanStep::Stop;
         }
+        if skipped_prefix.is_some() { ScanStep::Skip(next) } else { ScanStep::On }
     }
 
-    /// Counts a live key. Returns its common prefix if the page has enough keys of it.
-    fn sample(&mut self, key: &Key) -> Option<Bytes> {
+    fn is_full(&self) -> bool {
+        self.listed_count >= self.scan.limit
+            || self.bytes >= SCAN_BYTES_MAX
+            || self.page.entries.len() >= SCAN_ROWS_MAX
+    }
+
+    /// Counts a live key. Returns its common prefix if the rest of that prefix can now be skipped.
+    fn count_live_key(&mut self, key: &Key) -> Option<Bytes> {
         let Some(common) = common(&self.scan.prefix, &self.scan.delimiter, key) else {
-            self.listed += 1;
+            self.listed_count += 1;
             return None;
         };
-        match &mut self.within {
-            Some((within, samples)) if *within == common => *samples += 1,
-            within => {
-                *within = Some((Bytes::copy_from_slice(common), 1));
-                self.listed += 1;
+
+        match &mut self.current_prefix {
+            Some((current_prefix, samples)) if *current_prefix == common => *samples += 1,
+            current_prefix => {
+                *current_prefix = Some((Bytes::copy_from_slice(common), 1));
+                self.listed_count += 1;
             }
         }
-        self.within
-            .clone()
-            .filter(|(_, samples)| *samples >= self.scan.samples)
-            .map(|(common, _)| common)
+
+        let (prefix, samples) = self.current_prefix.as_ref()?;
+        (*samples >= self.scan.samples).then(|| prefix.clone())
     }
 
-    /// Ends the page at this position, where the next one starts. The builder has seen all keys
-    /// before it.
+    /// Ends the page early. All keys before `next` must already have been added.
     pub fn cut(&mut self, next: Bytes) {
         self.page.next = Some(next);
     }
@@ -97,13 +97,14 @@ impl<'a> ScanPageBuilder<'a> {
     }
 }
 
-/// Returns the reply of a replica that has these keys. They must be in order.
+/// Runs a scan over in-memory rows, which must be sorted by key.
 pub fn tell_all(
     rows: impl IntoIterator<Item = (Key, Option<RecordInfo>)>,
     scan: &ScanRequest,
 ) -> ScanPage {
     let mut builder = ScanPageBuilder::new(scan);
     let mut from = scan.from.clone().max(scan.prefix.clone());
+
     for (key, copy) in rows {
         if key.as_bytes() < &from[..] {
             continue;
@@ -112,6 +113,7 @@ pub fn tell_all(
             builder.page.has_omitted = true;
             continue;
         }
+
         match builder.tell(key, copy) {
             ScanStep::On => {}
             ScanStep::Skip(next) => from = next,

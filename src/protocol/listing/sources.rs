@@ -1,12 +1,11 @@
-//! The nodes that a listing asks, the slots for which each counts, and the entries that they
-//! returned.
+//! Chooses the nodes that a listing scans, replaces those that fail, and buffers their entries.
 //!
 //! Invariants:
 //! - For every slot that is not missing, a majority of every write set is counted. Fallbacks may
 //!   replace unavailable home replicas, but at least one home replica of each set is counted.
-//! - The entries of a source are complete from the position of the walk up to `next`, except for
-//!   keys skipped after an entry with `skips`. If such an entry is dropped, all later ones are
-//!   dropped, too, and the source is asked again from there.
+//! - A source's entries are complete from the walk's position up to `next`, except for the keys
+//!   that were skipped after an entry marked `skips`. If such an entry is dropped, all later ones
+//!   are dropped too, and the source is scanned again from there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,60 +21,92 @@ use crate::topology::ring::{Placement, Ring};
 
 type Nodes = SmallVec<[NodeNum; 4]>;
 
-/// One node, and the slots for which it is asked.
+/// Why a source should be replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ScanFailure<'a> {
+    Error(&'a str),
+    /// The source may still reply, so it is kept for any slots that no other node can serve.
+    Timeout,
+}
+
+/// A node that is being scanned for a set of slots.
 #[derive(Debug)]
 pub(super) struct ScanSource {
     pub(super) node: NodeNum,
     pub(super) slots: SlotSet,
     pub(super) entries: VecDeque<ScanEntry>,
-    /// The position from which to ask for more; `None` if all keys are known.
+    /// Where the next scan starts, or `None` if the node has returned all of its keys.
     pub(super) next: Option<Bytes>,
     pub(super) pending: bool,
-    /// How many live keys of one common prefix the source returns.
+    /// How many live keys the node should return per common prefix before skipping the rest.
     pub(super) samples: u32,
-    /// Whether any of its replies has left out tombstones.
+    /// Whether any reply from this source has omitted tombstones.
     pub(super) has_omitted: bool,
-    /// How many tombstones of each slot its last scan could leave out.
+    /// How many tombstones per slot the last scan was allowed to omit.
     pub(super) omitted_max: u32,
 }
 
 impl ScanSource {
-    /// Stores a reply. Entries before `at` are finished and therefore dropped.
-    pub(super) fn take(&mut self, page: ScanPage, ring: &Ring, at: &Bytes) {
-        self.pending = false;
-        self.has_omitted |= page.has_omitted;
-        self.next = page.next.map(|next| next.max(at.clone()));
-        self.entries =
-            page.entries.into_iter().filter(|entry| entry.key.as_bytes() >= &at[..]).collect();
-        self.drop_foreign(ring);
+    fn new(node: NodeNum, slots: SlotSet, from: Bytes) -> Self {
+        Self {
+            node,
+            slots,
+            entries: VecDeque::new(),
+            next: Some(from),
+            pending: false,
+            samples: 1,
+            has_omitted: false,
+            omitted_max: 0,
+        }
     }
 
-    /// Whether the source may have a tombstone of the next key of the walk, and has left it out.
-    pub(super) fn may_hide(&self, key: &Key, ring: &Ring) -> bool {
+    /// Buffers a reply, except for the entries before `position`, which the walk has already
+    /// passed.
+    pub(super) fn on_page(&mut self, page: ScanPage, ring: &Ring, position: &Bytes) {
+        self.pending = false;
+        self.has_omitted |= page.has_omitted;
+        self.next = page.next.map(|next| next.max(position.clone()));
+        self.entries = page
+            .entries
+            .into_iter()
+            .filter(|entry| entry.key.as_bytes() >= &position[..])
+            .collect();
+        self.drop_unassigned_entries(ring);
+    }
+
+    /// Whether this source may have omitted a tombstone for `key`, which must be the walk's next
+    /// key.
+    pub(super) fn may_have_omitted(&self, key: &Key, ring: &Ring) -> bool {
         self.has_omitted
             && self.entries.front().is_none_or(|entry| entry.key != *key)
             && self.slots.contains(ring.token(key).slot())
     }
 
-    /// Stops counting the source for these slots.
-    fn lose(&mut self, slots: SlotSet, ring: &Ring) {
-        slots.iter().for_each(|slot| self.slots.remove(slot));
-        self.drop_foreign(ring);
+    /// Takes these slots away from the source.
+    fn unassign(&mut self, slots: SlotSet, ring: &Ring) {
+        for slot in slots.iter() {
+            self.slots.remove(slot);
+        }
+        self.drop_unassigned_entries(ring);
     }
 
-    fn drop_foreign(&mut self, ring: &Ring) {
+    /// Drops the entries from slots that this source is no longer responsible for.
+    fn drop_unassigned_entries(&mut self, ring: &Ring) {
         let slots = self.slots;
-        let is_foreign = |entry: &ScanEntry| !slots.contains(ring.token(&entry.key).slot());
-        if let Some(gap) = self.entries.iter().position(|entry| entry.skips && is_foreign(entry)) {
+        let is_unassigned = |entry: &ScanEntry| !slots.contains(ring.token(&entry.key).slot());
+
+        // The keys that were skipped after a dropped entry may belong to slots that we still need.
+        if let Some(gap) = self.entries.iter().position(|entry| entry.skips && is_unassigned(entry))
+        {
             let next = behind(&self.entries[gap].key);
             self.entries.truncate(gap);
             self.restart_from(next);
         }
-        self.entries.retain(|entry| !is_foreign(entry));
+        self.entries.retain(|entry| !is_unassigned(entry));
     }
 
-    /// Drops all entries, so that the keys skipped after this one are requested.
-    pub(super) fn unskip(&mut self, key: &Key) {
+    /// Drops all entries, so that the next scan returns the keys that were skipped after `key`.
+    pub(super) fn rescan_after(&mut self, key: &Key) {
         self.entries.clear();
         self.restart_from(behind(key));
     }
@@ -86,35 +117,36 @@ impl ScanSource {
     }
 
     /// Drops the entries before this position; `None` drops all.
-    pub(super) fn advance(&mut self, at: Option<&Bytes>) {
-        let Some(at) = at else {
+    pub(super) fn advance(&mut self, position: Option<&Bytes>) {
+        let Some(position) = position else {
             self.entries.clear();
             self.next = None;
             return;
         };
-        while self.entries.front().is_some_and(|entry| entry.key.as_bytes() < &at[..]) {
+
+        while self.entries.front().is_some_and(|entry| entry.key.as_bytes() < &position[..]) {
             self.entries.pop_front();
         }
         if let Some(next) = &mut self.next
-            && *next < *at
+            && *next < *position
         {
-            *next = at.clone();
+            *next = position.clone();
         }
     }
 }
 
 #[derive(Clone, Debug, Default)]
-struct CountedNodes {
+struct SlotQuorum {
     nodes: Nodes,
-    /// Nodes that were asked and failed.
+    /// Nodes whose scan of this slot has failed.
     failed: Nodes,
 }
 
 #[derive(Debug)]
 pub(super) struct ScanSources {
     health_view: Arc<ClusterHealthView>,
-    all: Vec<ScanSource>,
-    slots: Vec<CountedNodes>,
+    sources: Vec<ScanSource>,
+    slots: Vec<SlotQuorum>,
     missing: SlotSet,
     coverage: Coverage,
     failed: BTreeMap<NodeNum, String>,
@@ -124,8 +156,8 @@ impl ScanSources {
     pub(super) fn new(health_view: Arc<ClusterHealthView>) -> Self {
         Self {
             health_view,
-            all: Vec::new(),
-            slots: vec![CountedNodes::default(); Slot::COUNT],
+            sources: Vec::new(),
+            slots: vec![SlotQuorum::default(); Slot::COUNT],
             missing: SlotSet::NONE,
             coverage: Coverage::Strict,
             failed: BTreeMap::new(),
@@ -137,20 +169,20 @@ impl ScanSources {
     }
 
     pub(super) fn get(&self, number: usize) -> Option<&ScanSource> {
-        self.all.get(number)
+        self.sources.get(number)
     }
 
     pub(super) fn get_mut(&mut self, number: usize) -> Option<&mut ScanSource> {
-        self.all.get_mut(number)
+        self.sources.get_mut(number)
     }
 
-    /// Returns the sources that count for some slot.
-    pub(super) fn live(&self) -> impl Iterator<Item = &ScanSource> {
-        self.all.iter().filter(|source| !source.slots.is_empty())
+    /// Returns the sources that are still responsible for at least one slot.
+    pub(super) fn active(&self) -> impl Iterator<Item = &ScanSource> {
+        self.sources.iter().filter(|source| !source.slots.is_empty())
     }
 
-    pub(super) fn live_mut(&mut self) -> impl Iterator<Item = (usize, &mut ScanSource)> {
-        self.all.iter_mut().enumerate().filter(|(_, source)| !source.slots.is_empty())
+    pub(super) fn active_mut(&mut self) -> impl Iterator<Item = (usize, &mut ScanSource)> {
+        self.sources.iter_mut().enumerate().filter(|(_, source)| !source.slots.is_empty())
     }
 
     pub(super) fn missing(&self) -> SlotSet {
@@ -162,81 +194,103 @@ impl ScanSources {
     }
 
     pub(super) fn failed(&self) -> Vec<(NodeNum, String)> {
-        self.failed.iter().map(|(node, why)| (*node, why.clone())).collect()
+        self.failed.iter().map(|(node, reason)| (*node, reason.clone())).collect()
     }
 
-    /// Finds a majority for every slot, from this position on.
-    pub(super) fn begin(&mut self, ring: &Ring, at: &Bytes, reachability: ReachabilityOf<'_>) {
-        let lost = self.cover(Slot::all().collect(), ring, at, reachability);
-        self.mark_missing(lost, ring);
+    /// Chooses a majority of sources for every slot. Their scans start at `position`.
+    pub(super) fn begin(
+        &mut self,
+        ring: &Ring,
+        position: &Bytes,
+        reachability: ReachabilityOf<'_>,
+    ) {
+        let unavailable = self.assign_sources(Slot::all().collect(), ring, position, reachability);
+        self.mark_missing(unavailable, ring);
     }
 
-    /// Stops counting a source for these slots and asks others in its place. If `patient`, the
-    /// source still counts where no other node is left.
+    /// Replaces a failed source with other nodes for these slots.
     pub(super) fn fail(
         &mut self,
         number: usize,
         slots: SlotSet,
-        (why, patient): (&str, bool),
-        (ring, at, reachability): (&Ring, &Bytes, ReachabilityOf<'_>),
+        failure: ScanFailure<'_>,
+        ring: &Ring,
+        position: &Bytes,
+        reachability: ReachabilityOf<'_>,
     ) {
-        let Some(source) = self.all.get_mut(number) else { return };
+        let Some(source) = self.sources.get_mut(number) else { return };
         let node = source.node;
         let slots: SlotSet = slots.iter().filter(|slot| source.slots.contains(*slot)).collect();
         for slot in slots.iter() {
-            let counted = &mut self.slots[slot.index()];
-            counted.nodes.retain(|n| *n != node);
-            counted.failed.push(node);
+            let quorum = &mut self.slots[slot.index()];
+            quorum.nodes.retain(|n| *n != node);
+            quorum.failed.push(node);
         }
-        let mut lost = self.cover(slots, ring, at, reachability);
-        if patient {
-            for slot in std::mem::take(&mut lost).iter() {
-                let counted = &mut self.slots[slot.index()];
-                counted.failed.retain(|n| *n != node);
-                counted.nodes.push(node);
+
+        // Look for replacements. Where there are none, a slow source is better than no source.
+        let mut unavailable = self.assign_sources(slots, ring, position, reachability);
+        if failure == ScanFailure::Timeout {
+            for slot in std::mem::take(&mut unavailable).iter() {
+                let quorum = &mut self.slots[slot.index()];
+                quorum.failed.retain(|n| *n != node);
+                quorum.nodes.push(node);
             }
         }
-        let slots_left: SlotSet =
+
+        let unassigned_slots: SlotSet =
             slots.iter().filter(|s| !self.slots[s.index()].nodes.contains(&node)).collect();
-        if !slots_left.is_empty() {
-            self.failed.insert(node, why.to_owned());
+        if !unassigned_slots.is_empty() {
+            let reason = match failure {
+                ScanFailure::Error(reason) => reason,
+                ScanFailure::Timeout => "no reply yet",
+            };
+            self.failed.insert(node, reason.to_owned());
         }
-        if let Some(source) = self.all.get_mut(number) {
-            source.lose(slots_left, ring);
+        if let Some(source) = self.sources.get_mut(number) {
+            source.unassign(unassigned_slots, ring);
         }
-        self.mark_missing(lost, ring);
+        self.mark_missing(unavailable, ring);
     }
 
-    fn mark_missing(&mut self, lost: SlotSet, ring: &Ring) {
-        if lost.is_empty() {
+    fn mark_missing(&mut self, unavailable: SlotSet, ring: &Ring) {
+        if unavailable.is_empty() {
             return;
         }
-        lost.iter().for_each(|slot| self.missing.insert(slot));
-        // A minority cannot show which keys are absent.
-        self.all.iter_mut().for_each(|source| source.lose(lost, ring));
+        for slot in unavailable.iter() {
+            self.missing.insert(slot);
+        }
+
+        // A minority cannot prove that a key is absent, so ignore these slots entirely.
+        for source in &mut self.sources {
+            source.unassign(unavailable, ring);
+        }
     }
 
-    /// Adds sources until these slots have their majorities. Returns the slots for which this is
-    /// impossible.
-    fn cover(
+    /// Adds sources until each slot has a majority. Returns the slots for which that is impossible.
+    fn assign_sources(
         &mut self,
         slots: SlotSet,
         ring: &Ring,
-        at: &Bytes,
+        position: &Bytes,
         reachability: ReachabilityOf<'_>,
     ) -> SlotSet {
         let members = ring.topology().members.iter().map(|member| member.node);
         let states: BTreeMap<NodeNum, Reachability> =
             members.map(|node| (node, reachability(node))).collect();
-        let mut busy: BTreeSet<NodeNum> = self.live().map(|source| source.node).collect();
-        let mut added: BTreeMap<NodeNum, SlotSet> = BTreeMap::new();
-        let mut lost = SlotSet::NONE;
+        let mut nodes_in_use: BTreeSet<NodeNum> = self.active().map(|source| source.node).collect();
+        let mut new_sources: BTreeMap<NodeNum, SlotSet> = BTreeMap::new();
+        let mut unavailable = SlotSet::NONE;
+
         for slot in slots.iter() {
             let placement = ring.placement(slot);
-            let Some(more) =
-                choose(placement, &self.slots[slot.index()], &self.health_view, &states, &busy)
-            else {
-                lost.insert(slot);
+            let Some(new_nodes) = choose_nodes(
+                placement,
+                &self.slots[slot.index()],
+                &self.health_view,
+                &states,
+                &nodes_in_use,
+            ) else {
+                unavailable.insert(slot);
                 for node in placement.home_replicas() {
                     if states.get(&node).is_none_or(|state| *state == Reachability::Disconnected) {
                         self.failed.entry(node).or_insert_with(|| "unreachable".to_owned());
@@ -244,43 +298,39 @@ impl ScanSources {
                 }
                 continue;
             };
-            for node in more {
+
+            for node in new_nodes {
                 self.slots[slot.index()].nodes.push(node);
-                added.entry(node).or_default().insert(slot);
-                busy.insert(node);
+                new_sources.entry(node).or_default().insert(slot);
+                nodes_in_use.insert(node);
             }
             let is_counted = |node| self.slots[slot.index()].nodes.contains(&node);
             self.coverage = self.coverage.min(Coverage::of(placement, is_counted));
         }
-        self.all.extend(added.into_iter().map(|(node, slots)| ScanSource {
-            node,
-            slots,
-            entries: VecDeque::new(),
-            next: Some(at.clone()),
-            pending: false,
-            samples: 1,
-            has_omitted: false,
-            omitted_max: 0,
-        }));
-        lost
+
+        for (node, slots) in new_sources {
+            self.sources.push(ScanSource::new(node, slots, position.clone()));
+        }
+        unavailable
     }
 }
 
-/// Returns the nodes to ask in addition; `None` if there are not enough. Reachable home replicas
-/// come first: the nearest, and of equals those that are asked anyway. Reachable fallbacks follow.
-/// Nodes that are slow or timed out recently come last.
-fn choose(
+/// Returns the additional nodes that a slot needs for a majority, or `None` if too few are left.
+fn choose_nodes(
     placement: &Placement,
-    counted: &CountedNodes,
+    quorum: &SlotQuorum,
     health_view: &ClusterHealthView,
     states: &BTreeMap<NodeNum, Reachability>,
-    busy: &BTreeSet<NodeNum>,
+    nodes_in_use: &BTreeSet<NodeNum>,
 ) -> Option<Nodes> {
     let state_of = |node: &NodeNum| states.get(node).copied().unwrap_or(Reachability::Disconnected);
+
+    // Prefer nearby home replicas, breaking ties in favor of nodes that are being scanned anyway.
+    // Reachable fallbacks come next, and nodes that are slow or recently timed out come last.
     let mut homes = placement.home_replicas();
-    homes.sort_by_key(|node| !busy.contains(node));
+    homes.sort_by_key(|node| !nodes_in_use.contains(node));
     health_view.order_for_reads(&mut homes);
-    let (ready, slow): (Nodes, Nodes) =
+    let (reachable_homes, other_homes): (Nodes, Nodes) =
         homes.into_iter().partition(|node| state_of(node) == Reachability::Reachable);
     let fallbacks = |reachable: bool| {
         placement
@@ -289,21 +339,30 @@ fn choose(
             .copied()
             .filter(move |node| (state_of(node) == Reachability::Reachable) == reachable)
     };
-    let order = ready.iter().copied().chain(fallbacks(true)).chain(slow).chain(fallbacks(false));
+    let candidates = reachable_homes
+        .iter()
+        .copied()
+        .chain(fallbacks(true))
+        .chain(other_homes)
+        .chain(fallbacks(false));
+
     let is_met = |nodes: &Nodes| placement.can_read(|node| nodes.contains(&node));
-    let mut nodes = counted.nodes.clone();
-    let before = nodes.len();
-    for node in order.filter(|node| {
-        state_of(node) != Reachability::Disconnected && !counted.failed.contains(node)
-    }) {
-        // As long as a home replica is at hand, no other node takes its place.
+    let mut nodes = quorum.nodes.clone();
+    let initial_count = nodes.len();
+    for node in candidates {
+        if state_of(&node) == Reachability::Disconnected || quorum.failed.contains(&node) {
+            continue;
+        }
+
+        // Accept a sloppy quorum only after running out of reachable home replicas.
         let is_strict = placement.meets(Level::Quorum, |node| nodes.contains(&node));
-        if is_strict || !ready.contains(&node) && is_met(&nodes) {
+        if is_strict || (!reachable_homes.contains(&node) && is_met(&nodes)) {
             break;
         }
         if !nodes.contains(&node) {
             nodes.push(node);
         }
     }
-    is_met(&nodes).then(|| nodes[before..].iter().copied().collect())
+
+    is_met(&nodes).then(|| nodes[initial_count..].iter().copied().collect())
 }

@@ -63,7 +63,7 @@ fn scan(from: &str, delimiter: &str, limit: u32) -> ScanRequest {
     }
 }
 
-pub(super) fn question(prefix: &str, delimiter: &str, limit: usize) -> ListRequest {
+pub(super) fn request(prefix: &str, delimiter: &str, limit: usize) -> ListRequest {
     ListRequest {
         prefix: Bytes::copy_from_slice(prefix.as_bytes()),
         delimiter: Bytes::copy_from_slice(delimiter.as_bytes()),
@@ -76,7 +76,7 @@ pub(super) fn question(prefix: &str, delimiter: &str, limit: usize) -> ListReque
 
 #[test]
 fn replica_returns_one_live_key_per_common_prefix() {
-    let held = [
+    let rows = [
         ("a", true),
         ("b/1", false),
         ("b/2", true),
@@ -85,9 +85,9 @@ fn replica_returns_one_live_key_per_common_prefix() {
         ("c", true),
         ("d/1", true),
     ];
-    let held = || held.map(|(name, live)| (key(name), Some(outline(1, live))));
+    let rows = || rows.map(|(name, live)| (key(name), Some(outline(1, live))));
     let page_of = |scan: &ScanRequest| {
-        let page = tell_all(held(), scan);
+        let page = tell_all(rows(), scan);
         let names: Vec<String> = page
             .entries
             .iter()
@@ -95,6 +95,7 @@ fn replica_returns_one_live_key_per_common_prefix() {
             .collect();
         (names.join(" "), page.next.map(|next| String::from_utf8_lossy(&next).into_owned()))
     };
+
     assert_eq!(page_of(&scan("", "/", 10)), ("a b/1 b/2... c d/1...".into(), None));
     assert_eq!(
         page_of(&scan("", "/", 2)),
@@ -108,8 +109,10 @@ fn replica_returns_one_live_key_per_common_prefix() {
         ("a b/1 b/2".into(), Some("b/2\0".into())),
         "tombstones do not count"
     );
+
     let more = ScanRequest { samples: 2, ..scan("", "/", 10) };
     assert_eq!(page_of(&more), ("a b/1 b/2 b/3... c d/1".into(), None));
+
     let within = ScanRequest { prefix: Bytes::from_static(b"b/"), ..scan("", "/", 10) };
     assert_eq!(page_of(&within), ("b/1 b/2 b/3 b/4".into(), None));
 }
@@ -118,7 +121,7 @@ fn replica_returns_one_live_key_per_common_prefix() {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Replica {
     /// `None` if the copy is damaged.
-    pub(super) held: BTreeMap<Key, Option<RecordInfo>>,
+    pub(super) rows: BTreeMap<Key, Option<RecordInfo>>,
     down: bool,
     /// The replica replies to this many scans, and then fails.
     dies_after: Option<usize>,
@@ -139,36 +142,38 @@ pub(super) struct World {
 }
 
 impl World {
-    fn answer(&mut self, ask: &ScanToSend) -> Result<ScanPage, String> {
+    fn reply(&mut self, to_send: &ScanToSend) -> Result<ScanPage, String> {
         let ring = Arc::clone(&self.ring);
-        let replica = self.replicas.get_mut(&ask.to).unwrap();
+        let replica = self.replicas.get_mut(&to_send.to).unwrap();
         if replica.down || replica.dies_after == Some(0) {
             return Err("gone".into());
         }
         replica.dies_after = replica.dies_after.map(|left| left - 1);
-        let here = |key: &Key| ask.scan.slots.contains(ring.token(key).slot());
-        let held = replica
-            .held
+
+        let here = |key: &Key| to_send.scan.slots.contains(ring.token(key).slot());
+        let rows = replica
+            .rows
             .iter()
             .filter(|(key, _)| here(key))
             .map(|(key, copy)| (key.clone(), copy.clone()));
-        let page = tell_all(held, &ask.scan);
+        let page = tell_all(rows, &to_send.scan);
         Ok(ScanPage { doubtful: replica.doubtful, ..page })
     }
 
-    pub(super) fn page(&mut self, question: ListRequest) -> Result<KeyPage, Vec<Slot>> {
+    pub(super) fn page(&mut self, request: ListRequest) -> Result<KeyPage, Vec<Slot>> {
         let down: BTreeSet<NodeNum> =
             self.replicas.iter().filter(|(_, r)| r.down).map(|(n, _)| *n).collect();
-        let asking = |node| {
+        let reachability = |node| {
             if down.contains(&node) { Reachability::Disconnected } else { Reachability::Reachable }
         };
         let mut machine = ListingMachine::new(
-            question,
+            request,
             ClusterHealthView::new(NodeNum(1)).into(),
             Arc::clone(&self.ring),
             Hlc::from_ms(NOW),
         );
-        let mut under_way = machine.start(&asking);
+
+        let mut in_flight = machine.start(&reachability);
         loop {
             let more = match machine.state() {
                 ListingState::Met => return Ok(machine.into_page()),
@@ -177,34 +182,37 @@ impl World {
                     machine.on_read(Ok((self.truth.get(&key).cloned(), Coverage::Strict)))
                 }
                 ListingState::Waiting => {
-                    assert!(!under_way.is_empty(), "the listing waits, but no scan is in progress");
+                    assert!(!in_flight.is_empty(), "the listing waits, but no scan is in progress");
                     let pick = self.order.pop().unwrap_or(0);
-                    let ask = under_way.remove(usize::from(pick) % under_way.len());
+                    let to_send = in_flight.remove(usize::from(pick) % in_flight.len());
                     self.scans += 1;
                     if pick % 16 == 15 {
                         // The source times out first. Its reply may still arrive later.
-                        let more = machine.on_silence(ask.number, &asking);
-                        under_way.push(ask);
+                        let more = machine.on_silence(to_send.number, &reachability);
+                        in_flight.push(to_send);
                         more
                     } else {
-                        let answer = self.answer(&ask);
-                        machine.on_answer(ask.number, answer, &asking)
+                        let reply = self.reply(&to_send);
+                        machine.on_answer(to_send.number, reply, &reachability)
                     }
                 }
             };
-            under_way.extend(more);
+            in_flight.extend(more);
         }
     }
 
     pub(super) fn all(
         &mut self,
-        question: &ListRequest,
+        request: &ListRequest,
     ) -> Result<(Vec<Key>, Vec<Bytes>, bool), Vec<Slot>> {
-        let (mut keys, mut prefixes, mut strict) = (Vec::new(), Vec::new(), true);
-        let mut from = question.from.clone();
+        let mut keys = Vec::new();
+        let mut prefixes = Vec::new();
+        let mut strict = true;
+        let mut from = request.from.clone();
+
         loop {
-            let page = self.page(ListRequest { from: from.clone(), ..question.clone() })?;
-            assert!(page.items.len() + page.common_prefixes.len() <= question.limit);
+            let page = self.page(ListRequest { from: from.clone(), ..request.clone() })?;
+            assert!(page.items.len() + page.common_prefixes.len() <= request.limit);
             for item in &page.items {
                 let outline = item.outline.as_ref().unwrap();
                 assert!(
@@ -212,6 +220,7 @@ impl World {
                     "the newest copy"
                 );
             }
+
             keys.extend(page.items.into_iter().map(|item| item.key));
             prefixes.extend(page.common_prefixes);
             strict &= page.strict;
@@ -222,17 +231,18 @@ impl World {
     }
 
     /// Returns what a listing must show.
-    pub(super) fn model(&self, question: &ListRequest) -> (Vec<Key>, Vec<Bytes>) {
-        let (mut keys, mut prefixes) = (Vec::new(), BTreeSet::new());
+    pub(super) fn model(&self, request: &ListRequest) -> (Vec<Key>, Vec<Bytes>) {
+        let mut keys = Vec::new();
+        let mut prefixes = BTreeSet::new();
         for (key, outline) in &self.truth {
             let bytes = key.as_bytes();
             if !outline.is_live(Hlc::from_ms(NOW))
-                || !bytes.starts_with(&question.prefix)
-                || bytes < &question.from[..]
+                || !bytes.starts_with(&request.prefix)
+                || bytes < &request.from[..]
             {
                 continue;
             }
-            match common(&question.prefix, &question.delimiter, key) {
+            match common(&request.prefix, &request.delimiter, key) {
                 Some(common) => drop(prefixes.insert(Bytes::copy_from_slice(common))),
                 None => keys.push(key.clone()),
             }
@@ -248,15 +258,16 @@ pub(super) fn world(members: u16, rf: u8, keys: Keys, order: Vec<u8>) -> World {
     let mut replicas: BTreeMap<NodeNum, Replica> =
         (1..=members).map(|n| (NodeNum(n), Replica::default())).collect();
     let mut truth = BTreeMap::new();
+
     for (name, versions) in keys {
         let key = key(&name);
         let homes = ring.placement(ring.token(&key).slot()).home_replicas();
-        for (number, (live, lacks, ends)) in versions.into_iter().enumerate() {
+        for (number, (live, lagging_index, expiry)) in versions.into_iter().enumerate() {
             let mut outline = outline(number as u64 + 1, live);
-            outline.expires_at_ms = (live && ends < 3).then(|| NOW - 1 + u64::from(ends));
-            let behind = homes[usize::from(lacks) % homes.len()];
+            outline.expires_at_ms = (live && expiry < 3).then(|| NOW - 1 + u64::from(expiry));
+            let behind = homes[usize::from(lagging_index) % homes.len()];
             for home in homes.iter().filter(|home| homes.len() < 3 || **home != behind) {
-                replicas.get_mut(home).unwrap().held.insert(key.clone(), Some(outline.clone()));
+                replicas.get_mut(home).unwrap().rows.insert(key.clone(), Some(outline.clone()));
             }
             truth.insert(key.clone(), outline);
         }
@@ -274,7 +285,7 @@ pub(super) fn list_request() -> impl Strategy<Value = ListRequest> {
     ("[ab/]{0,2}", delimiter, 1usize..12, "[ab/]{0,2}").prop_map(
         |(prefix, delimiter, limit, from)| ListRequest {
             from: Bytes::from(from),
-            ..question(&prefix, delimiter, limit)
+            ..request(&prefix, delimiter, limit)
         },
     )
 }
@@ -286,15 +297,15 @@ proptest! {
     fn all_pages_list_the_live_keys_of_a_majority(
         (members, rf) in prop::sample::select(vec![(1, 1), (3, 2), (3, 3), (5, 3)]),
         keys in keys(),
-        question in list_request(),
+        request in list_request(),
         order in prop::collection::vec(any::<u8>(), 0..40),
     ) {
         let mut world = world(members, rf, keys, order);
-        let (found, prefixes, strict) = world.all(&question).unwrap();
+        let (found, prefixes, strict) = world.all(&request).unwrap();
         // Fallbacks have no hints here, so a page that counts them may lack keys. Such a page is
         // not strict.
         if strict || u16::from(rf) == members {
-            prop_assert_eq!((found, prefixes), world.model(&question));
+            prop_assert_eq!((found, prefixes), world.model(&request));
         }
     }
 
@@ -302,7 +313,7 @@ proptest! {
     #[test]
     fn listing_is_complete_if_one_of_three_replicas_fails(
         keys in keys(),
-        question in list_request(),
+        request in list_request(),
         order in prop::collection::vec(any::<u8>(), 0..40),
         (which, how, after) in (1u16..=4, 0u8..4, 0usize..4),
         members in prop::sample::select(vec![3u16, 4]),
@@ -312,11 +323,16 @@ proptest! {
         match how {
             0 => replica.down = true,
             1 => replica.dies_after = Some(after),
-            2 => replica.held.values_mut().step_by(after + 1).for_each(|copy| *copy = None),
+            2 => {
+                for copy in replica.rows.values_mut().step_by(after + 1) {
+                    *copy = None;
+                }
+            }
             _ => replica.doubtful = Slot::all().step_by(after + 2).collect(),
         }
-        let (found, prefixes, strict) = world.all(&question).unwrap();
-        prop_assert_eq!((found, prefixes), world.model(&question));
+
+        let (found, prefixes, strict) = world.all(&request).unwrap();
+        prop_assert_eq!((found, prefixes), world.model(&request));
         prop_assert!(strict);
     }
 }
@@ -326,25 +342,25 @@ fn one_key(name: &str, versions: &[(bool, u8, u8)]) -> Keys {
 }
 
 #[test]
-fn key_that_is_deleted_again_is_not_listed_beside_doubtful_slots() {
+fn key_that_is_deleted_again_is_not_listed_despite_doubtful_slots() {
     let keys = one_key("ab", &[(false, 0, 0), (true, 0, 2), (false, 128, 0)]);
     let mut world = world(3, 3, keys, Vec::new());
     world.replicas.get_mut(&NodeNum(1)).unwrap().doubtful = Slot::all().step_by(2).collect();
-    assert_eq!(world.all(&question("a", "", 1)), Ok((vec![], vec![], true)));
+    assert_eq!(world.all(&request("a", "", 1)), Ok((vec![], vec![], true)));
 }
 
 #[test]
 fn key_that_is_deleted_again_is_not_listed_if_a_replica_has_its_value() {
     let keys = one_key("b//", &[(false, 0, 0), (true, 20, 2), (false, 21, 0)]);
     let mut world = world(3, 3, keys, Vec::new());
-    assert_eq!(world.all(&question("b", "", 1)), Ok((vec![], vec![], true)));
+    assert_eq!(world.all(&request("b", "", 1)), Ok((vec![], vec![], true)));
 }
 
 #[test]
 fn page_has_its_key_or_is_not_strict_when_two_sources_time_out() {
     let order = vec![47, 7, 1, 1, 110, 216, 3, 128, 255, 239];
     let mut world = world(5, 3, one_key("/aa", &[(true, 0, 2)]), order);
-    let (found, _, strict) = world.all(&question("", "", 1)).unwrap();
+    let (found, _, strict) = world.all(&request("", "", 1)).unwrap();
     assert!(found == [key("/aa")] || !strict, "{found:?}");
 }
 
@@ -355,13 +371,15 @@ fn names(count: usize) -> Keys {
 #[test]
 fn page_sends_each_node_at_most_one_scan() {
     let mut world = world(3, 2, names(2000), Vec::new());
-    let page = world.page(question("", "", 100)).unwrap();
+
+    let page = world.page(request("", "", 100)).unwrap();
     assert_eq!((page.items.len(), page.strict), (100, true));
     assert_eq!(world.scans, 3);
     world.scans = 0;
+
     // With three copies, two nodes have every slot.
     let mut three = self::world(3, 3, names(100), Vec::new());
-    assert_eq!(three.page(question("", "", 100)).unwrap().next, None);
+    assert_eq!(three.page(request("", "", 100)).unwrap().next, None);
     assert_eq!(three.scans, 2);
 }
 
@@ -369,18 +387,20 @@ fn page_sends_each_node_at_most_one_scan() {
 fn page_includes_hints_of_fallbacks_but_is_not_strict() {
     let mut world = world(3, 2, names(50), Vec::new());
     world.replicas.get_mut(&NodeNum(2)).unwrap().down = true;
+
     // The fallbacks have hints of the writes since the home replica went down.
     let ring = Arc::clone(&world.ring);
     let hinted: Vec<Key> = (0..200).map(|n| key(&format!("h{n:03}"))).collect();
     for key in &hinted {
         let placement = ring.placement(ring.token(key).slot());
-        let keepers = placement.home_replicas().into_iter().chain(placement.fallbacks.clone());
-        for node in keepers.filter(|node| *node != NodeNum(2)).take(2) {
-            world.replicas.get_mut(&node).unwrap().held.insert(key.clone(), Some(outline(5, true)));
+        let holders = placement.home_replicas().into_iter().chain(placement.fallbacks.clone());
+        for node in holders.filter(|node| *node != NodeNum(2)).take(2) {
+            world.replicas.get_mut(&node).unwrap().rows.insert(key.clone(), Some(outline(5, true)));
         }
         world.truth.insert(key.clone(), outline(5, true));
     }
-    let (found, _, strict) = world.all(&question("h", "", 30)).unwrap();
+
+    let (found, _, strict) = world.all(&request("h", "", 30)).unwrap();
     assert_eq!((found, strict), (hinted, false));
 }
 
@@ -389,41 +409,47 @@ fn unreachable_slots_fail_the_page_or_are_listed_as_missing() {
     let mut world = world(3, 2, names(200), Vec::new());
     world.replicas.get_mut(&NodeNum(2)).unwrap().down = true;
     world.replicas.get_mut(&NodeNum(3)).unwrap().down = true;
-    assert_eq!(world.page(question("", "", 10)).unwrap_err().len(), 256);
-    let alone = ListRequest { partial: true, ..question("", "", 1000) };
+
+    assert_eq!(world.page(request("", "", 10)).unwrap_err().len(), 256);
+    let alone = ListRequest { partial: true, ..request("", "", 1000) };
     let page = world.page(alone).unwrap();
     assert_eq!((page.items.len(), page.missing.count(), page.next), (0, 256, None));
+
     // With one copy, only the slots of the reachable node are listed. No node can show that the
     // other slots are empty.
     let mut world = self::world(2, 1, names(200), Vec::new());
     world.replicas.get_mut(&NodeNum(2)).unwrap().dies_after = Some(0);
-    let page = world.page(ListRequest { partial: true, ..question("", "", 1000) }).unwrap();
+    let page = world.page(ListRequest { partial: true, ..request("", "", 1000) }).unwrap();
     assert_eq!((page.missing.count(), page.strict), (128, true));
     assert!((60..140).contains(&page.items.len()), "{}", page.items.len());
 }
 
 #[test]
-fn failed_page_keeps_only_keys_settled_before_the_failure() {
+fn failed_page_keeps_only_keys_listed_before_the_failure() {
     let mut world = world(2, 2, names(3000), Vec::new());
     // One source returns 100 of 1,000 keys and then fails. No other node is left.
     let ring = Arc::clone(&world.ring);
     let mut machine = ListingMachine::new(
-        question("", "", 1000),
+        request("", "", 1000),
         ClusterHealthView::new(NodeNum(1)).into(),
         ring,
         Hlc::from_ms(NOW),
     );
-    let asks = machine.start(&|_| Reachability::Reachable);
-    let first = world.answer(&asks[0]).unwrap();
-    machine.on_answer(asks[0].number, Ok(first), &|_| Reachability::Reachable);
-    let mut short = asks[1].clone();
+
+    let scans = machine.start(&|_| Reachability::Reachable);
+    let first = world.reply(&scans[0]).unwrap();
+    machine.on_answer(scans[0].number, Ok(first), &|_| Reachability::Reachable);
+
+    let mut short = scans[1].clone();
     short.scan.limit = 100;
-    let short_page = world.answer(&short).unwrap();
-    let more = machine.on_answer(asks[1].number, Ok(short_page), &|_| Reachability::Reachable);
+    let short_page = world.reply(&short).unwrap();
+    let more = machine.on_answer(scans[1].number, Ok(short_page), &|_| Reachability::Reachable);
     assert_eq!((machine.state(), more.len()), (ListingState::Waiting, 1));
+
     machine.on_answer(more[0].number, Err("gone".into()), &|_| Reachability::Reachable);
     assert_eq!(machine.state(), ListingState::Failed);
     assert!(machine.has_advanced());
+
     let page = machine.into_page();
     assert_eq!((page.items.len(), page.next.as_deref()), (100, Some(&b"k0099\0"[..])));
 }
@@ -434,9 +460,11 @@ fn deleted_keys_make_no_common_prefix_despite_a_stale_copy() {
     keys.extend((0..300).map(|n| (format!("a/{n:03}"), vec![(true, 0, 9), (false, 1, 9)])));
     keys.insert("b/1".to_owned(), vec![(true, 0, 9)]);
     let mut world = world(3, 3, keys, Vec::new());
-    let page = world.page(question("", "/", 10)).unwrap();
+
+    let page = world.page(request("", "/", 10)).unwrap();
     assert_eq!(page.common_prefixes, [Bytes::from_static(b"b/")]);
-    assert!(page.items.is_empty() && page.next.is_none());
+    assert!(page.items.is_empty());
+    assert!(page.next.is_none());
     assert!(
         world.scans < 30,
         "{} scans, but each scan returns more of the doubtful keys",
@@ -448,18 +476,18 @@ fn deleted_keys_make_no_common_prefix_despite_a_stale_copy() {
 fn page_stops_after_its_limit_of_examined_keys() {
     let expired = (0..12_000).map(|n| (format!("k{n:05}"), vec![(true, 0, 0)])).collect::<Keys>();
     let mut world = world(1, 1, expired, Vec::new());
-    let page = world.page(question("", "", 10)).unwrap();
+
+    let page = world.page(request("", "", 10)).unwrap();
     assert!(page.items.is_empty());
     assert_eq!(page.next.as_deref(), Some(&b"k09999\0"[..]));
-    assert_eq!(world.all(&question("", "", 10)).unwrap().0, Vec::new());
+    assert_eq!(world.all(&request("", "", 10)).unwrap().0, Vec::new());
 }
 
 #[test]
 fn page_after_the_prefix_is_empty_without_a_scan() {
     let mut world = world(3, 2, names(20), Vec::new());
-    let page = world
-        .page(ListRequest { from: Bytes::from_static(b"z"), ..question("k", "", 10) })
-        .unwrap();
+    let page =
+        world.page(ListRequest { from: Bytes::from_static(b"z"), ..request("k", "", 10) }).unwrap();
     assert_eq!((page.items.len(), page.next, world.scans), (0, None, 0));
 }
 
@@ -468,47 +496,61 @@ fn listing_of_moving_slots_needs_both_write_sets() {
     // With one copy, each slot has one previous and one new replica. The new one has no data yet.
     let mut world = world(3, 1, names(30), vec![]);
     world.ring = moving(3, 1);
-    let (keys, _, strict) = world.all(&question("", "", 100)).unwrap();
+    let (keys, _, strict) = world.all(&request("", "", 100)).unwrap();
     assert_eq!((keys.len(), strict), (30, true), "each key is on its previous replica");
+
     // The new replica may have a newer copy than the previous one.
-    let two = key("k00");
-    let token = world.ring.token(&two);
+    let deleted_key = key("k00");
+    let token = world.ring.token(&deleted_key);
     let after = world.ring.topology().home_replicas(token.slot())[0];
-    world.replicas.get_mut(&after).unwrap().held.insert(two.clone(), Some(outline(9, false)));
-    world.truth.insert(two.clone(), outline(9, false));
+    world
+        .replicas
+        .get_mut(&after)
+        .unwrap()
+        .rows
+        .insert(deleted_key.clone(), Some(outline(9, false)));
+    world.truth.insert(deleted_key.clone(), outline(9, false));
     assert!(
-        !world.all(&question("", "", 100)).unwrap().0.contains(&two),
+        !world.all(&request("", "", 100)).unwrap().0.contains(&deleted_key),
         "the newer copy of both replicas counts"
     );
+
     // One of the two replicas is not enough.
     world.replicas.get_mut(&after).unwrap().down = true;
-    let lost = world.all(&question("", "", 100)).unwrap_err();
+    let lost = world.all(&request("", "", 100)).unwrap_err();
     assert!(lost.contains(&token.slot()));
 }
 
 #[test]
-fn page_keeps_settled_keys_after_a_topology_change() {
+fn page_keeps_listed_keys_after_a_topology_change() {
     let mut world = world(3, 1, names(30), vec![]);
-    let yes = |_| Reachability::Reachable;
+    let all_reachable = |_| Reachability::Reachable;
     let mut machine = ListingMachine::new(
-        question("", "", 30),
+        request("", "", 30),
         ClusterHealthView::new(NodeNum(1)).into(),
         Arc::clone(&world.ring),
         Hlc::from_ms(NOW),
     );
-    for ask in machine.start(&yes) {
+
+    for to_send in machine.start(&all_reachable) {
         // The limit is so small that no reply has all keys.
-        let few = ScanToSend { scan: ScanRequest { limit: 6, ..ask.scan.clone() }, ..ask };
-        machine.on_answer(few.number, world.answer(&few), &yes);
+        let few = ScanToSend { scan: ScanRequest { limit: 6, ..to_send.scan.clone() }, ..to_send };
+        machine.on_answer(few.number, world.reply(&few), &all_reachable);
     }
-    assert!(machine.has_advanced() && machine.state() == ListingState::Waiting);
+    assert!(machine.has_advanced());
+    assert!(machine.state() == ListingState::Waiting);
+
     world.ring = moving(3, 1);
-    let mut under_way = machine.restart(Arc::clone(&world.ring), &yes);
-    assert!(under_way.iter().all(|ask| ask.scan.from > Bytes::new()), "not from the beginning");
+    let mut in_flight = machine.restart(Arc::clone(&world.ring), &all_reachable);
+    assert!(
+        in_flight.iter().all(|to_send| to_send.scan.from > Bytes::new()),
+        "not from the beginning"
+    );
     while machine.state() == ListingState::Waiting {
-        let ask = under_way.pop().unwrap();
-        under_way.extend(machine.on_answer(ask.number, world.answer(&ask), &yes));
+        let to_send = in_flight.pop().unwrap();
+        in_flight.extend(machine.on_answer(to_send.number, world.reply(&to_send), &all_reachable));
     }
+
     let listed: Vec<Key> = machine.into_page().items.into_iter().map(|item| item.key).collect();
     assert_eq!(listed, world.truth.keys().cloned().collect::<Vec<_>>(), "each key once, in order");
 }
