@@ -1,16 +1,17 @@
-//! The cursor of a watch. Its bytes let a client resume the watch at any member.
+//! Watch cursors, which let a client resume a watch on any member.
 
 use a3_types::{Epoch, LogPosition, NodeNum};
+use bytes::Buf;
 
-/// The format of the bytes. Cursors of other formats are rejected.
+/// The version of the encoding. Cursors in any other format are rejected.
 const FORMAT: u8 = 1;
-/// The length of format, cluster and epoch.
-const HEAD_BYTES: usize = 1 + 4 + 8;
-/// The length of a node and its log position.
-const PLACE_BYTES: usize = 2 + 8 + 8;
+/// The header consists of the format, the cluster digest and the epoch.
+const HEADER_BYTES: usize = 1 + 4 + 8;
+/// Each entry consists of a node number and a position in that node's log.
+const ENTRY_BYTES: usize = 2 + 8 + 8;
 
-/// The point up to which a watch has reported all changes: a log position of each member that
-/// covers.
+/// The point up to which a watch has reported all changes. It holds a position in each log that the
+/// watch has followed without a gap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
     /// Identifies the cluster: [`ClusterId::digest`](a3_types::ClusterId::digest).
@@ -21,52 +22,58 @@ pub struct Cursor {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the bytes are not a cursor of a watch")]
+#[error("not a valid watch cursor")]
 pub struct CursorError;
 
 impl Cursor {
-    /// Whether this cursor is at least as far as another one, in each of its logs.
+    /// Whether this cursor has reached or passed every log position in `other`.
     pub fn has_passed(&self, other: &Self) -> bool {
         other.places.iter().all(|(node, theirs)| {
-            let ours = self.places.iter().find(|(one, _)| one == node);
+            let ours = self.places.iter().find(|(member, _)| member == node);
             ours.is_some_and(|(_, ours)| ours.boot == theirs.boot && ours.seq >= theirs.seq)
         })
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HEAD_BYTES + self.places.len() * PLACE_BYTES);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + self.places.len() * ENTRY_BYTES);
         bytes.push(FORMAT);
         bytes.extend(self.cluster.to_be_bytes());
         bytes.extend(self.epoch.0.to_be_bytes());
-        for (node, at) in &self.places {
+
+        for (node, position) in &self.places {
             bytes.extend(node.0.to_be_bytes());
-            bytes.extend(at.boot.to_be_bytes());
-            bytes.extend(at.seq.to_be_bytes());
+            bytes.extend(position.boot.to_be_bytes());
+            bytes.extend(position.seq.to_be_bytes());
         }
         bytes
     }
 
-    /// Reads the bytes of [`Self::to_bytes`].
+    /// Parses the output of [`Self::to_bytes`].
     ///
     /// # Errors
-    /// The bytes are no cursor of this format.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, CursorError> {
-        let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(CursorError)?;
-        let [format, cluster @ .., e0, e1, e2, e3, e4, e5, e6, e7] = *head;
-        let (places, left) = rest.as_chunks::<PLACE_BYTES>();
-        let places: Vec<_> = places.iter().map(place).collect();
-        if format != FORMAT || !left.is_empty() || !places.is_sorted_by(|(a, _), (b, _)| a < b) {
+    /// Fails if the cursor is malformed or uses a different format.
+    pub fn from_bytes(mut bytes: &[u8]) -> Result<Self, CursorError> {
+        // Check the length up front, so that none of the reads below can run out of input.
+        let body_bytes = bytes.len().checked_sub(HEADER_BYTES).ok_or(CursorError)?;
+        if !body_bytes.is_multiple_of(ENTRY_BYTES) || bytes.get_u8() != FORMAT {
             return Err(CursorError);
         }
-        let epoch = Epoch(u64::from_be_bytes([e0, e1, e2, e3, e4, e5, e6, e7]));
-        Ok(Self { cluster: u32::from_be_bytes(cluster), epoch, places })
-    }
-}
+        let cluster = bytes.get_u32();
+        let epoch = Epoch(bytes.get_u64());
 
-fn place(bytes: &[u8; PLACE_BYTES]) -> (NodeNum, LogPosition) {
-    let [n0, n1, b0, b1, b2, b3, b4, b5, b6, b7, seq @ ..] = *bytes;
-    let boot = u64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7]);
-    (NodeNum(u16::from_be_bytes([n0, n1])), LogPosition { boot, seq: u64::from_be_bytes(seq) })
+        let mut places = Vec::with_capacity(body_bytes / ENTRY_BYTES);
+        while bytes.has_remaining() {
+            let node = NodeNum(bytes.get_u16());
+            let boot = bytes.get_u64();
+            let seq = bytes.get_u64();
+            places.push((node, LogPosition { boot, seq }));
+        }
+        if !places.is_sorted_by(|(a, _), (b, _)| a < b) {
+            return Err(CursorError);
+        }
+
+        Ok(Self { cluster, epoch, places })
+    }
 }
 
 #[cfg(test)]
@@ -88,6 +95,7 @@ mod tests {
                 .collect();
             let cursor = Cursor { cluster, epoch: Epoch(epoch), places };
             let bytes = cursor.to_bytes();
+
             prop_assert_eq!(Cursor::from_bytes(&bytes[..bytes.len() - 1]), Err(CursorError));
             prop_assert_eq!(Cursor::from_bytes(&[&bytes[..], &[0]].concat()), Err(CursorError));
             prop_assert_eq!(Cursor::from_bytes(&bytes), Ok(cursor));

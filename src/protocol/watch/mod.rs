@@ -1,6 +1,6 @@
-//! One stream of changes from the logs of all replicas, without a gap.
+//! Merges the change logs of all replicas into a single stream without gaps.
 //!
-//! Each replica keeps its latest changes in a log, and loses this log at a restart. The state
+//! Each replica keeps its latest changes in a log, which is lost when it restarts. The state
 //! machine follows the logs of the members that own the watched slots. It reports a version of a
 //! key if it is newer than the last one that it reported.
 //!
@@ -11,48 +11,48 @@
 //!
 //! Such a write is in the logs of a majority of the key's home replicas. A slot is *covered* while
 //! `RF - majority + 1` of these logs are followed without a gap, because every majority then
-//! includes one of them. A watch ends when one of its slots is not covered any more.
+//! includes one of them. A watch ends as soon as one of its slots is no longer covered.
 //!
-//! **Weaker writes.** A write may have fewer acknowledgements, at `one` or with a counted hint. The
-//! replicas that have it report it, and so do those that get it later by handoff or repair. A watch
-//! misses such a write without notice only after two restarts. First its only replica restarts and
-//! covers again. Then the next replica that gets the write restarts before it reports the change.
+//! **Weaker writes.** A write at level `one` or with a counted hint may reach fewer replicas. Those
+//! replicas report it, as do the ones that receive it later through handoff or repair. It takes two
+//! restarts for a watch to miss such a write silently: its only replica must restart and be trusted
+//! again, and then the next replica to receive the write must restart before reporting it.
 //!
 //! **Restarts.** A restarted member is followed from the end of its new log. Its old log may have
-//! had changes that the watch has not seen. So the member covers a slot again only after the slot's
-//! other home replicas have reported all their changes. They must be asked at least
-//! [`IN_FLIGHT_MS`] after the restart was noticed, because a lost write may still be on its way to
-//! them. An unreachable member keeps its log position and continues to cover. When it returns, its
-//! log is either continued or found to be lost.
+//! held changes that the watch never saw, so the member counts toward coverage again only after the
+//! slot's other home replicas have reported all of their changes. They must be polled at least
+//! [`IN_FLIGHT_MS`] after the restart was noticed, because a write may still be on its way to them.
 //!
-//! **Silence.** A member that does not reply reports nothing, though it covers. So a watch
-//! continues only while the members that reply cover its slots by themselves.
+//! **Unreachable members.** An unreachable member keeps its log position, and still counts toward
+//! coverage. When it returns, its log either continues or turns out to be lost. However, it reports
+//! nothing in the meantime, so the watch runs only while the remaining members cover every slot.
 //!
-//! **Topology changes.** A slot that moves has two write sets, and the previous one alone covers
-//! it. Every acknowledged write has a majority there, even if its coordinator does not know of the
-//! change. Changes from the new replicas are not reported, because most of them are old writes from
-//! the catch-up.
+//! **Topology changes.** A moving slot has two write sets, and only the old one counts toward
+//! coverage. Every acknowledged write reaches a majority of that set, even if its coordinator is
+//! unaware of the change. Changes from the new replicas are not reported, because most of them are
+//! old writes from the catch-up.
 //!
-//! A watch continues in the next epoch if the same instances of the same members cover all its
-//! slots. This is so when a change starts or is aborted, and when a change does not concern these
-//! slots. If a slot has moved or an epoch was skipped, the watch ends. A cursor is valid in its own
-//! epoch. It is also valid in the next epoch if a change started there, because only this topology
-//! still has the previous write sets.
+//! A watch carries over into the next epoch if the same instances cover all of its slots. That is
+//! the case when a change starts, is aborted, or affects only other slots. If a slot has moved or
+//! an epoch was skipped, the watch ends. A cursor is valid in its own epoch. It is also valid in
+//! the next one if that epoch starts a change, because only then are the old write sets known.
 //!
-//! **Shared feeds.** The watches of a node can share one watch of all keys, its *feed*. A watch
-//! first subscribes to the feed, and then reads the logs to their ends. It has then reported all
-//! that the feed had reported before, and can rely on the feed from there on. The feed leaves out
-//! a further copy of a change only for the watches that had subscribed when it reported the first.
-//! The others get the newest change of that key, once, so that versions never descend.
+//! **Shared feeds.** The watches on a node can share a single watch of all keys, called the *feed*.
+//! A new watch first subscribes to the feed, and then reads the logs to the end. At that point it
+//! has seen everything that the feed reported earlier, and can rely on the feed alone. When another
+//! replica reports the same change, the feed suppresses the duplicate only for watches that were
+//! subscribed the first time. The others receive the key's newest change once, so that versions
+//! never go backward.
 //!
 //! Invariants:
-//! - The versions of one key are reported in ascending order while `ReportedVersions` has the
-//!   key. It has the last keys that fit into [`REPORTED_BYTES_MAX`]. An older change, from a
-//!   member that was unreachable, may be reported again.
-//! - A cursor has positions only of members that cover, and all changes before them were reported.
+//! - A key's versions are reported in ascending order for as long as [`ReportedVersions`] remembers
+//!   the key, which is limited by [`REPORTED_BYTES_MAX`]. After that, a member that was unreachable
+//!   may cause an older change to be reported again.
+//! - A cursor contains only logs that count toward coverage, and every change before its positions
+//!   has been reported.
 //!
-//! Caveat: a write may take longer than [`IN_FLIGHT_MS`] from one replica to another. If the first
-//! one restarts meanwhile and the second one afterwards, the watch may miss the write.
+//! Caveat: a write may reach one replica more than [`IN_FLIGHT_MS`] before another. If the first
+//! replica restarts in between and the second one afterwards, the watch may miss the write.
 
 mod cursor;
 mod reported;
@@ -70,34 +70,34 @@ use super::topology::consensus;
 use super::topology::ring::{Ring, WriteSet};
 pub use reported::{REPORTED_BYTES_MAX, ReportedVersions};
 
-/// The maximum time in milliseconds that a stored write takes to the other replicas. After it, the
-/// write has arrived or is lost.
+/// Once one replica has stored a write, it is assumed to reach the others within this time or
+/// never.
 pub const IN_FLIGHT_MS: u64 = 5_000;
 
-/// The reason why a watch cannot continue: it may have missed a change. The client must read the
-/// keys and start a new watch.
+/// Why a watch may have missed a change and cannot continue. The client must reread the keys and
+/// start a new watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchGone {
     /// The replicas of this slot have dropped changes that the watch has not seen.
     #[error("the replicas no longer remember all changes since the cursor (slot {0})")]
     Forgotten(Slot),
-    /// Other members or instances own the watched slots.
+    /// The watched slots may now belong to different members or instances.
     #[error("the topology changed from epoch {from} to {to} since the cursor")]
     Epoch { from: Epoch, to: Epoch },
     #[error("the cursor belongs to another cluster")]
     Foreign,
 }
 
-/// The position of the watch in the log of one member.
+/// How far the watch has read one member's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum FollowState {
     /// The position of the member's log is not known yet.
     #[default]
     Unknown,
     /// All changes up to this position were reported.
-    Followed(LogPosition),
-    /// The member has a new log. All its changes up to `at` were reported.
-    Joining {
+    Following(LogPosition),
+    /// The log has a gap, for example after a restart. Changes from there to `at` were reported.
+    Recovering {
         at: LogPosition,
         since_ms: u64,
         /// The members whose logs must still be read to the end.
@@ -107,13 +107,26 @@ enum FollowState {
 
 #[derive(Clone, Debug, Default)]
 struct FollowedLog {
-    tail: FollowState,
+    state: FollowState,
     /// The member has replied since the watch began.
-    replied: bool,
-    /// When the last request was sent whose reply reached the end of the log.
+    has_replied: bool,
+    /// When we sent the latest request whose reply reached the end of the log.
     read_to_end_ms: Option<u64>,
     /// When the last reply with changes arrived.
-    changed_ms: Option<u64>,
+    last_change_ms: Option<u64>,
+}
+
+impl FollowedLog {
+    /// Whether this log has no gap, or the slot's other `homes` have made up for it.
+    fn is_gapless_for(&self, homes: &[NodeNum]) -> bool {
+        match &self.state {
+            FollowState::Unknown => false,
+            FollowState::Following(_) => true,
+            FollowState::Recovering { waiting_for, .. } => {
+                homes.iter().all(|home| !waiting_for.contains(home))
+            }
+        }
+    }
 }
 
 /// The state of one watch.
@@ -123,18 +136,18 @@ pub struct WatchMachine {
     slots: SlotSet,
     members: BTreeMap<NodeNum, FollowedLog>,
     reported: ReportedVersions,
-    /// For a feed: see [`Self::take_repeats`].
-    repeats: Option<Vec<(KeyChange, u64)>>,
+    /// The changes for [`Self::take_repeats`], or `None` if this watch is not a feed.
+    duplicates: Option<Vec<(KeyChange, u64)>>,
     /// The watch resumed from a cursor.
     has_cursor: bool,
     active: bool,
 }
 
 impl WatchMachine {
-    /// Creates a watch of the keys in these slots, from now on or from a cursor.
+    /// Starts watching these slots, either from now on or from a cursor.
     ///
     /// # Errors
-    /// The watch cannot resume from this cursor.
+    /// Fails if the cursor is from another cluster or epoch, or does not cover every slot.
     pub fn new(
         ring: Arc<Ring>,
         slots: SlotSet,
@@ -145,23 +158,26 @@ impl WatchMachine {
             if cursor.cluster != topology.cluster_id.digest() {
                 return Err(WatchGone::Foreign);
             }
-            if cursor.epoch != topology.epoch && !begins_after(topology, cursor.epoch) {
+            if cursor.epoch != topology.epoch && !starts_change_after(topology, cursor.epoch) {
                 return Err(WatchGone::Epoch { from: cursor.epoch, to: topology.epoch });
             }
         }
-        let followed = slots.iter().flat_map(|slot| covering(&ring, slot));
+
+        let followed = slots.iter().flat_map(|slot| covering_replicas(&ring, slot));
         let mut members: BTreeMap<NodeNum, FollowedLog> =
             followed.map(|node| (*node, FollowedLog::default())).collect();
         for (node, at) in cursor.iter().flat_map(|cursor| &cursor.places) {
             if let Some(member) = members.get_mut(node) {
-                member.tail = FollowState::Followed(*at);
+                member.state = FollowState::Following(*at);
             }
         }
-        let (reported, has_cursor) = (ReportedVersions::default(), cursor.is_some());
+
+        let has_cursor = cursor.is_some();
+        let reported = ReportedVersions::default();
         let watch =
-            Self { ring, slots, members, reported, repeats: None, has_cursor, active: false };
+            Self { ring, slots, members, reported, duplicates: None, has_cursor, active: false };
         if has_cursor {
-            watch.check(|_| true)?;
+            watch.check_coverage(|_| true)?;
         }
         Ok(watch)
     }
@@ -178,38 +194,42 @@ impl WatchMachine {
     /// Continues the watch under a newer topology.
     ///
     /// # Errors
-    /// The watch cannot continue under this topology.
+    /// Fails if an epoch was skipped, or if a watched slot now has different replicas.
     pub fn move_to(&mut self, ring: Arc<Ring>) -> Result<(), WatchGone> {
-        let (from, to) = (self.ring.epoch(), ring.epoch());
         let replaced = consensus::replaced_members(self.ring.topology(), ring.topology());
-        let same = |slot: Slot| {
-            let (before, now) = (covering(&self.ring, slot), covering(&ring, slot));
+        let has_same_replicas = |slot: Slot| {
+            let before = covering_replicas(&self.ring, slot);
+            let now = covering_replicas(&ring, slot);
             before.len() == now.len()
                 && before.iter().all(|node| now.contains(node) && !replaced.contains(node))
         };
-        if to.0 != from.0 + 1 || !self.slots.iter().all(same) {
+
+        let from = self.ring.epoch();
+        let to = ring.epoch();
+        if to.0 != from.0 + 1 || !self.slots.iter().all(has_same_replicas) {
             return Err(WatchGone::Epoch { from, to });
         }
+
         self.ring = ring;
         Ok(())
     }
 
-    /// Returns the log position after which a member is asked for changes.
+    /// Returns the position from which to continue reading a member's log.
     pub fn place(&self, node: NodeNum) -> Option<LogPosition> {
-        match self.members.get(&node)?.tail {
+        match self.members.get(&node)?.state {
             FollowState::Unknown => None,
-            FollowState::Followed(at) | FollowState::Joining { at, .. } => Some(at),
+            FollowState::Following(at) | FollowState::Recovering { at, .. } => Some(at),
         }
     }
 
-    /// Whether the watch can be activated: members that replied cover every slot.
+    /// Whether the members that have replied cover every slot, so that the watch can be activated.
     pub fn is_covered(&self) -> bool {
         self.uncovered().is_empty()
     }
 
     /// Whether some member has not replied yet.
     pub fn has_pending_members(&self) -> bool {
-        self.members.values().any(|member| !member.replied)
+        self.members.values().any(|member| !member.has_replied)
     }
 
     /// Activates the watch. From now on, its guarantee holds.
@@ -217,30 +237,35 @@ impl WatchMachine {
         self.active = true;
     }
 
-    /// Returns the slots that the members that replied do not cover.
+    /// Returns the slots for which too few members have replied.
     pub fn uncovered(&self) -> SlotSet {
-        self.slots.iter().filter(|slot| !self.covers(*slot, |_, member| member.replied)).collect()
+        self.slots
+            .iter()
+            .filter(|slot| !self.covers(*slot, |_, member| member.has_replied))
+            .collect()
     }
 
-    /// Whether these members alone report every strict write.
+    /// Whether the responsive members alone are enough to report every strict write.
     ///
     /// # Errors
-    /// They are enough for a new watch, but some have lost changes that only the others could
-    /// report. No member could resume this watch, perhaps for ever.
-    pub fn can_continue_with(&self, replies: impl Fn(NodeNum) -> bool) -> Result<bool, WatchGone> {
-        let are_enough = |slot| self.ring.placement(slot).is_covered_by(&replies);
+    /// Fails if they would be enough for a new watch, but have lost changes that only the silent
+    /// members could report. Resuming on another node would not help, and might never succeed.
+    pub fn can_continue_with(
+        &self,
+        is_responsive: impl Fn(NodeNum) -> bool,
+    ) -> Result<bool, WatchGone> {
+        let are_enough = |slot| self.ring.placement(slot).is_covered_by(&is_responsive);
         if !self.slots.iter().all(are_enough) {
             return Ok(false);
         }
-        self.check(replies).map(|()| true)
+        self.check_coverage(is_responsive).map(|()| true)
     }
 
-    /// Handles a member's reply to a request for the changes after its position. Returns the
-    /// changes to report. The request was sent at `sent_ms`. Both times are milliseconds of one
-    /// clock that never goes back.
+    /// Handles a page from a member's log, and returns the changes to report. `sent_ms` is when the
+    /// page was requested. Both times must come from the same monotonic clock.
     ///
     /// # Errors
-    /// The watch may have missed a change.
+    /// Fails if the log has a gap that the other members cannot cover.
     pub fn on_page(
         &mut self,
         node: NodeNum,
@@ -249,87 +274,100 @@ impl WatchMachine {
     ) -> Result<Vec<KeyChange>, WatchGone> {
         let others: BTreeSet<NodeNum> =
             self.known_members().filter(|other| *other != node).collect();
-        let starts = !self.active && !self.has_cursor;
+        let is_starting = !self.active && !self.has_cursor;
         let Some(member) = self.members.get_mut(&node) else { return Ok(Vec::new()) };
-        member.replied = true;
-        member.changed_ms = (!page.changes.is_empty()).then_some(now_ms).or(member.changed_ms);
-        if page.reaches && !page.more {
+
+        let is_at_end = page.reaches && !page.more;
+        member.has_replied = true;
+        if !page.changes.is_empty() {
+            member.last_change_ms = Some(now_ms);
+        }
+        if is_at_end {
             member.read_to_end_ms = Some(sent_ms);
         }
-        let tail = match (&member.tail, page.reaches) {
-            (FollowState::Joining { since_ms, waiting_for, .. }, true) => FollowState::Joining {
-                at: page.at,
-                since_ms: *since_ms,
-                waiting_for: waiting_for.clone(),
-            },
-            (_, true) => FollowState::Followed(page.at),
-            (FollowState::Unknown, false) if starts => FollowState::Followed(page.at),
-            (_, false) => {
-                FollowState::Joining { at: page.at, since_ms: now_ms, waiting_for: others }
+
+        // A page that does not reach back to our position leaves a gap, unless it is the first page
+        // of a new watch.
+        match &mut member.state {
+            FollowState::Recovering { at, .. } if page.reaches => *at = page.at,
+            state if page.reaches || (is_starting && *state == FollowState::Unknown) => {
+                *state = FollowState::Following(page.at);
             }
-        };
-        member.tail = tail;
-        if !page.reaches && !starts {
-            // Only other members can report the changes that this one lost.
-            self.check(|one| one != node)?;
+            state => {
+                *state =
+                    FollowState::Recovering { at: page.at, since_ms: now_ms, waiting_for: others };
+            }
         }
-        if page.reaches && !page.more {
+        if !page.reaches && !is_starting {
+            // Only other members can report the changes that this one lost.
+            self.check_coverage(|other| other != node)?;
+        }
+
+        if is_at_end {
             self.on_end_of_log(node, sent_ms);
         }
-        let is_reported = |change: &KeyChange| {
+        Ok(self.record_changes(node, page.changes))
+    }
+
+    /// Records the changes from a member's log, and returns those that have not been reported yet.
+    fn record_changes(&mut self, node: NodeNum, changes: Vec<KeyChange>) -> Vec<KeyChange> {
+        let mut new_changes = Vec::new();
+        for change in changes {
+            // A member that is gaining a slot mostly logs old writes as it catches up.
             let slot = self.ring.token(&change.key).slot();
-            covering(&self.ring, slot).contains(&node) || !self.ring.placement(slot).is_home(node)
-        };
-        let mut news = Vec::new();
-        for change in page.changes.into_iter().filter(is_reported) {
+            if self.ring.placement(slot).is_home(node)
+                && !covering_replicas(&self.ring, slot).contains(&node)
+            {
+                continue;
+            }
+
             if self.reported.record_if_new(&change) {
-                news.push(change);
-            } else if let Some(repeats) = &mut self.repeats {
-                repeats.extend(self.reported.repeat(&change.key));
+                new_changes.push(change);
+            } else if let Some(duplicates) = &mut self.duplicates {
+                duplicates.extend(self.reported.report_again(&change.key));
             }
         }
-        Ok(news)
+        new_changes
     }
 
-    /// Makes this the state machine of a feed.
+    /// Turns this watch into a feed, which must collect duplicates for [`Self::take_repeats`].
     pub fn keep_repeats(&mut self) {
-        self.repeats = Some(Vec::new());
+        self.duplicates = Some(Vec::new());
     }
 
-    /// For each change that a feed has left out since the last call, returns the newest change of
-    /// its key, and the number of the last report of that change.
+    /// Returns one entry for each duplicate that the feed has suppressed since the last call: the
+    /// key's newest change, and the sequence number under which it was last reported.
     pub fn take_repeats(&mut self) -> Vec<(KeyChange, u64)> {
-        self.repeats.as_mut().map(std::mem::take).unwrap_or_default()
+        self.duplicates.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Returns the number of the last report.
+    /// Returns the sequence number of the most recently reported change.
     pub fn reports(&self) -> u64 {
-        self.reported.count()
+        self.reported.last_sequence()
     }
 
     /// Returns the members that have sent changes within [`IN_FLIGHT_MS`]. Other replicas may not
     /// have these writes yet.
     pub fn busy_members(&self, now_ms: u64) -> Vec<NodeNum> {
         let is_busy =
-            |log: &FollowedLog| log.changed_ms.is_some_and(|at| now_ms < at + IN_FLIGHT_MS);
+            |log: &FollowedLog| log.last_change_ms.is_some_and(|at| now_ms < at + IN_FLIGHT_MS);
         self.members.iter().filter(|(_, log)| is_busy(log)).map(|(node, _)| *node).collect()
     }
 
-    /// Whether this watch has reported all that a feed had reported before `since_ms`. `busy` are
-    /// the [busy members](Self::busy_members) of the feed at that time. The log of another member
-    /// need not be read: the logs that cover its slots have its writes, too.
+    /// Whether this watch has seen everything that the feed had reported before `since_ms`. `busy`
+    /// lists the feed's [busy members](Self::busy_members) at that time. Other members' logs are
+    /// optional, because their writes have also reached the logs that cover their slots.
     pub fn has_caught_up(&self, since_ms: u64, busy: &[NodeNum]) -> bool {
         let is_read = |log: &FollowedLog| log.read_to_end_ms.is_some_and(|at| at > since_ms);
         busy.iter().all(|node| self.members.get(node).is_some_and(is_read))
             && self.slots.iter().all(|slot| self.covers(slot, |_, log| is_read(log)))
     }
 
-    /// Like [`Self::has_caught_up`], by the cursor that the feed had. This needs no further request.
+    /// Like [`Self::has_caught_up`], but compares with the feed's cursor, which saves a request.
     pub fn has_passed(&self, feed: &Cursor, busy: &[NodeNum]) -> bool {
-        busy.iter().all(|node| feed.places.iter().any(|(one, _)| one == node))
-            && self.slots.iter().all(|slot| {
-                self.covers(slot, |node, _| feed.places.iter().any(|(one, _)| *one == node))
-            })
+        let is_in_feed = |node: NodeNum| feed.places.iter().any(|(member, _)| *member == node);
+        busy.iter().all(|node| is_in_feed(*node))
+            && self.slots.iter().all(|slot| self.covers(slot, |node, _| is_in_feed(node)))
             && self.cursor().has_passed(feed)
     }
 
@@ -339,10 +377,11 @@ impl WatchMachine {
 
     /// Returns the cursor from which another watch can resume.
     pub fn cursor(&self) -> Cursor {
-        let followed = |(node, member): (&NodeNum, &FollowedLog)| match member.tail {
-            FollowState::Followed(at) => Some((*node, at)),
+        let followed = |(node, member): (&NodeNum, &FollowedLog)| match member.state {
+            FollowState::Following(at) => Some((*node, at)),
             _ => None,
         };
+
         let topology = self.ring.topology();
         Cursor {
             cluster: topology.cluster_id.digest(),
@@ -352,15 +391,15 @@ impl WatchMachine {
     }
 
     /// Handles a log that was read to its end. Members that restarted at least [`IN_FLIGHT_MS`]
-    /// before the request do not wait for this log any more.
+    /// before the request no longer need to wait for this log.
     fn on_end_of_log(&mut self, node: NodeNum, sent_ms: u64) {
         for member in self.members.values_mut() {
-            if let FollowState::Joining { at, since_ms, waiting_for } = &mut member.tail
+            if let FollowState::Recovering { at, since_ms, waiting_for } = &mut member.state
                 && sent_ms >= *since_ms + IN_FLIGHT_MS
                 && waiting_for.remove(&node)
                 && waiting_for.is_empty()
             {
-                member.tail = FollowState::Followed(*at);
+                member.state = FollowState::Following(*at);
             }
         }
     }
@@ -368,7 +407,7 @@ impl WatchMachine {
     fn known_members(&self) -> impl Iterator<Item = NodeNum> {
         self.members
             .iter()
-            .filter(|(_, member)| member.tail != FollowState::Unknown)
+            .filter(|(_, member)| member.state != FollowState::Unknown)
             .map(|(node, _)| *node)
     }
 
@@ -376,43 +415,35 @@ impl WatchMachine {
     ///
     /// # Errors
     /// Returns the first slot that is not covered.
-    fn check(&self, counts: impl Fn(NodeNum) -> bool) -> Result<(), WatchGone> {
+    fn check_coverage(&self, counts: impl Fn(NodeNum) -> bool) -> Result<(), WatchGone> {
         match self.slots.iter().find(|slot| !self.covers(*slot, |node, _| counts(node))) {
             Some(slot) => Err(WatchGone::Forgotten(slot)),
             None => Ok(()),
         }
     }
 
-    /// Whether enough home replicas of a slot are followed that every majority includes one of
-    /// them.
+    /// Whether every majority of the slot's replicas includes a log that has no gap and `counts`.
     fn covers(&self, slot: Slot, counts: impl Fn(NodeNum, &FollowedLog) -> bool) -> bool {
-        let homes = covering(&self.ring, slot);
-        let follows = |node: &NodeNum| {
-            self.members.get(node).is_some_and(|member| {
-                counts(*node, member)
-                    && match &member.tail {
-                        FollowState::Unknown => false,
-                        FollowState::Followed(_) => true,
-                        FollowState::Joining { waiting_for, .. } => {
-                            homes.iter().all(|home| !waiting_for.contains(home))
-                        }
-                    }
-            })
-        };
-        self.ring.placement(slot).is_covered_by(|node| follows(&node))
+        let homes = covering_replicas(&self.ring, slot);
+        self.ring.placement(slot).is_covered_by(|node| {
+            self.members
+                .get(&node)
+                .is_some_and(|log| counts(node, log) && log.is_gapless_for(homes))
+        })
     }
 }
 
-/// Returns the home replicas whose logs cover a slot. Every acknowledged write has a majority of
-/// them. While the slot moves, these are the previous home replicas.
-fn covering(ring: &Ring, slot: Slot) -> &[NodeNum] {
+/// Returns the home replicas whose logs cover a slot. Every strict write reaches a majority of
+/// them. While the slot is moving, these are its previous replicas.
+fn covering_replicas(ring: &Ring, slot: Slot) -> &[NodeNum] {
     ring.placement(slot).write_sets.first().map_or(&[], WriteSet::as_slice)
 }
 
-/// Whether this topology started a change, directly after that epoch.
-fn begins_after(topology: &Topology, epoch: Epoch) -> bool {
-    let began = topology.moving.as_ref().is_some_and(|moving| moving.since == topology.epoch);
-    began && topology.epoch.0 == epoch.0 + 1
+/// Whether this topology immediately follows `epoch` and starts a change.
+fn starts_change_after(topology: &Topology, epoch: Epoch) -> bool {
+    let starts_change =
+        topology.moving.as_ref().is_some_and(|moving| moving.since == topology.epoch);
+    starts_change && topology.epoch.0 == epoch.0 + 1
 }
 
 // Former names, kept for compatibility.

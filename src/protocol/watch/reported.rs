@@ -1,86 +1,94 @@
-//! The versions that a watch reported lately: the last one for each of the last keys.
+//! Remembers the last version that a watch reported for each recently changed key.
 
 use std::collections::BTreeMap;
 
 use a3_types::{ChangeKind, Key, KeyChange, Version};
 
-/// The maximum memory for all keys, in bytes.
+/// The memory budget for one watch's remembered keys.
 pub const REPORTED_BYTES_MAX: usize = 1536 * 1024;
-/// The memory for one key besides its own bytes, in bytes.
-const KEY_OVERHEAD: usize = 256;
+/// The estimated memory used per key, in addition to the key itself.
+const KEY_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug)]
 struct Report {
     version: Version,
     kind: ChangeKind,
-    /// The numbers of the first and the last report of this version.
-    first: u64,
-    last: u64,
+    /// The sequence numbers under which this version was first and last reported.
+    first_sequence: u64,
+    last_sequence: u64,
 }
 
-/// The filter that keeps the versions of each key in order.
+/// Filters out duplicate and outdated changes, so that each key's versions are reported in order.
 #[derive(Debug, Default)]
 pub struct ReportedVersions {
-    last: BTreeMap<Key, Report>,
-    /// The keys by [`Report::first`].
-    order: BTreeMap<u64, Key>,
-    reports: u64,
+    by_key: BTreeMap<Key, Report>,
+    /// The keys by [`Report::first_sequence`], so that the oldest can be evicted.
+    eviction_order: BTreeMap<u64, Key>,
+    last_sequence: u64,
     bytes: usize,
 }
 
 impl ReportedVersions {
-    /// Returns the number of the last report.
-    pub(super) fn count(&self) -> u64 {
-        self.reports
+    /// Returns the sequence number of the most recently reported change.
+    pub(super) fn last_sequence(&self) -> u64 {
+        self.last_sequence
     }
 
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether neither this version of the key nor a later one was reported.
+    /// Whether the change is newer than anything that has been reported for its key.
     pub fn is_new(&self, change: &KeyChange) -> bool {
-        self.last.get(&change.key).is_none_or(|report| change.version > report.version)
+        self.by_key.get(&change.key).is_none_or(|report| change.version > report.version)
     }
 
-    /// Reports the newest change of a key again. Also returns the number of its previous report.
-    pub(super) fn repeat(&mut self, key: &Key) -> Option<(KeyChange, u64)> {
-        let report = self.last.get_mut(key)?;
-        self.reports += 1;
+    /// Reports a key's newest change again, and returns it with its previous sequence number.
+    pub(super) fn report_again(&mut self, key: &Key) -> Option<(KeyChange, u64)> {
+        let report = self.by_key.get_mut(key)?;
+        self.last_sequence += 1;
         let change = KeyChange { key: key.clone(), version: report.version, kind: report.kind };
-        Some((change, std::mem::replace(&mut report.last, self.reports)))
+        Some((change, std::mem::replace(&mut report.last_sequence, self.last_sequence)))
     }
 
-    /// Records a change, and returns true, if it [is new](Self::is_new).
+    /// Records the change if it [is new](Self::is_new), and returns whether it was.
     pub(super) fn record_if_new(&mut self, change: &KeyChange) -> bool {
-        let known = self.last.get(&change.key);
+        let known = self.by_key.get(&change.key);
         if known.is_some_and(|report| change.version <= report.version) {
             return false;
         }
-        let key = match known.and_then(|report| self.order.remove(&report.first)) {
+
+        let key = match known.and_then(|report| self.eviction_order.remove(&report.first_sequence))
+        {
             Some(key) => key,
             None => {
-                self.bytes += change.key.as_bytes().len() + KEY_OVERHEAD;
+                self.bytes += change.key.as_bytes().len() + KEY_OVERHEAD_BYTES;
                 // Copy the key, because its bytes would keep the whole message in memory.
                 change.key.detached()
             }
         };
-        self.reports += 1;
-        let (KeyChange { version, kind, .. }, number) = (change, self.reports);
-        let report = Report { version: *version, kind: *kind, first: number, last: number };
-        self.last.insert(key.clone(), report);
-        self.order.insert(number, key);
+
+        self.last_sequence += 1;
+        let sequence = self.last_sequence;
+        let report = Report {
+            version: change.version,
+            kind: change.kind,
+            first_sequence: sequence,
+            last_sequence: sequence,
+        };
+        self.by_key.insert(key.clone(), report);
+        self.eviction_order.insert(sequence, key);
         self.shrink_to(REPORTED_BYTES_MAX);
         true
     }
 
-    /// Drops the oldest keys, until the others take at most this many bytes.
+    /// Evicts the oldest keys until at most `bytes` are in use.
     pub fn shrink_to(&mut self, bytes: usize) {
         while self.bytes > bytes
-            && let Some((_, oldest)) = self.order.pop_first()
+            && let Some((_, oldest)) = self.eviction_order.pop_first()
         {
-            self.bytes -= oldest.as_bytes().len() + KEY_OVERHEAD;
-            self.last.remove(&oldest);
+            self.bytes -= oldest.as_bytes().len() + KEY_OVERHEAD_BYTES;
+            self.by_key.remove(&oldest);
         }
     }
 }
@@ -109,23 +117,25 @@ mod tests {
     fn oldest_reported_keys_are_dropped_at_the_memory_limit() {
         let mut reported = ReportedVersions::default();
         let name = |n: usize| format!("k{n}");
-        let room = (0..).find(|n| n * (KEY_OVERHEAD + 5) > REPORTED_BYTES_MAX).unwrap_or(0);
-        for n in 0..room {
+        let capacity =
+            (0..).find(|n| n * (KEY_OVERHEAD_BYTES + 5) > REPORTED_BYTES_MAX).unwrap_or(0);
+        for n in 0..capacity {
             assert!(reported.record_if_new(&change(name(n), 1)));
         }
+
         // The key was reported again, so it is dropped last.
         assert!(reported.record_if_new(&change(name(0), 2)));
-        for n in room..2 * room {
+        for n in capacity..2 * capacity {
             assert!(reported.record_if_new(&change(name(n), 1)));
             assert!(!reported.record_if_new(&change(name(n), 1)));
         }
         assert!(reported.record_if_new(&change(name(1), 1)), "the key was dropped");
+
         for n in 0..2_000 {
             reported.record_if_new(&change(format!("{n:01000}"), 1));
-            assert!(
-                reported.bytes <= REPORTED_BYTES_MAX && reported.last.len() == reported.order.len()
-            );
+            assert!(reported.bytes <= REPORTED_BYTES_MAX);
+            assert!(reported.by_key.len() == reported.eviction_order.len());
         }
-        assert!(reported.order.len() > 800);
+        assert!(reported.eviction_order.len() > 800);
     }
 }

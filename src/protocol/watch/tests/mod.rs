@@ -17,17 +17,18 @@ fn ring(epoch: u64, members: u16, rf: u8) -> Arc<Ring> {
 }
 
 /// Returns the topology of the next epoch, with this change.
-fn after(ring: &Ring, change: impl FnOnce(&mut Topology)) -> Arc<Ring> {
+fn next_epoch(ring: &Ring, change: impl FnOnce(&mut Topology)) -> Arc<Ring> {
     let mut next = (**ring.topology()).clone();
     next.epoch = Epoch(next.epoch.0 + 1);
     change(&mut next);
     Arc::new(Ring::new(Arc::new(next)))
 }
 
-/// Returns the start of a change that moves every slot on by this many members.
+/// Begins a change that shifts every slot by this many members.
 fn begin(by: u16, rf: u8) -> impl FnOnce(&mut Topology) {
     move |next| {
-        let (since, change) = (next.epoch, TopologyChange::ReplicationFactor);
+        let since = next.epoch;
+        let change = TopologyChange::ReplicationFactor;
         let before = std::mem::take(&mut next.ring);
         let members = next.members.len() as u16;
         let homes = |slot: u16| {
@@ -45,7 +46,8 @@ fn complete(next: &mut Topology) {
 
 fn abort(next: &mut Topology) {
     let moving = next.moving.take().unwrap();
-    (next.rf, next.ring) = (moving.rf, moving.ring);
+    next.rf = moving.rf;
+    next.ring = moving.ring;
 }
 
 fn change(key: &str, version: u64) -> KeyChange {
@@ -65,14 +67,19 @@ fn watch_has_caught_up_with_a_feed_once_it_has_read_the_busy_members_and_a_cover
         watch.on_page(node, page(1, 0, false, vec![]), (0, 0)).unwrap();
     }
     watch.activate();
+
     watch.on_page(one, page(1, 1, true, vec![change("k", 1)]), (11, 12)).unwrap();
     watch.on_page(two, page(1, 0, true, vec![]), (10, 12)).unwrap();
     assert!(!watch.has_caught_up(10, &[]), "n2 was asked too early");
+
     watch.on_page(two, page(1, 0, true, vec![]), (12, 13)).unwrap();
-    assert!(watch.has_caught_up(10, &[one]) && !watch.has_caught_up(10, &[three]));
+    assert!(watch.has_caught_up(10, &[one]));
+    assert!(!watch.has_caught_up(10, &[three]));
     assert_eq!([13, 12 + IN_FLIGHT_MS].map(|now| watch.busy_members(now)), [vec![one], vec![]]);
+
     watch.on_page(three, page(2, 0, false, vec![]), (13, 14)).unwrap();
     assert!(watch.has_caught_up(10, &[]), "n3 has lost its log, but the others cover");
+
     watch.on_page(three, page(2, 0, true, vec![]), (21, 22)).unwrap();
     watch.on_page(two, page(1, 0, true, vec![]), (21, 22)).unwrap();
     assert!(!watch.has_caught_up(20, &[]), "n3 does not cover yet");
@@ -83,7 +90,7 @@ fn all_slots() -> SlotSet {
 }
 
 /// Returns an active watch of three members with two copies.
-fn begun() -> WatchMachine {
+fn active_watch() -> WatchMachine {
     let mut watch = WatchMachine::new(ring(1, 3, 2), all_slots(), None).unwrap();
     for node in 1..=3 {
         assert_eq!(watch.place(NodeNum(node)), None);
@@ -103,30 +110,32 @@ fn resumed(cursor: &Cursor) -> Result<WatchMachine, WatchGone> {
     WatchMachine::new(ring(1, 3, 2), all_slots(), Some(cursor))
 }
 
-fn lost(watch: &mut WatchMachine, node: u16, now_ms: u64) -> Result<Vec<KeyChange>, WatchGone> {
+fn lose_log(watch: &mut WatchMachine, node: u16, now_ms: u64) -> Result<Vec<KeyChange>, WatchGone> {
     watch.on_page(NodeNum(node), page(2, 3, false, vec![]), (now_ms, now_ms))
 }
 
-fn caught_up(watch: &mut WatchMachine, node: u16, asked_ms: u64) {
+fn read_to_end(watch: &mut WatchMachine, node: u16, sent_ms: u64) {
     let LogPosition { boot, seq } = watch.place(NodeNum(node)).unwrap();
     assert_eq!(
-        watch.on_page(NodeNum(node), page(boot, seq + 1, true, vec![]), (asked_ms, asked_ms)),
+        watch.on_page(NodeNum(node), page(boot, seq + 1, true, vec![]), (sent_ms, sent_ms)),
         Ok(vec![])
     );
 }
 
 #[test]
 fn change_on_two_replicas_is_reported_once() {
-    let mut watch = begun();
+    let mut watch = active_watch();
     let reported =
         watch.on_page(NodeNum(1), page(1, 12, true, vec![change("a", 5), change("b", 6)]), (2, 3));
     assert_eq!(reported, Ok(vec![change("a", 5), change("b", 6)]));
+
     let reported = watch.on_page(
         NodeNum(2),
         page(1, 13, true, vec![change("a", 4), change("a", 5), change("a", 7)]),
         (2, 3),
     );
     assert_eq!(reported, Ok(vec![change("a", 7)]));
+
     assert_eq!(watch.place(NodeNum(2)), Some(LogPosition { boot: 1, seq: 13 }));
     let places: Vec<u64> = watch.cursor().places.iter().map(|(_, at)| at.seq).collect();
     assert_eq!(places, [12, 13, 10]);
@@ -134,32 +143,36 @@ fn change_on_two_replicas_is_reported_once() {
 
 #[test]
 fn restarted_member_covers_again_after_the_others_caught_up() {
-    let mut watch = begun();
-    assert_eq!(lost(&mut watch, 1, 1_000), Ok(vec![]));
+    let mut watch = active_watch();
+    assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
     assert_eq!(watch.cursor().places.iter().map(|(node, _)| node.0).collect::<Vec<_>>(), [2, 3]);
-    caught_up(&mut watch, 2, 1_000 + IN_FLIGHT_MS - 1);
-    caught_up(&mut watch, 3, 1_000 + IN_FLIGHT_MS);
+
+    read_to_end(&mut watch, 2, 1_000 + IN_FLIGHT_MS - 1);
+    read_to_end(&mut watch, 3, 1_000 + IN_FLIGHT_MS);
     assert_eq!(watch.place(NodeNum(1)), Some(LogPosition { boot: 2, seq: 3 }));
-    let mut too_soon = WatchMachine { members: watch.members.clone(), ..begun() };
+
+    let mut too_soon = WatchMachine { members: watch.members.clone(), ..active_watch() };
     assert!(
-        matches!(lost(&mut too_soon, 2, 6_500), Err(WatchGone::Forgotten(_))),
+        matches!(lose_log(&mut too_soon, 2, 6_500), Err(WatchGone::Forgotten(_))),
         "no log covers the slots of nodes 1 and 2"
     );
-    caught_up(&mut watch, 2, 1_000 + IN_FLIGHT_MS);
+
+    read_to_end(&mut watch, 2, 1_000 + IN_FLIGHT_MS);
     assert_eq!(watch.cursor().places.len(), 3);
-    assert_eq!(lost(&mut watch, 2, 6_500), Ok(vec![]));
+    assert_eq!(lose_log(&mut watch, 2, 6_500), Ok(vec![]));
 }
 
 #[test]
 fn restarted_member_covers_slots_whose_other_replicas_replied() {
-    let mut watch = begun();
-    assert_eq!(lost(&mut watch, 1, 1_000), Ok(vec![]));
-    caught_up(&mut watch, 2, 7_000);
-    // Node 3 has not replied. So it alone covers the slots on nodes 1 and 3, and nodes 1 and 2 both
-    // cover their common slots.
-    let mut other = WatchMachine { members: watch.members.clone(), ..begun() };
-    assert_eq!(lost(&mut other, 2, 7_500), Ok(vec![]));
-    assert!(matches!(lost(&mut watch, 3, 7_500), Err(WatchGone::Forgotten(_))));
+    let mut watch = active_watch();
+    assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
+    read_to_end(&mut watch, 2, 7_000);
+
+    // Node 3 has not replied, so only node 3 covers the slots that it shares with node 1. The slots
+    // that nodes 1 and 2 share are covered by both.
+    let mut other = WatchMachine { members: watch.members.clone(), ..active_watch() };
+    assert_eq!(lose_log(&mut other, 2, 7_500), Ok(vec![]));
+    assert!(matches!(lose_log(&mut watch, 3, 7_500), Err(WatchGone::Forgotten(_))));
 }
 
 #[test]
@@ -169,10 +182,11 @@ fn member_that_replies_after_activation_does_not_cover_yet() {
         assert_eq!(watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)), Ok(vec![]));
     }
     watch.activate();
+
     assert_eq!(watch.on_page(NodeNum(3), page(1, 10, false, vec![]), (0, 1)), Ok(vec![]));
     assert_eq!(watch.cursor().places.len(), 2);
     assert!(
-        matches!(lost(&mut watch, 1, 2), Err(WatchGone::Forgotten(_))),
+        matches!(lose_log(&mut watch, 1, 2), Err(WatchGone::Forgotten(_))),
         "the earlier changes of node 3 are unknown"
     );
 }
@@ -182,6 +196,7 @@ fn watch_ends_if_the_only_replica_restarts() {
     let mut watch = WatchMachine::new(ring(1, 1, 1), all_slots(), None).unwrap();
     assert_eq!(watch.on_page(NodeNum(1), page(1, 1, false, vec![]), (0, 1)), Ok(vec![]));
     assert!(watch.is_covered());
+
     watch.activate();
     assert_eq!(
         watch.on_page(NodeNum(1), page(2, 0, false, vec![]), (2, 3)),
@@ -191,18 +206,21 @@ fn watch_ends_if_the_only_replica_restarts() {
 
 #[test]
 fn cursor_is_valid_while_every_slot_is_covered() {
-    let cursor = begun().cursor();
+    let cursor = active_watch().cursor();
     let mut watch = resumed(&cursor).unwrap();
     assert_eq!(watch.place(NodeNum(3)), Some(LogPosition { boot: 1, seq: 10 }));
-    assert_eq!(lost(&mut watch, 1, 1_000), Ok(vec![]));
+
+    assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
     assert!(!watch.is_covered());
-    caught_up(&mut watch, 2, 1_000);
+    read_to_end(&mut watch, 2, 1_000);
     assert!(!watch.is_covered(), "no replica of the slots on nodes 1 and 3 has replied");
-    caught_up(&mut watch, 3, 1_000);
+    read_to_end(&mut watch, 3, 1_000);
     assert!(watch.is_covered());
+
     let mut watch = resumed(&cursor).unwrap();
-    assert_eq!(lost(&mut watch, 1, 1_000), Ok(vec![]));
-    assert!(matches!(lost(&mut watch, 2, 1_000), Err(WatchGone::Forgotten(_))));
+    assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
+    assert!(matches!(lose_log(&mut watch, 2, 1_000), Err(WatchGone::Forgotten(_))));
+
     let few = Cursor { places: vec![(NodeNum(1), LogPosition::default())], ..cursor.clone() };
     assert!(matches!(resumed(&few), Err(WatchGone::Forgotten(_))));
     assert_eq!(resumed(&Cursor { cluster: 1, ..cursor.clone() }).unwrap_err(), WatchGone::Foreign);
@@ -223,7 +241,7 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
     // With four members and two copies, slot 0 moves from nodes 1 and 2 to nodes 2 and 3. The other
     // slots move in the same way.
     let first = ring(1, 4, 2);
-    let of = |slots: SlotSet| {
+    let watch_of = |slots: SlotSet| {
         let mut watch = WatchMachine::new(first.clone(), slots, None).unwrap();
         for node in 1..=4 {
             watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)).unwrap();
@@ -231,9 +249,10 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
         watch.activate();
         watch
     };
-    let moving = after(&first, begin(1, 2));
+    let moving = next_epoch(&first, begin(1, 2));
     let gone = |from, to| Err(WatchGone::Epoch { from: Epoch(from), to: Epoch(to) });
-    let mut watch = of(all_slots());
+
+    let mut watch = watch_of(all_slots());
     let cursor = watch.cursor();
     assert_eq!(watch.move_to(moving.clone()), Ok(()));
     assert_eq!(
@@ -241,39 +260,45 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
         (Epoch(2), Some(LogPosition { boot: 1, seq: 10 }))
     );
     assert_eq!(
-        watch.move_to(after(&moving, abort)),
+        watch.move_to(next_epoch(&moving, abort)),
         Ok(()),
         "the previous write sets always counted"
     );
-    let mut watch = of(all_slots());
+
+    let mut watch = watch_of(all_slots());
     watch.move_to(moving.clone()).unwrap();
-    assert_eq!(watch.move_to(after(&moving, complete)), gone(2, 3));
+    assert_eq!(watch.move_to(next_epoch(&moving, complete)), gone(2, 3));
     assert_eq!(
-        of(all_slots()).move_to(after(&moving, abort)),
+        watch_of(all_slots()).move_to(next_epoch(&moving, abort)),
         gone(1, 3),
         "the watch has skipped an epoch"
     );
+
     // A cursor is valid in its own epoch, and in the next one if a change started there.
     assert!(WatchMachine::new(moving.clone(), all_slots(), Some(&cursor)).is_ok());
     assert_eq!(
         WatchMachine::new(moving.clone(), all_slots(), Some(&watch.cursor())).map(drop),
         Ok(())
     );
-    for next in [after(&moving, abort), after(&first, |_| {}), after(&moving, |_| {})] {
+    for next in
+        [next_epoch(&moving, abort), next_epoch(&first, |_| {}), next_epoch(&moving, |_| {})]
+    {
         let resumed = WatchMachine::new(next.clone(), all_slots(), Some(&cursor));
         assert_eq!(resumed.map(drop), gone(1, next.epoch().0));
     }
+
     // Node 1 gets a new instance. The first watch follows node 1, and the second one does not.
-    let replaced = after(&first, |next| next.members[0].instance = InstanceId(Uuid::from_u128(99)));
-    assert_eq!(of(all_slots()).move_to(replaced.clone()), gone(1, 2));
+    let replaced =
+        next_epoch(&first, |next| next.members[0].instance = InstanceId(Uuid::from_u128(99)));
+    assert_eq!(watch_of(all_slots()).move_to(replaced.clone()), gone(1, 2));
     let one = [Slot(1)].into_iter().collect();
-    assert_eq!(of(one).members().collect::<Vec<_>>(), [2, 3].map(NodeNum));
-    assert_eq!(of(one).move_to(replaced), Ok(()));
+    assert_eq!(watch_of(one).members().collect::<Vec<_>>(), [2, 3].map(NodeNum));
+    assert_eq!(watch_of(one).move_to(replaced), Ok(()));
 }
 
 #[test]
 fn moving_slot_is_covered_only_by_its_previous_replicas() {
-    let moving = after(&ring(1, 4, 2), begin(2, 2));
+    let moving = next_epoch(&ring(1, 4, 2), begin(2, 2));
     let only = [Slot(0)].into_iter().collect();
     let watch = WatchMachine::new(moving.clone(), only, None).unwrap();
     assert_eq!(
@@ -281,19 +306,27 @@ fn moving_slot_is_covered_only_by_its_previous_replicas() {
         [1, 2].map(NodeNum),
         "nodes 3 and 4 gain the slot"
     );
+
     let mut watch = WatchMachine::new(moving.clone(), all_slots(), None).unwrap();
     for node in 3..=4 {
         watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)).unwrap();
     }
-    assert!(watch.uncovered().contains(Slot(0)) && !watch.uncovered().contains(Slot(2)));
+    assert!(watch.uncovered().contains(Slot(0)));
+    assert!(!watch.uncovered().contains(Slot(2)));
+
     watch.on_page(NodeNum(1), page(1, 10, false, vec![]), (0, 1)).unwrap();
     watch.activate();
-    let (gets, has) = (change(&key_of(&moving, 0), 5), change(&key_of(&moving, 2), 5));
-    let reported =
-        watch.on_page(NodeNum(3), page(1, 12, true, vec![gets.clone(), has.clone()]), (2, 3));
-    assert_eq!(reported, Ok(vec![has]), "the other change may come from the catch-up");
+    let in_gained_slot = change(&key_of(&moving, 0), 5);
+    let in_owned_slot = change(&key_of(&moving, 2), 5);
+
+    let reported = watch.on_page(
+        NodeNum(3),
+        page(1, 12, true, vec![in_gained_slot.clone(), in_owned_slot.clone()]),
+        (2, 3),
+    );
+    assert_eq!(reported, Ok(vec![in_owned_slot]), "the other change may come from the catch-up");
     assert_eq!(
-        watch.on_page(NodeNum(1), page(1, 11, true, vec![gets.clone()]), (2, 3)),
-        Ok(vec![gets])
+        watch.on_page(NodeNum(1), page(1, 11, true, vec![in_gained_slot.clone()]), (2, 3)),
+        Ok(vec![in_gained_slot])
     );
 }

@@ -23,12 +23,11 @@ enum Event {
     /// Another watch resumes from the cursor, at a node that may have an older topology.
     Resume(bool),
     /// A new watch starts.
-    Anew,
-    Later(u16),
+    NewWatch,
+    AdvanceTime(u16),
     /// A topology change starts or is aborted.
     Change(u8),
-    /// The current topology change completes. This member learns neither of its start nor of its
-    /// end.
+    /// The current topology change completes, without this member ever hearing about it.
     Complete(u8),
     /// A member gets the newest topology.
     Learn(u8),
@@ -44,8 +43,8 @@ fn event() -> impl Strategy<Value = Event> {
         6 => any::<u8>().prop_map(Event::Poll),
         1 => any::<(u8, bool)>().prop_map(|(node, cut)| Event::Cut(node, cut)),
         1 => any::<bool>().prop_map(Event::Resume),
-        1 => Just(Event::Anew),
-        2 => (0..7_000u16).prop_map(Event::Later),
+        1 => Just(Event::NewWatch),
+        2 => (0..7_000u16).prop_map(Event::AdvanceTime),
         1 => any::<u8>().prop_map(Event::Change),
         1 => any::<u8>().prop_map(Event::Complete),
         2 => any::<u8>().prop_map(Event::Learn),
@@ -71,7 +70,9 @@ impl Replica {
         let Some(from) = from.filter(|from| from.boot == self.boot) else {
             return page(self.boot, end as u64, false, vec![]);
         };
-        let (from, to) = (from.seq as usize, end.min(from.seq as usize + 2));
+
+        let from = from.seq as usize;
+        let to = end.min(from + 2);
         ChangesPage {
             changes: self.log[from..to].to_vec(),
             at: at(to),
@@ -89,7 +90,7 @@ struct Model {
     now_ms: u64,
     version: u64,
     /// Messages on their way: deadline, receiver, key, version and epoch.
-    sent: Vec<(u64, NodeNum, u8, u64, Epoch)>,
+    in_flight: Vec<(u64, NodeNum, u8, u64, Epoch)>,
     acked: BTreeMap<u8, u64>,
     reported: BTreeMap<u8, u64>,
 }
@@ -102,24 +103,23 @@ impl Model {
         let blank =
             || Replica { rows: BTreeMap::new(), log: vec![], boot: 1, cut: false, epoch: Epoch(1) };
         let replicas = (1..=members).map(|n| (NodeNum(n), blank()));
-        let (replicas, watch) =
-            (replicas.collect(), WatchMachine::new(ring.clone(), all_slots(), None).unwrap());
-        let (sent, acked, reported) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let watch = WatchMachine::new(ring.clone(), all_slots(), None).unwrap();
+
         let mut model = Self {
             rings: vec![ring],
-            replicas,
+            replicas: replicas.collect(),
             watch,
             now_ms: 0,
             version: 0,
-            sent,
-            acked,
-            reported,
+            in_flight: Vec::new(),
+            acked: BTreeMap::new(),
+            reported: BTreeMap::new(),
         };
-        model.begins().unwrap();
+        model.activate_watch().unwrap();
         model
     }
 
-    fn begins(&mut self) -> Result<(), WatchGone> {
+    fn activate_watch(&mut self) -> Result<(), WatchGone> {
         self.poll_all()?;
         assert!(self.watch.is_covered());
         self.watch.activate();
@@ -158,6 +158,7 @@ impl Model {
             let newer = self.ring_of(replica.epoch).clone();
             self.watch.move_to(newer)?;
         }
+
         let page = self.replicas[&node].page(self.watch.place(node));
         for change in self.watch.on_page(node, page, (self.now_ms, self.now_ms))? {
             let reported =
@@ -180,6 +181,7 @@ impl Model {
         let epoch = Epoch(last.0.saturating_sub(choice >> 32 & 1).max(1));
         let sets = self.write_sets(epoch, key);
         self.version += 1;
+
         let mut acks = BTreeSet::new();
         let mut met = true;
         for set in &sets {
@@ -190,11 +192,15 @@ impl Model {
             open.rotate_left(first);
             acks.extend(open.into_iter().take(majority(set.len())));
         }
-        acks.iter().for_each(|node| self.store(*node, key, self.version));
+        for node in &acks {
+            self.store(*node, key, self.version);
+        }
+
         let others: BTreeSet<NodeNum> =
             sets.into_iter().flatten().filter(|node| !acks.contains(node)).collect();
-        let until = self.now_ms + IN_FLIGHT_MS;
-        self.sent.extend(others.into_iter().map(|node| (until, node, key, self.version, epoch)));
+        let deadline = self.now_ms + IN_FLIGHT_MS;
+        self.in_flight
+            .extend(others.into_iter().map(|node| (deadline, node, key, self.version, epoch)));
         if met {
             self.acked.insert(key, self.version);
         }
@@ -207,8 +213,10 @@ impl Model {
         if self.ring().topology().moving.is_none() {
             return;
         }
+
         let slots = self.ring().topology();
-        let (before, now) = (&slots.moving.as_ref().unwrap().ring, &slots.ring);
+        let before = &slots.moving.as_ref().unwrap().ring;
+        let now = &slots.ring;
         let needed = |set: &Vec<NodeNum>| {
             majority(set.len()) > set.iter().filter(|node| **node != behind).count()
         };
@@ -218,26 +226,28 @@ impl Model {
                 replica.epoch = epoch;
             }
         }
+
         for key in 0..KEYS {
             let [before, now] = &self.write_sets(epoch, key)[..] else { continue };
             let informed = before.iter().filter(|node| self.replicas[node].epoch == epoch);
             let newest =
                 informed.filter_map(|node| self.replicas[node].rows.get(&key)).max().copied();
+            let Some(version) = newest else { continue };
             for node in now {
-                newest.into_iter().for_each(|version| self.store(*node, key, version));
+                self.store(*node, key, version);
             }
         }
-        self.rings.push(after(self.ring(), complete));
+        self.rings.push(next_epoch(self.ring(), complete));
     }
 
-    fn happens(&mut self, event: Event) -> Result<(), WatchGone> {
+    fn apply(&mut self, event: Event) -> Result<(), WatchGone> {
         let members = self.replicas.len();
         let node = |choice: u8| NodeNum((usize::from(choice) % members) as u16 + 1);
         match event {
             Event::Write(key, choice) => self.write(key % KEYS, choice),
-            Event::Arrive(which, arrives) if !self.sent.is_empty() => {
+            Event::Arrive(which, arrives) if !self.in_flight.is_empty() => {
                 let (_, to, key, version, epoch) =
-                    self.sent.remove(usize::from(which) % self.sent.len());
+                    self.in_flight.remove(usize::from(which) % self.in_flight.len());
                 if arrives && self.replicas[&to].epoch <= epoch {
                     self.store(to, key, version);
                 }
@@ -255,21 +265,24 @@ impl Model {
                 let ring = if behind { self.ring_of(cursor.epoch) } else { self.ring() };
                 self.watch = WatchMachine::new(ring.clone(), all_slots(), Some(&cursor))?;
             }
-            Event::Anew => {
+            Event::NewWatch => {
                 self.watch = WatchMachine::new(self.ring().clone(), all_slots(), None)?;
-                self.replicas.values_mut().for_each(|replica| replica.cut = false);
-                (self.acked, self.reported) = Default::default();
-                self.begins()?;
+                for replica in self.replicas.values_mut() {
+                    replica.cut = false;
+                }
+                self.acked.clear();
+                self.reported.clear();
+                self.activate_watch()?;
             }
-            Event::Later(ms) => {
+            Event::AdvanceTime(ms) => {
                 self.now_ms += u64::from(ms);
                 let now_ms = self.now_ms;
-                self.sent.retain(|(until, ..)| *until >= now_ms);
+                self.in_flight.retain(|(deadline, ..)| *deadline >= now_ms);
             }
             Event::Change(choice) => {
                 let next = match self.ring().topology().moving {
-                    Some(_) => after(self.ring(), abort),
-                    None => after(
+                    Some(_) => next_epoch(self.ring(), abort),
+                    None => next_epoch(
                         self.ring(),
                         begin(choice.into(), 1 + choice / 16 % members.min(3) as u8),
                     ),
@@ -290,22 +303,26 @@ impl Model {
     }
 
     /// Gives all members the newest topology and reads all logs to the end.
-    fn ends(&mut self) -> Result<(), WatchGone> {
+    fn drain_logs(&mut self) -> Result<(), WatchGone> {
         let epoch = self.ring().epoch();
-        self.replicas
-            .values_mut()
-            .for_each(|replica| (replica.cut, replica.epoch) = (false, epoch));
-        let most = self.replicas.values().map(|replica| replica.log.len()).max().unwrap_or(0);
-        (0..=most).try_for_each(|_| self.poll_all())
+        for replica in self.replicas.values_mut() {
+            replica.cut = false;
+            replica.epoch = epoch;
+        }
+
+        let longest_log =
+            self.replicas.values().map(|replica| replica.log.len()).max().unwrap_or(0);
+        (0..=longest_log).try_for_each(|_| self.poll_all())
     }
 }
 
 /// Checks that the watch reports each acknowledged write, or reports that it is gone.
 fn assert_no_write_is_missed(members: u16, rf: u8, events: &[Event]) {
     let mut model = Model::new(members, rf);
-    let gone =
-        events.iter().try_for_each(|event| model.happens(*event)).and_then(|()| model.ends());
-    if gone.is_ok() {
+    let result =
+        events.iter().try_for_each(|event| model.apply(*event)).and_then(|()| model.drain_logs());
+
+    if result.is_ok() {
         for (key, acked) in &model.acked {
             let reported = model.reported.get(key).copied().unwrap_or_default();
             assert!(
