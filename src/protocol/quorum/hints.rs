@@ -14,7 +14,7 @@ pub(super) struct WriteHint {
     /// Whether the write relies on this hint to meet its level.
     pub(super) counted: bool,
     /// Whether the holder has confirmed that the hint is on disk.
-    pub(super) kept: bool,
+    pub(super) is_stored: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -22,13 +22,13 @@ pub(super) struct WriteHints {
     pub(super) sent: SmallVec<[WriteHint; 2]>,
     /// Uncounted hints that were sent again as counted ones. A node that rejects the second request
     /// may still deliver the first hint.
-    pub(super) replaced: Vec<WriteHint>,
+    pub(super) promoted: Vec<WriteHint>,
     /// Fallbacks that did not store a hint, and why.
     pub(super) refused: Vec<(NodeNum, ReplyError)>,
 }
 
 impl WriteHints {
-    /// Records a fallback's reply. A hint that was not stored is dropped.
+    /// Records a fallback's reply, and forgets the hint if it was not stored.
     pub(super) fn on_reply(
         &mut self,
         from: NodeNum,
@@ -36,15 +36,17 @@ impl WriteHints {
         counted: bool,
         reply: &ReplicaResult,
     ) {
-        let is_asked = |h: &WriteHint| (h.target, h.holder, h.counted) == (target, from, counted);
-        let mut hints = self.sent.iter_mut().chain(&mut self.replaced);
-        let Some(hint) = hints.find(|hint| is_asked(hint)) else { return };
+        let matches_request =
+            |h: &WriteHint| (h.target, h.holder, h.counted) == (target, from, counted);
+        let mut hints = self.sent.iter_mut().chain(&mut self.promoted);
+        let Some(hint) = hints.find(|hint| matches_request(hint)) else { return };
+
         if let Ok(ReplicaReply::Hinted) = reply {
-            hint.kept = true;
-        } else if let Some(at) = self.replaced.iter().position(is_asked) {
-            self.replaced.remove(at);
+            hint.is_stored = true;
+        } else if let Some(index) = self.promoted.iter().position(matches_request) {
+            self.promoted.remove(index);
         } else {
-            self.sent.retain(|hint| !is_asked(hint));
+            self.sent.retain(|hint| !matches_request(hint));
             self.refused.push((from, ReplyError::of(reply)));
         }
     }
@@ -53,18 +55,18 @@ impl WriteHints {
         self.refused.iter().any(|(fallback, _)| *fallback == node)
     }
 
-    /// Returns the hints that are stored, or may be.
-    pub(super) fn unrefused(&self) -> impl Iterator<Item = &WriteHint> {
-        self.sent.iter().chain(&self.replaced)
+    /// Returns the hints that are stored or still in flight.
+    pub(super) fn possibly_stored(&self) -> impl Iterator<Item = &WriteHint> {
+        self.sent.iter().chain(&self.promoted)
     }
 
-    /// Whether some reply is still missing.
+    /// Whether any hint is still awaiting a reply.
     pub(super) fn is_open(&self) -> bool {
-        self.unrefused().any(|hint| !hint.kept)
+        self.possibly_stored().any(|hint| !hint.is_stored)
     }
 
-    /// Counts the disks that add a copy to those of this write set: each one once, and none for a
-    /// home replica that has its copy.
+    /// Counts the extra copies that hints contribute to a write set. Each disk counts at most once,
+    /// and a hint does not count if its target has the record itself.
     pub(super) fn disks(
         &self,
         set: &[NodeNum],
@@ -73,8 +75,8 @@ impl WriteHints {
     ) -> usize {
         let mut disks: SmallVec<[NodeNum; 4]> = SmallVec::new();
         for hint in self.sent.iter().filter(|hint| set.contains(&hint.target) && counts(hint)) {
-            let is_counted = set.contains(&hint.holder) && has_copy(hint.holder);
-            if !has_copy(hint.target) && !is_counted && !disks.contains(&hint.holder) {
+            let is_holder_counted = set.contains(&hint.holder) && has_copy(hint.holder);
+            if !has_copy(hint.target) && !is_holder_counted && !disks.contains(&hint.holder) {
                 disks.push(hint.holder);
             }
         }

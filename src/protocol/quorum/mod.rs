@@ -1,4 +1,4 @@
-//! Reads, writes and imports: the replies that each needs, and the result.
+//! Quorum reads, writes and imports: whom to contact, and when enough replicas have replied.
 //!
 //! The drivers in `a3_node::kv::coordinator` pass each event to a state machine: a reply
 //! (`on_answer`, `on_write`, `on_hint`), a peer's timeout (`on_silence`) or the deadline. The state
@@ -88,7 +88,7 @@ pub(super) mod testing {
         Key::new("k").unwrap()
     }
 
-    pub(super) fn seen(version: Version, live: bool) -> RecordSummary {
+    pub(super) fn summary(version: Version, live: bool) -> RecordSummary {
         RecordSummary::of(&record(version, live.then_some("v")), Hlc::ZERO)
     }
 
@@ -96,7 +96,7 @@ pub(super) mod testing {
         Ok(ReplicaReply::Stored { replaced })
     }
 
-    pub(super) fn dominated(by: Version) -> ReplicaResult {
-        Ok(ReplicaReply::Superseded { by: seen(by, true) })
+    pub(super) fn superseded(by: Version) -> ReplicaResult {
+        Ok(ReplicaReply::Superseded { by: summary(by, true) })
     }
 }

@@ -1,7 +1,7 @@
-//! The replies to one operation, and whether enough of them count in every write set.
+//! Collects the replies to one operation, and checks for a quorum in every write set.
 //!
-//! Reads, writes, imports and registers all count here. Each of them says which replies count, and
-//! what may replace a missing one.
+//! Reads, writes, imports and Paxos rounds all share this code. Each decides for itself which
+//! replies count, and what may stand in for a missing one.
 
 use std::sync::Arc;
 
@@ -14,23 +14,23 @@ use crate::topology::ring::{Placement, WriteSet};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Reply<T> {
     /// The request was sent, and there is no reply yet.
-    Silent,
+    Pending,
     /// The request was sent, but the peer timed out or is slow. Another node may take its
     /// place. A late reply still counts.
-    Hung,
+    Overdue,
     Given(T),
     Failed(ReplyError),
 }
 
 impl<T> Reply<T> {
-    /// Returns the reply that failed for the reason in this result.
+    /// Converts an error or an unexpected reply into a failure.
     pub fn failed(result: &ReplicaResult) -> Self {
         Reply::Failed(ReplyError::of(result))
     }
 
     /// Whether a reply may still arrive.
     pub(super) fn is_open(&self) -> bool {
-        matches!(self, Reply::Silent | Reply::Hung)
+        matches!(self, Reply::Pending | Reply::Overdue)
     }
 
     /// Whether the replica, or the link to it, had no capacity for the request.
@@ -44,27 +44,28 @@ impl<T> Reply<T> {
     }
 
     fn lacks_space(&self) -> bool {
-        matches!(self, Reply::Failed(why) if why.lacks_space())
+        matches!(self, Reply::Failed(reason) if reason.lacks_space())
     }
 
-    /// Whether the key's prefix has reached its watermark. The replica then gets no hint: that state
-    /// lasts, so its hints would take the space of all other hints.
+    /// Whether the key's prefix has reached its disk watermark. No hint is stored for such a
+    /// replica, because the condition persists, and its hints would use up the space for all
+    /// others.
     pub(super) fn is_prefix_full(&self) -> bool {
         matches!(self, Reply::Failed(ReplyError::Refused(Refusal::PrefixFull)))
     }
 
     /// Whether a fallback may take the place of the replica.
     pub(super) fn needs_fallback(&self) -> bool {
-        matches!(self, Reply::Hung | Reply::Failed(_)) && !self.is_prefix_full()
+        matches!(self, Reply::Overdue | Reply::Failed(_)) && !self.is_prefix_full()
     }
 }
 
-/// Whether enough replicas of every write set replied.
+/// Whether enough replicas in every write set have replied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumState {
     Waiting,
     Met,
-    /// Not enough replicas can reply any more.
+    /// Too few replicas are left to form a quorum.
     Failed,
 }
 
@@ -72,53 +73,55 @@ pub enum QuorumState {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Replies<T> {
     pub(super) placement: Arc<Placement>,
-    all: SmallVec<[(NodeNum, Reply<T>); 4]>,
+    by_node: SmallVec<[(NodeNum, Reply<T>); 4]>,
 }
 
 impl<T> Replies<T> {
     pub fn new(placement: Arc<Placement>) -> Self {
-        Self { placement, all: SmallVec::new() }
+        Self { placement, by_node: SmallVec::new() }
     }
 
-    /// Returns the nodes to send a request to that needs a majority of home replicas: all that are
-    /// connected. The list is empty if they are no majority.
+    /// Starts a round that needs a majority of the home replicas. Returns all connected replicas as
+    /// recipients, or nobody if they are too few for a majority.
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[NodeNum; 4]> {
-        let mut to = self.ask_home_replicas(reachability);
+        let mut recipients = self.ask_home_replicas(reachability);
         if self.state() == QuorumState::Failed {
             self.cancel();
-            to.clear();
+            recipients.clear();
         }
-        to
+        recipients
     }
 
-    /// Returns the connected home replicas that were not asked yet, and waits for their replies.
+    /// Marks connected home replicas as pending and returns them, skipping any that already have a
+    /// pending or successful request.
     pub(super) fn ask_home_replicas(
         &mut self,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[NodeNum; 4]> {
-        let mut to = SmallVec::new();
+        let mut recipients = SmallVec::new();
         for node in self.placement.home_replicas() {
             if !matches!(self.get(node), None | Some(Reply::Failed(_))) {
                 continue;
             }
+
             let reply = match reachability(node) {
                 Reachability::Disconnected => {
                     Reply::Failed(ReplyError::Peer(PeerError::Unreachable))
                 }
-                Reachability::Reachable => Reply::Silent,
-                Reachability::Slow | Reachability::LastResort => Reply::Hung,
+                Reachability::Reachable => Reply::Pending,
+                Reachability::Slow | Reachability::LastResort => Reply::Overdue,
             };
             if reply.is_open() {
-                to.push(node);
+                recipients.push(node);
             }
             self.set(node, reply);
         }
-        to
+        recipients
     }
 
-    /// Expects no replies, because no request is sent.
+    /// Marks all pending requests as never sent.
     pub(super) fn cancel(&mut self) {
-        for (_, reply) in self.all.iter_mut().filter(|(_, reply)| reply.is_open()) {
+        for (_, reply) in self.by_node.iter_mut().filter(|(_, reply)| reply.is_open()) {
             *reply = Reply::Failed(ReplyError::NotAsked);
         }
     }
@@ -135,40 +138,40 @@ impl<T> Replies<T> {
         }
     }
 
-    /// Records the timeout of these nodes.
+    /// Marks the pending requests to these nodes as timed out.
     pub(super) fn on_silence(&mut self, is_silent: impl Fn(NodeNum) -> bool) {
-        for (_, reply) in
-            self.all.iter_mut().filter(|(n, reply)| matches!(reply, Reply::Silent) && is_silent(*n))
-        {
-            *reply = Reply::Hung;
+        for (node, reply) in &mut self.by_node {
+            if matches!(reply, Reply::Pending) && is_silent(*node) {
+                *reply = Reply::Overdue;
+            }
         }
     }
 
-    /// Records a reply in place of an earlier one.
+    /// Records a reply, overwriting any earlier one from the same node.
     pub(super) fn set(&mut self, node: NodeNum, reply: Reply<T>) {
-        match self.all.iter_mut().find(|(n, _)| *n == node) {
+        match self.by_node.iter_mut().find(|(n, _)| *n == node) {
             Some((_, current)) => *current = reply,
-            None => self.all.push((node, reply)),
+            None => self.by_node.push((node, reply)),
         }
     }
 
-    pub(super) fn retain(&mut self, keeps: impl Fn(NodeNum, &Reply<T>) -> bool) {
-        self.all.retain(|(node, reply)| keeps(*node, reply));
+    pub(super) fn retain(&mut self, keep: impl Fn(NodeNum, &Reply<T>) -> bool) {
+        self.by_node.retain(|(node, reply)| keep(*node, reply));
     }
 
     pub(super) fn get(&self, node: NodeNum) -> Option<&Reply<T>> {
-        self.all.iter().find(|(n, _)| *n == node).map(|(_, reply)| reply)
+        self.by_node.iter().find(|(n, _)| *n == node).map(|(_, reply)| reply)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (NodeNum, &Reply<T>)> + Clone {
-        self.all.iter().map(|(node, reply)| (*node, reply))
+        self.by_node.iter().map(|(node, reply)| (*node, reply))
     }
 
-    pub(super) fn any(&self, is: impl Fn(&Reply<T>) -> bool) -> bool {
-        self.all.iter().any(|(_, reply)| is(reply))
+    pub(super) fn any(&self, predicate: impl Fn(&Reply<T>) -> bool) -> bool {
+        self.by_node.iter().any(|(_, reply)| predicate(reply))
     }
 
-    /// Returns whether a majority of every write set gave a reply, whatever it says.
+    /// Returns whether a majority of every write set has replied, regardless of what they said.
     pub fn state(&self) -> QuorumState {
         if self.meets(Level::Quorum, |reply| matches!(reply, Reply::Given(_))) {
             QuorumState::Met
@@ -179,32 +182,37 @@ impl<T> Replies<T> {
         }
     }
 
-    /// Whether every replica has rejected the request, or never got it. `None` if that depends on
-    /// replies that are worth the wait: if one disk is full, the others often are, too.
+    /// Whether every replica either rejected the request or never received it. Returns `None` if it
+    /// is worth waiting for more replies to find out.
     pub(crate) fn is_rejected_by_all(&self) -> Option<bool> {
         let may_be_executed = |reply: &Reply<T>| match reply {
-            Reply::Silent | Reply::Failed(ReplyError::Refused(_)) => false,
+            Reply::Pending | Reply::Failed(ReplyError::Refused(_)) => false,
             Reply::Failed(ReplyError::Peer(error)) => error.may_have_executed(),
-            Reply::Hung | Reply::Given(_) | Reply::Failed(_) => true,
+            Reply::Overdue | Reply::Given(_) | Reply::Failed(_) => true,
         };
+
         if self.any(may_be_executed) {
             return Some(false);
         }
-        let is_open = self.any(Reply::is_open);
-        (!is_open || !self.any(Reply::lacks_space)).then_some(!is_open)
+        if !self.any(Reply::is_open) {
+            return Some(true);
+        }
+
+        // If one disk is full, the others often are too, so more rejections are likely.
+        if self.any(Reply::lacks_space) { None } else { Some(false) }
     }
 
-    /// Whether no majority is left without the replicas that are slow.
+    /// Whether a majority can be reached only by waiting for a slow replica.
     pub(crate) fn needs_slow_replica(&self) -> bool {
-        !self.meets(Level::Quorum, |reply| matches!(reply, Reply::Given(_) | Reply::Silent))
+        !self.meets(Level::Quorum, |reply| matches!(reply, Reply::Given(_) | Reply::Pending))
     }
 
-    /// Whether enough home replicas of every write set have a reply that counts.
+    /// Whether the replies for which `counts` holds meet the level in every write set.
     pub(super) fn meets(&self, level: Level, counts: impl Fn(&Reply<T>) -> bool) -> bool {
         self.meets_with(level, counts, |_| 0)
     }
 
-    /// As [`Self::meets`], with this many fallbacks in place of home replicas of a write set.
+    /// Like [`Self::meets`], but also counts the `fallbacks` that stand in for each write set.
     pub(super) fn meets_with(
         &self,
         level: Level,
@@ -225,29 +233,29 @@ impl<T> Replies<T> {
         self.given().filter(|(n, _)| self.placement.kept(*n))
     }
 
-    /// Returns the replicas that gave a reply, and the others with the reasons.
+    /// Returns the replicas that replied, and the reason why each of the others did not.
     pub fn given_and_failed(&self) -> (Vec<NodeNum>, Vec<(NodeNum, ReplyError)>) {
         (self.given().map(|(n, _)| n).collect(), self.failed(|_, _| None))
     }
 
-    /// Returns the nodes without a reply that counts, with the reasons. `rejected` returns the
-    /// reason why a given reply does not count.
+    /// Returns the nodes that gave no usable reply, each with the reason. `rejected` can disqualify
+    /// a reply that did arrive.
     pub(super) fn failed(
         &self,
         rejected: impl Fn(NodeNum, &T) -> Option<ReplyError>,
     ) -> Vec<(NodeNum, ReplyError)> {
-        let why = |(node, reply): (NodeNum, &Reply<T>)| match reply {
-            Reply::Silent | Reply::Hung => Some((node, ReplyError::NoReply)),
-            Reply::Given(given) => rejected(node, given).map(|why| (node, why)),
-            Reply::Failed(why) => Some((node, why.clone())),
+        let failure = |(node, reply): (NodeNum, &Reply<T>)| match reply {
+            Reply::Pending | Reply::Overdue => Some((node, ReplyError::NoReply)),
+            Reply::Given(given) => rejected(node, given).map(|reason| (node, reason)),
+            Reply::Failed(reason) => Some((node, reason.clone())),
         };
-        self.iter().filter_map(why).collect()
+        self.iter().filter_map(failure).collect()
     }
 
-    /// Whether every replica without a copy reported a full disk, or is about to reply.
+    /// Whether some replica has failed, and all failures so far are due to a lack of disk space.
     pub(super) fn disks_full(&self, has_copy: impl Fn(&Reply<T>) -> bool) -> bool {
         let missing = self.iter().map(|(_, reply)| reply).filter(|reply| !has_copy(reply));
-        let mut failed = missing.filter(|reply| !matches!(reply, Reply::Silent)).peekable();
+        let mut failed = missing.filter(|reply| !matches!(reply, Reply::Pending)).peekable();
         failed.peek().is_some() && failed.all(Reply::lacks_space)
     }
 }
@@ -261,10 +269,12 @@ mod tests {
     fn majority_of_every_write_set_must_reply() {
         let mut replies = Replies::new(placement(&[&[1, 2, 3], &[3, 4, 5]], &[6]));
         assert_eq!(replies.start(&all_up).to_vec(), nodes(&[1, 2, 3, 4, 5]));
+
         for node in [1, 2, 6, 5] {
             replies.on_reply(n(node), Reply::Given(()));
             assert_eq!(replies.state(), QuorumState::Waiting, "n{node}");
         }
+
         replies.on_reply(n(4), Reply::Given(()));
         assert_eq!(replies.state(), QuorumState::Met);
         assert_eq!(
@@ -275,14 +285,14 @@ mod tests {
 
     #[test]
     fn no_request_is_sent_without_a_connected_majority() {
-        for (second, to) in
+        for (second, recipients) in
             [(Reachability::Disconnected, &[][..]), (Reachability::LastResort, &[1, 2])]
         {
             let mut replies = Replies::<()>::new(placement(&[&[1, 2]], &[3]));
             let sent =
                 replies.start(&|node| if node == n(2) { second } else { Reachability::Reachable });
-            assert_eq!(sent.to_vec(), nodes(to));
-            assert_eq!(replies.state() == QuorumState::Failed, to.is_empty());
+            assert_eq!(sent.to_vec(), nodes(recipients));
+            assert_eq!(replies.state() == QuorumState::Failed, recipients.is_empty());
         }
     }
 
@@ -290,10 +300,12 @@ mod tests {
     fn only_the_first_reply_of_a_replica_counts() {
         let mut replies = Replies::new(placement(&[&[1, 2, 3]], &[]));
         replies.start(&all_up);
+
         replies.on_reply(n(1), Reply::Failed(ReplyError::Preempted));
         replies.on_reply(n(1), Reply::Given(1));
         replies.on_reply(n(2), Reply::Given(2));
         assert_eq!(replies.state(), QuorumState::Waiting);
+
         replies.on_reply(n(3), Reply::Failed(ReplyError::Preempted));
         assert_eq!(replies.state(), QuorumState::Failed);
         assert_eq!(replies.given().collect::<Vec<_>>(), [(n(2), &2)]);

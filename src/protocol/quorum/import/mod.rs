@@ -1,51 +1,48 @@
-//! The import state machine: writes one record to all home replicas, under the version that it
-//! already has.
+//! An import writes an exported record to all home replicas under its original version.
 //!
-//! An import is never restamped: newer rows and purge floors decide whether the record is stored. A
-//! record from an export may be years old, so it needs rules that other writes do not need:
+//! An import is never restamped, so newer rows and purge floors decide whether it is stored.
+//! Because the record may be years old, some extra rules apply:
 //!
-//! - **The same version with another content stops the import.** Two clusters may continue from one
-//!   export. A conditional write then gets the same version in both, with different contents. The
-//!   greater checksum would stay, so the import could replace an acknowledged write without a new
-//!   ETag. So the driver first reads at quorum, and writes only if nothing as new is there. If a
-//!   home replica nevertheless has or had another content, the result is *differs*, unless the
-//!   record is older. No hint is left then.
+//! - **The same version with different content stops the import.** If two clusters start from the
+//!   same export, conditional writes can produce the same version in both. The higher checksum
+//!   would win, so an import could replace an acknowledged write without changing its ETag. The
+//!   driver therefore reads at quorum first, and writes only if the record is newer. If a home
+//!   replica still turns out to have different content, the result is *differs* (unless it is
+//!   *older*), and no hints are sent.
 //! - **A newer version stops the import.** If one replica stored the record and another has a newer
-//!   version, the result is *older*. Anti-entropy copies the newer version to both.
-//! - **Home replicas check their floors before a hint is left.** Reads use hints without a check of
-//!   the home replica's floor. So a hint is left only if a home replica has the record, and none
-//!   reports its floor or a newer version. Hints are left only if acknowledgements alone are no
-//!   majority, and they count. Other missing copies are left to anti-entropy.
-//! - **Old records get no hints** ([`ImportTerms::hints`]). Before a floor is raised, all hints
-//!   that it covers are delivered. Other writes leave none later, because a floor is further in the
-//!   past than any write takes. The hint of an old record could come later and be rejected below
-//!   the floor, and a counted copy would be lost. So an old record needs a majority of home
-//!   replicas.
-//! - **Purged records stay deleted.** A floor covers a record by its version and the time of its
-//!   write. All home replicas have the same floor, except while it is being raised. Then some may
-//!   store the record and others reject it, and anti-entropy cannot repair this difference. So the
-//!   state machine waits for *all* home replicas that reply within their timeouts. One replica may
-//!   reject a record that another one, without a value, has just stored. Then the result is *older*
-//!   with `take_back` ([`ImportVerdict::Older`]), and the driver writes a newer tombstone over the
-//!   record. No floor covers this tombstone, and every later write supersedes it. Records from
-//!   before the import are never removed, but those of its earlier attempts are
+//!   version, the result is *older*. Anti-entropy later spreads the newer version.
+//! - **Home replicas check their floors before any hint is sent.** Reads trust hints without
+//!   checking a floor. A hint is therefore sent only once a home replica has the record, and none
+//!   has reported a floor or a newer version. Hints are used only to complete a quorum, so they
+//!   always count. Any other missing copies are left to anti-entropy.
+//! - **Old records get no hints** ([`ImportTerms::hints`]). A floor is raised only after all hints
+//!   below it have been delivered, and ordinary writes are too recent to add any afterwards. A hint
+//!   for an old record could, however, appear later and be rejected, which would lose a counted
+//!   copy. An old record therefore needs a majority of the home replicas.
+//! - **Purged records stay deleted.** While a floor is being raised, some replicas may store the
+//!   record and others reject it, and anti-entropy cannot repair that difference. The import
+//!   therefore waits until *every* home replica has replied or timed out. If one of them rejects a
+//!   record that another has just stored where it had no value, the result is
+//!   [`ImportVerdict::Older`] with `take_back`, and the driver overwrites the record with a newer
+//!   tombstone. No floor covers that tombstone, and every later write supersedes it. Records that
+//!   predate the import are never removed, but those from its earlier attempts are
 //!   ([`ImportTerms::planted`]).
-//! - **A record that a majority already had stays.** A replica that rejects it below its floor has
-//!   lost its row.
+//! - **A record that a majority already had is kept.** A replica that rejects it as below the floor
+//!   must have lost its row.
 //!
-//! Imported records must not disturb a floor that is being raised:
+//! Imported records must not interfere with a floor that is being raised:
 //! - A purge never drops a *value*. If a floor rejects it, the rule for purged records applies.
-//! - A purge could drop an old *tombstone* that reached some replicas after they were compared. If
-//!   the others did not have it yet, the deleted value would return. So an imported tombstone gets
-//!   the time of the import (`a3_node::kv::coordinator::import`) and stays for a whole grace
-//!   period.
+//! - A purge could drop an old *tombstone* that arrived after the replicas were compared. If some
+//!   of them had not received it yet, the deleted value would come back. An imported tombstone is
+//!   therefore dated at the time of the import (`a3_node::kv::coordinator::import`), and is kept
+//!   for a full grace period.
 //!
 //! Caveats:
 //! - A home replica that times out while a floor is raised may later reject a record that the
 //!   others stored. Their copies then differ until the key is written again.
-//! - A conditional write between the driver's read and the import may take the same version with
-//!   another content. The copies converge by checksum, and the import reports *differs* if it sees
-//!   this.
+//! - A conditional write between the driver's read and the import may produce the same version with
+//!   different content. The copies converge by checksum, and the import reports *differs* if it
+//!   notices.
 
 #[cfg(test)]
 mod tests;
@@ -63,9 +60,8 @@ use super::replies::{QuorumState, Replies, Reply};
 use super::{Reachability, ReachabilityOf, WriteToSend};
 use crate::topology::ring::{Placement, WriteSet};
 
-/// The maximum age of a record for which hints are left, in milliseconds. An import retries a
-/// record for about as long. The seal of a purge is much older
-/// ([`crate::repair::purge::seal_age_ms`]).
+/// Hints are sent only for records up to this age, which is about how long an import keeps
+/// retrying. It is well below the age of a seal ([`crate::repair::purge::seal_age_ms`]).
 pub(super) const HINTED_AGE_MS_MAX: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,23 +70,23 @@ pub enum ImportVerdict {
     Stored,
     /// A majority already had exactly this version.
     Unchanged,
-    /// A newer version is there, or was there and has been purged. `take_back`: some replica stored
-    /// the record, others will never accept it, and it must be removed.
+    /// A newer version exists or has been purged. If `take_back` is set, the record must be
+    /// removed, because some replicas stored it and others will never accept it.
     Older { take_back: bool },
 }
 
-/// Facts about a record that are known before the home replicas are asked.
+/// What the driver knows about a record before it contacts the home replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ImportTerms {
-    /// The record is so recent that fallbacks may store hints for it.
+    /// Whether the record is recent enough for fallbacks to store hints.
     pub hints: bool,
-    /// No majority had more than a tombstone, but an earlier attempt may have stored the record
-    /// since.
+    /// Whether the key had no value before the import, so that any existing copy of the record may
+    /// come from an earlier attempt.
     pub planted: bool,
 }
 
 impl ImportTerms {
-    /// Returns the terms for a record that was written at this time.
+    /// Decides from the record's age whether it may be hinted.
     pub fn at(written: Hlc, now_ms: u64, planted: bool) -> Self {
         Self { hints: written.ms().saturating_add(HINTED_AGE_MS_MAX) >= now_ms, planted }
     }
@@ -100,9 +96,9 @@ impl ImportTerms {
 pub enum ImportState {
     Waiting,
     Decided(ImportVerdict),
-    /// The replicas reject this record, and would reject it again.
+    /// The replicas rejected the record permanently, so retrying is pointless.
     Refused(Refusal),
-    /// A replica has or had another content under this version.
+    /// A replica has, or had, different content under the same version.
     Differs,
     /// No majority is reachable now.
     Failed,
@@ -112,29 +108,32 @@ pub enum ImportState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum ImportReply {
     /// The record was stored, and there was no row before.
-    New,
+    Inserted,
     /// The record replaced a tombstone.
-    Revived,
+    ReplacedTombstone,
     /// The record replaced an older value.
-    Over,
+    ReplacedValue,
     /// The replica already had the record.
-    Same,
-    /// The replica has another content under this version, or had it until the record replaced it.
-    Other,
+    Identical,
+    /// The replica had different content under this version, which may now have been replaced.
+    Conflicting,
     /// The replica has a newer version.
-    Greater,
+    Superseded,
     /// The replica has no row, and the record may have been purged.
-    Below,
+    BelowFloor,
 }
 
 impl ImportReply {
     /// Returns the reason if the replica does not have the record.
     fn error(self) -> Option<ReplyError> {
         match self {
-            ImportReply::New | ImportReply::Revived | ImportReply::Over | ImportReply::Same => None,
-            ImportReply::Other => Some(ReplyError::OtherValue),
-            ImportReply::Greater => Some(ReplyError::NewerVersion),
-            ImportReply::Below => Some(ReplyError::BelowFloor),
+            ImportReply::Inserted
+            | ImportReply::ReplacedTombstone
+            | ImportReply::ReplacedValue
+            | ImportReply::Identical => None,
+            ImportReply::Conflicting => Some(ReplyError::OtherValue),
+            ImportReply::Superseded => Some(ReplyError::NewerVersion),
+            ImportReply::BelowFloor => Some(ReplyError::BelowFloor),
         }
     }
 }
@@ -143,15 +142,15 @@ fn has_record(reply: &Reply<ImportReply>) -> bool {
     matches!(reply, Reply::Given(given) if given.error().is_none())
 }
 
-/// Returns the reason if the replica rejects the record itself, and would reject it again.
-fn rejection(reply: &Reply<ImportReply>) -> Option<Refusal> {
+/// Returns the refusal if it is permanent, because it concerns the record rather than the replica.
+fn permanent_refusal(reply: &Reply<ImportReply>) -> Option<Refusal> {
     let Reply::Failed(ReplyError::Refused(refusal)) = reply else { return None };
     let is_final =
         matches!(refusal, Refusal::ClockSkew { .. } | Refusal::TooLarge { .. } | Refusal::Corrupt);
     is_final.then_some(*refusal)
 }
 
-/// The state of the import of one record.
+/// Imports a single record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportMachine {
     homes: Replies<ImportReply>,
@@ -164,12 +163,14 @@ pub struct ImportMachine {
 
 impl ImportMachine {
     pub fn new(placement: Arc<Placement>, record: &Record, terms: ImportTerms) -> Self {
-        let version = record.version;
-        let checksum = record.checksum;
-        let tombstone = record.is_tombstone();
-        let homes = Replies::new(placement);
-        let hints = WriteHints::default();
-        Self { homes, hints, version, checksum, tombstone, terms }
+        Self {
+            homes: Replies::new(placement),
+            hints: WriteHints::default(),
+            version: record.version,
+            checksum: record.checksum,
+            tombstone: record.is_tombstone(),
+            terms,
+        }
     }
 
     /// Sends the record to all connected home replicas.
@@ -188,29 +189,34 @@ impl ImportMachine {
         reply: &ReplicaResult,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        let reply =
-            match reply {
-                Ok(ReplicaReply::Stored { replaced: None }) => Reply::Given(ImportReply::New),
-                Ok(
-                    ReplicaReply::Stored { replaced: Some(by) } | ReplicaReply::Superseded { by },
-                ) if by.version == self.version => Reply::Given(self.equal(by)),
-                Ok(ReplicaReply::Stored { replaced: Some(by) }) if by.tombstone => {
-                    Reply::Given(ImportReply::Revived)
-                }
-                Ok(ReplicaReply::Stored { replaced: Some(_) }) => Reply::Given(ImportReply::Over),
-                Ok(ReplicaReply::Superseded { .. }) => Reply::Given(ImportReply::Greater),
-                Ok(ReplicaReply::BelowFloor { .. }) => Reply::Given(ImportReply::Below),
-                other => Reply::failed(other),
-            };
-        self.homes.on_reply(from, reply);
+        self.homes.on_reply(from, self.classify(reply));
         self.ask_fallbacks(reachability)
+    }
+
+    fn classify(&self, result: &ReplicaResult) -> Reply<ImportReply> {
+        let reply = match result {
+            Ok(ReplicaReply::Stored { replaced }) => match replaced {
+                None => ImportReply::Inserted,
+                Some(old) if old.version == self.version => self.compare_content(old),
+                Some(old) if old.tombstone => ImportReply::ReplacedTombstone,
+                Some(_) => ImportReply::ReplacedValue,
+            },
+            Ok(ReplicaReply::Superseded { by }) if by.version == self.version => {
+                self.compare_content(by)
+            }
+            Ok(ReplicaReply::Superseded { .. }) => ImportReply::Superseded,
+            Ok(ReplicaReply::BelowFloor { .. }) => ImportReply::BelowFloor,
+            other => return Reply::failed(other),
+        };
+        Reply::Given(reply)
     }
 
     /// Compares the record with one of the same version. Two tombstones of one version are the same
     /// deletion, even if they were written at different times.
-    fn equal(&self, by: &RecordSummary) -> ImportReply {
-        let alike = by.checksum == self.checksum || (by.tombstone && self.tombstone);
-        if alike { ImportReply::Same } else { ImportReply::Other }
+    fn compare_content(&self, existing: &RecordSummary) -> ImportReply {
+        let is_identical =
+            existing.checksum == self.checksum || (existing.tombstone && self.tombstone);
+        if is_identical { ImportReply::Identical } else { ImportReply::Conflicting }
     }
 
     /// Handles a fallback's reply.
@@ -225,7 +231,7 @@ impl ImportMachine {
         self.ask_fallbacks(reachability)
     }
 
-    /// Handles the timeout of these home replicas.
+    /// Handles home replicas that have timed out.
     pub fn on_silence(
         &mut self,
         silent: &[NodeNum],
@@ -236,59 +242,69 @@ impl ImportMachine {
     }
 
     pub fn state(&self) -> ImportState {
-        if self.homes.any(|reply| *reply == Reply::Silent) {
+        // Wait for every responsive replica, because any of them may report a floor.
+        if self.homes.any(|reply| *reply == Reply::Pending) {
             return ImportState::Waiting;
         }
         if self.homes.state() == QuorumState::Met {
-            return self.definite_state();
+            return self.decide();
         }
+
+        // Without a majority of the home replicas, hints may still complete the quorum.
         let home_has_record = |node| self.homes.get(node).is_some_and(has_record);
-        let hints = |set: &WriteSet| self.hints.disks(set, |hint| hint.kept, home_has_record);
-        if self.may_leave_hints() && self.homes.meets_with(Level::Quorum, has_record, hints) {
+        let hints = |set: &WriteSet| self.hints.disks(set, |hint| hint.is_stored, home_has_record);
+        if self.may_send_hints() && self.homes.meets_with(Level::Quorum, has_record, hints) {
             return ImportState::Decided(self.stored_or_unchanged());
         }
         if self.homes.any(Reply::is_open) || self.hints.is_open() {
             return ImportState::Waiting;
         }
-        match self.homes.iter().find_map(|(_, reply)| rejection(reply)) {
-            Some(refusal)
-                if !self.homes.meets(Level::Quorum, |reply| rejection(reply).is_none()) =>
-            {
-                ImportState::Refused(refusal)
-            }
+
+        // A retry is pointless if the permanent rejections alone rule out a majority.
+        let may_succeed_later =
+            self.homes.meets(Level::Quorum, |reply| permanent_refusal(reply).is_none());
+        match self.homes.iter().find_map(|(_, reply)| permanent_refusal(reply)) {
+            Some(refusal) if !may_succeed_later => ImportState::Refused(refusal),
             _ => ImportState::Failed,
         }
     }
 
-    /// Returns the state after a majority has replied.
-    fn definite_state(&self) -> ImportState {
-        let fresh = self.any(ImportReply::New) || self.any(ImportReply::Revived);
-        let take_back = fresh || (self.terms.planted && self.any(ImportReply::Same));
-        if self.any(ImportReply::Greater) {
+    /// Decides the outcome once a majority of the home replicas has replied.
+    fn decide(&self) -> ImportState {
+        if self.any(ImportReply::Superseded) {
             return ImportState::Decided(ImportVerdict::Older { take_back: false });
         }
-        if self.any(ImportReply::Below)
+
+        let created_key =
+            self.any(ImportReply::Inserted) || self.any(ImportReply::ReplacedTombstone);
+        let take_back = created_key || (self.terms.planted && self.any(ImportReply::Identical));
+        if self.any(ImportReply::BelowFloor)
             && (take_back || !self.homes.meets(Level::Quorum, has_record))
         {
             return ImportState::Decided(ImportVerdict::Older { take_back });
         }
-        if self.any(ImportReply::Other) {
+
+        if self.any(ImportReply::Conflicting) {
             ImportState::Differs
         } else {
             ImportState::Decided(self.stored_or_unchanged())
         }
     }
 
-    /// Returns whether the record is new on its majority.
+    /// Returns `Stored` if this attempt wrote a record that a majority did not already have.
     fn stored_or_unchanged(&self) -> ImportVerdict {
-        let same =
-            self.homes.meets(Level::Quorum, |reply| *reply == Reply::Given(ImportReply::Same));
-        if self.has_stored() && !same { ImportVerdict::Stored } else { ImportVerdict::Unchanged }
+        let majority_had_it =
+            self.homes.meets(Level::Quorum, |reply| *reply == Reply::Given(ImportReply::Identical));
+        if self.has_stored() && !majority_had_it {
+            ImportVerdict::Stored
+        } else {
+            ImportVerdict::Unchanged
+        }
     }
 
     /// Whether a replica is known to have stored the record in this attempt.
     pub fn has_stored(&self) -> bool {
-        [ImportReply::New, ImportReply::Revived, ImportReply::Over]
+        [ImportReply::Inserted, ImportReply::ReplacedTombstone, ImportReply::ReplacedValue]
             .into_iter()
             .any(|reply| self.any(reply))
     }
@@ -306,35 +322,35 @@ impl ImportMachine {
         self.homes.iter().filter(|(_, reply)| has_record(reply)).map(|(n, _)| n).collect()
     }
 
-    /// Returns the home replicas without the record, with the reasons.
+    /// Returns each home replica that lacks the record, and why.
     pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
         self.homes.failed(|_, reply| reply.error())
     }
 
-    /// Whether every home replica without the record reported a full disk, or is about to reply.
+    /// Whether all failures so far were caused by full disks.
     pub fn disks_full(&self) -> bool {
         self.homes.disks_full(has_record)
     }
 
-    /// Whether hints may be left: the record is recent, a home replica has it, and no reply forbids
-    /// it.
-    fn may_leave_hints(&self) -> bool {
+    /// Whether hints are safe: the record is recent, a home replica has it, and none has objected.
+    fn may_send_hints(&self) -> bool {
         let forbids = |reply: &Reply<ImportReply>| match reply {
             Reply::Given(given) => given.error().is_some(),
-            reply => rejection(reply).is_some(),
+            reply => permanent_refusal(reply).is_some(),
         };
         self.terms.hints && self.homes.any(has_record) && !self.homes.any(forbids)
     }
 
-    /// Sends hints for home replicas that are unreachable or timed out, if the others are no
+    /// Sends hints for unresponsive home replicas, if the remaining ones are too few for a
     /// majority.
     fn ask_fallbacks(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
-        let enough =
-            self.homes.meets(Level::Quorum, |reply| has_record(reply) || *reply == Reply::Silent);
-        if enough || !self.may_leave_hints() {
+        let expects_majority =
+            self.homes.meets(Level::Quorum, |reply| has_record(reply) || *reply == Reply::Pending);
+        if expects_majority || !self.may_send_hints() {
             return requests;
         }
+
         let has_hint = |n: NodeNum| self.hints.sent.iter().any(|hint| hint.target == n);
         let targets = self
             .homes
@@ -342,19 +358,19 @@ impl ImportMachine {
             .filter(|(n, reply)| reply.needs_fallback() && !has_hint(*n))
             .map(|(n, _)| n);
         for target in targets.collect::<SmallVec<[NodeNum; 4]>>() {
-            let free = |n: &NodeNum| {
-                !self.hints.has_refused(*n) && !self.hints.sent.iter().any(|hint| hint.holder == *n)
-            };
-            let holder = self
-                .placement()
-                .fallbacks
-                .iter()
-                .copied()
-                .find(|n| free(n) && reachability(*n) == Reachability::Reachable);
-            let Some(to) = holder else { break };
-            self.hints.sent.push(WriteHint { target, holder: to, counted: true, kept: false });
+            let Some(to) = self.choose_fallback(reachability) else { break };
+            self.hints.sent.push(WriteHint { target, holder: to, counted: true, is_stored: false });
             requests.push(WriteToSend::Hint { to, target, counted: true });
         }
         requests
+    }
+
+    /// Returns the first reachable fallback that has neither received nor refused one of our hints.
+    fn choose_fallback(&self, reachability: ReachabilityOf<'_>) -> Option<NodeNum> {
+        self.placement().fallbacks.iter().copied().find(|&node| {
+            !self.hints.has_refused(node)
+                && !self.hints.sent.iter().any(|hint| hint.holder == node)
+                && reachability(node) == Reachability::Reachable
+        })
     }
 }

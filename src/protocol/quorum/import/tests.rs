@@ -7,20 +7,20 @@ use super::{HINTED_AGE_MS_MAX, ImportMachine, ImportState, ImportTerms, ImportVe
 use crate::quorum::WriteToSend;
 use crate::quorum::testing::*;
 
-/// The terms of a recent record, for which hints may be left.
-const LATELY: ImportTerms = ImportTerms { hints: true, planted: false };
+/// The terms for a record that is recent enough to be hinted.
+const RECENT: ImportTerms = ImportTerms { hints: true, planted: false };
 
-fn old() -> Record {
+fn imported_record() -> Record {
     record(version(5, 1), Some("v"))
 }
 
 fn same() -> ReplicaResult {
-    let by = a3_types::RecordSummary::of(&old(), a3_types::Hlc::ZERO);
+    let by = a3_types::RecordSummary::of(&imported_record(), a3_types::Hlc::ZERO);
     Ok(ReplicaReply::Superseded { by })
 }
 
-fn greater() -> ReplicaResult {
-    dominated(version(9, 1))
+fn newer() -> ReplicaResult {
+    superseded(version(9, 1))
 }
 
 fn below() -> ReplicaResult {
@@ -31,8 +31,8 @@ fn fresh() -> ReplicaResult {
     stored(None)
 }
 
-fn over() -> ReplicaResult {
-    stored(Some(seen(version(2, 1), true)))
+fn replaced() -> ReplicaResult {
+    stored(Some(summary(version(2, 1), true)))
 }
 
 fn lost() -> ReplicaResult {
@@ -45,21 +45,22 @@ fn refused(refusal: Refusal) -> ReplicaResult {
 
 /// The record replaced a tombstone.
 fn revived() -> ReplicaResult {
-    stored(Some(seen(version(2, 1), false)))
+    stored(Some(summary(version(2, 1), false)))
 }
 
 /// Returns the state after these replies of the home replicas 1, 2, ..., without fallbacks.
-fn of(answers: &[ReplicaResult]) -> ImportState {
-    on_terms(answers, LATELY)
+fn state_after(replies: &[ReplicaResult]) -> ImportState {
+    state_with_terms(replies, RECENT)
 }
 
-fn on_terms(answers: &[ReplicaResult], terms: ImportTerms) -> ImportState {
-    let homes: Vec<u16> = (1..=answers.len() as u16).collect();
-    let mut machine = ImportMachine::new(placement(&[&homes], &[]), &old(), terms);
-    assert_eq!(machine.start(&all_up).len(), answers.len());
-    for (home, answer) in homes.iter().zip(answers) {
+fn state_with_terms(replies: &[ReplicaResult], terms: ImportTerms) -> ImportState {
+    let homes: Vec<u16> = (1..=replies.len() as u16).collect();
+    let mut machine = ImportMachine::new(placement(&[&homes], &[]), &imported_record(), terms);
+    assert_eq!(machine.start(&all_up).len(), replies.len());
+
+    for (home, reply) in homes.iter().zip(replies) {
         assert_eq!(machine.state(), ImportState::Waiting);
-        assert!(machine.on_write(n(*home), answer, &all_up).is_empty());
+        assert!(machine.on_write(n(*home), reply, &all_up).is_empty());
     }
     machine.state()
 }
@@ -70,20 +71,21 @@ fn replies_determine_the_import_verdict() {
     use ImportVerdict::{Older, Stored, Unchanged};
     let older = Decided(Older { take_back: false });
     let taken_back = Decided(Older { take_back: true });
-    for (answers, wanted) in [
+
+    for (replies, expected) in [
         (vec![fresh()], Decided(Stored)),
-        (vec![over(), fresh(), fresh()], Decided(Stored)),
+        (vec![replaced(), fresh(), fresh()], Decided(Stored)),
         (vec![same(), same(), same()], Decided(Unchanged)),
         // One replica lagged, but a majority had the record.
         (vec![same(), fresh(), same()], Decided(Unchanged)),
-        (vec![same(), fresh(), over()], Decided(Stored)),
+        (vec![same(), fresh(), replaced()], Decided(Stored)),
         (vec![same(), fresh(), lost()], Decided(Stored)),
         (vec![same(), same(), lost()], Decided(Unchanged)),
         // One newer version is enough, and no record must be removed.
-        (vec![greater(), greater()], older.clone()),
-        (vec![fresh(), greater()], older.clone()),
-        (vec![fresh(), same(), greater()], older.clone()),
-        (vec![fresh(), below(), greater()], older.clone()),
+        (vec![newer(), newer()], older.clone()),
+        (vec![fresh(), newer()], older.clone()),
+        (vec![fresh(), same(), newer()], older.clone()),
+        (vec![fresh(), below(), newer()], older.clone()),
         // The record was purged.
         (vec![below(), below()], older.clone()),
         (vec![below(), below(), same()], older.clone()),
@@ -95,50 +97,54 @@ fn replies_determine_the_import_verdict() {
         // The floor may also have covered a tombstone that the record replaced elsewhere.
         (vec![revived(), below()], taken_back.clone()),
         (vec![revived(), revived(), below()], taken_back.clone()),
-        (vec![revived(), over(), below()], taken_back.clone()),
+        (vec![revived(), replaced(), below()], taken_back.clone()),
         (vec![revived(), revived(), lost()], Decided(Stored)),
-        (vec![revived(), greater(), below()], older.clone()),
+        (vec![revived(), newer(), below()], older.clone()),
         // Records from before the import are not removed.
         (vec![same(), same(), below()], Decided(Unchanged)),
-        (vec![over(), same(), below()], Decided(Stored)),
-        (vec![over(), below()], older),
+        (vec![replaced(), same(), below()], Decided(Stored)),
+        (vec![replaced(), below()], older),
         // Too few replicas replied.
         (vec![fresh(), lost()], Failed),
-        (vec![greater(), lost(), lost()], Failed),
+        (vec![newer(), lost(), lost()], Failed),
         (vec![below(), lost()], Failed),
     ] {
-        assert_eq!(of(&answers), wanted, "{answers:?}");
+        assert_eq!(state_after(&replies), expected, "{replies:?}");
     }
 }
 
 #[test]
-fn import_reports_other_content_of_the_same_version() {
-    let seen = a3_types::RecordSummary::of(&record(version(5, 1), Some("w")), a3_types::Hlc::ZERO);
+fn import_reports_different_content_under_the_same_version() {
+    let summary =
+        a3_types::RecordSummary::of(&record(version(5, 1), Some("w")), a3_types::Hlc::ZERO);
     // The other content stays, or the record replaced it.
-    for other in [Ok(ReplicaReply::Superseded { by: seen }), stored(Some(seen))] {
-        assert_eq!(of(&[other.clone(), other.clone()]), ImportState::Differs);
-        assert_eq!(of(&[other.clone(), fresh(), fresh()]), ImportState::Differs);
-        assert_eq!(of(&[same(), same(), other.clone()]), ImportState::Differs);
+    for other in [Ok(ReplicaReply::Superseded { by: summary }), stored(Some(summary))] {
+        assert_eq!(state_after(&[other.clone(), other.clone()]), ImportState::Differs);
+        assert_eq!(state_after(&[other.clone(), fresh(), fresh()]), ImportState::Differs);
+        assert_eq!(state_after(&[same(), same(), other.clone()]), ImportState::Differs);
         assert_eq!(
-            of(&[other.clone(), greater()]),
+            state_after(&[other.clone(), newer()]),
             ImportState::Decided(ImportVerdict::Older { take_back: false })
         );
-        assert_eq!(of(&[other.clone(), lost(), lost()]), ImportState::Failed);
-        // No hint is left.
-        let mut machine = ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &old(), LATELY);
+        assert_eq!(state_after(&[other.clone(), lost(), lost()]), ImportState::Failed);
+
+        // No hint is sent.
+        let mut machine =
+            ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &imported_record(), RECENT);
         machine.start(&all_up);
-        for (node, answer) in [(3, other), (1, fresh()), (2, lost())] {
-            assert!(machine.on_write(n(node), &answer, &all_up).is_empty(), "{answer:?}");
+        for (node, reply) in [(3, other), (1, fresh()), (2, lost())] {
+            assert!(machine.on_write(n(node), &reply, &all_up).is_empty(), "{reply:?}");
         }
         assert_eq!(machine.state(), ImportState::Differs);
     }
+
     // Two tombstones of one version are the same deletion, even with different times. A value under
     // that version is not.
     let tombstone = record(version(5, 1), None);
     let later =
         Record::seal(&key(), tombstone.version, a3_types::Hlc(99), tombstone.content.clone());
     let of_tombstone = |by: &Record| {
-        let mut machine = ImportMachine::new(placement(&[&[1]], &[]), &tombstone, LATELY);
+        let mut machine = ImportMachine::new(placement(&[&[1]], &[]), &tombstone, RECENT);
         machine.start(&all_up);
         machine.on_write(
             n(1),
@@ -147,37 +153,42 @@ fn import_reports_other_content_of_the_same_version() {
         );
         machine.state()
     };
+
     assert_eq!(of_tombstone(&later), ImportState::Decided(ImportVerdict::Unchanged));
-    assert_eq!(of_tombstone(&old()), ImportState::Differs);
+    assert_eq!(of_tombstone(&imported_record()), ImportState::Differs);
 }
 
 #[test]
 fn record_of_an_earlier_attempt_is_removed_too() {
-    let planted = ImportTerms { planted: true, ..LATELY };
+    let planted = ImportTerms { planted: true, ..RECENT };
     let taken_back = ImportState::Decided(ImportVerdict::Older { take_back: true });
-    for answers in
+    for replies in
         [vec![same(), below()], vec![same(), same(), below()], vec![below(), below(), same()]]
     {
-        assert_eq!(on_terms(&answers, planted), taken_back, "{answers:?}");
+        assert_eq!(state_with_terms(&replies, planted), taken_back, "{replies:?}");
     }
+
     assert_eq!(
-        on_terms(&[same(), same(), lost()], planted),
+        state_with_terms(&[same(), same(), lost()], planted),
         ImportState::Decided(ImportVerdict::Unchanged)
     );
     assert_eq!(
-        on_terms(&[below(), below(), lost()], planted),
+        state_with_terms(&[below(), below(), lost()], planted),
         ImportState::Decided(ImportVerdict::Older { take_back: false })
     );
 }
 
 #[test]
 fn old_record_needs_a_majority_of_its_home_replicas() {
-    let old_one = ImportTerms::default();
-    let away = down(&[2]);
-    let mut machine = ImportMachine::new(placement(&[&[1, 2]], &[3]), &old(), old_one);
-    machine.start(&away);
-    assert!(machine.on_write(n(1), &fresh(), &away).is_empty());
+    let old_record_terms = ImportTerms::default();
+    let reachability = down(&[2]);
+    let mut machine =
+        ImportMachine::new(placement(&[&[1, 2]], &[3]), &imported_record(), old_record_terms);
+    machine.start(&reachability);
+
+    assert!(machine.on_write(n(1), &fresh(), &reachability).is_empty());
     assert_eq!(machine.state(), ImportState::Failed);
+
     let written = a3_types::Hlc::from_ms(500);
     assert!(ImportTerms::at(written, 500 + HINTED_AGE_MS_MAX, false).hints);
     assert!(!ImportTerms::at(written, 501 + HINTED_AGE_MS_MAX, false).hints);
@@ -186,20 +197,26 @@ fn old_record_needs_a_majority_of_its_home_replicas() {
 #[test]
 fn permanent_rejection_by_a_majority_ends_the_import() {
     let skew = Refusal::ClockSkew { ahead_ms: 7 };
-    assert_eq!(of(&[refused(skew), refused(skew), fresh()]), ImportState::Refused(skew));
-    assert_eq!(of(&[refused(skew), fresh(), fresh()]), ImportState::Decided(ImportVerdict::Stored));
-    assert_eq!(of(&[refused(skew), lost(), fresh()]), ImportState::Failed);
+    assert_eq!(state_after(&[refused(skew), refused(skew), fresh()]), ImportState::Refused(skew));
     assert_eq!(
-        of(&[refused(Refusal::Overloaded), refused(Refusal::NotReady)]),
+        state_after(&[refused(skew), fresh(), fresh()]),
+        ImportState::Decided(ImportVerdict::Stored)
+    );
+    assert_eq!(state_after(&[refused(skew), lost(), fresh()]), ImportState::Failed);
+    assert_eq!(
+        state_after(&[refused(Refusal::Overloaded), refused(Refusal::NotReady)]),
         ImportState::Failed
     );
+
     let full = refused(Refusal::DiskFull);
-    let mut machine = ImportMachine::new(placement(&[&[1, 2]], &[]), &old(), LATELY);
+    let mut machine = ImportMachine::new(placement(&[&[1, 2]], &[]), &imported_record(), RECENT);
     machine.start(&all_up);
     assert!(!machine.disks_full());
+
     machine.on_write(n(1), &full, &all_up);
     machine.on_write(n(2), &fresh(), &all_up);
-    assert!(machine.disks_full() && machine.has_stored());
+    assert!(machine.disks_full());
+    assert!(machine.has_stored());
     assert_eq!(
         (machine.state(), machine.acked(), machine.failed().len()),
         (ImportState::Failed, vec![n(2)], 1)
@@ -208,15 +225,19 @@ fn permanent_rejection_by_a_majority_ends_the_import() {
 
 #[test]
 fn import_waits_for_all_replicas_except_silent_ones() {
-    let mut machine = ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &old(), LATELY);
+    let mut machine =
+        ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &imported_record(), RECENT);
     machine.start(&all_up);
+
     for node in [1, 2] {
         machine.on_write(n(node), &fresh(), &all_up);
     }
     assert_eq!(machine.state(), ImportState::Waiting, "the third may be below its floor");
+
     let mut late = machine.clone();
     late.on_write(n(3), &below(), &all_up);
     assert_eq!(late.state(), ImportState::Decided(ImportVerdict::Older { take_back: true }));
+
     assert!(
         machine.on_silence(&[n(3)], &all_up).is_empty(),
         "a majority has the record, so no hint is sent"
@@ -226,44 +247,50 @@ fn import_waits_for_all_replicas_except_silent_ones() {
 
 #[test]
 fn hint_is_sent_only_after_a_home_replica_has_the_record() {
-    let away = down(&[2]);
+    let reachability = down(&[2]);
     let hint = WriteToSend::Hint { to: n(3), target: n(2), counted: true };
-    for (answer, hinted) in
-        [(fresh(), true), (over(), true), (same(), true), (greater(), false), (below(), false)]
+    for (reply, hinted) in
+        [(fresh(), true), (replaced(), true), (same(), true), (newer(), false), (below(), false)]
     {
-        let mut machine = ImportMachine::new(placement(&[&[1, 2]], &[3, 4]), &old(), LATELY);
+        let mut machine =
+            ImportMachine::new(placement(&[&[1, 2]], &[3, 4]), &imported_record(), RECENT);
         assert_eq!(
-            machine.start(&away).to_vec(),
+            machine.start(&reachability).to_vec(),
             [WriteToSend::Write { to: n(1) }],
             "no hint before a reply"
         );
-        let asks = machine.on_write(n(1), &answer, &away);
-        assert_eq!(asks.to_vec(), if hinted { vec![hint] } else { vec![] }, "{answer:?}");
+
+        let requests = machine.on_write(n(1), &reply, &reachability);
+        assert_eq!(requests.to_vec(), if hinted { vec![hint] } else { vec![] }, "{reply:?}");
         if !hinted {
             assert_eq!(machine.state(), ImportState::Failed);
             continue;
         }
         assert_eq!(machine.state(), ImportState::Waiting);
+
         // The first fallback rejects the hint, and the next one stores it.
-        let next = machine.on_hint(n(3), n(2), &refused(Refusal::HintsFull), &away);
+        let next = machine.on_hint(n(3), n(2), &refused(Refusal::HintsFull), &reachability);
         assert_eq!(next.to_vec(), [WriteToSend::Hint { to: n(4), target: n(2), counted: true }]);
-        assert!(machine.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &away).is_empty());
-        let wanted =
+        assert!(machine.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &reachability).is_empty());
+        let expected =
             if machine.has_stored() { ImportVerdict::Stored } else { ImportVerdict::Unchanged };
-        assert_eq!(machine.state(), ImportState::Decided(wanted));
+        assert_eq!(machine.state(), ImportState::Decided(expected));
     }
 }
 
 #[test]
 fn copy_and_hint_of_one_home_replica_count_once() {
-    let mut machine = ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &old(), LATELY);
-    let away = down(&[3]);
-    machine.start(&away);
-    machine.on_write(n(1), &fresh(), &away);
-    assert_eq!(machine.on_silence(&[n(2)], &away).len(), 1, "there is one fallback");
-    machine.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &away);
+    let mut machine =
+        ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &imported_record(), RECENT);
+    let reachability = down(&[3]);
+    machine.start(&reachability);
+
+    machine.on_write(n(1), &fresh(), &reachability);
+    assert_eq!(machine.on_silence(&[n(2)], &reachability).len(), 1, "there is one fallback");
+    machine.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &reachability);
     assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
-    machine.on_write(n(2), &fresh(), &away);
+
+    machine.on_write(n(2), &fresh(), &reachability);
     assert_eq!(
         (machine.acked(), machine.state()),
         (vec![n(1), n(2)], ImportState::Decided(ImportVerdict::Stored))
@@ -272,8 +299,10 @@ fn copy_and_hint_of_one_home_replica_count_once() {
 
 #[test]
 fn moving_slot_needs_the_record_in_both_write_sets() {
-    let mut machine = ImportMachine::new(placement(&[&[1, 2, 3], &[3, 4, 5]], &[]), &old(), LATELY);
+    let mut machine =
+        ImportMachine::new(placement(&[&[1, 2, 3], &[3, 4, 5]], &[]), &imported_record(), RECENT);
     machine.start(&all_up);
+
     for node in [1, 2, 3] {
         machine.on_write(n(node), &fresh(), &all_up);
     }
@@ -283,31 +312,35 @@ fn moving_slot_needs_the_record_in_both_write_sets() {
         ImportState::Waiting,
         "only one replica of the second set has the record"
     );
+
     machine.on_write(n(5), &same(), &all_up);
     assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
 }
 
 proptest! {
-    /// For all replies in any order, the result is true of the replicas.
+    /// Whatever the replies and their order, the verdict matches what the replicas hold.
     #[test]
     fn verdict_is_true_for_all_replies_in_any_order(
-        answers in prop::collection::vec(0..7usize, 1..6), order in any::<prop::sample::Index>(),
+        replies in prop::collection::vec(0..7usize, 1..6), order in any::<prop::sample::Index>(),
     ) {
-        let all = [fresh(), over(), same(), greater(), below(), lost(), revived()];
-        let given: Vec<ReplicaResult> = answers.iter().map(|at| all[*at].clone()).collect();
+        let all = [fresh(), replaced(), same(), newer(), below(), lost(), revived()];
+        let given: Vec<ReplicaResult> = replies.iter().map(|at| all[*at].clone()).collect();
         let homes: Vec<u16> = (1..=given.len() as u16).collect();
-        let mut machine = ImportMachine::new(placement(&[&homes], &[]), &old(), LATELY);
+        let mut machine = ImportMachine::new(placement(&[&homes], &[]), &imported_record(), RECENT);
         machine.start(&all_up);
+
         let first = order.index(homes.len());
         for at in (0..homes.len()).map(|i| (i + first) % homes.len()) {
             prop_assert_eq!(machine.state(), ImportState::Waiting);
             machine.on_write(n(homes[at]), &given[at], &all_up);
         }
-        let count = |which: &[usize]| answers.iter().filter(|at| which.contains(at)).count();
+
+        let count = |which: &[usize]| replies.iter().filter(|at| which.contains(at)).count();
         let enough = given.len() / 2 + 1;
         match machine.state() {
             ImportState::Decided(ImportVerdict::Stored | ImportVerdict::Unchanged) => {
-                prop_assert!(count(&[0, 1, 2, 6]) >= enough && count(&[3]) == 0);
+                prop_assert!(count(&[0, 1, 2, 6]) >= enough);
+                prop_assert!(count(&[3]) == 0);
                 prop_assert!(
                     count(&[0, 6]) == 0 || count(&[4]) == 0,
                     "no floor rejects a stored record"
@@ -318,7 +351,8 @@ proptest! {
                 prop_assert_eq!(take_back, count(&[3]) == 0 && count(&[0, 6]) > 0);
             }
             state => {
-                prop_assert!(state == ImportState::Failed && count(&[5]) > given.len() - enough)
+                prop_assert!(state == ImportState::Failed);
+                prop_assert!(count(&[5]) > given.len() - enough);
             }
         }
     }

@@ -48,29 +48,29 @@ pub struct ReadToSend {
 /// The state of one read.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReadMachine {
-    /// The replies of home replicas and fallbacks: their copies, or `None` if they have none.
+    /// Each reply summarizes the node's copy, or is `None` if the node has no copy.
     replies: Replies<Option<RecordSummary>>,
     level: Level,
     /// The time at which records are checked for expiry.
     now: Hlc,
     /// Reachable home replicas in the order in which they are asked.
     candidates: SmallVec<[NodeNum; 4]>,
-    /// Home replicas that are not connected, or slow or silent. The latter are a last resort.
+    /// Home replicas that are disconnected or slow. The connected ones serve as a last resort.
     unreachable: SmallVec<[NodeNum; 4]>,
-    /// The newest full record of all replies.
+    /// The newest full record received so far.
     record: Option<Record>,
     /// A record from an earlier read. It counts only if a replica confirms it.
     known: Option<Box<Record>>,
-    /// The node that was asked a second time, for the record of its newer version.
-    fetching: Option<NodeNum>,
+    /// The node whose full record we have requested, because it reported a newer version.
+    fetching_from: Option<NodeNum>,
     /// Every home replica is asked, because the client wants to see all copies.
-    every_copy: bool,
+    wants_all_copies: bool,
     /// The greatest version that a home replica reported as purged in the slot.
     purged_up_to: Version,
 }
 
 impl ReadMachine {
-    pub fn new(placement: Arc<Placement>, level: Level, now: Hlc, every_copy: bool) -> Self {
+    pub fn new(placement: Arc<Placement>, level: Level, now: Hlc, wants_all_copies: bool) -> Self {
         Self {
             replies: Replies::new(placement),
             level,
@@ -79,13 +79,13 @@ impl ReadMachine {
             unreachable: SmallVec::new(),
             record: None,
             known: None,
-            fetching: None,
-            every_copy,
+            fetching_from: None,
+            wants_all_copies,
             purged_up_to: Version::default(),
         }
     }
 
-    /// Lets the replicas confirm this record, instead of sending it again.
+    /// Supplies a cached record, which the replicas can confirm instead of sending it again.
     pub fn knowing(self, record: Option<Record>) -> Self {
         Self { known: record.map(Box::new), ..self }
     }
@@ -115,6 +115,7 @@ impl ReadMachine {
                 }
             }
         }
+
         let requests = self.ask_more(reachability);
         if self.state() == QuorumState::Failed {
             // The replies could not meet the level, so no request is sent.
@@ -131,8 +132,8 @@ impl ReadMachine {
         result: ReplicaResult,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
-        if self.fetching == Some(from) {
-            self.fetching = None;
+        if self.fetching_from == Some(from) {
+            self.fetching_from = None;
         }
 
         // Remember how far the slot was purged, since a missing record may have been a tombstone.
@@ -164,7 +165,7 @@ impl ReadMachine {
             && seen == Reply::Given(None)
             && !self.placement().is_home(from);
         self.replies.set(from, if no_hint { Reply::Failed(ReplyError::NoHint) } else { seen });
-        self.ask_on(reachability)
+        self.follow_up_requests(reachability)
     }
 
     /// Whether a reachable home replica has not been asked.
@@ -172,23 +173,23 @@ impl ReadMachine {
         self.candidates.iter().any(|node| self.replies.get(*node).is_none())
     }
 
-    /// Handles the timeout of these nodes.
+    /// Handles nodes that have timed out, by asking others instead.
     pub fn on_silence(
         &mut self,
         silent: &[NodeNum],
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         self.replies.on_silence(|node| silent.contains(&node));
-        if let Some(node) = self.fetching.take_if(|node| silent.contains(node)) {
-            // A write that was acknowledged or returned by a read is on a majority. The other
-            // replies then show it, so another node can take the place of this one.
-            self.replies.set(node, Reply::Hung);
+        if let Some(node) = self.fetching_from.take_if(|node| silent.contains(node)) {
+            // If its version was ever acknowledged or read, it is on a majority, and the other
+            // replies will reveal it. It is therefore safe to replace this node.
+            self.replies.set(node, Reply::Overdue);
         }
-        self.ask_on(reachability)
+        self.follow_up_requests(reachability)
     }
 
-    /// Handles the deadline. If the level is met and only copies to show are missing, the read
-    /// succeeds without them.
+    /// Handles the deadline. A read that has met its level succeeds, even if the client asked to
+    /// see every copy and some are still missing.
     pub fn on_deadline(&mut self) -> QuorumState {
         self.replies.on_silence(|_| true);
         self.state()
@@ -196,28 +197,27 @@ impl ReadMachine {
 
     /// Returns the outcome so far. A read succeeds once it has R replies and the newest record.
     pub fn state(&self) -> QuorumState {
-        let waits_for_copy = self.every_copy && self.replies.any(|reply| *reply == Reply::Silent);
+        let waits_for_copy =
+            self.wants_all_copies && self.replies.any(|reply| *reply == Reply::Pending);
         let is_given = |reply: &Reply<_>| matches!(reply, Reply::Given(_));
         let may_be_met = if waits_for_copy || !self.is_enough(is_given, 0) {
-            // Too few replies so far. One from either write set may still help, because it may
-            // bring a newer topology.
-            self.is_enough(
-                is_given,
-                self.replies.iter().filter(|(_, reply)| reply.is_open()).count(),
-            )
+            // There are too few replies so far. A pending one from either write set may still help,
+            // because it may bring a newer topology.
+            let pending = self.replies.iter().filter(|(_, reply)| reply.is_open()).count();
+            self.is_enough(is_given, pending)
         } else if !self.has_result() {
             // No record was found, and only a home replica can confirm that there is none.
             self.replies.iter().any(|(n, reply)| reply.is_open() && self.placement().is_home(n))
         } else if !self.has_newest() {
             // The newest version is known, but its record has yet to arrive.
-            self.fetching.is_some()
+            self.fetching_from.is_some()
         } else {
             return QuorumState::Met;
         };
         if may_be_met { QuorumState::Waiting } else { QuorumState::Failed }
     }
 
-    /// Returns the newest record of all replies. It may be a tombstone.
+    /// Returns the newest record among the replies, which may be a tombstone.
     pub fn into_record(self) -> Option<Record> {
         self.record
     }
@@ -235,7 +235,7 @@ impl ReadMachine {
     pub fn needs_repair(&self) -> bool {
         let Some(newest) = self.record.as_ref().map(Record::order) else { return false };
         let differs = |(node, reply): (NodeNum, &Reply<Option<RecordSummary>>)| match reply {
-            // A fallback without a hint does not differ.
+            // A missing copy needs repair only on a home replica.
             Reply::Given(None) => self.placement().is_home(node),
             Reply::Given(Some(seen)) => seen.order() < newest,
             reply => *reply == Reply::Failed(ReplyError::Refused(Refusal::Damaged)),
@@ -247,11 +247,11 @@ impl ReadMachine {
     /// Returns the home replicas that have the newest record.
     pub fn up_to_date(&self) -> SmallVec<[NodeNum; 4]> {
         let Some(newest) = self.record.as_ref().map(Record::order) else { return SmallVec::new() };
-        self.having(newest).filter(|node| self.placement().is_home(*node)).collect()
+        self.holders_of(newest).filter(|node| self.placement().is_home(*node)).collect()
     }
 
-    /// Whether a majority of home replicas of every write set replied. At `one`, one reply is
-    /// enough.
+    /// Whether a majority of the home replicas in every write set replied. At level `one`, a single
+    /// reply is enough.
     pub fn is_strict(&self) -> bool {
         self.replies.meets(self.level.min(Level::Quorum), |reply| matches!(reply, Reply::Given(_)))
     }
@@ -264,16 +264,16 @@ impl ReadMachine {
         copies.map(|(node, seen)| (node, *seen)).collect()
     }
 
-    /// Returns the nodes without a reply that counts, with the reasons.
+    /// Returns the nodes that gave no usable reply, each with the reason.
     pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
         let has_result = self.has_result();
         let no_hint = |node, _: &_| {
             (!has_result && !self.placement().is_home(node)).then_some(ReplyError::NoHint)
         };
-        let not_contacted =
-            self.unreachable.iter().filter(|node| self.replies.get(**node).is_none());
-        let unreachable =
-            not_contacted.map(|node| (*node, ReplyError::Peer(PeerError::Unreachable)));
+
+        let unreachable = self
+            .uncontacted(&self.unreachable)
+            .map(|node| (node, ReplyError::Peer(PeerError::Unreachable)));
         self.replies.failed(no_hint).into_iter().chain(unreachable).collect()
     }
 
@@ -285,75 +285,88 @@ impl ReadMachine {
         }
     }
 
-    /// Whether the replies have a result: a record, or its absence in a home replica of every write
-    /// set.
+    /// Whether some node has a record, or a home replica in every write set has confirmed that
+    /// there is none.
     fn has_result(&self) -> bool {
         self.newest().is_some()
             || self.replies.meets(Level::One, |reply| matches!(reply, Reply::Given(_)))
     }
 
-    /// Whether these replies, and this many more, meet the level. Those of fallbacks replace
-    /// missing ones of home replicas.
+    /// Whether the replies for which `counts` holds, plus `extra` hypothetical ones, meet the
+    /// level. Fallbacks stand in for missing home replicas.
     fn is_enough(
         &self,
         counts: impl Fn(&Reply<Option<RecordSummary>>) -> bool,
-        more: usize,
+        extra: usize,
     ) -> bool {
         let fallbacks = self
             .replies
             .iter()
             .filter(|(n, reply)| counts(reply) && !self.placement().is_home(*n))
             .count();
-        // A gaining replica replaces an old one only once that has failed, so that reads stay strict.
-        let has_failed = |node: &&NodeNum| match self.replies.get(**node) {
+
+        self.replies.meets_with(self.level, &counts, |set| {
+            fallbacks + self.gaining_stand_ins(set, &counts) + extra
+        })
+    }
+
+    /// Counts the new replicas of a moving slot that stand in for members of `set`. They do so only
+    /// for replicas that have failed, so that reads stay strict whenever possible.
+    fn gaining_stand_ins(
+        &self,
+        set: &WriteSet,
+        counts: impl Fn(&Reply<Option<RecordSummary>>) -> bool,
+    ) -> usize {
+        if self.level != Level::Quorum {
+            return 0;
+        }
+
+        let gaining = self.placement().gaining.iter().filter(|node| !set.contains(node));
+        let stand_ins = gaining.filter(|node| self.replies.get(**node).is_some_and(&counts));
+        let failed_homes = set.iter().filter(|node| match self.replies.get(**node) {
             Some(reply) => reply.needs_fallback(),
             None => self.unreachable.contains(node),
-        };
-        let gaining = |set: &WriteSet| {
-            let others = self.placement().gaining.iter().filter(|node| !set.contains(node));
-            let replied = others.filter(|node| self.replies.get(**node).is_some_and(&counts));
-            match self.level {
-                Level::Quorum => replied.zip(set.iter().filter(has_failed)).count(),
-                _ => 0,
-            }
-        };
-        self.replies.meets_with(self.level, &counts, |set| fallbacks + gaining(set) + more)
+        });
+        stand_ins.zip(failed_homes).count()
     }
 
     /// Returns the next node to ask, and whether it is a home replica. Reachable home replicas come
     /// first, then reachable fallbacks. Nodes that timed out recently come last, in the same order.
-    fn next(&self, reachability: ReachabilityOf<'_>) -> Option<(NodeNum, bool)> {
-        let fresh = |n: &&NodeNum| self.replies.get(**n).is_none();
+    fn next_node(&self, reachability: ReachabilityOf<'_>) -> Option<(NodeNum, bool)> {
+        if let Some(home) = self.uncontacted(&self.candidates).next() {
+            return Some((home, true));
+        }
+
         let fallbacks =
             if self.level.counts_fallbacks() { &self.placement().fallbacks[..] } else { &[] };
-        let first = |nodes: &[NodeNum], may: &dyn Fn(Reachability) -> bool| {
-            nodes.iter().filter(fresh).copied().find(|n| may(reachability(*n)))
-        };
-        let home = |node| (node, true);
-        let fallback = |node| (node, false);
-        let candidate = self.candidates.iter().filter(fresh).copied().next();
-        candidate
-            .map(home)
-            .or_else(|| first(fallbacks, &|state| state == Reachability::Reachable).map(fallback))
-            .or_else(|| {
-                first(&self.unreachable, &|state| state != Reachability::Disconnected).map(home)
-            })
-            .or_else(|| {
-                first(fallbacks, &|state| state != Reachability::Disconnected).map(fallback)
-            })
+        let is_reachable = |node: &NodeNum| reachability(*node) == Reachability::Reachable;
+        if let Some(fallback) = self.uncontacted(fallbacks).find(is_reachable) {
+            return Some((fallback, false));
+        }
+
+        let is_connected = |node: &NodeNum| reachability(*node) != Reachability::Disconnected;
+        if let Some(home) = self.uncontacted(&self.unreachable).find(is_connected) {
+            return Some((home, true));
+        }
+        self.uncontacted(fallbacks).find(is_connected).map(|fallback| (fallback, false))
+    }
+
+    fn uncontacted(&self, nodes: &[NodeNum]) -> impl Iterator<Item = NodeNum> {
+        nodes.iter().copied().filter(|node| self.replies.get(*node).is_none())
     }
 
     /// Asks more nodes, and fetches the newest record if only its version is known.
-    fn ask_on(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[ReadToSend; 4]> {
+    fn follow_up_requests(
+        &mut self,
+        reachability: ReachabilityOf<'_>,
+    ) -> SmallVec<[ReadToSend; 4]> {
         let mut requests = self.ask_more(reachability);
-        if self.fetching.is_none() && !self.has_newest() {
-            self.fetching = self.newest().and_then(|newest| self.having(newest).next());
-            let fetch = |to| ReadToSend {
-                to,
-                part: ReadPart::Record,
-                hints: !self.placement().is_home(to),
-            };
-            requests.extend(self.fetching.map(fetch));
+        if self.fetching_from.is_none() && !self.has_newest() {
+            self.fetching_from = self.newest().and_then(|newest| self.holders_of(newest).next());
+            if let Some(to) = self.fetching_from {
+                let hints = !self.placement().is_home(to);
+                requests.push(ReadToSend { to, part: ReadPart::Record, hints });
+            }
         }
         requests
     }
@@ -362,7 +375,7 @@ impl ReadMachine {
     fn ask_more(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[ReadToSend; 4]> {
         let mut requests = SmallVec::new();
         while self.needs_more_replies() {
-            let Some((to, is_home)) = self.next(reachability) else { break };
+            let Some((to, is_home)) = self.next_node(reachability) else { break };
             let is_first = self.replies.iter().next().is_none();
             // One full record is usually enough, so the other home replicas send only versions.
             let part = match &self.known {
@@ -370,30 +383,30 @@ impl ReadMachine {
                 _ if is_first || !is_home => ReadPart::Record,
                 _ => ReadPart::Version,
             };
-            self.replies.set(to, Reply::Silent);
+            self.replies.set(to, Reply::Pending);
             requests.push(ReadToSend { to, part, hints: !is_home });
         }
         requests
     }
 
-    /// Whether the replies that arrived or are expected soon are too few.
+    /// Whether the read needs replies beyond those that have arrived or are expected soon.
     fn needs_more_replies(&self) -> bool {
-        !self.is_enough(|reply| matches!(reply, Reply::Given(_) | Reply::Silent), 0)
-            || (self.every_copy && self.has_spare_replica())
+        !self.is_enough(|reply| matches!(reply, Reply::Given(_) | Reply::Pending), 0)
+            || (self.wants_all_copies && self.has_spare_replica())
     }
 
-    /// Returns the order of the newest copy of all replies.
+    /// Returns the sort key of the newest copy that any node has reported.
     fn newest(&self) -> Option<CopyOrder> {
         self.replies.given().filter_map(|(_, seen)| seen.as_ref().map(RecordSummary::order)).max()
     }
 
-    /// Whether the newest record is known, or there is none.
+    /// Whether we hold the full record for the newest reported copy, or no copy was reported.
     fn has_newest(&self) -> bool {
         self.record.as_ref().map(Record::order) >= self.newest()
     }
 
-    /// Returns the nodes whose copy is this one or a newer one.
-    fn having(&self, copy: CopyOrder) -> impl Iterator<Item = NodeNum> {
+    /// Returns the nodes whose copy is at least as new as `copy`.
+    fn holders_of(&self, copy: CopyOrder) -> impl Iterator<Item = NodeNum> {
         self.replies
             .given()
             .filter(move |(_, seen)| seen.is_some_and(|seen| seen.order() >= copy))

@@ -13,11 +13,11 @@ fn machine(homes: &[u16], fallbacks: &[u16], level: Level) -> ReadMachine {
     ReadMachine::new(placement(&[homes], fallbacks), level, Hlc::ZERO, false)
 }
 
-fn whole(to: u16) -> ReadToSend {
+fn record_request(to: u16) -> ReadToSend {
     ReadToSend { to: n(to), part: ReadPart::Record, hints: false }
 }
 
-fn part(to: u16) -> ReadToSend {
+fn version_request(to: u16) -> ReadToSend {
     ReadToSend { to: n(to), part: ReadPart::Version, hints: false }
 }
 
@@ -33,7 +33,7 @@ fn record_reply(version: Option<Version>) -> ReplicaResult {
 }
 
 fn version_reply(version: Option<Version>) -> ReplicaResult {
-    Ok(ReplicaReply::Version { seen: version.map(|v| seen(v, true)), floor: Floor::default() })
+    Ok(ReplicaReply::Version { seen: version.map(|v| summary(v, true)), floor: Floor::default() })
 }
 
 #[test]
@@ -41,23 +41,28 @@ fn read_asks_this_node_first_and_no_more_than_needed() {
     let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
     assert_eq!(
         machine.start(&ClusterHealthView::new(n(3)), &all_up).as_slice(),
-        [whole(3), part(1)]
+        [record_request(3), version_request(1)]
     );
+
     machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Waiting);
+
     machine.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
-    assert!(!machine.needs_repair() && machine.is_strict());
+    assert!(!machine.needs_repair());
+    assert!(machine.is_strict());
 }
 
 #[test]
 fn newer_version_is_fetched_and_written_back() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
+
     machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    let asks = machine.on_answer(n(2), version_reply(Some(version(6, 2))), &all_up);
-    assert_eq!(asks.as_slice(), [whole(2)]);
+    let requests = machine.on_answer(n(2), version_reply(Some(version(6, 2))), &all_up);
+    assert_eq!(requests.as_slice(), [record_request(2)]);
     assert_eq!(machine.state(), QuorumState::Waiting);
+
     machine.on_answer(n(2), record_reply(Some(version(6, 2))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.needs_repair());
@@ -69,6 +74,7 @@ fn newer_version_is_fetched_and_written_back() {
 fn key_absent_on_all_replicas_needs_no_repair() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(9)), &all_up);
+
     machine.on_answer(n(1), record_reply(None), &all_up);
     machine.on_answer(n(2), version_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
@@ -80,6 +86,7 @@ fn key_absent_on_all_replicas_needs_no_repair() {
 fn missing_copy_needs_repair() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
+
     machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     machine.on_answer(n(2), version_reply(None), &all_up);
     assert!(machine.needs_repair());
@@ -91,8 +98,9 @@ fn read_with_a_fallback_succeeds_but_is_not_strict() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(
         machine.start(&ClusterHealthView::new(n(1)), &down(&[2])).as_slice(),
-        [whole(1), from_fallback(3)]
+        [record_request(1), from_fallback(3)]
     );
+
     machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     machine.on_answer(n(3), record_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
@@ -104,6 +112,7 @@ fn read_with_a_fallback_succeeds_but_is_not_strict() {
 fn record_found_only_in_a_hint_is_written_back() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &down(&[2]));
+
     machine.on_answer(n(1), record_reply(None), &all_up);
     machine.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
@@ -136,8 +145,12 @@ fn no_request_is_sent_if_the_level_cannot_be_met() {
             "{level}"
         );
         assert_eq!(machine.state(), QuorumState::Failed, "{level}");
-        let not_asked: Vec<_> =
-            machine.failed().into_iter().filter(|(_, why)| *why == ReplyError::NotAsked).collect();
+
+        let not_asked: Vec<_> = machine
+            .failed()
+            .into_iter()
+            .filter(|(_, error)| *error == ReplyError::NotAsked)
+            .collect();
         assert_eq!(
             not_asked.into_iter().map(|(n, _)| n).collect::<Vec<_>>(),
             nodes(reachable),
@@ -152,6 +165,7 @@ fn read_of_a_moving_slot_asks_although_one_set_cannot_be_met() {
     let mut machine = ReadMachine::new(placement, Level::Linearizable, Hlc::ZERO, false);
     let first_is_down =
         |node| if node == n(1) { Reachability::Disconnected } else { Reachability::Reachable };
+
     assert_eq!(
         machine.start(&ClusterHealthView::new(n(2)), &first_is_down).len(),
         2,
@@ -163,11 +177,16 @@ fn read_of_a_moving_slot_asks_although_one_set_cannot_be_met() {
 #[test]
 fn read_at_one_tries_the_next_replica_after_a_failure() {
     let mut machine = machine(&[1, 2], &[3], Level::One);
-    assert_eq!(machine.start(&ClusterHealthView::new(n(2)), &all_up).as_slice(), [whole(2)]);
+    assert_eq!(
+        machine.start(&ClusterHealthView::new(n(2)), &all_up).as_slice(),
+        [record_request(2)]
+    );
+
     let damaged: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::Damaged));
-    assert_eq!(machine.on_answer(n(2), damaged, &all_up).as_slice(), [part(1)]);
-    let asks = machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(asks.as_slice(), [whole(1)], "its record is still needed");
+    assert_eq!(machine.on_answer(n(2), damaged, &all_up).as_slice(), [version_request(1)]);
+    let requests = machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(requests.as_slice(), [record_request(1)], "its record is still needed");
+
     machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.needs_repair(), "the damaged copy must be written again");
@@ -182,6 +201,7 @@ fn fallback_cannot_prove_absence_at_level_one() {
     );
     machine.on_answer(n(3), record_reply(None), &down(&[1, 2]));
     assert_eq!(machine.state(), QuorumState::Failed);
+
     let mut machine = self::machine(&[1, 2], &[3], Level::One);
     machine.start(&ClusterHealthView::new(n(9)), &down(&[1, 2]));
     machine.on_answer(n(3), record_reply(Some(version(5, 1))), &down(&[1, 2]));
@@ -190,30 +210,35 @@ fn fallback_cannot_prove_absence_at_level_one() {
 
 #[test]
 fn fallbacks_alone_return_records_but_cannot_prove_absence() {
-    let of_five = |down_homes: &[u16], answers: &[(u16, Option<Version>)]| {
+    let read_with = |down_homes: &[u16], replies: &[(u16, Option<Version>)]| {
         let mut machine = machine(&[1, 2, 3], &[4, 5], Level::Quorum);
-        let asking = down(down_homes);
-        machine.start(&ClusterHealthView::new(n(4)), &asking);
-        for (from, version) in answers {
-            machine.on_answer(n(*from), record_reply(*version), &asking);
+        let reachability = down(down_homes);
+        machine.start(&ClusterHealthView::new(n(4)), &reachability);
+        for (from, version) in replies {
+            machine.on_answer(n(*from), record_reply(*version), &reachability);
         }
         machine
     };
-    let nothing = of_five(&[1, 2, 3], &[(4, None), (5, None)]);
+
+    let nothing = read_with(&[1, 2, 3], &[(4, None), (5, None)]);
     assert_eq!(
         nothing.state(),
         QuorumState::Failed,
         "fallbacks cannot prove that the key is absent"
     );
     assert_eq!(nothing.copies(), [], "neither reply counts");
-    let why = |node| (n(node), ReplyError::NoHint);
-    let gone = |node| (n(node), ReplyError::Peer(PeerError::Unreachable));
-    assert_eq!(nothing.failed(), [why(4), why(5), gone(1), gone(2), gone(3)]);
+    let no_hint = |node| (n(node), ReplyError::NoHint);
+    let unreachable = |node| (n(node), ReplyError::Peer(PeerError::Unreachable));
+    assert_eq!(
+        nothing.failed(),
+        [no_hint(4), no_hint(5), unreachable(1), unreachable(2), unreachable(3)]
+    );
 
-    let hinted = of_five(&[1, 2, 3], &[(4, None), (5, Some(version(5, 1)))]);
+    let hinted = read_with(&[1, 2, 3], &[(4, None), (5, Some(version(5, 1)))]);
     assert_eq!(hinted.state(), QuorumState::Met, "a hint is a record");
     assert_eq!(hinted.copies().len(), 2);
-    let one_home = of_five(&[1, 2], &[(3, None), (4, None)]);
+
+    let one_home = read_with(&[1, 2], &[(3, None), (4, None)]);
     assert_eq!(
         (one_home.state(), one_home.is_strict()),
         (QuorumState::Met, false),
@@ -247,8 +272,10 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
 fn read_asks_another_node_if_a_replica_is_silent() {
     let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
-    assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [part(3)]);
+
+    assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [version_request(3)]);
     assert_eq!(machine.on_silence(&nodes(&[3]), &all_up).as_slice(), [from_fallback(4)]);
+
     machine.on_answer(n(1), record_reply(None), &all_up);
     machine.on_answer(n(2), version_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met, "the late reply still counts");
@@ -259,25 +286,33 @@ fn read_asks_another_node_if_a_replica_is_silent() {
 fn timed_out_fetch_is_abandoned_for_other_replicas() {
     let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
+
     machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(
         machine.on_answer(n(2), version_reply(Some(version(6, 1))), &all_up).as_slice(),
-        [whole(2)]
+        [record_request(2)]
     );
-    assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [part(3)]);
+
+    assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [version_request(3)]);
     machine.on_answer(n(3), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert_eq!(machine.record().map(|r| r.version), Some(version(5, 1)));
 }
 
-/// A large value can take longer than the usual reply of its replica.
+/// Sending a large value can take longer than the replica's timeout.
 #[test]
 fn timed_out_fetch_is_awaited_if_no_other_replica_is_left() {
-    let (mut machine, stored) = (machine(&[1, 2], &[], Level::Quorum), Some(version(5, 1)));
+    let mut machine = machine(&[1, 2], &[], Level::Quorum);
+    let stored = Some(version(5, 1));
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
-    assert_eq!(machine.on_answer(n(2), version_reply(stored), &all_up).as_slice(), [whole(2)]);
+
+    assert_eq!(
+        machine.on_answer(n(2), version_reply(stored), &all_up).as_slice(),
+        [record_request(2)]
+    );
     assert!(machine.on_silence(&nodes(&[1, 2]), &all_up).is_empty());
     assert_eq!(machine.state(), QuorumState::Waiting);
+
     machine.on_answer(n(1), record_reply(stored), &all_up);
     machine.on_answer(n(2), record_reply(stored), &all_up);
     assert_eq!((machine.state(), machine.is_strict()), (QuorumState::Met, true));
@@ -288,9 +323,11 @@ fn read_waits_for_every_copy_if_requested() {
     let mut machine =
         ReadMachine::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
     assert_eq!(machine.start(&ClusterHealthView::new(n(1)), &all_up).len(), 3);
+
     machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     machine.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Waiting);
+
     machine.on_answer(n(3), Err(PeerError::Lost), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert_eq!(machine.copies().len(), 2);
@@ -301,8 +338,10 @@ fn missing_copy_is_omitted_at_the_deadline() {
     let mut machine =
         ReadMachine::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
+
     machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_ne!(machine.clone().on_deadline(), QuorumState::Met, "one reply is not enough");
+
     machine.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Waiting);
     assert_eq!(machine.on_deadline(), QuorumState::Met);
@@ -311,29 +350,34 @@ fn missing_copy_is_omitted_at_the_deadline() {
 
 #[test]
 fn recently_silent_node_is_asked_as_a_last_resort() {
-    let last = |node: NodeNum| {
+    let n2_timed_out = |node: NodeNum| {
         if node == n(2) { Reachability::LastResort } else { Reachability::Reachable }
     };
     assert_eq!(
         machine(&[1, 2], &[3], Level::Quorum)
-            .start(&ClusterHealthView::new(n(1)), &last)
+            .start(&ClusterHealthView::new(n(1)), &n2_timed_out)
             .as_slice(),
-        [whole(1), from_fallback(3)]
+        [record_request(1), from_fallback(3)]
     );
     assert_eq!(
-        machine(&[1, 2], &[], Level::Quorum).start(&ClusterHealthView::new(n(1)), &last).as_slice(),
-        [whole(1), part(2)]
+        machine(&[1, 2], &[], Level::Quorum)
+            .start(&ClusterHealthView::new(n(1)), &n2_timed_out)
+            .as_slice(),
+        [record_request(1), version_request(2)]
     );
     assert_eq!(
-        machine(&[1, 2], &[3], Level::All).start(&ClusterHealthView::new(n(1)), &last).as_slice(),
-        [whole(1), part(2)]
+        machine(&[1, 2], &[3], Level::All)
+            .start(&ClusterHealthView::new(n(1)), &n2_timed_out)
+            .as_slice(),
+        [record_request(1), version_request(2)]
     );
     assert_eq!(
         machine(&[1, 2, 3], &[], Level::Quorum)
-            .start(&ClusterHealthView::new(n(1)), &last)
+            .start(&ClusterHealthView::new(n(1)), &n2_timed_out)
             .as_slice(),
-        [whole(1), part(3)]
+        [record_request(1), version_request(3)]
     );
+
     let only_fallback = |node: NodeNum| match node.0 {
         1 => Reachability::Reachable,
         2 => Reachability::Disconnected,
@@ -343,7 +387,7 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
         machine(&[1, 2], &[3], Level::Quorum)
             .start(&ClusterHealthView::new(n(1)), &only_fallback)
             .as_slice(),
-        [whole(1), from_fallback(3)]
+        [record_request(1), from_fallback(3)]
     );
 }
 
@@ -352,6 +396,7 @@ fn failure_lists_unasked_and_unreachable_replicas() {
     let mut machine = machine(&[1, 2], &[3], Level::All);
     assert!(machine.start(&ClusterHealthView::new(n(1)), &down(&[2])).is_empty());
     assert_eq!(machine.state(), QuorumState::Failed);
+
     let failed = machine.failed();
     assert_eq!(
         failed,
@@ -359,10 +404,11 @@ fn failure_lists_unasked_and_unreachable_replicas() {
     );
 }
 
-/// Starts a read at nodes 1 and 2 that knows a record of this version.
+/// Starts a read on nodes 1 and 2 with a cached record of this version.
 fn knowing(known: Version) -> ReadMachine {
     let known = record(known, Some("v"));
-    let confirm = |to| ReadToSend { part: ReadPart::Confirmation(known.checksum), ..part(to) };
+    let confirm =
+        |to| ReadToSend { part: ReadPart::Confirmation(known.checksum), ..version_request(to) };
     let mut machine = machine(&[1, 2, 3], &[], Level::Quorum).knowing(Some(known.clone()));
     assert_eq!(
         machine.start(&ClusterHealthView::new(n(1)), &all_up).as_slice(),
@@ -387,11 +433,13 @@ fn confirmed_record_is_returned_without_a_fetch() {
 fn known_record_that_no_replica_has_is_never_returned() {
     for stored in [None, Some(version(4, 1)), Some(version(6, 1))] {
         let mut machine = knowing(version(5, 1));
-        let asks = [1, 2].map(|from| machine.on_answer(n(from), version_reply(stored), &all_up));
-        for ask in asks.into_iter().flatten() {
-            assert_eq!(ask.part, ReadPart::Record);
-            machine.on_answer(ask.to, record_reply(stored), &all_up);
+        let requests =
+            [1, 2].map(|from| machine.on_answer(n(from), version_reply(stored), &all_up));
+        for request in requests.into_iter().flatten() {
+            assert_eq!(request.part, ReadPart::Record);
+            machine.on_answer(request.to, record_reply(stored), &all_up);
         }
+
         assert_eq!(machine.state(), QuorumState::Met);
         assert_eq!(machine.into_record().map(|r| r.version), stored);
     }
@@ -399,9 +447,13 @@ fn known_record_that_no_replica_has_is_never_returned() {
 
 #[test]
 fn confirmed_record_gives_way_to_a_newer_one() {
-    let (mut machine, newer) = (knowing(version(5, 1)), Some(version(6, 1)));
+    let mut machine = knowing(version(5, 1));
+    let newer = Some(version(6, 1));
     machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
-    assert_eq!(machine.on_answer(n(2), version_reply(newer), &all_up).as_slice(), [whole(2)]);
+    assert_eq!(
+        machine.on_answer(n(2), version_reply(newer), &all_up).as_slice(),
+        [record_request(2)]
+    );
     machine.on_answer(n(2), record_reply(newer), &all_up);
     assert_eq!(machine.into_record().map(|r| r.version), newer);
 }

@@ -78,7 +78,7 @@ pub enum WriteState {
     Met,
     /// The write must be retried with a timestamp above this one.
     Restamp { above: Hlc },
-    /// The level cannot be met any more.
+    /// The level can no longer be met.
     Failed,
 }
 
@@ -93,14 +93,14 @@ enum WriteReply {
 
 const ACKED: Reply<WriteReply> = Reply::Given(WriteReply::Acked);
 
-/// The kind of a round. It decides whether `Superseded` is an acknowledgement.
+/// The kind of round, which determines whether `Superseded` counts as an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum WriteRound {
     /// A plain write under its first timestamp.
     First,
     /// A plain write that was restamped.
     Second,
-    /// A write with a timestamp above all that a majority of home replicas had.
+    /// A write whose timestamp was chosen after reading a majority of the home replicas.
     Ordered,
     /// An existing record, written to replicas that lack it. A tombstone below the floor was stored
     /// there before and has been purged.
@@ -118,7 +118,7 @@ pub struct WriteMachine {
     round: WriteRound,
     /// An earlier request may have stored this write on some replica.
     maybe_stored: bool,
-    /// Some replica had a live value of another request.
+    /// Some replica held a live value from a different write.
     live_before: bool,
     /// A majority of home replicas had replied before the write was restamped.
     majority_replied: bool,
@@ -140,9 +140,9 @@ impl WriteMachine {
         }
     }
 
-    /// Creates a linearizable write. Its timestamp is above all that a majority of home replicas
-    /// had. Any newer write came after it began, so it is never restamped. `live_before` says
-    /// whether one of these replicas had a live value.
+    /// Creates a linearizable write, whose timestamp exceeds every version that was just read from
+    /// a majority. Any newer write must be concurrent, so this one is never restamped.
+    /// `live_before` says whether that read found a live value.
     pub fn ordered(placement: Arc<Placement>, version: Version, live_before: bool) -> Self {
         Self {
             round: WriteRound::Ordered,
@@ -160,8 +160,11 @@ impl WriteMachine {
     ) -> Self {
         let mut machine = Self::plain(placement, level, record.version);
         machine.round = WriteRound::WriteBack { tombstone: record.is_tombstone() };
-        let homes = machine.placement().home_replicas();
-        homes.iter().filter(|n| have.contains(n)).for_each(|n| machine.homes.set(*n, ACKED));
+        for node in machine.placement().home_replicas() {
+            if have.contains(&node) {
+                machine.homes.set(node, ACKED);
+            }
+        }
         machine
     }
 
@@ -202,6 +205,7 @@ impl WriteMachine {
                 return requests;
             }
         }
+
         // Nothing was sent yet. Fail now instead of leaving half a write behind.
         self.homes.cancel();
         self.hints = WriteHints::default();
@@ -243,6 +247,7 @@ impl WriteMachine {
             }
             other => Reply::failed(other),
         };
+
         self.homes.on_reply(from, reply);
         self.ask_fallbacks(reachability)
     }
@@ -268,7 +273,7 @@ impl WriteMachine {
         self.ask_fallbacks(reachability)
     }
 
-    /// Handles the timeout of these home replicas: fallbacks get hints for them.
+    /// Handles home replicas that have timed out, by sending hints for them to fallbacks.
     pub fn on_silence(
         &mut self,
         silent: &[NodeNum],
@@ -281,7 +286,7 @@ impl WriteMachine {
     /// Returns the outcome so far. The driver calls this after every event.
     pub fn state(&self) -> WriteState {
         // Succeed as soon as W disks have the record.
-        if self.has_copies(|reply| *reply == ACKED, |hint| hint.kept) {
+        if self.has_copies(|reply| *reply == ACKED, |hint| hint.is_stored) {
             return WriteState::Met;
         }
 
@@ -289,7 +294,7 @@ impl WriteMachine {
         // timestamp is above every strict write that has completed.
         if self.round == WriteRound::First
             && let Some(above) = self.superseding_timestamp()
-            && (self.majority_replied_now() || !self.homes.any(|reply| *reply == Reply::Silent))
+            && (self.majority_replied_now() || !self.homes.any(|reply| *reply == Reply::Pending))
         {
             return WriteState::Restamp { above };
         }
@@ -340,25 +345,25 @@ impl WriteMachine {
 
     fn start_again(
         &mut self,
-        keeps: impl Fn(NodeNum, &Reply<WriteReply>) -> bool,
+        keep_reply: impl Fn(NodeNum, &Reply<WriteReply>) -> bool,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.maybe_stored = self.maybe_stored();
-        self.homes.retain(keeps);
+        self.homes.retain(keep_reply);
         self.hints = WriteHints::default();
         self.start(reachability)
     }
 
-    /// Whether replies that are about to arrive may show that no disk has this write.
+    /// Whether to wait for the remaining rejections, which would prove that nothing was written.
     fn awaits_last_rejections(&self) -> bool {
         self.disks_full()
             && self.is_open()
             && self.homes.is_rejected_by_all() != Some(false)
-            && !self.hints.unrefused().any(|hint| hint.kept)
+            && !self.hints.possibly_stored().any(|hint| hint.is_stored)
     }
 
-    /// Whether the level is met by these copies of home replicas, and by these counted hints on
-    /// other disks.
+    /// Whether the level is met by the replies for which `counts` holds, together with the counted
+    /// hints for which `hint_counts` holds.
     fn has_copies(
         &self,
         counts: impl Fn(&Reply<WriteReply>) -> bool,
@@ -393,22 +398,24 @@ impl WriteMachine {
 
     /// Returns uncounted hints for home replicas that have neither a copy nor a hint. Call it when
     /// no more replies are expected. If there is no fallback, a home replica with a copy stores the
-    /// hints. That is the coordinator `me` if it has one, so that the place is predictable.
+    /// hints, preferably the coordinator `me`, so that they are easy to find.
     pub fn uncounted_hints(
         &self,
         me: NodeNum,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        let has_no_hint = |n: NodeNum| !self.hints.sent.iter().any(|h| h.target == n && h.kept);
+        let has_no_hint =
+            |n: NodeNum| !self.hints.sent.iter().any(|h| h.target == n && h.is_stored);
         let missing = self
             .homes
             .iter()
             .filter(|(n, reply)| !matches!(reply, Reply::Given(_)) && has_no_hint(*n))
             .filter(|(_, reply)| !reply.is_prefix_full());
-        // Nearly every write ends here, without a look at the nodes' reachability.
+        // Nearly every write returns here, without having to check which nodes are reachable.
         if missing.clone().next().is_none() {
             return SmallVec::new();
         }
+
         let with_copy = || if self.has_acked(me) { Some(me) } else { self.acked().next() };
         let holder = self.fallbacks(reachability).next().or_else(with_copy);
         let Some(to) = holder else { return SmallVec::new() };
@@ -423,13 +430,14 @@ impl WriteMachine {
         self.homes.iter().filter(|(_, reply)| **reply == ACKED).map(|(n, _)| n)
     }
 
-    /// Returns the number of copies that count, in the write set with the fewest.
+    /// Returns how many copies count toward the quorum. With two write sets, this is the smaller
+    /// count.
     pub fn copies(&self) -> usize {
-        let of_set = |set: &WriteSet| {
-            let hints = self.hints.disks(set, |h| h.counted && h.kept, |n| self.has_acked(n));
+        let copies_in = |set: &WriteSet| {
+            let hints = self.hints.disks(set, |h| h.counted && h.is_stored, |n| self.has_acked(n));
             hints + self.acked().filter(|node| set.contains(node)).count()
         };
-        self.placement().write_sets.iter().map(of_set).min().unwrap_or(0)
+        self.placement().write_sets.iter().map(copies_in).min().unwrap_or(0)
     }
 
     /// Returns pairs of a home replica and the node that stores its hint. Home replicas that
@@ -438,22 +446,22 @@ impl WriteMachine {
         self.hints
             .sent
             .iter()
-            .filter(|h| h.kept && !self.has_acked(h.target))
+            .filter(|h| h.is_stored && !self.has_acked(h.target))
             .map(|h| (h.target, h.holder))
     }
 
-    /// Whether a majority of home replicas of every write set has the write, and a majority had
-    /// replied before any restamp.
+    /// Whether a majority of every write set has the write, and a majority had replied before any
+    /// restamp.
     pub fn is_strict(&self) -> bool {
         self.majority_replied && self.majority_acked()
     }
 
-    /// Whether no replica reported a live value of another request.
+    /// Whether the write created the key, because no replica held a live value from another write.
     pub fn is_new(&self) -> bool {
         !self.live_before
     }
 
-    /// Whether a majority of home replicas of every write set has the write on disk.
+    /// Whether a majority of the home replicas in every write set has the write on disk.
     pub fn majority_acked(&self) -> bool {
         self.homes.meets(Level::Quorum, |reply| *reply == ACKED)
     }
@@ -462,15 +470,15 @@ impl WriteMachine {
     pub fn maybe_stored(&self) -> bool {
         let may_have_copy = |reply: &Reply<WriteReply>| match reply {
             Reply::Failed(ReplyError::Peer(error)) => error.may_have_executed(),
-            // A replica with a newer version cannot show whether it had this one before.
+            // A replica with a newer version may have stored this one earlier.
             reply => reply.is_open() || matches!(reply, Reply::Given(_)),
         };
         self.maybe_stored
             || self.homes.any(may_have_copy)
-            || self.hints.unrefused().next().is_some()
+            || self.hints.possibly_stored().next().is_some()
     }
 
-    /// Returns the home replicas without a copy and the fallbacks without a hint, with the reasons.
+    /// Returns each home replica and fallback that did not store the write, and why.
     pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
         let is_newer =
             |_, reply: &_| (*reply != WriteReply::Acked).then_some(ReplyError::NewerVersion);
@@ -489,18 +497,18 @@ impl WriteMachine {
         &'a self,
         reachability: ReachabilityOf<'a>,
     ) -> impl Iterator<Item = NodeNum> + 'a {
-        self.fallbacks_that(move |n| reachability(n) == Reachability::Reachable)
+        self.fallbacks_matching(move |n| reachability(n) == Reachability::Reachable)
     }
 
-    fn fallbacks_that<'a>(
+    fn fallbacks_matching<'a>(
         &'a self,
-        may: impl Fn(NodeNum) -> bool + 'a,
+        is_eligible: impl Fn(NodeNum) -> bool + 'a,
     ) -> impl Iterator<Item = NodeNum> + 'a {
         self.placement()
             .fallbacks
             .iter()
             .copied()
-            .filter(move |n| !self.hints.has_refused(*n) && may(*n))
+            .filter(move |n| !self.hints.has_refused(*n) && is_eligible(*n))
     }
 
     /// Sends hints for home replicas that are unreachable or timed out. A hint is counted only if
@@ -514,9 +522,10 @@ impl WriteMachine {
         // Hints count only if the replicas that have acknowledged, or are still expected to, are
         // too few.
         let counted =
-            !self.homes.meets(self.level, |reply| *reply == ACKED || *reply == Reply::Silent);
+            !self.homes.meets(self.level, |reply| *reply == ACKED || *reply == Reply::Pending);
         let targets: SmallVec<[NodeNum; 4]> =
             self.homes.iter().filter(|(_, reply)| reply.needs_fallback()).map(|(n, _)| n).collect();
+
         for target in targets {
             let existing = self.hints.sent.iter().position(|h| h.target == target);
             let to = match existing {
@@ -525,7 +534,7 @@ impl WriteMachine {
                 // one.
                 Some(i) => {
                     let uncounted = self.hints.sent.remove(i);
-                    self.hints.replaced.push(uncounted);
+                    self.hints.promoted.push(uncounted);
                     uncounted.holder
                 }
                 None => match self.choose_fallback(target, counted, reachability) {
@@ -533,7 +542,7 @@ impl WriteMachine {
                     None => continue,
                 },
             };
-            self.hints.sent.push(WriteHint { target, holder: to, counted, kept: false });
+            self.hints.sent.push(WriteHint { target, holder: to, counted, is_stored: false });
             requests.push(WriteToSend::Hint { to, target, counted });
         }
         requests
@@ -558,13 +567,14 @@ impl WriteMachine {
                     && reachability(*n) == Reachability::Reachable
             };
             let is_needed = counted && self.placement().kept(target);
-            self.placement().gaining.iter().copied().find(is_free).filter(|_| is_needed)
+            let candidate = self.placement().gaining.iter().copied().find(is_free);
+            if is_needed { candidate } else { None }
         };
 
         // A counted hint may go to a node that timed out recently. An uncounted hint is not worth
         // the wait.
         let last_resort = || {
-            self.fallbacks_that(|n| {
+            self.fallbacks_matching(|n| {
                 counted && !busy(n) && reachability(n) != Reachability::Disconnected
             })
             .next()

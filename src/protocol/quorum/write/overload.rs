@@ -9,16 +9,18 @@ use crate::quorum::replies::Reply;
 impl WriteMachine {
     /// Whether the write has failed only because home replicas were overloaded.
     pub fn failed_only_from_overload(&self) -> bool {
-        let mut again = self.clone();
-        !again.ask_overloaded_again().is_empty() && again.state() != WriteState::Failed
+        let mut retry = self.clone();
+        !retry.ask_overloaded_again().is_empty() && retry.state() != WriteState::Failed
     }
 
-    /// Sends the write again to the home replicas that were overloaded. They have stored
-    /// nothing, so the round goes on, and all other replies still count.
+    /// Resends the write to the home replicas that were overloaded. They have not stored anything,
+    /// so the round continues, and all other replies still count.
     pub fn ask_overloaded_again(&mut self) -> SmallVec<[WriteToSend; 4]> {
         let overloaded = self.homes.iter().filter(|(_, reply)| reply.is_overloaded());
         let nodes: SmallVec<[NodeNum; 4]> = overloaded.map(|(node, _)| node).collect();
-        nodes.iter().for_each(|node| self.homes.set(*node, Reply::Hung));
+        for &node in &nodes {
+            self.homes.set(node, Reply::Overdue);
+        }
         nodes.into_iter().map(|to| WriteToSend::Write { to }).collect()
     }
 }

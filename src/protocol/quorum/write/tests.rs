@@ -1,5 +1,5 @@
-//! Tests of the write state machine: one for each rule, and a property that counts disks in the
-//! simplest way.
+//! One test for each rule of the write state machine, and a property test against a naive count of
+//! the disks that hold a copy.
 
 use std::collections::BTreeSet;
 
@@ -27,17 +27,22 @@ const HINTED: ReplicaResult = Ok(ReplicaReply::Hinted);
 fn two_of_two_acks_meet_quorum_strictly() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(machine.start(&all_up).as_slice(), [write(1), write(2)]);
+
     machine.on_write(n(1), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
+
     machine.on_write(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
-    assert!(machine.is_strict() && machine.is_new() && !machine.is_open());
+    assert!(machine.is_strict());
+    assert!(machine.is_new());
+    assert!(!machine.is_open());
 }
 
 #[test]
-fn unreachable_replica_gets_a_counted_hint_at_once() {
+fn unreachable_replica_gets_a_counted_hint_immediately() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(machine.start(&down(&[2])).as_slice(), [write(1), hint(3, 2, true)]);
+
     machine.on_write(n(1), &stored(None), &all_up);
     machine.on_hint(n(3), n(2), true, &HINTED, &all_up);
     assert_eq!(machine.state(), WriteState::Met);
@@ -62,6 +67,7 @@ fn no_request_is_sent_if_the_level_cannot_be_met() {
 fn write_at_one_needs_one_copy_and_hints_the_other_replica() {
     let mut machine = machine(&[1, 2], &[], Level::One);
     assert_eq!(machine.start(&down(&[2])).as_slice(), [write(1)]);
+
     machine.on_write(n(1), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(!machine.is_strict());
@@ -77,6 +83,7 @@ fn coordinator_with_a_copy_keeps_the_hint_if_there_is_no_fallback() {
         machine.on_write(n(2), &stored(None), &all_up);
         machine.uncounted_hints(n(me), &all_up).to_vec()
     };
+
     assert_eq!(holder(&[], 2), [hint(2, 3, false)]);
     assert_eq!(holder(&[], 3), [hint(1, 3, false)], "the coordinator has no copy");
     assert_eq!(holder(&[4], 2), [hint(4, 3, false)]);
@@ -88,10 +95,12 @@ fn acknowledgement_of_a_replaced_instance_does_not_count() {
     machine.start(&all_up);
     machine.on_write(n(1), &stored(None), &all_up);
     machine.on_write(n(2), &Err(PeerError::Lost), &all_up);
+
     assert_eq!(
         machine.move_to(placement(&[&[1, 2, 3]], &[]), &nodes(&[1]), &all_up).as_slice(),
         [1, 2, 3].map(write)
     );
+
     machine.on_write(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
     machine.on_write(n(3), &stored(None), &all_up);
@@ -102,15 +111,18 @@ fn acknowledgement_of_a_replaced_instance_does_not_count() {
 fn superseded_write_is_restamped_after_a_majority_replied() {
     let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
     machine.start(&all_up);
-    machine.on_write(n(1), &dominated(version(20, 2)), &all_up);
+
+    machine.on_write(n(1), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
     machine.on_write(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(20) });
+
     let again = machine.restart(version(21, 1), &all_up);
     assert_eq!(again.len(), 3);
+
     // In the second round, `Superseded` is an acknowledgement.
-    machine.on_write(n(1), &dominated(version(30, 2)), &all_up);
-    machine.on_write(n(3), &stored(Some(seen(version(10, 1), true))), &all_up);
+    machine.on_write(n(1), &superseded(version(30, 2)), &all_up);
+    machine.on_write(n(3), &stored(Some(summary(version(10, 1), true))), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(machine.is_strict());
     assert_eq!(machine.version(), version(21, 1));
@@ -120,9 +132,10 @@ fn superseded_write_is_restamped_after_a_majority_replied() {
 fn write_to_two_replicas_is_restamped_after_both_replied() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&all_up);
-    machine.on_write(n(1), &dominated(version(20, 2)), &all_up);
+
+    machine.on_write(n(1), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
-    machine.on_write(n(2), &dominated(version(30, 2)), &all_up);
+    machine.on_write(n(2), &superseded(version(30, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(30) });
 }
 
@@ -130,9 +143,10 @@ fn write_to_two_replicas_is_restamped_after_both_replied() {
 fn write_with_a_majority_of_acks_is_not_restamped() {
     let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
     machine.start(&all_up);
+
     machine.on_write(n(1), &stored(None), &all_up);
     machine.on_write(n(2), &stored(None), &all_up);
-    machine.on_write(n(3), &dominated(version(20, 2)), &all_up);
+    machine.on_write(n(3), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
 
@@ -140,8 +154,10 @@ fn write_with_a_majority_of_acks_is_not_restamped() {
 fn write_restamped_without_a_majority_is_not_strict() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     machine.start(&down(&[2]));
-    machine.on_write(n(1), &dominated(version(20, 2)), &all_up);
+
+    machine.on_write(n(1), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(20) });
+
     machine.restart(version(21, 1), &all_up);
     machine.on_write(n(1), &stored(None), &all_up);
     machine.on_write(n(2), &stored(None), &all_up);
@@ -153,9 +169,10 @@ fn write_restamped_without_a_majority_is_not_strict() {
 fn replica_that_already_has_the_write_counts_as_an_ack() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&all_up);
-    machine.on_write(n(1), &dominated(version(10, 1)), &all_up);
+
+    machine.on_write(n(1), &superseded(version(10, 1)), &all_up);
     let built_on_it = a3_types::Version { rmw: 2, ..version(10, 1) };
-    machine.on_write(n(2), &dominated(built_on_it), &all_up);
+    machine.on_write(n(2), &superseded(built_on_it), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(machine.is_new());
 }
@@ -166,8 +183,10 @@ fn write_below_the_floor_is_restamped_once_and_then_fails() {
     let below: ReplicaResult = Ok(ReplicaReply::BelowFloor { floor });
     let mut machine = machine(&[1], &[], Level::Quorum);
     machine.start(&all_up);
+
     machine.on_write(n(1), &below, &all_up);
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(40) });
+
     machine.restart(version(41, 1), &all_up);
     machine.on_write(n(1), &below, &all_up);
     assert_eq!(machine.state(), WriteState::Failed);
@@ -177,13 +196,16 @@ fn write_below_the_floor_is_restamped_once_and_then_fails() {
 fn silent_replica_and_its_hint_count_once() {
     let mut machine = machine(&[1, 2, 3], &[4, 5], Level::Quorum);
     machine.start(&all_up);
+
     machine.on_write(n(1), &Err(PeerError::Unreachable), &all_up);
-    let asks = machine.on_silence(&nodes(&[2]), &all_up);
+    let requests = machine.on_silence(&nodes(&[2]), &all_up);
     // With two of three replicas gone, a hint must count. So the hint for n1 is promoted.
-    assert_eq!(asks.as_slice(), [hint(4, 1, true), hint(5, 2, true)]);
+    assert_eq!(requests.as_slice(), [hint(4, 1, true), hint(5, 2, true)]);
+
     machine.on_hint(n(5), n(2), true, &HINTED, &all_up);
     machine.on_write(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting, "n2 and the hint for n2 are one copy");
+
     machine.on_hint(n(4), n(1), true, &HINTED, &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert_eq!(machine.hinted().collect::<Vec<_>>(), [(n(1), n(4))]);
@@ -192,13 +214,15 @@ fn silent_replica_and_its_hint_count_once() {
 #[test]
 fn hints_on_one_disk_count_once() {
     let mut machine = machine(&[1, 2, 3, 4, 5], &[6], Level::Quorum);
-    let asks = machine.start(&down(&[2, 3, 4]));
-    assert_eq!(asks.iter().filter(|a| matches!(a, WriteToSend::Hint { .. })).count(), 3);
+    let requests = machine.start(&down(&[2, 3, 4]));
+    assert_eq!(requests.iter().filter(|a| matches!(a, WriteToSend::Hint { .. })).count(), 3);
+
     machine.on_write(n(1), &stored(None), &all_up);
     for target in [2, 3, 4] {
         machine.on_hint(n(6), n(target), true, &HINTED, &all_up);
     }
     assert_eq!(machine.state(), WriteState::Waiting, "two disks of the three needed");
+
     machine.on_write(n(5), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
@@ -208,6 +232,7 @@ fn hint_goes_to_the_next_fallback_if_one_is_full() {
     let full: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::HintsFull));
     let mut machine = machine(&[1, 2], &[3, 4], Level::Quorum);
     machine.start(&down(&[2]));
+
     assert_eq!(
         machine.on_hint(n(3), n(2), true, &full, &down(&[2])).as_slice(),
         [hint(4, 2, true)]
@@ -221,10 +246,13 @@ fn write_rejected_by_all_replicas_is_stored_nowhere() {
     let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::DiskFull));
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&all_up);
+
     machine.on_write(n(1), &refused, &all_up);
     machine.on_write(n(2), &refused, &all_up);
     assert_eq!(machine.state(), WriteState::Failed);
-    assert!(!machine.maybe_stored() && machine.disks_full());
+    assert!(!machine.maybe_stored());
+    assert!(machine.disks_full());
+
     let mut machine = self::machine(&[1, 2], &[], Level::Quorum);
     machine.start(&all_up);
     machine.on_write(n(1), &refused, &all_up);
@@ -233,14 +261,16 @@ fn write_rejected_by_all_replicas_is_stored_nowhere() {
 }
 
 #[test]
-fn replica_without_room_for_the_prefix_gets_no_hint() {
+fn replica_whose_prefix_is_full_gets_no_hint() {
     let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::PrefixFull));
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     machine.start(&all_up);
+
     assert!(machine.on_write(n(1), &refused, &all_up).is_empty());
     assert!(machine.on_write(n(2), &refused, &all_up).is_empty());
     assert_eq!(machine.state(), WriteState::Failed);
-    assert!(!machine.maybe_stored() && machine.disks_full());
+    assert!(!machine.maybe_stored());
+    assert!(machine.disks_full());
     assert!(machine.uncounted_hints(n(1), &all_up).is_empty());
 }
 
@@ -250,24 +280,27 @@ fn hint_that_is_not_promoted_may_still_be_delivered() {
     let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
     assert_eq!(machine.start(&down(&[1])).as_slice(), [write(2), write(3), hint(4, 1, false)]);
     machine.on_hint(n(4), n(1), false, &HINTED, &down(&[1]));
+
     assert!(machine.on_write(n(2), &refused, &down(&[1])).contains(&hint(4, 1, true)));
     machine.on_hint(n(4), n(1), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
     machine.on_hint(n(4), n(2), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
     machine.on_write(n(3), &refused, &down(&[1, 4]));
+
     assert_eq!(machine.state(), WriteState::Failed);
     assert!(machine.maybe_stored(), "n4 stored the first hint");
 }
 
 #[test]
 fn slow_replica_gets_a_hint_from_the_start() {
-    let probing =
+    let n2_is_slow =
         |node: NodeNum| if node == n(2) { Reachability::Slow } else { Reachability::Reachable };
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
-    assert_eq!(machine.start(&probing).as_slice(), [write(1), write(2), hint(3, 2, true)]);
+    assert_eq!(machine.start(&n2_is_slow).as_slice(), [write(1), write(2), hint(3, 2, true)]);
 }
 
 fn recently_silent(numbers: &[u16], down: &[u16]) -> impl Fn(NodeNum) -> Reachability + use<> {
-    let (last, down) = (nodes(numbers), nodes(down));
+    let last = nodes(numbers);
+    let down = nodes(down);
     move |node| match node {
         node if down.contains(&node) => Reachability::Disconnected,
         node if last.contains(&node) => Reachability::LastResort,
@@ -280,18 +313,22 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
     // A fallback takes the place of the home replica.
     let mut fresh = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(fresh.start(&recently_silent(&[2], &[])).as_slice(), [write(1), hint(3, 2, true)]);
+
     // The node is asked if it is the only fallback, the last home replica, or needed by the level.
     let mut fresh = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(fresh.start(&recently_silent(&[3], &[2])).as_slice(), [write(1), hint(3, 2, true)]);
-    let mut beside = machine(&[1, 2], &[3], Level::Quorum);
-    let asks = beside.start(&recently_silent(&[1], &[2]));
-    assert_eq!(asks.as_slice(), [hint(3, 1, true), hint(3, 2, true), write(1)]);
-    beside.on_hint(n(3), n(2), true, &HINTED, &all_up);
-    assert_eq!(beside.state(), WriteState::Waiting);
-    beside.on_write(n(1), &stored(None), &all_up);
-    assert_eq!(beside.state(), WriteState::Met);
+
+    let mut last_home = machine(&[1, 2], &[3], Level::Quorum);
+    let requests = last_home.start(&recently_silent(&[1], &[2]));
+    assert_eq!(requests.as_slice(), [hint(3, 1, true), hint(3, 2, true), write(1)]);
+    last_home.on_hint(n(3), n(2), true, &HINTED, &all_up);
+    assert_eq!(last_home.state(), WriteState::Waiting);
+    last_home.on_write(n(1), &stored(None), &all_up);
+    assert_eq!(last_home.state(), WriteState::Met);
+
     let mut all = machine(&[1, 2], &[3], Level::All);
     assert_eq!(all.start(&recently_silent(&[2], &[])).as_slice(), [write(1), write(2)]);
+
     // An uncounted hint is not sent to a node that timed out recently.
     let mut fresh = machine(&[1, 2, 3], &[4], Level::Quorum);
     assert_eq!(fresh.start(&recently_silent(&[4], &[3])).as_slice(), [write(1), write(2)]);
@@ -302,9 +339,11 @@ fn every_write_set_must_be_met() {
     let mut machine =
         WriteMachine::plain(placement(&[&[1, 2], &[2, 3]], &[]), Level::Quorum, version(10, 1));
     assert_eq!(machine.start(&all_up).as_slice(), [write(1), write(2), write(3)]);
+
     machine.on_write(n(1), &stored(None), &all_up);
     machine.on_write(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
+
     machine.on_write(n(3), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
@@ -313,8 +352,8 @@ fn every_write_set_must_be_met() {
 fn write_is_new_unless_it_replaced_a_live_value() {
     for (replaced, new) in [
         (None, true),
-        (Some(seen(version(5, 2), false)), true),
-        (Some(seen(version(5, 2), true)), false),
+        (Some(summary(version(5, 2), false)), true),
+        (Some(summary(version(5, 2), true)), false),
     ] {
         let mut machine = machine(&[1], &[], Level::Quorum);
         machine.start(&all_up);
@@ -331,8 +370,9 @@ fn write_back_asks_only_replicas_without_the_record() {
         &record(version(10, 1), Some("v")),
         &nodes(&[2]),
     );
+
     assert_eq!(machine.start(&all_up).as_slice(), [write(1), write(3)]);
-    machine.on_write(n(1), &dominated(version(20, 2)), &all_up);
+    machine.on_write(n(1), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
 
@@ -364,22 +404,23 @@ proptest! {
         events in prop::collection::vec(event(), 0..12),
     ) {
         let homes: Vec<u16> = (1..=rf).collect();
-        let asking = down(&downs);
+        let reachability = down(&downs);
         let mut machine = machine(&homes, &(4..4 + fallbacks).collect::<Vec<_>>(), level);
-        let mut sent: Vec<WriteToSend> = machine.start(&asking).to_vec();
-        let mut answered = BTreeSet::new();
+        let mut sent: Vec<WriteToSend> = machine.start(&reachability).to_vec();
+        let mut replied = BTreeSet::new();
         let mut acked = BTreeSet::new();
         let mut hints: BTreeSet<(u16, u16)> = BTreeSet::new();
+
         for event in events {
             if machine.state() != WriteState::Waiting {
                 break;
             }
             let more = match event {
-                Event::Home(to, answer) => {
-                    if !sent.contains(&write(to)) || !answered.insert((to, 0, false)) {
+                Event::Home(to, reply) => {
+                    if !sent.contains(&write(to)) || !replied.insert((to, 0, false)) {
                         continue;
                     }
-                    let answer = match answer {
+                    let reply = match reply {
                         0 | 1 => {
                             acked.insert(to);
                             stored(None)
@@ -387,27 +428,28 @@ proptest! {
                         2 => Err(PeerError::Lost),
                         _ => Ok(ReplicaReply::Refused(Refusal::NotWriting)),
                     };
-                    machine.on_write(n(to), &answer, &asking)
+                    machine.on_write(n(to), &reply, &reachability)
                 }
                 Event::Hint(i, kept) => {
                     let Some(WriteToSend::Hint { to, target, counted }) = sent.get(i).copied()
                     else {
                         continue;
                     };
-                    if !answered.insert((to.0, target.0, counted)) {
+                    if !replied.insert((to.0, target.0, counted)) {
                         continue;
                     }
                     if kept && counted {
                         hints.insert((target.0, to.0));
                     }
-                    let answer =
+                    let reply =
                         if kept { HINTED } else { Ok(ReplicaReply::Refused(Refusal::HintsFull)) };
-                    machine.on_hint(to, target, counted, &answer, &asking)
+                    machine.on_hint(to, target, counted, &reply, &reachability)
                 }
-                Event::Silence(node) => machine.on_silence(&[n(node)], &asking),
+                Event::Silence(node) => machine.on_silence(&[n(node)], &reachability),
             };
             sent.extend(more);
         }
+
         let holders: BTreeSet<u16> = hints
             .iter()
             .filter(|(t, h)| !acked.contains(t) && !acked.contains(h))
@@ -415,8 +457,8 @@ proptest! {
             .collect();
         let needed = level.required(usize::from(rf));
         prop_assert_eq!(machine.state() == WriteState::Met, acked.len() + holders.len() >= needed);
-        for ask in &sent {
-            let (WriteToSend::Write { to } | WriteToSend::Hint { to, .. }) = ask;
+        for request in &sent {
+            let (WriteToSend::Write { to } | WriteToSend::Hint { to, .. }) = request;
             prop_assert!(!downs.contains(&to.0), "no request goes to an unreachable node");
         }
         if level == Level::All {
@@ -436,6 +478,7 @@ fn floor_acknowledges_a_written_back_tombstone_but_no_value() {
             &record,
             &nodes(&[2]),
         );
+
         machine.start(&all_up);
         machine.on_write(n(1), &below, &all_up);
         assert_eq!(machine.state(), state);
