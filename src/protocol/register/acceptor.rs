@@ -32,9 +32,9 @@
 
 use a3_types::Ballot;
 
-/// Checks `Prepare{ballot}`: a replica promises no ballot below an earlier one. It may promise one
-/// again until it accepts a state under it. Ballots up to `refused` are below the slot's purge
-/// floor, or sealed.
+/// Checks `Prepare{ballot}`. A replica never promises a ballot below an earlier promise, but may
+/// repeat a promise until it has accepted a state under it. Ballots up to `refused` are sealed or
+/// below the slot's purge floor.
 ///
 /// # Errors
 /// Returns the ballot that preempts this one. The register must not change.
@@ -48,8 +48,8 @@ pub fn prepare(
     if may_promise { Ok(()) } else { Err(promised.max(refused)) }
 }
 
-/// Checks `Accept{ballot, ..}`: a replica accepts a ballot at or above its promise, and promises
-/// it.
+/// Checks `Accept{ballot, ..}`. A replica accepts any ballot at or above its promise, which then
+/// becomes its new promise.
 ///
 /// # Errors
 /// Returns the ballot that preempts this one. The register must not change.
@@ -71,17 +71,18 @@ mod tests {
     #[test]
     fn lower_ballot_is_neither_promised_nor_accepted() {
         let none = Ballot::default();
-        for (promised, incoming, may) in [
+        for (promised, incoming, is_allowed) in [
             (ballot(0, 0), ballot(1, 1), true),
             (ballot(5, 1), ballot(5, 1), true),
             (ballot(5, 1), ballot(5, 2), true),
             (ballot(5, 2), ballot(5, 1), false),
             (ballot(5, 2), ballot(4, 9), false),
         ] {
-            let expected = if may { Ok(()) } else { Err(promised) };
+            let expected = if is_allowed { Ok(()) } else { Err(promised) };
             assert_eq!(prepare(promised, None, none, incoming), expected);
             assert_eq!(accept(promised, none, incoming), expected);
         }
+
         let used = ballot(5, 1);
         assert_eq!(prepare(used, Some(used), none, used), Err(used), "it has a state");
         assert_eq!(accept(used, none, used), Ok(()), "the same state arrives again");

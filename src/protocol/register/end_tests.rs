@@ -1,4 +1,4 @@
-//! Tests of the proposer with values that expire, one for each rule.
+//! Tests for how the proposer handles values that expire.
 
 use a3_types::{
     Accepted, Condition, Content, Edit, Hlc, IdempotencyHistory, NewContent, Proposal, Record,
@@ -34,7 +34,9 @@ fn value(version: Version) -> Record {
 fn holding(expired: bool) -> Replicas {
     let mut replicas = Replicas::new(3);
     replicas.now = at(if expired { 10 } else { 9 });
-    replicas.cells.iter_mut().for_each(|cell| cell.row = Some(value(v(5, 0))));
+    for cell in &mut replicas.cells {
+        cell.row = Some(value(v(5, 0)));
+    }
     replicas
 }
 
@@ -60,6 +62,7 @@ fn expiry_is_accepted_and_written_before_it_is_reported() {
         result_of(&mut replicas, write(2, Condition::never()), 20, EVERYWHERE),
         "failed of Some(1)"
     );
+
     let expected = "\
 prepare 10 heard by [1, 2, 3]
 accept 10 of op 0 with Some(1) heard by [1, 2, 3]
@@ -77,10 +80,13 @@ failed of Some(1)
 #[test]
 fn expiry_must_be_accepted_by_a_majority_under_one_ballot() {
     let mut replicas = holding(true);
-    replicas.cells.iter_mut().for_each(|cell| cell.row = Some(tombstone()));
+    for cell in &mut replicas.cells {
+        cell.row = Some(tombstone());
+    }
     result_of(&mut replicas, write(1, replace()), 10, EVERYWHERE);
-    let (cells, ballots) = (&mut replicas.cells, [10, 11, 12]);
-    for (cell, ballot) in cells.iter_mut().zip(ballots) {
+
+    // Give each replica the same tombstone, but under a different ballot.
+    for (cell, ballot) in replicas.cells.iter_mut().zip([10, 11, 12]) {
         let accepted = Accepted {
             ballot: b(ballot),
             op: op_id(0),
@@ -90,6 +96,7 @@ fn expiry_must_be_accepted_by_a_majority_under_one_ballot() {
         cell.register = Register { promised: b(ballot), accepted: Some(accepted) };
     }
     result_of(&mut replicas, write(2, replace()), 20, EVERYWHERE);
+
     let expected = "\
 prepare 10 heard by [1, 2, 3]
 accept 10 of op 0 with Some(1) heard by [1, 2, 3]
@@ -107,13 +114,16 @@ failed of Some(1)
 fn create_succeeds_over_an_expired_value_or_its_tombstone() {
     for rows in [value(v(5, 0)), tombstone()] {
         let mut replicas = holding(true);
-        replicas.cells.iter_mut().for_each(|cell| cell.row = Some(rows.clone()));
+        for cell in &mut replicas.cells {
+            cell.row = Some(rows.clone());
+        }
         assert_eq!(
             result_of(&mut replicas, write(1, create()), 10, EVERYWHERE),
             "applied 2 created true"
         );
         assert_eq!(replicas.cells[0].row.as_ref().map(|r| r.written), Some(Hlc::from_ms(10)));
     }
+
     let mut replicas = holding(false);
     assert_eq!(result_of(&mut replicas, write(1, create()), 10, EVERYWHERE), "failed of Some(0)");
     assert_eq!(
@@ -130,7 +140,9 @@ fn earlier_write_is_not_completed_after_a_reported_expiry() {
     let mut theirs = write(7, replace());
     replicas.run(&mut theirs, b(10), [ALL, &[1], &[]]);
     replicas.now = at(10);
-    [2, 3].iter().for_each(|node| replicas.write(*node, &tombstone()));
+    replicas.write(2, &tombstone());
+    replicas.write(3, &tombstone());
+
     assert_eq!(
         result_of(&mut replicas, write(1, Condition::never()), 20, [&[2, 3], &[2, 3], &[2, 3]]),
         "failed of Some(1)"
@@ -143,13 +155,15 @@ fn earlier_write_is_not_completed_after_a_reported_expiry() {
     assert_eq!(replicas.rows(), [Some(v(5, 1)); 3]);
 }
 
-/// If that write is seen, it is completed: it came before the expiry.
+/// If a ballot does see the earlier write, it completes it, because that write preceded the expiry.
 #[test]
 fn earlier_write_that_is_seen_is_completed_before_the_expiry() {
     let mut replicas = holding(false);
     replicas.run(&mut write(7, replace()), b(10), [ALL, &[1], &[]]);
     replicas.now = at(10);
-    [2, 3].iter().for_each(|node| replicas.write(*node, &tombstone()));
+    replicas.write(2, &tombstone());
+    replicas.write(3, &tombstone());
+
     assert_eq!(
         result_of(&mut replicas, write(1, Condition::never()), 20, [&[1, 2], ALL, ALL]),
         "failed of Some(2)"
@@ -168,15 +182,18 @@ fn touch_changes_only_the_expiry_and_needs_a_live_value() {
     let content =
         Content::Value { bytes: "row".into(), content_type: None, expires_at_ms: Some(99) };
     assert_eq!(touched, Record::seal(&key(), v(5, 2), Hlc(10), content));
+
     assert_eq!(
         result_of(&mut replicas, touch(2, Condition::default(), 0), 20, EVERYWHERE),
         "applied 4 created false"
     );
     assert_eq!(replicas.cells[0].row.as_ref().unwrap().expires_at_ms(), None);
+
     assert_eq!(
         result_of(&mut replicas, touch(3, create(), 5), 30, EVERYWHERE),
         "failed of Some(4)"
     );
+
     assert_eq!(
         result_of(&mut holding(true), touch(1, Condition::default(), 90), 10, EVERYWHERE),
         "failed of Some(1)"
@@ -202,10 +219,14 @@ fn operation_does_not_repeat_its_own_expired_write() {
         }),
     );
     replicas.run(&mut mine, b(10), [ALL, &[1, 2], &[1]]);
+
     replicas.now = at(10);
     let expired = replicas.cells[0].row.as_ref().unwrap().expiry_tombstone(&key()).unwrap();
     replicas.write(1, &expired);
-    replicas.cells.iter_mut().for_each(|cell| cell.register.accepted = None);
+    for cell in &mut replicas.cells {
+        cell.register.accepted = None;
+    }
+
     assert_eq!(outcome(&replicas.run(&mut mine, b(20), EVERYWHERE)), "back off above 20");
 }
 
@@ -220,13 +241,18 @@ fn ttl_and_expiry_use_the_clock_that_keeps_values_longer() {
         "failed of Some(0)",
         "the value has not expired"
     );
+
     let mut mine = touch(2, Condition::default(), 5);
     replicas.run(&mut mine, b(20), [ALL, &[1], &[]]);
+
     replicas.now = at(9_999);
-    replicas.cells.iter_mut().for_each(|cell| cell.register.accepted = None);
-    replicas.cells.iter_mut().for_each(|cell| cell.row = Some(value(v(5, 0))));
+    for cell in &mut replicas.cells {
+        cell.register.accepted = None;
+        cell.row = Some(value(v(5, 0)));
+    }
     replicas.now.earlier = Hlc::from_ms(9);
     replicas.run(&mut mine, b(30), EVERYWHERE);
+
     let expires_at_ms = replicas.cells[0].row.as_ref().and_then(Record::expires_at_ms);
     assert_eq!(expires_at_ms, Some(1_005), "the same in each ballot");
 }

@@ -1,16 +1,16 @@
 //! Paxos for a single key: a consensus *register* lets one of many conditional writes win.
 //!
 //! Plain writes are ordered by timestamps alone and need no consensus (`quorum`). A conditional
-//! write must know what it replaces, so proposers agree on it. `acceptor` has the rules by which
-//! a replica promises and accepts. `proposer` is the state machine of the operations that wait for
-//! a key, from prepare and accept to the write that makes them visible. `results` lets a client
-//! retry a request, and `stub` lets a replica store a value once.
+//! write must know what it replaces, so the replicas have to agree on that. `acceptor` contains the
+//! rules for promising and accepting. `proposer` takes the operations on a key through prepare and
+//! accept to the write that makes them visible. `results` makes retries safe, and `stub` saves a
+//! replica from storing a value twice.
 //!
-//! The version connects both kinds of writes. A conditional write takes the next even count *on top
-//! of the version that its condition was judged on*. So it never supersedes a plain write that it
-//! has not seen.
+//! Versions connect the two kinds of writes. A conditional write takes *the version that its
+//! condition was evaluated against*, and advances the counter to the next even number. It therefore
+//! never supersedes a plain write that it has not seen.
 //!
-//! An expired value is a base like its tombstone. Its expiry is reported only after a majority
+//! An expired value is treated as a tombstone. Its expiry is reported only after a majority has
 //! accepted the tombstone under one ballot. Otherwise a conditional write on the value, accepted by
 //! a minority, could take effect after the expiry was reported.
 //!
@@ -18,9 +18,9 @@
 //! registers" (NSDI 2020).
 //!
 //! Invariants:
-//! - A state that a majority accepted stays: every later prepare finds it, and builds on it or
-//!   writes it.
-//! - A row has a conditional write only after a majority accepted it.
+//! - A state that a majority has accepted is never lost: every later prepare finds it, and either
+//!   builds on it or writes it.
+//! - A conditional write reaches a row only after a majority has accepted it.
 //! - Every verdict except `Unknown` is definite.
 
 mod acceptor;

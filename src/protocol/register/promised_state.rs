@@ -1,4 +1,4 @@
-//! The promises of a majority, and the base that follows from them.
+//! Works out the current state of a key from the promises of a majority.
 
 use std::borrow::Cow;
 
@@ -7,14 +7,14 @@ use smallvec::SmallVec;
 
 use crate::quorum::Replies;
 
-/// The promises of a majority. A proposer judges its condition on their newest state.
+/// The combined promises of a majority, against which a proposer evaluates its conditions.
 pub(super) struct PromisedState<'a> {
     pub(super) promises: SmallVec<[(NodeNum, &'a Promise); 4]>,
     /// The state accepted under the highest ballot, unless that is below the greatest floor.
     pub(super) accepted: Option<&'a Accepted>,
     /// The results recorded under idempotency keys. They outlive a floor until the key is purged.
     recent: Cow<'a, IdempotencyHistory>,
-    /// The newest record.
+    /// The newest record in any replica's row.
     pub(super) row: Option<&'a Record>,
     pub(super) floor_version: Version,
     pub(super) floor_ballot: Ballot,
@@ -25,74 +25,68 @@ impl<'a> PromisedState<'a> {
         let promises: SmallVec<[(NodeNum, &Promise); 4]> =
             replies.given().map(|(n, p)| (n, &**p)).collect();
         let all = || promises.iter().map(|(_, p)| *p);
+
         let floor_ballot = all().map(|p| p.floor.ballot).max().unwrap_or_default();
         let floor_version = all().map(|p| p.floor.version).max().unwrap_or_default();
         let latest = all().filter_map(|p| p.accepted.as_ref()).max_by_key(|a| a.ballot);
         let accepted = latest.filter(|a| a.ballot >= floor_ballot);
-        // A state below the floor was chosen if every replica has its record or a newer one,
-        // because all copies were compared by then. A replica that gains the slot in the current
-        // topology change may not have the record yet, so it is left out.
-        let has_record = |p: &Promise, a: &Accepted| match &p.record {
-            Some(row) => row.version >= a.version(),
-            // A register outlives the tombstone of its key.
-            None => a.record.as_ref().is_some_and(|r| p.floor.covers(&r.version, r.written)),
-        };
-        let is_everywhere =
-            |a: &Accepted| replies.given_before_change().all(|(_, p)| has_record(p, a));
-        let is_valid =
-            |a: &&Accepted| a.ballot >= floor_ballot || a.record.is_none() || is_everywhere(a);
         let row = all()
             .filter_map(|p| p.record.as_ref())
             .reduce(|a, b| if b.supersedes(a) { b } else { a });
-        // The purge keeps a state that overruled this one only until the time of these results has
-        // passed. Later they count only if the key cannot have been purged since.
-        let is_unpurged = |a: &Accepted| {
-            a.ballot >= floor_ballot
-                || a.version() > floor_version
-                || row.is_some() && a.record.as_ref() == row
+
+        let recent = match latest {
+            Some(state) if state.ballot >= floor_ballot => Cow::Borrowed(&state.recent),
+            // Below the floor, results are valid only if their state was chosen.
+            Some(state) if is_written_everywhere(state, replies) => {
+                // If a later state overruled this one, the purge keeps it only until these results
+                // expire. Expired results are therefore safe only if the key was not purged since.
+                let is_current_row = row.is_some() && state.record.as_ref() == row;
+                if state.version() > floor_version || is_current_row {
+                    Cow::Borrowed(&state.recent)
+                } else {
+                    Cow::Owned(state.recent.needed_at(now))
+                }
+            }
+            _ => Cow::Owned(IdempotencyHistory::NONE),
         };
-        let recent = match latest.filter(is_valid) {
-            Some(a) if is_unpurged(a) => Cow::Borrowed(&a.recent),
-            Some(a) => Cow::Owned(a.recent.needed_at(now)),
-            None => Cow::Owned(IdempotencyHistory::NONE),
-        };
+
         Self { accepted, recent, row, floor_version, floor_ballot, promises }
     }
 
+    fn row_version(&self) -> Version {
+        self.row.map_or_else(Version::default, |row| row.version)
+    }
+
     /// Returns the accepted state if it is newer than every row.
-    pub(super) fn newer(&self) -> Option<&'a Accepted> {
-        self.accepted
-            .filter(|a| a.version() > self.row.map_or_else(Version::default, |r| r.version))
+    fn unwritten_state(&self) -> Option<&'a Accepted> {
+        self.accepted.filter(|state| state.version() > self.row_version())
     }
 
-    /// Whether any replica has accepted a record that is newer than every row. This may also be one
-    /// that a higher ballot has overruled. Only another accept removes that from its replica, where
-    /// it would block the purge of the slot.
+    /// Whether any replica has accepted a record that is newer than every row, even one that a
+    /// higher ballot has overruled. Such a record blocks the slot's purge until another accept
+    /// replaces it.
     pub(super) fn has_unwritten(&self) -> bool {
-        let row = self.row.map_or_else(Version::default, |r| r.version);
         let mut accepted = self.promises.iter().filter_map(|(_, p)| p.accepted.as_ref());
-        accepted.any(|a| a.ballot >= self.floor_ballot && a.version() > row)
+        accepted.any(|a| a.ballot >= self.floor_ballot && a.version() > self.row_version())
     }
 
-    /// Returns the accepted state if it is the base.
+    /// Returns the accepted state if its record is at least as new as every row.
     pub(super) fn base_state(&self) -> Option<&'a Accepted> {
-        self.accepted.filter(|a| {
-            a.record.is_some()
-                && a.version() >= self.row.map_or_else(Version::default, |r| r.version)
-        })
+        self.accepted
+            .filter(|state| state.record.is_some() && state.version() >= self.row_version())
     }
 
-    /// Returns the record on which conditions are judged.
+    /// Returns the record against which conditions are evaluated.
     pub(super) fn base(&self) -> Option<&'a Record> {
-        self.newer().map_or(self.row, |a| a.record.as_ref())
+        self.unwritten_state().map_or(self.row, |a| a.record.as_ref())
     }
 
     pub(super) fn recent(&self) -> &IdempotencyHistory {
         &self.recent
     }
 
-    /// Whether a majority accepted this record under one ballot. Then no older accepted state can
-    /// be chosen any more, and every later state builds on this record.
+    /// Whether a majority accepted this record under the same ballot. If so, no older state can be
+    /// chosen anymore, and every later state builds on this record.
     pub(super) fn is_chosen(&self, record: &Record) -> bool {
         let mut accepted = self.promises.iter().map(|(_, p)| p.accepted.as_ref());
         let ballot = self.accepted.map(|a| a.ballot);
@@ -112,4 +106,19 @@ impl<'a> PromisedState<'a> {
             .map(|(n, _)| *n)
             .collect()
     }
+}
+
+/// Whether every replica has stored the state's record, if it has one, or a newer record.
+///
+/// For a state below the floor, this shows that it was chosen, because all copies were compared
+/// before the floor was raised.
+fn is_written_everywhere(state: &Accepted, replies: &Replies<Box<Promise>>) -> bool {
+    let Some(record) = &state.record else { return true };
+
+    // A replica that is gaining the slot may not have the record yet, so it is ignored.
+    replies.given_before_change().all(|(_, promise)| match &promise.record {
+        Some(row) => row.version >= state.version(),
+        // The row may have been purged, because a register outlives its key's tombstone.
+        None => promise.floor.covers(&record.version, record.written),
+    })
 }

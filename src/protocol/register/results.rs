@@ -1,23 +1,23 @@
-//! The results of requests with an `Idempotency-Key`: a retry gets the result of the first.
+//! Remembers the results of requests with an `Idempotency-Key`, so that a retry gets the same one.
 //!
 //! A result is chosen together with its write, as part of the register's state. The state keeps
 //! the last [`LAST_RESULTS`]. Older ones, its *overflow*, move into a table on each replica:
 //!
 //! 1. When a state is chosen, its proposer sends the overflow to the replicas. It does not wait.
 //! 2. Each promise says whether the replica has stored the overflow of its accepted state.
-//! 3. If a majority has, the next state leaves these results out. Otherwise it carries them on.
+//! 3. If a majority has, the next state omits those results. Otherwise it carries them forward.
 //!
 //! Keys with few such requests thus never touch the table, and no request needs another round.
 //!
 //! Invariants:
-//! - Until its time has passed, a result is in the chosen state or in the tables of a majority. A
-//!   prepare asks for both. The purge keeps a register until then, too.
-//! - A table has only results of chosen states.
-//! - At a limit, new requests are rejected. No result is forgotten early.
+//! - Until it expires, a result is either in the chosen state or in the tables of a majority, and a
+//!   prepare looks in both. The purge keeps the register for just as long.
+//! - The tables contain only results from chosen states.
+//! - When a limit is reached, new requests are rejected, so no result is forgotten early.
 //!
 //! Until the cluster has [`Features::RESULTS_BY_TIME`](a3_types::Features::RESULTS_BY_TIME),
-//! results get no time, and older nodes accept no overflow. Failed conditions are then forgotten
-//! first, because a retry of one writes nothing twice.
+//! results have no expiry time, and older nodes cannot store the overflow. Failed conditions are
+//! then evicted first, because retrying one cannot apply a write twice.
 
 use a3_types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
 use a3_types::{
@@ -26,13 +26,13 @@ use a3_types::{
 
 use super::promised_state::PromisedState;
 
-/// Returns a replica's part of a promise. Its table has `rows` rows, and `find` returns the result
-/// under an `Idempotency-Key` of this key.
+/// Looks up the stored results that a replica includes in its promise. `rows` is the size of its
+/// result table, and `find` fetches this key's result for one `Idempotency-Key`.
 ///
 /// # Errors
-/// Those of `find`.
+/// Propagates any error from `find`.
 pub fn found_results<E>(
-    results_of: &[u128],
+    idempotency_keys: &[u128],
     accepted: Option<&Accepted>,
     rows: u64,
     mut find: impl FnMut(u128) -> Result<Option<IdempotencyRecord>, E>,
@@ -42,27 +42,28 @@ pub fn found_results<E>(
     for result in overflow {
         has_overflow = has_overflow && find(result.request.key)? == Some(*result);
     }
-    let matches = results_of.iter().filter_map(|key| find(*key).transpose());
+
+    let matches = idempotency_keys.iter().filter_map(|key| find(*key).transpose());
     let matches = matches.collect::<Result<_, E>>()?;
     Ok(FoundResults { matches, has_overflow, is_full: rows >= STORED_RESULTS_MAX })
 }
 
-/// The results of the next state, while a proposer builds it.
+/// Builds the list of results for the state that a proposer is about to propose.
 pub(super) struct NextResults<'s, 'a> {
     state: &'s PromisedState<'a>,
     now: Hlc,
-    own: Vec<IdempotencyRecord>,
+    new_results: Vec<IdempotencyRecord>,
 }
 
 impl<'s, 'a> NextResults<'s, 'a> {
     pub(super) fn new(state: &'s PromisedState<'a>, now: Hlc) -> Self {
-        Self { state, now, own: Vec::new() }
+        Self { state, now, new_results: Vec::new() }
     }
 
     /// Returns the latest result under this `Idempotency-Key`.
     pub(super) fn find(&self, key: u128) -> Option<IdempotencyRecord> {
         let stored = self.promises().flat_map(|promise| &promise.results.matches);
-        let all = stored.chain(self.state.recent().entries()).chain(&self.own);
+        let all = stored.chain(self.state.recent().entries()).chain(&self.new_results);
         all.filter(|result| result.request.key == key).max_by_key(|result| result.until_ms).copied()
     }
 
@@ -71,29 +72,34 @@ impl<'s, 'a> NextResults<'s, 'a> {
         let is_full = self.promises().any(|promise| promise.results.is_full);
         let limit = if is_full { LAST_RESULTS } else { REGISTER_RESULTS_MAX - LAST_RESULTS };
         let entries = self.state.recent().entries().iter();
-        limit.saturating_sub(entries.filter(|result| !self.may_leave(result)).count())
+        limit.saturating_sub(entries.filter(|result| !self.can_evict(result)).count())
     }
 
     pub(super) fn add(&mut self, result: IdempotencyRecord) {
-        self.own.push(result);
+        self.new_results.push(result);
     }
 
     pub(super) fn finish(self) -> IdempotencyHistory {
         let mut entries = self.state.recent().entries().to_vec();
-        let mut surplus = (entries.len() + self.own.len()).saturating_sub(LAST_RESULTS);
+        let mut surplus = (entries.len() + self.new_results.len()).saturating_sub(LAST_RESULTS);
+
+        // Failed conditions without an expiry time are the safest to forget, so evict them first.
         entries.retain(|result| {
-            let is_refusal = result.answer == IdempotentResult::ConditionFailed;
-            let leaves = surplus > 0 && is_refusal && result.until_ms == 0;
-            surplus -= usize::from(leaves);
-            !leaves
+            let is_failed_condition = result.answer == IdempotentResult::ConditionFailed;
+            let evict = surplus > 0 && is_failed_condition && result.until_ms == 0;
+            surplus -= usize::from(evict);
+            !evict
         });
-        let last = entries.split_off(surplus.min(entries.len()));
-        entries.retain(|result| !self.may_leave(result));
-        IdempotencyHistory::new([entries, last, self.own].concat())
+
+        // The newest results always stay. Older ones stay until they expire or are safely stored.
+        let newest = entries.split_off(surplus.min(entries.len()));
+        entries.retain(|result| !self.can_evict(result));
+        IdempotencyHistory::new([entries, newest, self.new_results].concat())
     }
 
-    /// Whether the time of a result has passed, or a majority has it in its tables.
-    fn may_leave(&self, result: &IdempotencyRecord) -> bool {
+    /// Whether the result has expired, or a majority of the replicas have stored it in their
+    /// tables.
+    fn can_evict(&self, result: &IdempotencyRecord) -> bool {
         let has_stored = |promise: &Promise| {
             promise.results.has_overflow
                 && promise.accepted.as_ref().is_some_and(|a| a.recent.overflow().contains(result))
@@ -125,12 +131,14 @@ mod tests {
         let recent = IdempotencyHistory::new((0..=LAST_RESULTS as u128).map(result).collect());
         let op = OpId(uuid::Uuid::nil());
         let accepted = Some(Accepted { ballot: Ballot::default(), op, record: None, recent });
+
         let kept = |has_stored: [bool; 2]| {
             let mut replies = Replies::new(placement(&[&[1, 2, 3]], &[]));
             replies.start(&all_up);
             for (has_overflow, node) in has_stored.into_iter().zip(1..) {
                 let results = FoundResults { has_overflow, ..FoundResults::default() };
-                let (accepted, floor) = (accepted.clone(), Floor::default());
+                let accepted = accepted.clone();
+                let floor = Floor::default();
                 let promise = Promise { accepted, record: None, floor, results };
                 replies.on_reply(NodeNum(node), Reply::Given(Box::new(promise)));
             }
@@ -139,6 +147,7 @@ mod tests {
                 .entries()
                 .len()
         };
+
         assert_eq!([[true, false], [true, true]].map(kept), [LAST_RESULTS + 1, LAST_RESULTS]);
     }
 }

@@ -1,27 +1,27 @@
-//! Stubs: a register drops its copy of a value once the row makes that copy needless.
+//! Stubs save space: a register drops its copy of a value once the row has made it redundant.
 //!
 //! A proposer uses the value of an accepted state only if the state is newer than every row. So a
 //! replica whose row has reached that version needs no copy. It keeps a *stub*: a record with the
 //! same version, and with the checksum of the original as its value. A proposer can still find its
 //! own state by ballot, operation and version.
 //!
-//! A stub is an ordinary record that expired in 1970, so disks and messages of all releases can
-//! carry it.
+//! A stub is encoded as an ordinary record that expired in 1970, so every release can store and
+//! transmit it.
 //!
-//! Invariant: no stub becomes the base of a ballot. A replica that has lost the row promises nothing
-//! until it has the row again ([`lacks_value`]).
+//! Invariant: a stub never becomes the base of a ballot. A replica that has lost the row makes no
+//! promises until the row has been repaired ([`lacks_value`]).
 
 use a3_types::{Accepted, Content, Floor, Key, Record, Version};
 
-const EXPIRES_AT_MS: u64 = 1;
+const STUB_EXPIRES_AT_MS: u64 = 1;
 
 pub fn is_stub(record: &Record) -> bool {
-    record.expires_at_ms() == Some(EXPIRES_AT_MS) && record.content_bytes() == size_of::<u64>()
+    record.expires_at_ms() == Some(STUB_EXPIRES_AT_MS) && record.content_bytes() == size_of::<u64>()
 }
 
-/// Returns the state with a stub, if a row with this version and checksum makes its value needless.
-/// A copy of the row itself stays if key and content have at most `copy_bytes_max` bytes: to replace
-/// it would cost more than it saves.
+/// Replaces the accepted value with a stub, given the row's version and checksum. Returns `None` if
+/// the value should be kept. A duplicate of the row is also kept if its key and content fit in
+/// `copy_bytes_max`, because rewriting it would cost more than it saves.
 pub fn under_row(
     key: &Key,
     accepted: &Accepted,
@@ -30,17 +30,18 @@ pub fn under_row(
 ) -> Option<Accepted> {
     let record = accepted.record.as_ref()?;
     let is_small = key.as_bytes().len() + record.content_bytes() <= copy_bytes_max;
-    let stays = record.is_tombstone()
+    let keeps_value = record.is_tombstone()
         || is_stub(record)
         || version < record.version
-        || is_small && checksum == record.checksum;
-    (!stays).then(|| Accepted { record: Some(stub_of(key, record)), ..accepted.clone() })
+        || (is_small && checksum == record.checksum);
+    (!keeps_value).then(|| Accepted { record: Some(stub_of(key, record)), ..accepted.clone() })
 }
 
-/// Puts the row in place of a stub that stands for it. The version alone does not show that: an
-/// overruled state can have the version of the chosen one.
+/// Replaces a stub with the row if the stub was made from it. Comparing versions is not enough,
+/// because an overruled state can have the same version as the chosen one.
 pub fn fill(key: &Key, accepted: &mut Accepted, row: Option<&Record>) {
-    if let (Some(record), Some(row)) = (&mut accepted.record, row)
+    if let Some(record) = &mut accepted.record
+        && let Some(row) = row
         && is_stub(record)
         && *record == stub_of(key, row)
     {
@@ -48,7 +49,7 @@ pub fn fill(key: &Key, accepted: &mut Accepted, row: Option<&Record>) {
     }
 }
 
-/// Whether a proposer could take a stub for the current value, because a damaged row was discarded.
+/// Whether a proposer could mistake a stub for the value, because a damaged row was discarded.
 pub fn lacks_value(accepted: &Accepted, row: Option<&Record>, floor: &Floor) -> bool {
     let is_ahead = |stub: &Record| row.is_none_or(|row| row.version < stub.version);
     accepted.ballot >= floor.ballot
@@ -57,7 +58,8 @@ pub fn lacks_value(accepted: &Accepted, row: Option<&Record>, floor: &Floor) -> 
 
 fn stub_of(key: &Key, record: &Record) -> Record {
     let bytes = record.checksum.to_le_bytes().to_vec().into();
-    let content = Content::Value { bytes, content_type: None, expires_at_ms: Some(EXPIRES_AT_MS) };
+    let content =
+        Content::Value { bytes, content_type: None, expires_at_ms: Some(STUB_EXPIRES_AT_MS) };
     Record::seal(key, record.version, record.written, content)
 }
 
@@ -73,7 +75,7 @@ mod tests {
     #[test]
     fn copy_stays_while_it_is_newer_than_the_row_or_a_small_equal_one() {
         let accepted = record(v(5, 2), "value");
-        for (row, copy_bytes_max, stays) in [
+        for (row, copy_bytes_max, keeps_value) in [
             (record(v(5, 0), "older"), 0, true),
             (accepted.clone(), 6, true),
             (accepted.clone(), 5, false),
@@ -86,7 +88,7 @@ mod tests {
                 (row.version, row.checksum),
                 copy_bytes_max,
             );
-            assert_eq!(stub.is_none(), stays, "{row:?}");
+            assert_eq!(stub.is_none(), keeps_value, "{row:?}");
         }
     }
 
@@ -94,8 +96,10 @@ mod tests {
     fn stub_is_filled_only_from_its_own_record() {
         let own = record(v(5, 2), "value");
         let mut accepted = state(stub_of(&key(), &own));
+
         fill(&key(), &mut accepted, Some(&record(v(5, 2), "rival")));
         assert!(accepted.record.as_ref().is_some_and(is_stub));
+
         fill(&key(), &mut accepted, Some(&own));
         assert_eq!(accepted, state(own));
     }

@@ -1,6 +1,6 @@
-//! Replicas in memory that follow the rules of real ones, and short names, for the proposer's
-//! tests.
+//! In-memory replicas that follow the real acceptor rules, and other helpers for proposer tests.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::proposer::{ProposerMachine, ProposerStep};
 use super::{accept, found_results, prepare};
 use crate::peers::median_clock::MedianTime;
-use crate::quorum::Reachability;
+use crate::quorum::testing::all_up;
 pub(super) use crate::quorum::testing::{nodes, placement};
 use a3_types::{
     Accepted, Ballot, Condition, Content, EntityTags, Floor, Hlc, IdempotencyHistory,
@@ -23,7 +23,7 @@ use crate::topology::ring::Placement;
 pub(super) const ALL: &[u16] = &[1, 2, 3];
 pub(super) const NOW: MedianTime = MedianTime { earlier: Hlc::ZERO, later: Hlc::ZERO };
 
-/// Returns this many milliseconds after 1970, for both middle clocks.
+/// Returns a time on which all clocks agree, in milliseconds since 1970.
 pub(super) fn at(ms: u64) -> MedianTime {
     MedianTime { earlier: Hlc::from_ms(ms), later: Hlc::from_ms(ms) }
 }
@@ -37,6 +37,41 @@ pub(super) struct Cell {
     pub(super) results: Vec<IdempotencyRecord>,
 }
 
+impl Cell {
+    fn on_prepare(
+        &mut self,
+        ballot: Ballot,
+        results_of: &[u128],
+        other_results: u64,
+    ) -> ReplicaReply {
+        let accepted = self.register.accepted.clone();
+        let accepted_ballot = accepted.as_ref().map(|state| state.ballot);
+        if let Err(promised) =
+            prepare(self.register.promised, accepted_ballot, self.floor.ballot, ballot)
+        {
+            return ReplicaReply::Preempted { promised };
+        }
+        self.register.promised = ballot;
+
+        let rows = other_results + self.results.len() as u64;
+        let find = |key| Ok::<_, ()>(self.results.iter().rfind(|r| r.request.key == key).copied());
+        let results = found_results(results_of, accepted.as_ref(), rows, find).unwrap();
+
+        let promise = Promise { accepted, record: self.row.clone(), floor: self.floor, results };
+        ReplicaReply::Promised(Box::new(promise))
+    }
+
+    fn on_accept(&mut self, accepted: &Accepted, next: Ballot) -> ReplicaReply {
+        if let Err(promised) = accept(self.register.promised, self.floor.ballot, accepted.ballot) {
+            return ReplicaReply::Preempted { promised };
+        }
+
+        let promised = accepted.ballot.max(next);
+        self.register = Register { promised, accepted: Some(accepted.clone()) };
+        ReplicaReply::Accepted
+    }
+}
+
 /// Replicas 1 to n, and a transcript of their requests.
 #[derive(Clone)]
 pub(super) struct Replicas {
@@ -44,7 +79,7 @@ pub(super) struct Replicas {
     pub(super) transcript: String,
     /// The time at which proposers check values for expiry.
     pub(super) now: MedianTime,
-    /// The number of results of other keys in each table.
+    /// How many results each replica's table holds for other keys.
     pub(super) other_results: u64,
 }
 
@@ -75,7 +110,7 @@ impl Replicas {
         self
     }
 
-    pub(super) fn ask(&mut self, to: u16, request: &ReplicaRequest) -> ReplicaResult {
+    pub(super) fn handle(&mut self, to: u16, request: &ReplicaRequest) -> ReplicaResult {
         let cell = &mut self.cells[usize::from(to) - 1];
         Ok(match request {
             ReplicaRequest::Remember { results, .. } => {
@@ -83,39 +118,9 @@ impl Replicas {
                 ReplicaReply::Accepted
             }
             ReplicaRequest::Prepare { ballot, results_of, .. } => {
-                let last = cell.register.accepted.as_ref().map(|a| a.ballot);
-                match prepare(cell.register.promised, last, cell.floor.ballot, *ballot) {
-                    Err(promised) => ReplicaReply::Preempted { promised },
-                    Ok(()) => {
-                        cell.register.promised = *ballot;
-                        let (accepted, record) = (cell.register.accepted.clone(), cell.row.clone());
-                        let find =
-                            |key| cell.results.iter().rfind(|r| r.request.key == key).copied();
-                        let rows = self.other_results + cell.results.len() as u64;
-                        let results = found_results(results_of, accepted.as_ref(), rows, |key| {
-                            Ok::<_, ()>(find(key))
-                        })
-                        .unwrap();
-                        ReplicaReply::Promised(Box::new(Promise {
-                            accepted,
-                            record,
-                            floor: cell.floor,
-                            results,
-                        }))
-                    }
-                }
+                cell.on_prepare(*ballot, results_of, self.other_results)
             }
-            ReplicaRequest::Accept { accepted, next, .. } => {
-                match accept(cell.register.promised, cell.floor.ballot, accepted.ballot) {
-                    Err(promised) => ReplicaReply::Preempted { promised },
-                    Ok(()) => {
-                        let accepted = (**accepted).clone();
-                        let promised = accepted.ballot.max(*next);
-                        cell.register = Register { promised, accepted: Some(accepted) };
-                        ReplicaReply::Accepted
-                    }
-                }
-            }
+            ReplicaRequest::Accept { accepted, next, .. } => cell.on_accept(accepted, *next),
             other => panic!("a proposer does not send {other:?}"),
         })
     }
@@ -139,67 +144,86 @@ impl Replicas {
         ballot: Ballot,
         heard: [&[u16]; 3],
     ) -> ProposerStep {
-        let mut step = machine.prepare(ballot, ballot, &|_| Reachability::Reachable);
+        let [prepare_heard, accept_heard, write_heard] = heard;
+
+        let mut step = machine.prepare(ballot, ballot, &all_up);
         loop {
-            match step {
+            step = match step {
                 ProposerStep::Send { to, request } => {
                     let (name, heard) = match &request {
                         ReplicaRequest::Prepare { .. } => {
-                            (format!("prepare {}", ballot.hlc.0), heard[0])
+                            (format!("prepare {}", ballot.hlc.0), prepare_heard)
                         }
                         ReplicaRequest::Accept { accepted, .. } => {
-                            (describe_accept(accepted), heard[1])
+                            (describe_accept(accepted), accept_heard)
                         }
                         other => panic!("a proposer does not send {other:?}"),
                     };
                     writeln!(self.transcript, "{name} heard by {heard:?}").unwrap();
-                    step = ProposerStep::Wait;
-                    for node in to {
-                        let heard = heard.contains(&node.0);
-                        let answer = if heard {
-                            self.ask(node.0, &request)
-                        } else {
-                            Err(PeerError::TimedOut)
-                        };
-                        step =
-                            machine.on_answer(node, answer, self.now, &|_| Reachability::Reachable);
-                        if step != ProposerStep::Wait {
-                            break;
-                        }
-                    }
+                    self.run_round(machine, &request, &to, heard)
                 }
                 ProposerStep::Remember { request, .. } => {
-                    heard[2].iter().for_each(|n| drop(self.ask(*n, &request)));
-                    step = machine.write();
+                    for &node in write_heard {
+                        self.handle(node, &request).unwrap();
+                    }
+                    machine.write()
                 }
                 ProposerStep::Write { record, have } => {
-                    writeln!(
-                        self.transcript,
-                        "write {} heard by {:?}",
-                        record.version.rmw, heard[2]
-                    )
-                    .unwrap();
-                    heard[2].iter().for_each(|n| self.write(*n, &record));
-                    let acked = nodes(heard[2]).into_iter().chain(have);
-                    let acked: std::collections::BTreeSet<NodeNum> = acked.collect();
-                    let enough = acked.len() >= majority(self.cells.len());
-                    step = machine.on_written(if enough {
-                        Ok(acked.into_iter().collect())
-                    } else {
-                        Err(Vec::new())
-                    });
+                    self.run_write(machine, &record, &have, write_heard)
                 }
-                ProposerStep::Wait => panic!("it waits for nobody"),
+                ProposerStep::Wait => panic!("the proposer is waiting, but no reply is pending"),
                 last @ (ProposerStep::BackOff { .. } | ProposerStep::Done(_)) => {
                     writeln!(self.transcript, "{}", outcome(&last)).unwrap();
                     return last;
                 }
+            };
+        }
+    }
+
+    /// Delivers a request to one replica after another, until the proposer moves on.
+    fn run_round(
+        &mut self,
+        machine: &mut ProposerMachine,
+        request: &ReplicaRequest,
+        to: &[NodeNum],
+        heard: &[u16],
+    ) -> ProposerStep {
+        for &node in to {
+            let reply = if heard.contains(&node.0) {
+                self.handle(node.0, request)
+            } else {
+                Err(PeerError::TimedOut)
+            };
+            let step = machine.on_answer(node, reply, self.now, &all_up);
+            if step != ProposerStep::Wait {
+                return step;
             }
+        }
+        ProposerStep::Wait
+    }
+
+    fn run_write(
+        &mut self,
+        machine: &mut ProposerMachine,
+        record: &Record,
+        holders: &[NodeNum],
+        heard: &[u16],
+    ) -> ProposerStep {
+        writeln!(self.transcript, "write {} heard by {heard:?}", record.version.rmw).unwrap();
+        for &node in heard {
+            self.write(node, record);
+        }
+
+        let acked: BTreeSet<NodeNum> = nodes(heard).iter().chain(holders).copied().collect();
+        if acked.len() >= majority(self.cells.len()) {
+            machine.on_written(Ok(acked.into_iter().collect()))
+        } else {
+            machine.on_written(Err(Vec::new()))
         }
     }
 }
 
-/// Returns the state machine of one operation, in a cluster that keeps only the last results.
+/// Returns a proposer for one operation, in a cluster that keeps only the most recent results.
 pub(super) fn machine_of(
     placement: Arc<Placement>,
     proposal: Proposal,
@@ -226,7 +250,7 @@ pub(super) fn outcome(step: &ProposerStep) -> String {
 }
 
 /// Returns the verdict of a state machine with one operation.
-pub(super) fn only(step: ProposerStep) -> Verdict {
+pub(super) fn single_verdict(step: ProposerStep) -> Verdict {
     let ProposerStep::Done(mut verdicts) = step else { panic!("{step:?}") };
     verdicts.remove(0)
 }

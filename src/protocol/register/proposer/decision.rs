@@ -1,7 +1,7 @@
-//! Applies the operations of a ballot to its base, one after the other.
+//! Applies a ballot's operations to the base record, one after the other.
 //!
-//! Each write gets a version of its own, and each condition is judged on the write before it. Only
-//! the last record is stored.
+//! Each write gets its own version, and each condition sees the effect of the previous write. Only
+//! the final record is stored.
 
 use a3_types::{
     Edit, Hlc, IdempotencyHistory, IdempotencyRecord, IdempotentResult, Proposal, Record,
@@ -13,9 +13,9 @@ use crate::peers::median_clock::MedianTime;
 use crate::register::promised_state::PromisedState;
 use crate::register::results::NextResults;
 
-/// The effect of all operations. It counts only if it is chosen.
+/// The combined effect of a ballot's operations, which is tentative until it has been chosen.
 pub(super) struct Decision {
-    /// The record afterwards. An expired value is its tombstone here.
+    /// The resulting record. An expired value has been replaced by its tombstone.
     pub(super) current: Option<Record>,
     pub(super) has_written: bool,
     pub(super) recent: IdempotencyHistory,
@@ -24,39 +24,67 @@ pub(super) struct Decision {
 
 impl ProposerMachine {
     pub(super) fn decide(&mut self, state: &PromisedState<'_>, now: MedianTime) -> Decision {
-        let expired = state.base().and_then(|r| r.end_by(now.earlier, &self.key));
-        let mut current = expired.or_else(|| state.base().cloned());
+        let expiry_tombstone = state.base().and_then(|r| r.end_by(now.earlier, &self.key));
+        let mut current = expiry_tombstone.or_else(|| state.base().cloned());
         let base_version = current.as_ref().map(|record| record.version);
+
         let ttl_from = *self.ttl_from.get_or_insert(now.later);
-        let until_ms = self.results_kept_ms.map_or(0, |kept_ms| now.later.ms() + kept_ms);
+        let until_ms =
+            self.result_retention_ms.map_or(0, |retention_ms| now.later.ms() + retention_ms);
         let mut results = NextResults::new(state, now.earlier);
         let mut capacity_left = results.capacity_left();
-        let decide_one = |(index, proposal): (usize, &Proposal)| {
-            let request = proposal.idempotency;
-            let first = request.and_then(|request| results.find(request.key));
-            match first {
-                _ if self.withdrawn.contains(&index) => return Verdict::Conflict,
-                Some(first) if Some(first.request) == request => return repeated(&first),
-                _ if self.is_in_doubt(index, state) => return self.unknown(),
-                Some(_) => return Verdict::KeyReused,
-                None if request.is_some() && capacity_left == 0 => {
-                    return self.without_capacity(state);
-                }
-                None => {}
+
+        let mut verdicts = Vec::with_capacity(self.proposals.len());
+        for (index, proposal) in self.proposals.iter().enumerate() {
+            if let Some(verdict) = self.early_verdict(index, state, &results, capacity_left) {
+                verdicts.push(verdict);
+                continue;
             }
+
             let verdict = self.apply(proposal, &mut current, state, ttl_from);
             if let Some(result) = result_of(proposal, &verdict, until_ms) {
                 results.add(result);
                 capacity_left -= 1;
             }
-            verdict
-        };
-        let verdicts = self.proposals.iter().enumerate().map(decide_one).collect();
+            verdicts.push(verdict);
+        }
+
         let has_written = current.as_ref().map(|record| record.version) != base_version;
         Decision { current, has_written, recent: results.finish(), verdicts }
     }
 
-    /// Replaces the current record if the condition is true.
+    /// Returns a verdict if the operation must not be evaluated, for example because it is a retry.
+    fn early_verdict(
+        &self,
+        index: usize,
+        state: &PromisedState<'_>,
+        results: &NextResults<'_, '_>,
+        capacity_left: usize,
+    ) -> Option<Verdict> {
+        if self.withdrawn.contains(&index) {
+            return Some(Verdict::Conflict);
+        }
+
+        let request = self.proposals[index].idempotency;
+        let earlier_result = request.and_then(|request| results.find(request.key));
+        if let Some(result) = &earlier_result
+            && Some(result.request) == request
+        {
+            return Some(replay_verdict(result));
+        }
+
+        if self.is_in_doubt(index, state) {
+            Some(self.unknown_verdict())
+        } else if earlier_result.is_some() {
+            Some(Verdict::KeyReused)
+        } else if request.is_some() && capacity_left == 0 {
+            Some(self.too_many_results(state))
+        } else {
+            None
+        }
+    }
+
+    /// Evaluates the operation's condition, and replaces `current` if it holds.
     fn apply(
         &self,
         proposal: &Proposal,
@@ -68,6 +96,7 @@ impl ProposerMachine {
         if !proposal.applies_to(live) {
             return Verdict::ConditionFailed { current: current.clone() };
         }
+
         let content = match proposal.edit.apply(live, ttl_from) {
             Ok(content) => content,
             Err(error) => {
@@ -75,13 +104,17 @@ impl ProposerMachine {
                 return Verdict::Unfit { error, expires_at_ms };
             }
         };
+
+        // The new version must exceed any that the key has had, even a purged or lost one.
         let previous =
             current.as_ref().map_or(state.floor_version.max(self.base_version), |r| r.version);
         let previous = previous.max(self.base_after_loss);
         let Some(version) = previous.conditional() else { return Verdict::Exhausted };
-        // This clock may lag behind that of the base. A later state must not look older.
+
+        // Our clock may lag behind the one that wrote the base, but write times must not go back.
         let written = current.as_ref().map_or(self.written, |r| r.written.max(self.written));
         let written = written.max(version.hlc);
+
         let created = live.is_none();
         let expires_at_ms = content.expires_at_ms();
         let value = proposal.edit.value_to_report(&content);
@@ -89,7 +122,7 @@ impl ProposerMachine {
         Verdict::Applied { version, created, expires_at_ms, value, acked: Vec::new() }
     }
 
-    fn without_capacity(&self, state: &PromisedState<'_>) -> Verdict {
+    fn too_many_results(&self, state: &PromisedState<'_>) -> Verdict {
         let failed = state.promises.iter().map(|(node, _)| (*node, ReplyError::TooManyResults));
         Verdict::Unavailable {
             required: self.required(),
@@ -102,9 +135,10 @@ impl ProposerMachine {
 /// Returns the result that retries of this request will get.
 fn result_of(proposal: &Proposal, verdict: &Verdict, until_ms: u64) -> Option<IdempotencyRecord> {
     let request = proposal.idempotency?;
-    let adds = matches!(proposal.edit, Edit::Update { update: Update::Add(_), .. });
+    let is_addition = matches!(proposal.edit, Edit::Update { update: Update::Add(_), .. });
+
     let (answer, version) = match verdict {
-        Verdict::Applied { version, created, value: Some(sum), .. } if adds => {
+        Verdict::Applied { version, created, value: Some(sum), .. } if is_addition => {
             (IdempotentResult::Added { created: *created, sum: read_counter(sum)? }, *version)
         }
         Verdict::Applied { version, created: true, .. } => (IdempotentResult::Created, *version),
@@ -119,8 +153,9 @@ fn result_of(proposal: &Proposal, verdict: &Verdict, until_ms: u64) -> Option<Id
     Some(IdempotencyRecord { request, answer, version, until_ms })
 }
 
-fn repeated(first: &IdempotencyRecord) -> Verdict {
-    let version = first.version;
+/// Rebuilds the original verdict for a retried request.
+fn replay_verdict(original: &IdempotencyRecord) -> Verdict {
+    let version = original.version;
     let applied = |created, value| Verdict::Applied {
         version,
         created,
@@ -128,7 +163,8 @@ fn repeated(first: &IdempotencyRecord) -> Verdict {
         value,
         acked: Vec::new(),
     };
-    match first.answer {
+
+    match original.answer {
         IdempotentResult::Created => applied(true, None),
         IdempotentResult::Replaced => applied(false, None),
         IdempotentResult::Added { created, sum } => applied(created, Some(sum.to_string().into())),

@@ -1,6 +1,8 @@
-//! Ballots that one operation leaves to the next one of its proposer. Replicas promise the next
-//! ballot together with an accept. A ballot without an accept stays unused, too. A prepare with
-//! such a ballot changes nothing on the replicas, and thus does not wait for their disks.
+//! Reuses an already promised ballot for the proposer's next operation on the same key.
+//!
+//! With each accept, the replicas also promise the proposer's next ballot. A ballot that needed no
+//! accept is still unused as well. Preparing such a ballot changes nothing on the replicas, so it
+//! does not have to wait for their disks.
 
 use a3_types::Ballot;
 
@@ -14,26 +16,26 @@ impl ProposerMachine {
     /// proposer has a higher one.
     pub fn unused_ballot(&self) -> Option<Ballot> {
         let is_used = self.sent.last().is_some_and(|sent| sent.ballot == self.ballot);
-        let unused = if is_used { self.next } else { self.ballot };
+        let unused = if is_used { self.spare_ballot } else { self.ballot };
         Some(unused).filter(|unused| self.preempted_by < Some(*unused))
     }
 
-    /// Starts the first ballot with an unused one of an earlier operation.
+    /// Like [`Self::prepare`], but reuses a ballot that an earlier operation left unused.
     pub fn prepare_kept(
         &mut self,
         kept: Ballot,
-        next: Ballot,
+        spare_ballot: Ballot,
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
-        let step = self.prepare(kept, next, reachability);
-        self.is_kept = true;
+        let step = self.prepare(kept, spare_ballot, reachability);
+        self.is_ballot_reused = true;
         step
     }
 
-    /// Whether the base has a later timestamp than the kept ballot. The purge relies on ballots
-    /// that are not older: a state below a floor must have a record from before that floor, because
-    /// only such records were compared.
+    /// Whether the reused ballot is older than the base record, and so must be abandoned. The purge
+    /// relies on every state below a floor having a record from before that floor, because only
+    /// those records were compared.
     pub(super) fn is_outdated(&self, state: &PromisedState<'_>) -> bool {
-        self.is_kept && state.base().is_some_and(|base| base.version.hlc > self.ballot.hlc)
+        self.is_ballot_reused && state.base().is_some_and(|base| base.version.hlc > self.ballot.hlc)
     }
 }

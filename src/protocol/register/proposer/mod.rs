@@ -19,17 +19,17 @@
 //! not yet written. An expired value is replaced by its tombstone.
 //!
 //! Invariants:
-//! - An operation takes effect once. If a ballot finds an accepted state of its own state machine,
-//!   it completes that state. Another state may be built on its own, if that state's ballot is
-//!   above the *first* accept. The verdict is then [`Verdict::Unknown`], unless an
-//!   `Idempotency-Key` shows what happened. The last accept is not a safe limit: a state built on
-//!   the first one may be unseen then, and reappear later.
-//! - `ConditionFailed` and `Unfit` need a base that stays. A majority has it in its rows, or
-//!   accepts it again under this ballot and then stores it. An operation that has sent an accept
-//!   needs the latter, which also ends that accept. An expired value needs the latter, because rows
-//!   may have its tombstone before a majority accepts it.
-//! - Before the first accept, every verdict except success means that nothing was written. An
-//!   accept that every replica has rejected does not count.
+//! - An operation takes effect at most once. If a proposer finds its own accepted state, it
+//!   completes it. Any other state with a ballot above the proposer's *first* accept may have been
+//!   built on that accept. The verdict is then [`Verdict::Unknown`], unless an `Idempotency-Key`
+//!   shows what happened. Comparing with the last accept would be unsafe, because a state built on
+//!   the first one can go unnoticed for a while and then reappear.
+//! - `ConditionFailed` and `Unfit` are returned only for a durable base. Either a majority has it
+//!   in their rows, or it is accepted again under this ballot and then written. The latter is
+//!   required if the operation has already sent an accept, in order to cancel it. It is also
+//!   required for an expired value, whose tombstone can reach the rows before it is chosen.
+//! - Until an accept has been sent, every verdict other than success means that nothing was
+//!   written. An accept that every replica has rejected does not count as sent.
 
 mod decision;
 mod earlier_attempts;
@@ -54,13 +54,13 @@ use crate::topology::ring::Placement;
 use decision::Decision;
 use earlier_attempts::SentAccept;
 
-/// The maximum number of ballots of an operation that has not sent an accept.
+/// An operation gives up after this many ballots, unless it has already sent an accept.
 const BALLOTS_MAX: u32 = 12;
 
-/// The operation ID of a state that no operation made: the base, accepted again as it is.
+/// The operation ID for a state that merely proposes the existing base again.
 const NO_OPERATION: OpId = OpId(Uuid::nil());
 
-/// The next step of the driver.
+/// What the driver must do next.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ProposerStep {
     /// Wait for more replies.
@@ -73,7 +73,7 @@ pub enum ProposerStep {
     /// Write this record to a majority of home replicas, then call [`ProposerMachine::on_written`].
     /// The nodes in `have` have it already, and every `Superseded` is an acknowledgement.
     Write { record: Record, have: SmallVec<[NodeNum; 4]> },
-    /// Pause, longer each time, then call [`ProposerMachine::prepare`] with a ballot above this.
+    /// Back off, then call [`ProposerMachine::prepare`] with a ballot above this timestamp.
     BackOff { above: Hlc },
     /// The verdicts, in the order of the operations.
     Done(Vec<Verdict>),
@@ -87,7 +87,7 @@ enum ProposerPhase {
     Write { verdicts: Vec<Verdict> },
 }
 
-/// The state of the operations that are decided together.
+/// Runs Paxos for a batch of operations on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ProposerMachine {
     placement: Arc<Placement>,
@@ -95,30 +95,30 @@ pub struct ProposerMachine {
     proposals: Vec<Proposal>,
     /// The indexes of the operations whose deadline has passed.
     withdrawn: Vec<usize>,
-    /// How long results are kept. `None` if the cluster cannot keep them by time yet.
-    results_kept_ms: Option<u64>,
+    /// How long results are kept for retries, or `None` if the cluster lacks that feature.
+    result_retention_ms: Option<u64>,
     /// Without a record, the write builds on this version or the purge floor, if that is greater.
     base_version: Version,
-    /// Every write builds on this version, unless the key has a newer one.
+    /// The lowest version to build on after a data loss, so that lost versions are not reused.
     base_after_loss: Version,
-    /// The replica whose promise is awaited even after those of a majority.
-    awaited: Option<NodeNum>,
+    /// A replica whose promise we wait for even after a majority has replied.
+    required_replica: Option<NodeNum>,
     ballot: Ballot,
     /// The ballot that replicas promise together with an accept, for the proposer's next operation.
-    next: Ballot,
+    spare_ballot: Ballot,
     /// Whether `ballot` is from an earlier operation.
-    is_kept: bool,
+    is_ballot_reused: bool,
     /// The time of the write: the timestamp that was issued for the first ballot.
     written: Hlc,
-    /// The start of the `ttl`. It is the same in each ballot, so that a version has one content.
+    /// When a `ttl` starts. It is fixed across ballots, so a version always has the same content.
     ttl_from: Option<Hlc>,
     ballots: u32,
     round: ProposerPhase,
     sent: Vec<SentAccept>,
-    /// The key's record (or tombstone) as this ballot found or made it. `None` before that, and if
-    /// the ballot completes an earlier state.
+    /// The key's record or tombstone after this ballot's operations. This is `None` until they have
+    /// been evaluated, and if the ballot only completes an earlier state.
     current: Option<Option<Record>>,
-    /// The highest ballot that a replica promised instead.
+    /// The highest competing ballot that a replica has reported.
     preempted_by: Option<Ballot>,
     /// The replies of the last round that failed.
     acked: Vec<NodeNum>,
@@ -126,28 +126,28 @@ pub struct ProposerMachine {
 }
 
 impl ProposerMachine {
-    /// Creates the state machine for operations of this key. `base_version` is the cluster's
-    /// [`Version::base_of`]. Without `results_kept_ms`, there must be no more operations than a
-    /// register has last results.
+    /// Creates a proposer for a batch of operations on `key`. `base_version` is the cluster's
+    /// [`Version::base_of`]. Without `result_retention_ms`, the batch must not be larger than
+    /// [`LAST_RESULTS`](a3_types::limits::LAST_RESULTS).
     pub fn new(
         placement: Arc<Placement>,
         key: Key,
         proposals: Vec<Proposal>,
         base_version: Version,
-        results_kept_ms: Option<u64>,
+        result_retention_ms: Option<u64>,
     ) -> Self {
         Self {
             placement,
             key,
             proposals,
             withdrawn: Vec::new(),
-            results_kept_ms,
+            result_retention_ms,
             base_version,
             base_after_loss: Version::default(),
-            awaited: None,
+            required_replica: None,
             ballot: Ballot::default(),
-            next: Ballot::default(),
-            is_kept: false,
+            spare_ballot: Ballot::default(),
+            is_ballot_reused: false,
             written: Hlc::ZERO,
             ttl_from: None,
             ballots: 0,
@@ -160,15 +160,15 @@ impl ProposerMachine {
         }
     }
 
-    /// Names the proposing node. To settle its register, it waits for its own promise: with the
-    /// slowest disk, it would never be in the first majority.
+    /// Sets the proposing node. When it settles its own register, it must wait for its own promise,
+    /// because a node with the slowest disk would never be part of the first majority.
     #[must_use]
     pub fn proposed_by(self, node: NodeNum) -> Self {
         let settles = self.proposals.iter().any(|p| p.condition == Condition::settling());
-        Self { awaited: settles.then_some(node), ..self }
+        Self { required_replica: settles.then_some(node), ..self }
     }
 
-    /// Sets the version above which writes continue, because earlier ones may be lost.
+    /// Makes new versions start above `base`, because versions up to there may have been lost.
     pub fn continue_above(&mut self, base: Version) {
         self.base_after_loss = base;
     }
@@ -177,8 +177,8 @@ impl ProposerMachine {
         self.ballots
     }
 
-    /// Returns the key's record (or tombstone) at some moment since the last ballot began. `None`
-    /// if that ballot has reached no verdict of its own.
+    /// Returns the key's record or tombstone as of some instant during the last ballot, or `None`
+    /// if that ballot did not evaluate its operations.
     pub fn current(&self) -> Option<&Option<Record>> {
         self.current.as_ref()
     }
@@ -192,7 +192,7 @@ impl ProposerMachine {
         self.placement.home_replicas().to_vec()
     }
 
-    /// Starts a ballot, which must be above all earlier ones. `next` must be a new one above it.
+    /// Starts a ballot, which must exceed all earlier ones. `next` must be fresh and higher still.
     pub fn prepare(
         &mut self,
         ballot: Ballot,
@@ -202,8 +202,8 @@ impl ProposerMachine {
         if self.ballots == 0 {
             self.written = next.hlc;
         }
-        self.next = next;
-        self.is_kept = false;
+        self.spare_ballot = next;
+        self.is_ballot_reused = false;
         self.ballots += 1;
         self.current = None;
         self.ballot = ballot;
@@ -222,7 +222,7 @@ impl ProposerMachine {
         self.round = ProposerPhase::Idle;
     }
 
-    /// Handles a home replica's reply. Values expire by `now`, and a `ttl` counts from it.
+    /// Handles a home replica's reply. `now` is used to check for expiry and to start a `ttl`.
     pub fn on_answer(
         &mut self,
         from: NodeNum,
@@ -243,7 +243,7 @@ impl ProposerMachine {
                     other => Reply::failed(&other),
                 };
                 replies.on_reply(from, promise);
-                if self.awaited.is_some_and(|node| replies.awaits(node)) {
+                if self.required_replica.is_some_and(|node| replies.awaits(node)) {
                     return ProposerStep::Wait;
                 }
                 (replies.state(), replies.needs_slow_replica())
@@ -260,7 +260,7 @@ impl ProposerMachine {
                     Some(true) => drop(self.sent.pop_if(|sent| sent.ballot == self.ballot)),
                     Some(false) => {}
                 }
-                // An accept that is given up may leave its outcome unknown.
+                // Always wait for a slow replica here, or the outcome could be left unknown.
                 (replies.state(), false)
             }
             ProposerPhase::Idle | ProposerPhase::Write { .. } => return ProposerStep::Wait,
@@ -268,7 +268,7 @@ impl ProposerMachine {
 
         // A majority of promises leads to the accept round, and a majority of accepts to the write.
         match state {
-            // A higher ballot at the fast replicas is quicker than the reply of the slow one.
+            // Retrying with a higher ballot is faster than waiting for the slow replica.
             QuorumState::Waiting if needs_slow_replica && self.preempted_by > Some(self.ballot) => {
                 self.on_majority_lost()
             }
@@ -281,7 +281,7 @@ impl ProposerMachine {
         }
     }
 
-    /// Handles the end of a write: the nodes that acknowledged, or the reasons for a failure.
+    /// Handles the result of [`ProposerStep::Write`]: who acknowledged it, or who failed and why.
     pub fn on_written(
         &mut self,
         acked: Result<Vec<NodeNum>, Vec<(NodeNum, ReplyError)>>,
@@ -291,6 +291,7 @@ impl ProposerMachine {
         else {
             return ProposerStep::Wait;
         };
+
         match acked {
             Ok(nodes) => {
                 for verdict in &mut verdicts {
@@ -302,18 +303,18 @@ impl ProposerMachine {
             }
             Err(failed) => {
                 self.failed = failed;
-                self.next_ballot()
+                self.back_off()
             }
         }
     }
 
-    /// Ends one operation at its deadline, and returns its verdict. No later state has its write.
+    /// Withdraws an operation that has timed out, and returns its verdict. Later ballots skip it.
     pub fn withdraw(&mut self, index: usize) -> Verdict {
         self.withdrawn.push(index);
         self.verdict_now(index)
     }
 
-    /// Returns the verdicts if no more steps follow.
+    /// Returns the verdicts that apply if the driver stops now.
     pub fn give_up(&self) -> Vec<Verdict> {
         (0..self.proposals.len()).map(|index| self.verdict_now(index)).collect()
     }
@@ -355,15 +356,15 @@ impl ProposerMachine {
         // 1. Work out the current state of the key from the promises.
         let state = PromisedState::of(&replies, now.earlier);
         if self.is_outdated(&state) {
-            return self.next_ballot();
+            return self.back_off();
         }
 
         // 2. If an earlier ballot of ours left this state, finish it rather than apply it twice.
-        if let Some(verdicts) = self.found_again(&state) {
+        if let Some(verdicts) = self.recover_verdicts(&state) {
             return self.accept_again(&state, verdicts, reachability);
         }
         if self.is_preempted(&state) {
-            return self.next_ballot();
+            return self.back_off();
         }
 
         // 3. Evaluate the conditions, and apply the operations whose conditions hold.
@@ -373,21 +374,21 @@ impl ProposerMachine {
         }
         self.current = Some(decision.current.clone());
         if !self.needs_accept(&state, &decision) {
-            return self.settle(&state, decision.verdicts);
+            return self.finish_without_accept(&state, decision.verdicts);
         }
 
         // 4. Ask the replicas to accept the resulting state.
         let Decision { current, has_written, recent, verdicts } = decision;
-        // A base keeps the ID of the accept that made it, whose state machine may still look for
-        // it. Under a new ID, a rejection accepted again could pass for an applied write.
+        // An unchanged base keeps its operation ID, because its proposer may still be looking for
+        // it. With a new ID, a failed condition could later be mistaken for an applied write.
         let origin = state.base_state().filter(|a| a.record == current);
-        let op = if has_written { self.new_op() } else { origin.map_or(NO_OPERATION, |a| a.op) };
+        let op = if has_written { self.new_op_id() } else { origin.map_or(NO_OPERATION, |a| a.op) };
         let accepted = Accepted { ballot: self.ballot, op, record: current, recent };
         self.accept(accepted, has_written, verdicts, reachability)
     }
 
-    /// Whether the verdicts need a chosen state. Otherwise a base in the rows of a majority is
-    /// enough.
+    /// Whether the verdicts require an accept round. If not, it is enough for a majority to have
+    /// the base in their rows.
     fn needs_accept(&self, state: &PromisedState<'_>, decision: &Decision) -> bool {
         let is_expiry_pending = |r: &Record| r.version.is_expiry() && !state.is_chosen(r);
         decision.has_written
@@ -397,28 +398,34 @@ impl ProposerMachine {
             || decision.current.as_ref().is_some_and(is_expiry_pending)
     }
 
-    /// Returns an ID for one accept. Two accepts may reach one version with other verdicts.
-    fn new_op(&self) -> OpId {
+    /// Returns a unique ID for each accept, since two may share a version but differ in verdicts.
+    fn new_op_id(&self) -> OpId {
         let first = self.proposals.first().map_or(0, |proposal| proposal.op.0.as_u128());
         OpId(Uuid::from_u128(first.wrapping_add((self.sent.len() as u128) << 64)))
     }
 
-    /// Returns the verdicts without an accept, once a majority has the base in its rows.
-    fn settle(&mut self, state: &PromisedState<'_>, verdicts: Vec<Verdict>) -> ProposerStep {
-        let Some(record) = state.row.filter(|_| !state.is_unanimous()) else {
+    /// Skips the accept round, but first writes the base to a majority if their rows differ.
+    fn finish_without_accept(
+        &mut self,
+        state: &PromisedState<'_>,
+        verdicts: Vec<Verdict>,
+    ) -> ProposerStep {
+        let Some(record) = state.row else { return ProposerStep::Done(verdicts) };
+        if state.is_unanimous() {
             return ProposerStep::Done(verdicts);
-        };
+        }
+
         self.round = ProposerPhase::Write { verdicts };
         ProposerStep::Write { record: record.clone(), have: state.holders(record) }
     }
 
-    fn unknown(&self) -> Verdict {
+    fn unknown_verdict(&self) -> Verdict {
         Verdict::Unknown { required: self.required(), acked: Vec::new(), failed: Vec::new() }
     }
 
     // -------------------------------------------------------------------------- accepting, writing
 
-    /// Sends the found state unchanged under this ballot. If it may have been chosen, it now is.
+    /// Proposes the existing state unchanged under this ballot, to make sure that it is chosen.
     fn accept_again(
         &mut self,
         state: &PromisedState<'_>,
@@ -443,17 +450,23 @@ impl ProposerMachine {
         let mut replies = Replies::new(Arc::clone(&self.placement));
         let to = replies.start(reachability);
         if !to.is_empty() {
-            let made = is_new.then(|| (accepted.op, accepted.version()));
-            self.sent.push(SentAccept { ballot: self.ballot, made, verdicts: verdicts.clone() });
+            let new_record = is_new.then(|| (accepted.op, accepted.version()));
+            self.sent.push(SentAccept {
+                ballot: self.ballot,
+                new_record,
+                verdicts: verdicts.clone(),
+            });
         }
+
         let key = self.key.clone();
         let accepted = Box::new(accepted);
-        let request = ReplicaRequest::Accept { key, accepted: accepted.clone(), next: self.next };
+        let request =
+            ReplicaRequest::Accept { key, accepted: accepted.clone(), next: self.spare_ballot };
         self.round = ProposerPhase::Accept { replies, accepted, verdicts };
         self.send_or_fail(to, request)
     }
 
-    /// Continues after a majority accepted the state. Its older results go to the replicas first.
+    /// Continues once the state is chosen. Any overflowing results are sent to the replicas first.
     fn on_chosen(&mut self, reachability: ReachabilityOf<'_>) -> ProposerStep {
         match &self.round {
             ProposerPhase::Accept { accepted, .. } if !accepted.recent.overflow().is_empty() => {
@@ -466,13 +479,14 @@ impl ProposerMachine {
         }
     }
 
-    /// Continues with the write of the chosen state.
+    /// Starts writing the chosen state to the replicas' rows.
     pub fn write(&mut self) -> ProposerStep {
         let ProposerPhase::Accept { accepted, verdicts, .. } =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
         else {
             return ProposerStep::Wait;
         };
+
         match accepted.record {
             Some(record) => {
                 self.round = ProposerPhase::Write { verdicts };
@@ -490,23 +504,24 @@ impl ProposerMachine {
         if to.is_empty() { self.on_majority_lost() } else { ProposerStep::Send { to, request } }
     }
 
-    /// Handles a round without a majority. A preempted operation tries a higher ballot. If replicas
-    /// are unreachable and no accept was sent, the operation ends.
+    /// Handles a round that cannot reach a majority. The proposer retries if it was preempted or
+    /// has already sent an accept, and gives up otherwise.
     fn on_majority_lost(&mut self) -> ProposerStep {
         if self.may_have_written_any() {
             (self.acked, self.failed) = self.last_replies();
         } else if self.preempted_by < Some(self.ballot) {
             return ProposerStep::Done(self.give_up());
         }
-        self.next_ballot()
+        self.back_off()
     }
 
     /// Backs off before a retry, so that competing proposers do not keep preempting each other.
-    fn next_ballot(&mut self) -> ProposerStep {
+    fn back_off(&mut self) -> ProposerStep {
         self.round = ProposerPhase::Idle;
         if self.ballots >= BALLOTS_MAX && !self.may_have_written_any() {
             return ProposerStep::Done(self.give_up());
         }
+
         ProposerStep::BackOff {
             above: self.preempted_by.map_or(self.ballot.hlc, |b| b.hlc.max(self.ballot.hlc)),
         }

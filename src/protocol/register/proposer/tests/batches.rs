@@ -1,20 +1,23 @@
-//! Several operations in one ballot, and results that are kept by time.
+//! Tests for batches of operations in one ballot, and for results with an expiry time.
 
 use a3_types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
 use a3_types::{Addition, MergePatch, Update};
 
 use super::*;
 
-const KEPT_MS: u64 = 1_000;
+const RETENTION_MS: u64 = 1_000;
 
 fn idempotent(name: u128, condition: Condition) -> Proposal {
     let idempotency = Some(IdempotencyId { key: name, request: name });
     Proposal { idempotency, ..proposal(name as u8, condition) }
 }
 
-fn batch(proposals: impl IntoIterator<Item = Proposal>, kept_ms: Option<u64>) -> ProposerMachine {
+fn batch(
+    proposals: impl IntoIterator<Item = Proposal>,
+    retention_ms: Option<u64>,
+) -> ProposerMachine {
     let proposals = proposals.into_iter().collect();
-    ProposerMachine::new(placement(&[ALL], &[]), key(), proposals, Version::default(), kept_ms)
+    ProposerMachine::new(placement(&[ALL], &[]), key(), proposals, Version::default(), retention_ms)
 }
 
 #[test]
@@ -23,7 +26,8 @@ fn write_after_a_loss_continues_above_it_unless_the_key_is_newer() {
     for (row, next) in [(None, v(8, 2)), (Some(v(5, 2)), v(8, 2)), (Some(v(9, 0)), v(9, 2))] {
         let mut machine = batch([proposal(1, Condition::default())], None);
         machine.continue_above(base);
-        let verdict = only(Replicas::holding([row; 3]).run(&mut machine, b(10), [ALL; 3]));
+        let verdict =
+            single_verdict(Replicas::holding([row; 3]).run(&mut machine, b(10), [ALL; 3]));
         assert!(
             matches!(verdict, Verdict::Applied { version, .. } if version == next),
             "{verdict:?}"
@@ -31,24 +35,28 @@ fn write_after_a_loss_continues_above_it_unless_the_key_is_newer() {
     }
 }
 
-/// Replicas, and the ballots of one proposer after the other.
+/// Runs a series of proposers with increasing ballots against the same replicas.
 struct History {
     replicas: Replicas,
-    kept_ms: Option<u64>,
+    retention_ms: Option<u64>,
     ballot: u64,
 }
 
 impl History {
     /// Request 1 has created the key.
-    fn new(kept_ms: Option<u64>) -> Self {
-        let mut history = Self { replicas: Replicas::new(3), kept_ms, ballot: 0 };
+    fn new(retention_ms: Option<u64>) -> Self {
+        let mut history = Self { replicas: Replicas::new(3), retention_ms, ballot: 0 };
         assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
         history
     }
 
     fn run(&mut self, proposal: Proposal, heard: [&[u16]; 3]) -> String {
         self.ballot += 10;
-        outcome(&self.replicas.run(&mut batch([proposal], self.kept_ms), b(self.ballot), heard))
+        outcome(&self.replicas.run(
+            &mut batch([proposal], self.retention_ms),
+            b(self.ballot),
+            heard,
+        ))
     }
 
     fn create(&mut self, name: u128, heard: [&[u16]; 3]) -> String {
@@ -63,15 +71,16 @@ impl History {
 #[test]
 fn operations_of_a_ballot_take_effect_in_order() {
     let mut replicas = Replicas::new(3);
-    let all = [
+    let proposals = [
         proposal(1, replace()),
         idempotent(2, create()),
         proposal(3, create()),
         idempotent(2, create()),
         proposal(5, replace()),
     ];
+
     assert_eq!(
-        outcomes(&mut replicas, &mut batch(all, Some(KEPT_MS)), &[(10, EVERYWHERE)]),
+        outcomes(&mut replicas, &mut batch(proposals, Some(RETENTION_MS)), &[(10, EVERYWHERE)]),
         ["failed of None; applied 2 created true; failed of Some(2); applied 2 created true; \
           applied 4 created false"]
     );
@@ -81,15 +90,17 @@ fn operations_of_a_ballot_take_effect_in_order() {
 #[test]
 fn only_writes_without_a_result_become_unknown() {
     let mut replicas = Replicas::new(3);
-    let all = [proposal(1, create()), idempotent(2, replace()), proposal(3, create())];
-    let mut mine = batch(all, Some(KEPT_MS));
+    let proposals = [proposal(1, create()), idempotent(2, replace()), proposal(3, create())];
+    let mut mine = batch(proposals, Some(RETENTION_MS));
     outcomes(&mut replicas, &mut mine, &[(10, [ALL, &[1], &[]])]);
     let mut unseen = (replicas.clone(), mine.clone());
+
     outcomes(&mut replicas, &mut machine(9, replace()), &[(20, EVERYWHERE)]);
     assert_eq!(
         outcomes(&mut replicas, &mut mine, &[(30, EVERYWHERE)]),
         ["unknown; applied 4 created false; failed of Some(6)"]
     );
+
     outcomes(&mut unseen.0, &mut machine(9, create()), &[(20, [&[2, 3]; 3])]);
     assert_eq!(
         outcomes(&mut unseen.0, &mut unseen.1, &[(30, EVERYWHERE)]),
@@ -107,26 +118,31 @@ fn withdrawn_operation_is_never_written() {
 }
 
 #[test]
-fn result_outlasts_any_number_of_others_until_its_time() {
-    let mut history = History::new(Some(KEPT_MS));
+fn result_is_kept_until_it_expires_however_many_follow() {
+    let mut history = History::new(Some(RETENTION_MS));
     for name in 2..100 {
         history.create(name, EVERYWHERE);
     }
+
     assert_eq!(history.in_register(), LAST_RESULTS + 1);
     assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
     assert_eq!(history.create(2, EVERYWHERE), "failed before of Some(2)");
-    history.replicas.now = at(KEPT_MS);
-    history.replicas.cells.iter_mut().for_each(|cell| cell.results.clear());
+
+    history.replicas.now = at(RETENTION_MS);
+    for cell in &mut history.replicas.cells {
+        cell.results.clear();
+    }
     assert_eq!(history.create(99, EVERYWHERE), "failed before of Some(2)", "one of the last");
     assert_eq!(history.create(1, EVERYWHERE), "failed of Some(2)");
 }
 
 #[test]
 fn result_stays_in_the_register_until_a_majority_has_stored_it() {
-    let mut history = History::new(Some(KEPT_MS));
+    let mut history = History::new(Some(RETENTION_MS));
     for name in 2..20 {
         history.create(name, [ALL, ALL, &[1]]);
     }
+
     assert_eq!(history.in_register(), 19);
     assert_eq!(history.create(1, [&[2, 3]; 3]), "applied 2 created true");
     history.create(20, [&[2, 3]; 3]);
@@ -135,12 +151,14 @@ fn result_stays_in_the_register_until_a_majority_has_stored_it() {
 
 #[test]
 fn new_requests_are_rejected_at_the_limits() {
-    let mut history = History::new(Some(KEPT_MS));
+    let mut history = History::new(Some(RETENTION_MS));
     for name in 2..=REGISTER_RESULTS_MAX as u128 {
         history.create(name, [ALL, ALL, &[]]);
     }
+
     assert_eq!(history.create(1_000, EVERYWHERE), "unavailable");
     assert_eq!(history.create(1_000, EVERYWHERE), "failed of Some(2)", "the results are stored");
+
     history.replicas.other_results = STORED_RESULTS_MAX;
     assert_eq!(history.create(1_001, EVERYWHERE), "unavailable");
     assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
@@ -148,19 +166,20 @@ fn new_requests_are_rejected_at_the_limits() {
 }
 
 #[test]
-fn refusals_are_forgotten_first_beside_older_nodes() {
+fn failed_conditions_are_evicted_first_in_a_cluster_with_older_nodes() {
     let mut history = History::new(None);
     for name in 2..100 {
         history.create(name, EVERYWHERE);
         assert!(history.in_register() <= LAST_RESULTS);
     }
+
     assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
     assert_eq!(history.create(99, EVERYWHERE), "failed before of Some(2)");
 }
 
 // ----------------------------------------------------------------------------------------- updates
 
-const FULL: &str = "the counter is 2, and the sum would be out of range";
+const OUT_OF_RANGE: &str = "the counter is 2, and the sum would be out of range";
 
 fn updating(update: Update, proposal: Proposal) -> Proposal {
     Proposal { edit: Edit::Update { update, ttl: None }, ..proposal }
@@ -173,21 +192,25 @@ fn add(name: u128, amount: i64) -> Proposal {
 }
 
 /// Runs one ballot that every replica hears.
-fn decide(replicas: &mut Replicas, ballot: u64, all: &[Proposal]) -> String {
-    outcome(&replicas.run(&mut batch(all.to_vec(), Some(KEPT_MS)), b(ballot), EVERYWHERE))
+fn decide(replicas: &mut Replicas, ballot: u64, proposals: &[Proposal]) -> String {
+    outcome(&replicas.run(
+        &mut batch(proposals.to_vec(), Some(RETENTION_MS)),
+        b(ballot),
+        EVERYWHERE,
+    ))
 }
 
 #[test]
 fn each_addition_of_a_ballot_builds_on_the_one_before() {
-    let all = [add(1, 1), add(2, 1), add(1, 1), add(3, 1), add(4, -5)];
+    let proposals = [add(1, 1), add(2, 1), add(1, 1), add(3, 1), add(4, -5)];
     assert_eq!(
-        decide(&mut Replicas::new(3), 10, &all),
-        format!("made 1 as 2; made 2 as 4; made 1 as 2; {FULL}; made -3 as 6")
+        decide(&mut Replicas::new(3), 10, &proposals),
+        format!("made 1 as 2; made 2 as 4; made 1 as 2; {OUT_OF_RANGE}; made -3 as 6")
     );
 }
 
 #[test]
-fn repeated_addition_returns_its_first_sum() {
+fn retried_addition_returns_its_original_sum() {
     let mut replicas = Replicas::new(3);
     assert_eq!(decide(&mut replicas, 10, &[add(1, 1), add(2, -1)]), "made 1 as 2; made 0 as 4");
     assert_eq!(decide(&mut replicas, 20, &[add(3, 2)]), "made 2 as 6");
@@ -196,41 +219,48 @@ fn repeated_addition_returns_its_first_sum() {
 }
 
 #[test]
-fn unfit_update_stays_unfit_when_it_would_fit() {
+fn retry_of_a_rejected_update_fails_even_if_it_would_now_succeed() {
     let mut replicas = Replicas::new(3);
     decide(&mut replicas, 10, &[add(1, 2)]);
-    assert_eq!(decide(&mut replicas, 20, &[add(2, 1)]), FULL);
-    assert_eq!(decide(&mut replicas, 30, &[add(3, -2), add(2, 1)]), format!("made 0 as 4; {FULL}"));
+    assert_eq!(decide(&mut replicas, 20, &[add(2, 1)]), OUT_OF_RANGE);
+    assert_eq!(
+        decide(&mut replicas, 30, &[add(3, -2), add(2, 1)]),
+        format!("made 0 as 4; {OUT_OF_RANGE}")
+    );
 }
 
 #[test]
 fn unfit_update_is_unknown_while_its_result_may_be_chosen() {
     let mut replicas = Replicas::new(3);
     decide(&mut replicas, 10, &[add(1, 2)]);
-    let mut mine = batch([add(2, 1), Proposal { idempotency: None, ..add(3, 1) }], Some(KEPT_MS));
+
+    let mut mine =
+        batch([add(2, 1), Proposal { idempotency: None, ..add(3, 1) }], Some(RETENTION_MS));
     replicas.run(&mut mine, b(20), [ALL, &[1], &[]]);
     assert_eq!([mine.may_have_written(0), mine.may_have_written(1)], [true, false]);
 }
 
 #[test]
 fn addition_with_a_lost_accept_gets_the_sum_of_the_chosen_state() {
-    for (promising, mine_then) in [([1, 2], "made 1 as 2"), ([2, 3], "made 2 as 4")] {
-        let (mut replicas, mut mine) = (Replicas::new(3), batch([add(1, 1)], Some(KEPT_MS)));
+    for (promising, expected) in [([1, 2], "made 1 as 2"), ([2, 3], "made 2 as 4")] {
+        let mut replicas = Replicas::new(3);
+        let mut mine = batch([add(1, 1)], Some(RETENTION_MS));
         replicas.run(&mut mine, b(10), [ALL, &[1], &[]]);
-        replicas.run(&mut batch([add(2, 1)], Some(KEPT_MS)), b(20), [&promising, ALL, ALL]);
-        assert_eq!(outcome(&replicas.run(&mut mine, b(30), EVERYWHERE)), mine_then);
+        replicas.run(&mut batch([add(2, 1)], Some(RETENTION_MS)), b(20), [&promising, ALL, ALL]);
+        assert_eq!(outcome(&replicas.run(&mut mine, b(30), EVERYWHERE)), expected);
     }
 }
 
 #[test]
-fn repeated_merge_returns_its_version_without_the_value() {
+fn retried_merge_returns_its_version_without_the_value() {
     let merge = |name, patch: &'static str| {
         let patch = MergePatch::new(patch.into()).unwrap();
         updating(Update::Merge { patch, bytes_max: 99 }, idempotent(name, Condition::default()))
     };
-    let all = [merge(1, r#"{"a":1}"#), merge(2, r#"{"b":2}"#), merge(1, r#"{"a":1}"#)];
+    let proposals = [merge(1, r#"{"a":1}"#), merge(2, r#"{"b":2}"#), merge(1, r#"{"a":1}"#)];
+
     assert_eq!(
-        decide(&mut Replicas::new(3), 10, &all),
+        decide(&mut Replicas::new(3), 10, &proposals),
         r#"made {"a":1} as 2; made {"a":1,"b":2} as 4; applied 2 created true"#
     );
 }

@@ -11,18 +11,20 @@ fn idempotency_key_returns_its_result_only_to_retries() {
         outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(10, EVERYWHERE)]),
         ["applied 2 created true"]
     );
+
     outcomes(&mut replicas, &mut machine(2, replace()), &[(20, EVERYWHERE)]);
     assert_eq!(
         outcomes(&mut replicas, &mut keyed(3, create(), 1), &[(30, EVERYWHERE)]),
         ["applied 2 created true"]
     );
     assert_eq!(replicas.rows()[0].map(|v| v.rmw), Some(4), "nothing was written again");
-    let maker = replicas.cells[0].register.accepted.as_ref().map(|a| a.op);
+    let op = replicas.cells[0].register.accepted.as_ref().map(|a| a.op);
     assert_eq!(
-        maker,
+        op,
         Some(op_id(2)),
         "accepted again, with the ID of the operation that made the state"
     );
+
     assert_eq!(
         outcomes(&mut replicas, &mut keyed(4, create(), 2), &[(40, EVERYWHERE)]),
         ["key reused"]
@@ -36,26 +38,33 @@ fn recorded_result_survives_a_floor_until_its_key_is_purged() {
     let floor = Floor { written: Hlc(15), version: v(1, 0), ballot: b(15) };
     let mut replicas = Replicas::new(3);
     outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(10, EVERYWHERE)]);
-    replicas.cells.iter_mut().for_each(|cell| cell.floor = floor);
-    let mut gone = replicas.clone();
+    for cell in &mut replicas.cells {
+        cell.floor = floor;
+    }
+    let mut purged = replicas.clone();
+
     assert_eq!(
         outcomes(&mut replicas, &mut keyed(2, create(), 1), &[(20, EVERYWHERE)]),
         ["applied 2 created true"]
     );
     assert_eq!(replicas.rows()[0].map(|v| v.rmw), Some(2), "nothing was written again");
-    gone.cells[0] = Cell { floor, ..Cell::default() };
-    let results = outcomes(&mut gone, &mut keyed(2, create(), 1), &[(20, [&[1, 2], ALL, ALL])]);
+
+    purged.cells[0] = Cell { floor, ..Cell::default() };
+    let results = outcomes(&mut purged, &mut keyed(2, create(), 1), &[(20, [&[1, 2], ALL, ALL])]);
     assert_eq!(results, ["applied 2 created true"], "only one replica has purged the key");
 }
 
 /// Only replica 1 accepted the first attempt. The others have purged the states that overruled it.
 #[test]
-fn result_whose_time_has_passed_is_ignored_after_a_purge() {
+fn expired_result_is_ignored_after_a_purge() {
     let mut replicas = Replicas::new(3);
     outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(10, [ALL, &[1], &[]])]);
     let version = Version { rmw: 4, ..Version::default() };
     let floor = Floor { written: Hlc(15), version, ballot: b(15) };
-    replicas.cells.iter_mut().for_each(|cell| cell.floor = floor);
+    for cell in &mut replicas.cells {
+        cell.floor = floor;
+    }
+
     assert_eq!(
         outcomes(&mut replicas, &mut keyed(2, create(), 1), &[(20, EVERYWHERE)]),
         ["applied 6 created true"]
@@ -69,12 +78,15 @@ fn recorded_result_survives_a_move_of_the_slot() {
     let mut replicas = Replicas::new(3);
     outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(10, [&[1, 2]; 3])]);
     let floor = Floor { written: Hlc(15), version: v(1, 0), ballot: b(15) };
-    replicas.cells[..2].iter_mut().for_each(|cell| cell.floor = floor);
+    for cell in &mut replicas.cells[..2] {
+        cell.floor = floor;
+    }
     let moving = |op, request| {
         let idempotency = Some(IdempotencyId { key: request, request });
         let proposal = Proposal { idempotency, ..proposal(op, Condition::default()) };
         machine_of(placement(&[&[1, 2], &[1, 3]], &[]), proposal, Version::default())
     };
+
     assert_eq!(
         outcomes(&mut replicas, &mut moving(2, 7), &[(20, EVERYWHERE)]),
         ["applied 4 created false"]
@@ -87,7 +99,7 @@ fn recorded_result_survives_a_move_of_the_slot() {
 }
 
 #[test]
-fn repeated_failure_reports_the_version_it_first_found() {
+fn retried_failure_reports_the_version_it_first_found() {
     let tombstone = Record::seal(&key(), v(5, 0), Hlc(5), Content::Tombstone);
     for (row, condition, first, again) in [
         (Some(record(v(5, 0), "row")), create(), "failed of Some(0)", "failed before of Some(0)"),
@@ -95,11 +107,14 @@ fn repeated_failure_reports_the_version_it_first_found() {
         (None, replace(), "failed of None", "failed before of None"),
     ] {
         let mut replicas = Replicas::new(3);
-        replicas.cells.iter_mut().for_each(|cell| cell.row = row.clone());
+        for cell in &mut replicas.cells {
+            cell.row = row.clone();
+        }
         assert_eq!(
             outcomes(&mut replicas, &mut keyed(1, condition.clone(), 1), &[(10, EVERYWHERE)]),
             [first]
         );
+
         outcomes(&mut replicas, &mut machine(2, Condition::default()), &[(20, EVERYWHERE)]);
         assert_eq!(
             outcomes(&mut replicas, &mut keyed(3, condition, 1), &[(30, EVERYWHERE)]),
@@ -114,6 +129,7 @@ fn recorded_failure_keeps_the_operation_id_of_the_state() {
     let mut replicas = Replicas::new(3);
     let mut theirs = machine(2, create());
     outcomes(&mut replicas, &mut theirs, &[(10, [ALL, ALL, &[1]])]);
+
     assert_eq!(
         outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(20, EVERYWHERE)]),
         ["failed of Some(2)"]
@@ -122,6 +138,7 @@ fn recorded_failure_keeps_the_operation_id_of_the_state() {
         outcomes(&mut replicas, &mut theirs, &[(30, EVERYWHERE)]),
         ["applied 2 created true"]
     );
+
     let accepted = replicas.cells[0].register.accepted.as_ref().unwrap();
     assert_eq!(
         accepted.recent.entries().first().map(|r| r.answer),
@@ -129,51 +146,55 @@ fn recorded_failure_keeps_the_operation_id_of_the_state() {
     );
 }
 
-/// A repeated request may find the result on one replica. So it is uncertain whether the operation
-/// was applied.
+/// A retry may find the result on a single replica, so the outcome is not yet certain.
 #[test]
 fn failure_is_unknown_until_a_majority_has_recorded_it() {
     let mut replicas = Replicas::new(3).accepted(1, b(3), 7, v(5, 2));
     let mut mine = keyed(1, create(), 1);
+
     assert_eq!(
         outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]),
         ["back off above 10"]
     );
     assert!(matches!(mine.give_up()[0], Verdict::Unknown { .. }));
+
     assert_eq!(
         outcomes(&mut replicas, &mut mine, &[(11, [&[1, 2], ALL, ALL])]),
         ["failed of Some(2)"]
     );
 }
 
-/// No replica accepted the rejection. A repeated request then found the first attempt and completed
-/// it.
+/// No replica accepted the failed condition, so a retry finds the first attempt and completes it.
 #[test]
-fn request_and_its_repeat_get_the_same_result() {
+fn request_and_its_retry_get_the_same_result() {
     let mut replicas = Replicas::new(3);
     let mut mine = keyed(1, create(), 1);
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]);
     replicas.write(3, &record(v(5, 0), "plain"));
+
     assert_eq!(
         outcomes(&mut replicas, &mut mine, &[(20, [&[2, 3], &[], &[]])]),
         ["back off above 20"]
     );
-    let repeated =
+
+    let retry_outcome =
         outcomes(&mut replicas, &mut keyed(2, create(), 1), &[(30, [&[1, 3], ALL, ALL])]);
-    assert_eq!(repeated, ["applied 2 created true"]);
-    assert_eq!(outcomes(&mut replicas, &mut mine, &[(40, EVERYWHERE)]), repeated);
+    assert_eq!(retry_outcome, ["applied 2 created true"]);
+    assert_eq!(outcomes(&mut replicas, &mut mine, &[(40, EVERYWHERE)]), retry_outcome);
 }
 
-/// A repeated request completed the first attempt in spite of a plain write. Both requests get the
-/// same result.
+/// A retry completes the first attempt despite a plain write, and both requests get the same
+/// result.
 #[test]
-fn completed_repeat_decides_the_result_of_the_request() {
+fn completed_retry_decides_the_result_of_the_request() {
     let mut replicas = Replicas::new(3);
     let mut mine = keyed(1, create(), 1);
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]);
     replicas.write(2, &record(v(5, 0), "plain"));
+
     // The condition fails because of the plain write, but no replica accepts this.
     outcomes(&mut replicas, &mut mine, &[(30, [&[2, 3], &[], &[]])]);
+
     let mut retry = keyed(2, create(), 1);
     assert_eq!(
         outcomes(&mut replicas, &mut retry, &[(40, [&[1, 2], ALL, ALL])]),

@@ -64,7 +64,9 @@ fn true_condition_writes_the_next_even_count_above_the_base() {
     ] {
         let mut replicas = Replicas::holding(rows);
         let step = replicas.run(&mut machine(1, condition), b(10), EVERYWHERE);
-        let Verdict::Applied { version: applied, created: new, acked, .. } = only(step.clone())
+
+        let Verdict::Applied { version: applied, created: new, acked, .. } =
+            single_verdict(step.clone())
         else {
             panic!("{step:?}")
         };
@@ -88,7 +90,9 @@ fn base_is_the_newest_row_or_state_of_the_highest_ballot() {
     ] {
         let mut replicas = replicas;
         let step = replicas.run(&mut machine(1, replace()), b(10), [&[1, 2], ALL, &[1, 2]]);
-        let Verdict::Applied { version, .. } = only(step.clone()) else { panic!("{step:?}") };
+        let Verdict::Applied { version, .. } = single_verdict(step.clone()) else {
+            panic!("{step:?}")
+        };
         assert_eq!(Some(version), base.conditional());
     }
 }
@@ -97,6 +101,7 @@ fn base_is_the_newest_row_or_state_of_the_highest_ballot() {
 fn floor_hides_older_states_and_raises_new_versions() {
     let mut replicas = Replicas::new(3).accepted(1, b(3), 7, v(5, 2));
     replicas.cells[1].floor = Floor { written: Hlc(4), version: v(8, 4), ballot: b(4) };
+
     let step = replicas.run(&mut machine(1, create()), b(10), [&[1, 2], ALL, ALL]);
     let verdict = Verdict::Applied {
         version: v(8, 6),
@@ -105,7 +110,7 @@ fn floor_hides_older_states_and_raises_new_versions() {
         value: None,
         acked: nodes(ALL),
     };
-    assert_eq!(only(step), verdict);
+    assert_eq!(single_verdict(step), verdict);
 }
 
 #[test]
@@ -116,7 +121,7 @@ fn new_key_gets_a_version_above_the_clusters_base_version() {
         replicas.cells[1].floor = Floor { written: Hlc(4), version: floor, ballot: b(4) };
         let mut machine = machine_of(placement(&[ALL], &[]), proposal(1, create()), base);
         let step = replicas.run(&mut machine, b(10), [&[1, 2], ALL, ALL]);
-        let Verdict::Applied { version, created: true, .. } = only(step.clone()) else {
+        let Verdict::Applied { version, created: true, .. } = single_verdict(step.clone()) else {
             panic!("{step:?}")
         };
         assert_eq!(Some(version), built_on.conditional());
@@ -153,6 +158,7 @@ fn false_condition_removes_a_state_that_a_higher_ballot_has_overruled() {
     let row = v(5, 2);
     let mut replicas =
         Replicas::holding([Some(row); 3]).accepted(1, b(3), 7, v(5, 4)).accepted(2, b(4), 8, row);
+
     let results = outcomes(&mut replicas, &mut machine(1, create()), &[(10, [&[1, 2]; 3])]);
     assert_eq!(results, ["failed of Some(2)"]);
     assert_eq!(replicas.cells[0].register.accepted.as_ref().map(|a| a.version()), Some(row));
@@ -171,9 +177,10 @@ fn last_count_carries_into_the_writer_until_there_is_none() {
     let mut replicas = Replicas::holding([Some(last(1)); 3]);
     replicas.run(&mut machine(1, replace()), b(10), EVERYWHERE);
     assert_eq!(replicas.rows(), [Some(Version { writer: Writer(2), ..v(5, 2) }); 3]);
+
     let mut replicas = Replicas::holding([Some(last(u32::MAX)); 3]);
     assert_eq!(
-        only(replicas.run(&mut machine(1, replace()), b(10), EVERYWHERE)),
+        single_verdict(replicas.run(&mut machine(1, replace()), b(10), EVERYWHERE)),
         Verdict::Exhausted
     );
 }
@@ -187,6 +194,7 @@ fn ballot_needs_a_majority_of_both_write_sets() {
         Version::default(),
     );
     assert_eq!(machine.required(), 2);
+
     let results = outcomes(
         &mut replicas,
         &mut machine,
@@ -223,6 +231,7 @@ fn operation_with_a_lost_accept_is_completed_or_unknown() {
         let mut replicas = Replicas::new(3);
         let mut mine = machine(1, create());
         assert_eq!(outcomes(&mut replicas, &mut mine, &[first]), ["back off above 10"]);
+
         if let Some((condition, heard)) = others {
             replicas.run(&mut machine(2, condition), b(20), heard);
         }
@@ -243,6 +252,7 @@ fn operation_is_unknown_if_others_built_on_its_first_accept() {
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]);
     let mut theirs = machine(2, replace());
     outcomes(&mut replicas, &mut theirs, &[(20, [&[1, 2], &[1], &[]])]);
+
     let results =
         outcomes(&mut replicas, &mut mine, &[(30, [&[2, 3], &[], &[]]), (50, [&[1, 2], ALL, ALL])]);
     assert_eq!(results, ["back off above 30", "unknown"], "{}", replicas.transcript);
@@ -257,18 +267,20 @@ fn false_condition_cancels_the_operations_earlier_accept() {
     // Replica 1 alone has a plain write that is still in progress.
     let mut replicas = Replicas::holding([Some(v(5, 0)), None, None]);
     let mut mine = machine(1, replace());
+
     let results = outcomes(
         &mut replicas,
         &mut mine,
         &[(10, [&[1, 2], &[1], &[]]), (30, [&[2, 3], &[2], &[]]), (31, [&[2, 3], &[2, 3], &[]])],
     );
     assert_eq!(results, ["back off above 10", "back off above 30", "failed of None"]);
-    let maker = replicas.cells[1].register.accepted.as_ref().map(|a| a.op);
+    let op = replicas.cells[1].register.accepted.as_ref().map(|a| a.op);
     assert_ne!(
-        maker,
+        op,
         Some(op_id(1)),
         "accepting the state again is no attempt to apply the operation"
     );
+
     let results = outcomes(&mut replicas, &mut machine(2, replace()), &[(40, [&[1, 2], ALL, ALL])]);
     assert_eq!(results, ["applied 2 created false"]);
     assert_eq!(
@@ -285,20 +297,23 @@ fn operation_does_not_fail_because_of_its_own_value() {
     let mut replicas = Replicas::new(3);
     let mut mine = machine(1, create());
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[2], &[]])]);
+
     let ProposerStep::Send { request, .. } =
         mine.prepare(b(30), b(30), &|_| Reachability::Reachable)
     else {
-        panic!("all can be asked")
+        panic!("expected a prepare request")
     };
-    let early = replicas.ask(1, &request);
+    let early = replicas.handle(1, &request);
     assert_eq!(
         mine.on_answer(NodeNum(1), early, NOW, &|_| Reachability::Reachable),
         ProposerStep::Wait
     );
+
     let theirs =
         outcomes(&mut replicas, &mut machine(2, create()), &[(40, [&[1, 2], &[1, 2], &[1, 3]])]);
     assert_eq!(theirs, ["failed of Some(2)"]);
-    let late = replicas.ask(3, &request);
+
+    let late = replicas.handle(3, &request);
     assert_eq!(
         mine.on_answer(NodeNum(3), late, NOW, &|_| Reachability::Reachable),
         ProposerStep::BackOff { above: Hlc(30) }
@@ -313,6 +328,7 @@ fn recovered_attempt_gets_the_verdict_of_its_own_ballot() {
     let mut mine = machine(1, create());
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]);
     replicas.write(2, &record(v(5, 0), "plain"));
+
     // No replica accepts the rejection by the plain write, so the first attempt is found again.
     let results =
         outcomes(&mut replicas, &mut mine, &[(30, [&[2, 3], &[], &[]]), (31, [&[1, 3], ALL, ALL])]);
@@ -326,6 +342,7 @@ fn next_ballot_completes_a_failed_write() {
     let results =
         outcomes(&mut replicas, &mut mine, &[(10, [ALL, ALL, &[3]]), (11, [&[1, 2], ALL, ALL])]);
     assert_eq!(results, ["back off above 10", "applied 2 created true"]);
+
     let mut refused = machine(2, create());
     let mut replicas = Replicas::holding([Some(v(5, 0)), None, None]);
     let results =
@@ -338,19 +355,22 @@ fn topology_change_restarts_the_ballot_with_prepare() {
     let mut replicas = Replicas::new(5);
     let mut mine = machine(1, create());
     outcomes(&mut replicas, &mut mine, &[(10, [&[1, 2], &[1], &[]])]);
+
     let ProposerStep::Send { to, request } =
         mine.prepare(b(15), b(15), &|_| Reachability::Reachable)
     else {
-        panic!("all can be asked")
+        panic!("expected a prepare request")
     };
+
     mine.move_to(placement(&[&[1, 2, 3], &[3, 4, 5]], &[]));
     for node in to {
-        let late = replicas.ask(node.0, &request);
+        let late = replicas.handle(node.0, &request);
         assert_eq!(
             mine.on_answer(node, late, NOW, &|_| Reachability::Reachable),
             ProposerStep::Wait
         );
     }
+
     let all: &[u16] = &[1, 2, 3, 4, 5];
     assert_eq!(outcomes(&mut replicas, &mut mine, &[(20, [all; 3])]), ["applied 2 created true"]);
 }
@@ -361,24 +381,27 @@ fn topology_change_restarts_the_ballot_with_prepare() {
 fn ballot_without_an_accept_serves_the_next_operation() {
     let reachable = |_| Reachability::Reachable;
     let mut replicas = Replicas::new(3);
-    let mut ask = |mine: &mut ProposerMachine, step| {
-        let ProposerStep::Send { to, request } = step else { panic!("it sends nothing") };
-        let answers = to[..2].iter().map(|node| (*node, replicas.ask(node.0, &request)));
-        let steps = answers.map(|(node, answer)| mine.on_answer(node, answer, NOW, &reachable));
+    let mut handle = |mine: &mut ProposerMachine, step| {
+        let ProposerStep::Send { to, request } = step else { panic!("expected a request") };
+        let replies = to[..2].iter().map(|node| (*node, replicas.handle(node.0, &request)));
+        let steps = replies.map(|(node, reply)| mine.on_answer(node, reply, NOW, &reachable));
         steps.last().unwrap()
     };
+
     let mut mine = machine(1, replace());
     let step = mine.prepare(b(5), b(6), &reachable);
-    ask(&mut mine, step);
+    handle(&mut mine, step);
     assert_eq!(mine.unused_ballot(), Some(b(5)), "the condition was false");
+
     let mut mine = machine(2, create());
     let step = mine.prepare(b(5), b(7), &reachable);
-    let accept = ask(&mut mine, step);
-    ask(&mut mine, accept);
+    let accept = handle(&mut mine, step);
+    handle(&mut mine, accept);
     assert_eq!(mine.unused_ballot(), Some(b(7)), "the accept used the other one");
+
     let mut other = machine(3, create());
     let step = other.prepare(b(6), b(8), &reachable);
-    ask(&mut other, step);
+    handle(&mut other, step);
     assert_eq!(other.unused_ballot(), None, "the replicas have promised 7");
 }
 
@@ -389,12 +412,13 @@ fn kept_ballot_does_not_build_on_a_newer_record() {
         let mut replicas = Replicas::holding([Some(row); 3]);
         let mut mine = machine(1, replace());
         let ProposerStep::Send { request, .. } = mine.prepare_kept(b(5), b(9), &reachable) else {
-            panic!("it sends nothing")
+            panic!("expected a prepare request")
         };
         let mut step = ProposerStep::Wait;
         for node in [1, 2] {
-            step = mine.on_answer(NodeNum(node), replicas.ask(node, &request), NOW, &reachable);
+            step = mine.on_answer(NodeNum(node), replicas.handle(node, &request), NOW, &reachable);
         }
+
         assert_eq!(matches!(step, ProposerStep::Send { .. }), builds, "{step:?}");
         assert_eq!(
             outcomes(&mut replicas, &mut mine, &[(10, EVERYWHERE)]),
@@ -409,21 +433,25 @@ fn verdict_at_the_deadline_depends_on_what_was_sent() {
     let mut replicas = Replicas::new(3);
     let mut mine = machine(1, create());
     assert_eq!(verdict(&mine), "unavailable");
+
     let step = mine.prepare(b(5), b(5), &|_| Reachability::Reachable);
     assert!(matches!(step, ProposerStep::Send { .. }));
     let Verdict::Unavailable { required, failed, .. } = mine.give_up().remove(0) else {
         panic!("nothing was sent")
     };
     assert_eq!((required, failed.len()), (2, 3));
+
     outcomes(&mut replicas, &mut machine(2, replace()), &[(20, EVERYWHERE)]);
     assert_eq!(outcomes(&mut replicas, &mut mine, &[(10, EVERYWHERE)]), ["back off above 20"]);
     assert_eq!(verdict(&mine), "conflict");
+
     // The ballot is above all promises, but most replicas do not reply. So the verdict is
     // `Unavailable`, not `Conflict`.
     assert_eq!(
         outcomes(&mut replicas, &mut mine.clone(), &[(30, [&[1], ALL, ALL])]),
         ["unavailable"]
     );
+
     assert_eq!(
         outcomes(&mut replicas, &mut mine, &[(31, [ALL, &[1], ALL])]),
         ["back off above 31"]
@@ -437,7 +465,9 @@ fn no_request_is_sent_without_a_reachable_majority() {
     let step = mine.prepare(b(5), b(5), &|node| {
         if node == NodeNum(1) { Reachability::Reachable } else { Reachability::Disconnected }
     });
-    let Verdict::Unavailable { failed, .. } = only(step.clone()) else { panic!("{step:?}") };
+    let Verdict::Unavailable { failed, .. } = single_verdict(step.clone()) else {
+        panic!("{step:?}")
+    };
     assert_eq!(failed.len(), 3);
 }
 
@@ -445,6 +475,7 @@ fn no_request_is_sent_without_a_reachable_majority() {
 fn always_preempted_operation_ends_with_a_conflict() {
     let mut replicas = Replicas::new(3);
     outcomes(&mut replicas, &mut machine(2, replace()), &[(90, EVERYWHERE)]);
+
     let mut mine = machine(1, create());
     let results: Vec<String> =
         (1..13).flat_map(|n| outcomes(&mut replicas, &mut mine, &[(n, EVERYWHERE)])).collect();
@@ -457,13 +488,16 @@ fn always_preempted_operation_ends_with_a_conflict() {
 #[test]
 fn competing_proposers_follow_the_expected_transcript() {
     let mut replicas = Replicas::new(3);
-    let (mut one, mut two) = (machine(1, create()), machine(2, create()));
+    let mut one = machine(1, create());
+    let mut two = machine(2, create());
+
     replicas.run(&mut one, b(10), [&[1, 2], &[1], &[]]);
     replicas.run(&mut two, b(5), [&[1, 2, 3], &[], &[]]);
     replicas.run(&mut two, b(20), [&[2, 3], &[3], &[]]);
     replicas.run(&mut one, b(21), [&[1, 2], &[1, 2], &[1]]);
     replicas.run(&mut two, b(22), [&[1, 3], &[1, 3], &[1, 3]]);
     replicas.run(&mut one, b(23), EVERYWHERE);
+
     let expected = "\
 prepare 10 heard by [1, 2]
 accept 10 of op 1 with Some(2) heard by [1]
@@ -497,13 +531,15 @@ fn accept_is_not_applied_only_if_every_replica_has_rejected_it() {
         (Err(PeerError::Lost), "unknown"),
         (Ok(ReplicaReply::Accepted), "unknown"),
     ] {
-        let (mut replicas, mut machine) = (Replicas::new(3), machine(1, create()));
+        let mut replicas = Replicas::new(3);
+        let mut machine = machine(1, create());
         let ProposerStep::Send { request, .. } = machine.prepare(b(10), b(11), &up) else {
             panic!()
         };
         for node in [1, 2] {
-            machine.on_answer(NodeNum(node), replicas.ask(node, &request), NOW, &up);
+            machine.on_answer(NodeNum(node), replicas.handle(node, &request), NOW, &up);
         }
+
         for node in [1, 2] {
             assert_eq!(machine.on_answer(NodeNum(node), full(), NOW, &up), ProposerStep::Wait);
         }
