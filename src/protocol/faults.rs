@@ -1,7 +1,7 @@
-//! Faults by name: cut links, slow nodes, wrong clocks, and full or frozen disks.
+//! Injected faults: cut links, slow nodes, wrong clocks, and full or frozen disks.
 //!
-//! `a3 dev` and the simulator both ask [`NetworkFaults`] what becomes of a message. A cut thus
-//! means the same in both. Times are durations since any fixed moment of the caller.
+//! Both `a3 dev` and the simulator let [`NetworkFaults`] decide the fate of each message, so a cut
+//! behaves the same way in both. Times are measured from any starting point that the caller likes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,14 +11,14 @@ use a3_types::units::show_duration;
 use a3_types::{DiskFault, NodeNum};
 use serde::{Deserialize, Serialize};
 
-/// The time after which a node notices that the connection over a cut link is dead.
+/// How long a node takes to notice that a connection over a cut link is dead.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(3);
 
 /// The effect of the faults on one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageFate {
     Lost,
-    /// The message arrives this much later than usual.
+    /// The message arrives with this extra delay.
     Late(Duration),
 }
 
@@ -27,12 +27,19 @@ impl MessageFate {
     pub const ON_TIME: Self = Self::Late(Duration::ZERO);
 }
 
-/// The faults of a network whose machines are named by `N`.
+/// The active faults in a network whose machines are identified by `N`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkFaults<N> {
-    /// The links that are cut in this direction: how many faults cut each one, and since when.
-    cuts: BTreeMap<(N, N), (u32, Duration)>,
+    /// The cut links, keyed by sender and recipient.
+    cuts: BTreeMap<(N, N), LinkCut>,
     delays: BTreeMap<N, Duration>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct LinkCut {
+    /// How many overlapping faults keep the link cut.
+    faults: u32,
+    started_at: Duration,
 }
 
 impl<N> Default for NetworkFaults<N> {
@@ -42,25 +49,27 @@ impl<N> Default for NetworkFaults<N> {
 }
 
 impl<N: Copy + Ord> NetworkFaults<N> {
-    /// Cuts one direction of a link. A link that two faults cut needs two calls of [`Self::heal`].
+    /// Cuts one direction of a link. Cuts nest, so each one needs its own call to [`Self::heal`].
     pub fn cut(&mut self, from: N, to: N, now: Duration) {
-        self.cuts.entry((from, to)).or_insert((0, now)).0 += 1;
+        self.cuts.entry((from, to)).or_insert(LinkCut { faults: 0, started_at: now }).faults += 1;
     }
 
-    /// Ends one cut of this direction.
+    /// Undoes one call to [`Self::cut`].
     pub fn heal(&mut self, from: N, to: N) {
         match self.cuts.get_mut(&(from, to)) {
-            Some((faults, _)) if *faults > 1 => *faults -= 1,
-            _ => drop(self.cuts.remove(&(from, to))),
+            Some(cut) if cut.faults > 1 => cut.faults -= 1,
+            _ => {
+                self.cuts.remove(&(from, to));
+            }
         }
     }
 
     /// Delays each message to or from a node.
-    pub fn set_delay(&mut self, node: N, by: Duration) {
-        self.delays.insert(node, by);
+    pub fn set_delay(&mut self, node: N, delay: Duration) {
+        self.delays.insert(node, delay);
     }
 
-    /// Returns what becomes of a message. The delays of both ends add up.
+    /// Decides whether a message is lost or delayed. The sender's and recipient's delays add up.
     pub fn fate(&self, from: N, to: N) -> MessageFate {
         if self.cuts.contains_key(&(from, to)) {
             return MessageFate::Lost;
@@ -69,24 +78,26 @@ impl<N: Copy + Ord> NetworkFaults<N> {
         MessageFate::Late(delay(from).saturating_add(delay(to)))
     }
 
-    /// Whether both nodes have noticed a cut between them. They then send no more requests.
+    /// Whether the two nodes have noticed a cut between them, and so have stopped sending requests.
     pub fn is_disconnected(&self, one: N, other: N, now: Duration) -> bool {
         let is_dead = |link| {
-            let since = self.cuts.get(&link).map(|(_, since)| *since);
-            since.is_some_and(|since| now.saturating_sub(since) > DISCONNECTED_AFTER)
+            self.cuts
+                .get(&link)
+                .is_some_and(|cut| now.saturating_sub(cut.started_at) > DISCONNECTED_AFTER)
         };
         is_dead((one, other)) || is_dead((other, one))
     }
 }
 
 impl NetworkFaults<NodeNum> {
-    /// Takes on exactly these faults. A link that was cut before keeps the time of its cut.
+    /// Replaces the active faults. A link that is already cut keeps its original start time.
     pub fn follow(&mut self, faults: &FaultSet, now: Duration) {
         let links = faults.links();
         self.cuts.retain(|link, _| links.contains(link));
         for link in links {
-            self.cuts.entry(link).or_insert((1, now));
+            self.cuts.entry(link).or_insert(LinkCut { faults: 1, started_at: now });
         }
+
         self.delays.clear();
         for (node, ms) in &faults.slow_ms {
             self.set_delay(*node, Duration::from_millis(*ms));
@@ -94,7 +105,7 @@ impl NetworkFaults<NodeNum> {
     }
 }
 
-/// The faults that a person has ordered. Ordering a fault twice is the same as ordering it once.
+/// The faults that the user has injected. Injecting the same fault twice has no further effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultSet {
     /// The links that are cut in both directions, each with the smaller number first.
@@ -110,21 +121,27 @@ impl FaultSet {
         self.cuts.insert((one.min(other), one.max(other)));
     }
 
-    /// Delays each message to or from a node. Zero ends the fault.
+    /// Delays each message to or from a node. A delay of zero clears the fault.
     pub fn set_delay(&mut self, node: NodeNum, ms: u64) {
         self.slow_ms.retain(|(slow, _)| *slow != node);
-        self.slow_ms.extend((ms != 0).then_some((node, ms)));
+        if ms != 0 {
+            self.slow_ms.insert((node, ms));
+        }
     }
 
-    /// Sets how far the clock of a node is ahead. Zero ends the fault.
+    /// Sets how far ahead a node's clock is. An offset of zero clears the fault.
     pub fn set_clock(&mut self, node: NodeNum, ms: i64) {
-        self.clock_ms.retain(|(wrong, _)| *wrong != node);
-        self.clock_ms.extend((ms != 0).then_some((node, ms)));
+        self.clock_ms.retain(|(skewed, _)| *skewed != node);
+        if ms != 0 {
+            self.clock_ms.insert((node, ms));
+        }
     }
 
     pub fn set_disk(&mut self, node: NodeNum, fault: Option<DiskFault>) {
         self.disks.retain(|(degraded, _)| *degraded != node);
-        self.disks.extend(fault.map(|fault| (node, fault)));
+        if let Some(fault) = fault {
+            self.disks.insert((node, fault));
+        }
     }
 
     pub fn disk(&self, node: NodeNum) -> Option<DiskFault> {
@@ -135,7 +152,7 @@ impl FaultSet {
         self.cuts.remove(&(one.min(other), one.max(other)));
     }
 
-    /// Ends the faults of a node, and of all its links.
+    /// Clears all faults that affect a node or its links.
     pub fn heal_node(&mut self, node: NodeNum) {
         self.cuts.retain(|(one, other)| node != *one && node != *other);
         self.set_delay(node, 0);
@@ -149,9 +166,9 @@ impl FaultSet {
             && !self.slow_ms.iter().any(|(slow, _)| [one, other].contains(slow))
     }
 
-    /// Returns how far the clock of a node is ahead, in milliseconds.
+    /// Returns how far ahead a node's clock is, in milliseconds.
     pub fn clock_ms(&self, node: NodeNum) -> i64 {
-        self.clock_ms.iter().find(|(wrong, _)| *wrong == node).map_or(0, |(_, ms)| *ms)
+        self.clock_ms.iter().find(|(skewed, _)| *skewed == node).map_or(0, |(_, ms)| *ms)
     }
 
     pub fn names(&self) -> Vec<FaultName<NodeNum>> {
@@ -168,30 +185,31 @@ impl FaultSet {
     }
 }
 
-/// A fault in the words of `a3 dev`, such as `cut n1 n2,n3`.
+/// A fault, displayed as the `a3 dev` command that injects it, such as `cut n1 n2,n3`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FaultName<N> {
     Cut(N, Vec<N>),
-    /// Only the messages from the first node are lost. Only the simulator has this fault.
+    /// Messages from the first node are lost, but those to it arrive. Only the simulator does this.
     CutOneWay(N, Vec<N>),
-    /// Messages are late by so many milliseconds.
+    /// Messages are delayed by this many milliseconds.
     Slow(N, u64),
-    /// The clock is ahead by so many milliseconds.
+    /// The clock is ahead by this many milliseconds.
     Clock(N, i64),
     Disk(N, DiskFault),
 }
 
 impl<N: Copy + Ord> FaultName<N> {
-    /// Names the cuts of these directions. The node with the most cut links comes first.
+    /// Summarizes directed links as cut commands, starting with the node that has the most cuts.
     pub fn of_cuts(links: &BTreeSet<(N, N)>) -> Vec<Self> {
-        let (mut both, mut one_way): (BTreeSet<_>, BTreeSet<_>) =
+        let (mut two_way, mut one_way): (BTreeSet<_>, BTreeSet<_>) =
             links.iter().copied().partition(|(from, to)| links.contains(&(*to, *from)));
+
         let mut names = Vec::new();
-        while let Some((node, others)) = most_links(&both) {
-            both.retain(|(from, to)| node != *from && node != *to);
+        while let Some((node, others)) = node_with_most_links(&two_way) {
+            two_way.retain(|(from, to)| node != *from && node != *to);
             names.push(Self::Cut(node, others));
         }
-        while let Some((node, others)) = most_links(&one_way) {
+        while let Some((node, others)) = node_with_most_links(&one_way) {
             one_way.retain(|(from, _)| node != *from);
             names.push(Self::CutOneWay(node, others));
         }
@@ -199,11 +217,13 @@ impl<N: Copy + Ord> FaultName<N> {
     }
 }
 
-/// Returns the first of the nodes at which most links begin, and the other ends of these links.
-fn most_links<N: Copy + Ord>(links: &BTreeSet<(N, N)>) -> Option<(N, Vec<N>)> {
-    let mut ends: BTreeMap<N, Vec<N>> = BTreeMap::new();
-    links.iter().for_each(|(from, to)| ends.entry(*from).or_default().push(*to));
-    ends.into_iter().rev().max_by_key(|(_, others)| others.len())
+/// Returns the node with the most outgoing links, and their targets. Ties go to the lowest node.
+fn node_with_most_links<N: Copy + Ord>(links: &BTreeSet<(N, N)>) -> Option<(N, Vec<N>)> {
+    let mut targets: BTreeMap<N, Vec<N>> = BTreeMap::new();
+    for (from, to) in links {
+        targets.entry(*from).or_default().push(*to);
+    }
+    targets.into_iter().rev().max_by_key(|(_, others)| others.len())
 }
 
 impl<N: fmt::Display> fmt::Display for FaultName<N> {
@@ -244,6 +264,7 @@ mod tests {
     fn cut_loses_one_direction_and_disconnects_both_after_three_seconds() {
         let mut network = NetworkFaults::default();
         network.cut(N1, N2, ms(500));
+
         assert_eq!(network.fate(N1, N2), MessageFate::Lost);
         assert_eq!(network.fate(N2, N1), MessageFate::ON_TIME);
         assert!(!network.is_disconnected(N1, N2, ms(3500)));
@@ -256,17 +277,21 @@ mod tests {
         let mut network = NetworkFaults::default();
         network.cut(N1, N2, ms(0));
         network.cut(N1, N2, ms(3000));
+
         network.heal(N1, N2);
         assert!(network.is_disconnected(N1, N2, ms(3001)));
+
         network.heal(N1, N2);
         assert_eq!(network, NetworkFaults::default());
     }
 
     #[test]
-    fn further_faults_keep_the_time_of_a_cut() {
-        let (mut faults, mut network) = (FaultSet::default(), NetworkFaults::default());
+    fn adding_faults_preserves_the_start_time_of_a_cut() {
+        let mut faults = FaultSet::default();
+        let mut network = NetworkFaults::default();
         faults.cut(N3, N1);
         network.follow(&faults, ms(0));
+
         faults.cut(N3, N2);
         faults.set_delay(N1, 900);
         faults.set_delay(N1, 200);
@@ -275,7 +300,9 @@ mod tests {
         assert!(network.is_disconnected(N1, N3, ms(4000)));
         assert!(!network.is_disconnected(N2, N3, ms(4000)));
         assert_eq!(network.fate(N2, N1), MessageFate::Late(ms(250)));
-        [N1, N2].into_iter().for_each(|node| faults.heal_node(node));
+
+        faults.heal_node(N1);
+        faults.heal_node(N2);
         network.follow(&faults, ms(5000));
         assert_eq!((faults, network), (FaultSet::default(), NetworkFaults::default()));
     }
@@ -288,8 +315,11 @@ mod tests {
         faults.set_delay(N1, 200);
         faults.set_clock(N2, -90_000);
         assert_eq!(texts(&faults.names()), ["cut n3 n1,n2", "slow n1 200ms", "clock n2 -90s"]);
+
         faults.heal_link(N3, N2);
-        assert!(faults.is_clear(N2, N3) && !faults.is_clear(N1, N2));
+        assert!(faults.is_clear(N2, N3));
+        assert!(!faults.is_clear(N1, N2));
+
         let links = BTreeSet::from([(N1, N2), (N2, N1), (N3, N1)]);
         assert_eq!(texts(&FaultName::of_cuts(&links)), ["cut n1 n2", "cut n3 n1 one way"]);
     }

@@ -18,8 +18,8 @@ pub enum WriteRule {
     Superseded,
     /// There is no row, and the record may have been purged. Nothing changes.
     BelowFloor,
-    /// The row has the same version with another content. This must not happen, but copies must
-    /// still converge: `replace` says whether the record replaces the row.
+    /// The row has the same version but different content. This should never happen, but copies
+    /// must still converge: `replace` says whether the record replaces the row.
     Conflict { replace: bool },
 }
 
@@ -37,9 +37,8 @@ pub fn write(stored: Option<&Record>, floor: &Floor, record: &Record) -> WriteRu
     }
 }
 
-/// Whether a record may replace a damaged row. `readable` is the version that can still be read in
-/// the row. This replica acknowledged that version. An older record in its place could leave a
-/// majority without it.
+/// Whether a record may replace a damaged row, whose version may still be `readable`. This replica
+/// acknowledged that version, so going back to an older one could leave a majority without it.
 pub fn may_replace_damaged(readable: Option<Version>, record: &Record) -> bool {
     readable.is_none_or(|version| record.version >= version)
 }
@@ -58,20 +57,25 @@ pub enum HintRule {
     Full,
 }
 
-/// Returns what a `Hint` of this version does. `bytes` is its size. `space_left` is the space left
-/// for hints in bytes, with the space of the hint that it would replace.
+/// Decides what to do with an incoming hint of `bytes` bytes. `stored` is the existing hint's
+/// version, and whether it is counted. `space_left` includes the space that replacing that hint
+/// would free.
 pub fn hint(
-    kept: Option<(Version, bool)>,
+    stored: Option<(Version, bool)>,
     version: Version,
     counted: bool,
     bytes: u64,
     space_left: u64,
 ) -> HintRule {
-    match kept {
-        Some((v, c)) if v >= version && counted && !c => HintRule::Promote,
-        Some((v, _)) if v >= version => HintRule::Kept,
-        _ if bytes > space_left => HintRule::Full,
-        _ => HintRule::Keep { counted: counted || kept.is_some_and(|(_, c)| c) },
+    let was_counted = stored.is_some_and(|(_, counted)| counted);
+    if stored.is_some_and(|(stored_version, _)| stored_version >= version) {
+        return if counted && !was_counted { HintRule::Promote } else { HintRule::Kept };
+    }
+
+    if bytes > space_left {
+        HintRule::Full
+    } else {
+        HintRule::Keep { counted: counted || was_counted }
     }
 }
 
@@ -109,12 +113,10 @@ mod tests {
 
     #[test]
     fn older_record_does_not_replace_a_damaged_row() {
-        let spelled = Some(record(10, None).version);
-        assert!(!may_replace_damaged(spelled, &record(9, Some(1))));
-        assert!(
-            may_replace_damaged(spelled, &record(10, Some(1)))
-                && may_replace_damaged(None, &record(9, Some(1)))
-        );
+        let readable = Some(record(10, None).version);
+        assert!(!may_replace_damaged(readable, &record(9, Some(1))));
+        assert!(may_replace_damaged(readable, &record(10, Some(1))));
+        assert!(may_replace_damaged(None, &record(9, Some(1))));
     }
 
     #[test]
@@ -148,7 +150,9 @@ mod tests {
             stored in (0u64..3, prop::option::of(0u8..2)),
             incoming in (0u64..3, prop::option::of(0u8..2)),
         ) {
-            let (stored, incoming) = (record(stored.0, stored.1), record(incoming.0, incoming.1));
+            let stored = record(stored.0, stored.1);
+            let incoming = record(incoming.0, incoming.1);
+
             let effect = write(Some(&stored), &Floor::default(), &incoming);
             let replaces =
                 matches!(effect, WriteRule::Store | WriteRule::Conflict { replace: true });

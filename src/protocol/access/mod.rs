@@ -1,13 +1,13 @@
-//! The access tokens of a cluster, as far as one node knows them.
+//! One node's list of the cluster's access tokens.
 //!
-//! A signature proves that a token is valid, so a node also accepts tokens that are not in its
-//! list. The list shows people which tokens exist. It also has the revoked ones, which no node may
-//! accept. [`quorum`] decides how many members must have a revocation.
+//! A token is valid because of its signature, so a node accepts even tokens that it has never seen.
+//! The list shows operators which tokens exist, and records the revoked ones, which no node may
+//! accept. [`quorum`] decides how many members must store a revocation.
 //!
 //! Invariants:
 //! - Two lists merge to the same result in any order. A revocation wins every merge.
-//! - A revocation stays until the token has expired. Without an expiry time it stays for ever.
-//! - The cost of a merge depends on the entries that it adds, and not on those that the list has.
+//! - A revocation is kept until the token expires, or forever if it has no expiry time.
+//! - The cost of a merge depends only on the incoming entries, not on the size of the list.
 
 pub mod quorum;
 #[cfg(test)]
@@ -20,10 +20,10 @@ use a3_types::{AccessId, AccessToken, ClusterId, Grants};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// How long an expired token stays listed. The clocks of nodes differ by less.
-const KEPT_EXPIRED_MS: u64 = 24 * 3600 * 1000;
+/// How long an expired token stays listed. This must exceed any clock skew between nodes.
+const EXPIRED_RETENTION_MS: u64 = 24 * 3600 * 1000;
 
-/// The reason why a node does not accept a token with a valid signature.
+/// Why a node rejects a token despite its valid signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenRejection {
     #[error("has expired")]
@@ -38,7 +38,7 @@ pub enum TokenRejection {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedToken {
-    /// `None` if release 0.2.0 revoked an id that its list did not have.
+    /// `None` if release 0.2.0 revoked an ID that was not in its list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<AccessToken>,
     #[serde(default)]
@@ -48,10 +48,10 @@ pub struct ListedToken {
 impl ListedToken {
     fn merged(self, other: Self) -> Self {
         let revoked = self.revoked || other.revoked;
-        // Both are the same token, but an older release drops the fields that it does not know.
+        // Keep the more complete copy, because older releases drop fields that they do not know.
         let mut token = self.token.max(other.token);
         if revoked && let Some(token) = &mut token {
-            // The grants may be long, and have no effect any more.
+            // A revoked token's grants have no effect, and can be large.
             token.grants = Grants::default();
         }
         Self { token, revoked }
@@ -66,7 +66,7 @@ impl ListedToken {
     }
 }
 
-/// Some entries of a list, or all. Nodes send and store them in this form.
+/// All or part of a list, in the form in which nodes send and store it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct AccessEntries(pub BTreeMap<AccessId, ListedToken>);
@@ -76,16 +76,16 @@ impl AccessEntries {
         Self([(token.id.clone(), ListedToken { token: Some(token), revoked })].into())
     }
 
-    /// Returns the entries in JSON.
+    /// Encodes the entries as JSON.
     pub fn encode(&self) -> Vec<u8> {
-        // Strings, numbers and lists under string keys: serializing them to memory cannot fail.
+        // Serialization cannot fail, because it writes to memory and all map keys are strings.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Reads the entries that [`Self::encode`] wrote. An empty text has none.
+    /// Parses the output of [`Self::encode`]. Empty input yields no entries.
     ///
     /// # Errors
-    /// The text is no such list.
+    /// Fails if the input is not a valid list of tokens.
     pub fn decode(text: &[u8]) -> Result<Self, String> {
         if text.is_empty() {
             return Ok(Self::default());
@@ -93,7 +93,7 @@ impl AccessEntries {
         serde_json::from_slice(text).map_err(|error| error.to_string())
     }
 
-    /// Returns the entries that differ from those of `other`, or that it lacks.
+    /// Returns the entries that are missing or different in `other`.
     pub fn without(&self, other: &Self) -> Self {
         let differing = self.0.iter().filter(|(id, listed)| other.0.get(id) != Some(listed));
         Self(differing.map(|(id, listed)| (id.clone(), listed.clone())).collect())
@@ -106,7 +106,7 @@ pub struct AccessList {
     /// The XOR of the hashes of all entries.
     digest: u64,
     /// Tokens that had expired by this time are not listed.
-    expired_by_ms: u64,
+    expiry_cutoff_ms: u64,
 }
 
 impl AccessList {
@@ -118,22 +118,22 @@ impl AccessList {
         self.entries.0.get(id)
     }
 
-    /// Returns the entries with these ids, as far as the list has them.
+    /// Returns the entries with these IDs, skipping unknown ones.
     pub fn only<'a>(&self, ids: impl IntoIterator<Item = &'a AccessId>) -> AccessEntries {
         let found = ids.into_iter().filter_map(|id| Some((id.clone(), self.get(id)?.clone())));
         AccessEntries(found.collect())
     }
 
-    /// Returns a number that is equal for equal lists.
+    /// Returns a hash of the list, which lets nodes compare their lists cheaply.
     pub fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// Decides whether a node accepts a token, and returns whether the list should get it.
-    /// `complete_for` is the node's cluster, once the list has all its revocations.
+    /// Checks a token, and returns whether it should be added to the list. `complete_for` is this
+    /// node's cluster, or `None` while the list may still be missing revocations.
     ///
     /// # Errors
-    /// The reason why the token is not accepted.
+    /// Fails if the token is revoked, expired or from another cluster, or cannot be checked yet.
     pub fn judge(
         &self,
         token: &AccessToken,
@@ -150,43 +150,51 @@ impl AccessList {
         if token.is_of_command() {
             return Ok(false);
         }
+
         let cluster = complete_for.ok_or(TokenRejection::ListIncomplete)?;
         let is_ours = match token.cluster {
-            // The list has tokens of another cluster only if they were restored from its backup.
-            Some(named) => [cluster, AccessToken::ANY_CLUSTER].contains(&named) || listed.is_some(),
-            // Release 0.2.0 names no cluster. A cluster issues no token before its bootstrap.
+            // Another cluster's tokens are listed only if they were restored from its backup.
+            Some(issuer) => {
+                [cluster, AccessToken::ANY_CLUSTER].contains(&issuer) || listed.is_some()
+            }
+            // Tokens from release 0.2.0 have no cluster ID, but ours cannot predate our bootstrap.
             None => listed.is_some() || token.created > u64::from(cluster.founded_s()),
         };
         if is_ours { Ok(listed.is_none()) } else { Err(TokenRejection::OtherCluster) }
     }
 
-    /// Checks that the list has room for a new token. Tokens that expire have a limit of their own,
-    /// so that revocations which stay for ever cannot prevent all new tokens.
+    /// Checks that the list can take a new token. Tokens with a TTL have a separate limit, so that
+    /// permanent revocations cannot block all new tokens.
     ///
     /// # Errors
-    /// The limit, and what to do.
+    /// Returns a message that explains which limit was reached and what to do about it.
     pub fn check_capacity(&self, token: &AccessToken, now_ms: u64) -> Result<(), String> {
-        let all = || self.entries.0.values();
-        if all().filter(|one| !one.revoked && !one.is_expired(now_ms)).count() >= ACCESS_TOKENS_MAX
-        {
-            return Err(format!("a cluster has at most {ACCESS_TOKENS_MAX} tokens; revoke some"));
+        let entries = &self.entries.0;
+        let active = entries.values().filter(|entry| !entry.revoked && !entry.is_expired(now_ms));
+        if active.count() >= ACCESS_TOKENS_MAX {
+            return Err(format!(
+                "a cluster can have at most {ACCESS_TOKENS_MAX} tokens; revoke some first"
+            ));
         }
-        let expires = token.expires.is_some();
-        if all().filter(|one| one.expires() == expires).count() < ACCESS_LIST_MAX {
-            return Ok(());
+
+        let has_ttl = token.expires.is_some();
+        if entries.values().filter(|entry| entry.expires() == has_ttl).count() < ACCESS_LIST_MAX {
+            Ok(())
+        } else if has_ttl {
+            Err(format!(
+                "the list already has {ACCESS_LIST_MAX} tokens with a ttl; each is removed one day \
+                 after it expires"
+            ))
+        } else {
+            Err(format!(
+                "the list already has {ACCESS_LIST_MAX} tokens without a ttl, which are kept even \
+                 after they are revoked; create this token with a ttl"
+            ))
         }
-        Err(match expires {
-            true => format!(
-                "the list has {ACCESS_LIST_MAX} tokens with a ttl; each one leaves it a day after it has expired"
-            ),
-            false => format!(
-                "the list has {ACCESS_LIST_MAX} tokens without a ttl, and keeps the revoked ones for ever; create this token with a ttl"
-            ),
-        })
     }
 
-    /// Returns the entries with the tokens as the list has them. No signature proves the entries of
-    /// a backup, and an earlier expiry time in one would end a revocation.
+    /// Replaces each token with this list's copy, if it has one. Entries from a backup are
+    /// unsigned, so a forged expiry time could otherwise make a revocation expire early.
     pub fn as_known(&self, mut entries: AccessEntries) -> AccessEntries {
         for (id, listed) in &mut entries.0 {
             if let Some(known) = self.get(id) {
@@ -196,11 +204,11 @@ impl AccessList {
         entries
     }
 
-    /// Checks that the list is below its limits for the entries that it lacks. They may then exceed
-    /// a limit once, by their number.
+    /// Checks that the list can take at least one token of each kind among the new entries. The
+    /// batch as a whole may exceed a limit, after which further batches are rejected.
     ///
     /// # Errors
-    /// As [`Self::check_capacity`].
+    /// Fails like [`Self::check_capacity`].
     pub fn check_capacity_for_all(
         &self,
         entries: &AccessEntries,
@@ -208,18 +216,24 @@ impl AccessList {
     ) -> Result<(), String> {
         let new = entries.0.iter().filter(|(id, _)| self.get(id).is_none());
         let tokens = new.filter_map(|(_, listed)| listed.token.as_ref());
-        let kinds: BTreeMap<bool, _> = tokens.map(|one| (one.expires.is_some(), one)).collect();
-        kinds.values().try_for_each(|token| self.check_capacity(token, now_ms))
+        let one_of_each_kind: BTreeMap<bool, _> =
+            tokens.map(|entry| (entry.expires.is_some(), entry)).collect();
+        one_of_each_kind.values().try_for_each(|token| self.check_capacity(token, now_ms))
     }
 
-    /// Adds entries, and returns the ids of those that changed.
+    /// Merges entries into the list, and returns the IDs of those that changed.
     pub fn merge(&mut self, entries: AccessEntries) -> Vec<AccessId> {
         let mut changed = Vec::new();
-        for (id, listed) in entries.0 {
-            // Release 0.2.0 stores an id in upper case as it was typed.
-            let id = AccessId::parse(&id.0).filter(|_| listed.token.is_none()).unwrap_or(id);
+        for (mut id, listed) in entries.0 {
+            // Release 0.2.0 stored unknown IDs exactly as typed, possibly in uppercase.
+            if listed.token.is_none()
+                && let Some(normalized) = AccessId::parse(&id.0)
+            {
+                id = normalized;
+            }
+
             let merged = self.get(&id).cloned().unwrap_or_default().merged(listed);
-            if self.get(&id) != Some(&merged) && !merged.is_expired(self.expired_by_ms) {
+            if self.get(&id) != Some(&merged) && !merged.is_expired(self.expiry_cutoff_ms) {
                 self.set(id.clone(), Some(merged));
                 changed.push(id);
             }
@@ -227,25 +241,35 @@ impl AccessList {
         changed
     }
 
-    /// Drops tokens that expired a while ago, and returns their ids. No node accepts them, revoked
-    /// or not.
+    /// Drops long-expired tokens, and returns their IDs. Their revocations are no longer needed,
+    /// because every node rejects these tokens anyway.
     pub fn drop_expired(&mut self, now_ms: u64) -> Vec<AccessId> {
-        self.expired_by_ms = now_ms.saturating_sub(KEPT_EXPIRED_MS);
-        let expired = self.entries.0.iter().filter(|(_, one)| one.is_expired(self.expired_by_ms));
+        self.expiry_cutoff_ms = now_ms.saturating_sub(EXPIRED_RETENTION_MS);
+
+        let expired =
+            self.entries.0.iter().filter(|(_, entry)| entry.is_expired(self.expiry_cutoff_ms));
         let expired: Vec<AccessId> = expired.map(|(id, _)| id.clone()).collect();
-        expired.iter().for_each(|id| self.set(id.clone(), None));
+        for id in &expired {
+            self.set(id.clone(), None);
+        }
         expired
     }
 
     /// Replaces or removes one entry.
     pub fn set(&mut self, id: AccessId, listed: Option<ListedToken>) {
-        let hash = |listed: &ListedToken| {
-            // As in `AccessEntries::encode`.
-            xxh3_64(&serde_json::to_vec(&(&id, listed)).unwrap_or_default())
-        };
-        self.digest ^= self.entries.0.remove(&id).iter().chain(&listed).fold(0, |a, b| a ^ hash(b));
-        self.entries.0.extend(listed.map(|listed| (id, listed)));
+        if let Some(old) = self.entries.0.remove(&id) {
+            self.digest ^= hash_entry(&id, &old);
+        }
+        if let Some(new) = listed {
+            self.digest ^= hash_entry(&id, &new);
+            self.entries.0.insert(id, new);
+        }
     }
+}
+
+fn hash_entry(id: &AccessId, listed: &ListedToken) -> u64 {
+    // Serialization cannot fail; see `AccessEntries::encode`.
+    xxh3_64(&serde_json::to_vec(&(id, listed)).unwrap_or_default())
 }
 
 // Former names, kept for compatibility.

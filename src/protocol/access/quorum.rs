@@ -1,35 +1,35 @@
-//! How many members must store a revocation, and how many a starting node must ask for it.
+//! The quorums for storing a revocation, and for fetching revocations when a node starts.
 //!
-//! A revocation succeeds when a majority of the members has stored it. Any half of the members then
-//! includes one that has it. While a member joins or leaves, both rules hold with it and without
-//! it.
+//! A revocation succeeds once a majority of the members have stored it, so any half of the members
+//! includes at least one that knows about it. While a member is joining or leaving, each quorum
+//! must be met both with and without that member.
 
 use std::collections::BTreeMap;
 
 use a3_types::{InstanceId, Topology, majority};
 
-/// The instances that have replied, with the node that asked. `false` marks a list that may lack
-/// revocations which an earlier instance of its node had stored.
+/// The instances that have replied, including the requester. The value is `false` if an instance
+/// may be missing revocations that its predecessor had stored.
 pub type Replies = BTreeMap<InstanceId, bool>;
 
 /// Whether these instances are a majority of the members.
 pub fn is_majority(topology: &Topology, replies: &Replies) -> bool {
-    let counts = counts(topology, |instance| replies.contains_key(instance));
-    counts.into_iter().all(|(counted, members)| counted >= majority(members))
+    let tallies = tally(topology, |instance| replies.contains_key(instance));
+    tallies.into_iter().all(|(counted, members)| counted >= majority(members))
 }
 
-/// Whether the lists of these instances together have every revocation that succeeded.
+/// Whether every successful revocation is in at least one of these instances' lists.
 pub fn has_every_revocation(topology: &Topology, replies: &Replies) -> bool {
-    let counts = counts(topology, |instance| replies.get(instance) == Some(&true));
+    let tallies = tally(topology, |instance| replies.get(instance) == Some(&true));
     // If every member has replied, no other list is left to wait for.
     topology.members.iter().all(|member| replies.contains_key(&member.instance))
-        || counts.into_iter().all(|(counted, members)| 2 * counted >= members)
+        || tallies.into_iter().all(|(counted, members)| 2 * counted >= members)
 }
 
-/// Returns how many members count, and of how many: with a joining or leaving one, and without it.
-fn counts(topology: &Topology, counts: impl Fn(&InstanceId) -> bool) -> [(usize, usize); 2] {
-    [None, topology.transient_member()].map(|without| {
-        let members = || topology.members.iter().filter(|member| Some(member.node) != without);
+/// Returns the matching and total member counts, both with and without a joining or leaving member.
+fn tally(topology: &Topology, counts: impl Fn(&InstanceId) -> bool) -> [(usize, usize); 2] {
+    [None, topology.transient_member()].map(|excluded| {
+        let members = || topology.members.iter().filter(|member| Some(member.node) != excluded);
         (members().filter(|member| counts(&member.instance)).count(), members().count())
     })
 }
@@ -43,26 +43,33 @@ mod tests {
     use crate::topology::change::{TopologyRequest, begin};
     use crate::topology::testing::{founded, newcomer};
 
-    /// Each bit is a node.
+    /// Builds replies from a bitmask of nodes.
     fn replies(nodes: u32) -> Replies {
         let numbers = (1..=8).filter(|n| nodes >> (n - 1) & 1 == 1);
         numbers.map(|n| (InstanceId(Uuid::from_u128(n)), true)).collect()
     }
 
     #[test]
-    fn starting_node_finds_every_revocation_also_during_a_change() {
+    fn starting_node_finds_every_revocation_even_during_a_change() {
         for members in 2..=6 {
             let before = founded(members, 1);
             let joins = TopologyRequest::Join(newcomer(members + 1, u128::from(members) + 1));
             let changes = [joins, TopologyRequest::Leave(NodeNum(members))];
+
             for during in changes.iter().map(|change| begin(&before, change).unwrap()) {
                 let pairs = [(&before, &before), (&before, &during), (&during, &before)];
-                for (revoked_in, asked_in) in pairs {
-                    let stored = (0..128).filter(|n| is_majority(revoked_in, &replies(*n)));
-                    let asked = (0..128).filter(|n| has_every_revocation(asked_in, &replies(*n)));
-                    let asked: Vec<u32> = asked.collect();
-                    assert!(!asked.is_empty());
-                    stored.for_each(|stored| assert!(asked.iter().all(|n| n & stored != 0)));
+                for (revoked_in, fetched_in) in pairs {
+                    let write_quorums = (0..128).filter(|n| is_majority(revoked_in, &replies(*n)));
+                    let read_quorums =
+                        (0..128).filter(|n| has_every_revocation(fetched_in, &replies(*n)));
+                    let read_quorums: Vec<u32> = read_quorums.collect();
+
+                    assert!(!read_quorums.is_empty());
+                    for write_quorum in write_quorums {
+                        assert!(
+                            read_quorums.iter().all(|read_quorum| read_quorum & write_quorum != 0)
+                        );
+                    }
                 }
             }
         }

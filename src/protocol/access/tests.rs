@@ -1,4 +1,4 @@
-//! The list of access tokens: its merge, its limits, and which tokens it accepts.
+//! Tests for merging token lists, enforcing their limits, and checking tokens.
 
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -35,8 +35,8 @@ fn list_of(tokens: impl IntoIterator<Item = (AccessToken, bool)>) -> AccessList 
 /// A list after some tokens were created and revoked. Some came through an older release.
 fn list() -> impl Strategy<Value = AccessList> {
     prop::collection::vec((0usize..6, any::<[bool; 2]>()), 0..8).prop_map(|steps| {
-        list_of(steps.into_iter().map(|(id, [revoked, is_whole])| {
-            (AccessToken { cluster: is_whole.then(cluster), ..token(id, None) }, revoked)
+        list_of(steps.into_iter().map(|(id, [revoked, has_cluster])| {
+            (AccessToken { cluster: has_cluster.then(cluster), ..token(id, None) }, revoked)
         }))
     })
 }
@@ -53,9 +53,11 @@ proptest! {
             }
             all
         };
+
         let all = merged([&a, &b, &c]);
         prop_assert_eq!(&all, &merged([&c, &a, &b]));
         prop_assert_eq!(&all, &merged([&all, &b, &b]));
+
         for list in [&a, &b, &c] {
             prop_assert_eq!(list.digest() == all.digest(), list.entries() == all.entries());
             for (id, listed) in &list.entries().0 {
@@ -68,38 +70,51 @@ proptest! {
 
 #[test]
 fn revocation_stays_until_the_token_has_expired_everywhere() {
-    let (brief, lasting) = (token(1, Some(NOW_S)), token(2, None));
-    let mut list = list_of([(brief.clone(), true), (lasting.clone(), true)]);
+    let short_lived = token(1, Some(NOW_S));
+    let permanent = token(2, None);
+    let mut list = list_of([(short_lived.clone(), true), (permanent.clone(), true)]);
+
     assert_eq!(list.drop_expired(NOW_MS + 1000), []);
-    assert_eq!(list.drop_expired(NOW_MS + KEPT_EXPIRED_MS), std::slice::from_ref(&brief.id));
-    assert_eq!(list.merge(AccessEntries::of(brief.clone(), true)), []);
+    assert_eq!(
+        list.drop_expired(NOW_MS + EXPIRED_RETENTION_MS),
+        std::slice::from_ref(&short_lived.id)
+    );
+    assert_eq!(list.merge(AccessEntries::of(short_lived.clone(), true)), []);
     assert_eq!(list.drop_expired(u64::MAX), []);
-    assert_eq!(list.digest(), list_of([(lasting, true)]).digest());
+    assert_eq!(list.digest(), list_of([(permanent, true)]).digest());
+
     list.drop_expired(NOW_MS);
-    assert_eq!(list.merge(AccessEntries::of(brief, true)).len(), 1, "the clock was corrected");
+    assert_eq!(
+        list.merge(AccessEntries::of(short_lived, true)).len(),
+        1,
+        "the clock was corrected"
+    );
 }
 
 #[test]
-fn revoked_and_expired_tokens_make_room() {
+fn revoked_and_expired_tokens_free_up_capacity() {
     let mut list = list_of((0..ACCESS_TOKENS_MAX).map(|n| (token(n, Some(NOW_S + 1)), false)));
     let next = token(ACCESS_TOKENS_MAX, None);
+
     assert!(list.check_capacity(&next, NOW_MS).is_err());
     assert_eq!(list.check_capacity(&next, NOW_MS + 1000), Ok(()));
+
     list.merge(AccessEntries::of(token(0, Some(NOW_S + 1)), true));
     assert_eq!(list.check_capacity(&next, NOW_MS), Ok(()));
 }
 
 #[test]
-fn list_full_of_lasting_revocations_has_room_for_tokens_with_a_ttl() {
+fn list_full_of_permanent_revocations_accepts_tokens_with_a_ttl() {
     let mut list = AccessList::default();
     let revoked = |n: usize| (AccessId(n.to_string()), ListedToken { token: None, revoked: true });
     list.entries.0.extend((0..ACCESS_LIST_MAX).map(revoked));
+
     assert!(list.check_capacity(&token(1, None), NOW_MS).unwrap_err().contains("with a ttl"));
     assert_eq!(list.check_capacity(&token(1, Some(NOW_S + 1)), NOW_MS), Ok(()));
 }
 
 #[test]
-fn released_revocation_in_upper_case_takes_effect() {
+fn uppercase_revocation_from_an_old_release_takes_effect() {
     let token = token(0xabc, None);
     let mut list = list_of([(token.clone(), false)]);
     list.merge(AccessEntries::decode(br#"{"000000000ABC":{"revoked":true}}"#).unwrap());
@@ -110,27 +125,30 @@ fn released_revocation_in_upper_case_takes_effect() {
 fn incomplete_list_accepts_only_commands() {
     let command = AccessToken::of_command(AccessId("c".into()), NOW_S);
     let list = list_of([(token(1, None), true), (token(2, None), false)]);
-    let judged = |token| list.judge(&token, None, NOW_MS);
-    assert_eq!(judged(token(1, None)), Err(TokenRejection::Revoked));
-    assert_eq!(judged(token(2, None)), Err(TokenRejection::ListIncomplete));
-    assert_eq!(judged(command.clone()), Ok(false));
+    let verdict = |token| list.judge(&token, None, NOW_MS);
+
+    assert_eq!(verdict(token(1, None)), Err(TokenRejection::Revoked));
+    assert_eq!(verdict(token(2, None)), Err(TokenRejection::ListIncomplete));
+    assert_eq!(verdict(command.clone()), Ok(false));
+
     let namesake = AccessToken { cluster: Some(cluster()), ..command };
-    assert_eq!(judged(namesake), Err(TokenRejection::ListIncomplete));
+    assert_eq!(verdict(namesake), Err(TokenRejection::ListIncomplete));
 }
 
 #[test]
 fn token_of_another_cluster_is_rejected_and_an_unknown_one_is_listed() {
-    let released = |id, created| AccessToken { cluster: None, created, ..token(id, None) };
-    let naming = |cluster| AccessToken { cluster: Some(cluster), ..token(2, None) };
-    let list = list_of([(released(1, 0), false)]);
-    for (token, judged) in [
-        (naming(cluster()), Ok(true)),
-        (naming(AccessToken::ANY_CLUSTER), Ok(true)),
-        (naming(ClusterId(Uuid::from_u128(2))), Err(TokenRejection::OtherCluster)),
-        (released(1, 0), Ok(false)),
-        (released(2, NOW_S), Ok(true)),
-        (released(2, NOW_S - 60), Err(TokenRejection::OtherCluster)),
+    let legacy = |id, created| AccessToken { cluster: None, created, ..token(id, None) };
+    let issued_by = |cluster| AccessToken { cluster: Some(cluster), ..token(2, None) };
+    let list = list_of([(legacy(1, 0), false)]);
+
+    for (token, verdict) in [
+        (issued_by(cluster()), Ok(true)),
+        (issued_by(AccessToken::ANY_CLUSTER), Ok(true)),
+        (issued_by(ClusterId(Uuid::from_u128(2))), Err(TokenRejection::OtherCluster)),
+        (legacy(1, 0), Ok(false)),
+        (legacy(2, NOW_S), Ok(true)),
+        (legacy(2, NOW_S - 60), Err(TokenRejection::OtherCluster)),
     ] {
-        assert_eq!(list.judge(&token, Some(cluster()), NOW_MS), judged, "{token:?}");
+        assert_eq!(list.judge(&token, Some(cluster()), NOW_MS), verdict, "{token:?}");
     }
 }
