@@ -30,7 +30,7 @@ mod results;
 pub mod stub;
 
 #[cfg(test)]
-mod end_tests;
+mod expiry_tests;
 #[cfg(test)]
 mod testing;
 
