@@ -1,4 +1,4 @@
-//! Backups: the database of this node as one file.
+//! `POST /backup`: downloads this node's database as a single file.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");
 /// A database file.
 #[derive(Debug, ToSchema)]
 #[schema(as = BackupFile, value_type = String, format = Binary)]
-#[expect(dead_code, reason = "it only describes a body")]
+#[expect(dead_code, reason = "only used for OpenAPI")]
 pub(super) struct BackupBytes(Vec<u8>);
 
 /// Back up this node
@@ -54,6 +54,7 @@ async fn backup(State(api): Api, _: NoParameters) -> Result<Response, Problem> {
     let chunks = stream::unfold(chunks, |mut chunks| async {
         chunks.recv().await.map(|chunk| (chunk, chunks))
     });
+
     let headers = [
         (CONTENT_TYPE, "application/vnd.sqlite3".to_owned()),
         (CONTENT_LENGTH, bytes.to_string()),
@@ -100,6 +101,7 @@ mod tests {
             schema: 6,
             rows: BackupRows::default(),
         };
+
         assert_eq!(
             file_name(&about),
             "a3-n2-00000000-0000-0000-0000-000000000000-20231114T221320123Z.db"

@@ -1,15 +1,14 @@
-//! The console: web pages for people, served from the binary alone.
+//! Serves the web console, which is embedded in the binary.
 //!
-//! Its files are those of `console/` at the root of the repository: plain HTML, CSS, SVG and ES
-//! modules. Nothing is rendered at run time, so a page never contains a client's text. The page
+//! The files come from `console/` at the root of the repository, and are plain HTML, CSS, SVG and ES
+//! modules. Nothing is rendered on the server, so the HTML never contains user input. The page
 //! fetches its data through the API.
 //!
 //! Invariants:
 //! - The page may load only from this node and run only its own modules. Its content security
 //!   policy enforces this.
-//! - A file changes only with the program, and so does its ETag. Browsers revalidate it at each
-//!   use.
-//! - Only a node of `a3 dev` serves the files of `console/dev/`.
+//! - A file and its ETag change only when the binary does. Browsers revalidate it on every use.
+//! - The files in `console/dev/` are served only by nodes that `a3 dev` started.
 
 use std::sync::Arc;
 
@@ -30,20 +29,25 @@ use super::request::accept::prefers;
 use super::request::query::NoParameters;
 
 /// The page may load its own files and send requests to its own node. Trusted types keep its
-/// scripts from turning text into markup, except for the picture that `dev/stage.js` shows.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types timeline";
+/// scripts from turning text into markup, except for the diagram that `dev/stage.js` shows.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'; trusted-types timeline";
 
 #[derive(Debug)]
 struct Asset {
     name: &'static str,
-    kind: &'static str,
+    content_type: &'static str,
     text: &'static str,
 }
 
 macro_rules! assets {
-    ($($name:literal: $kind:expr;)*) => {
-        &[$(Asset { name: $name, kind: $kind, text: include_str!(concat!("../../console/", $name)) }),*]
+    ($($name:literal: $content_type:expr;)*) => {
+        &[$(Asset {
+            name: $name,
+            content_type: $content_type,
+            text: include_str!(concat!("../../console/", $name)),
+        }),*]
     };
 }
 
@@ -76,7 +80,7 @@ const ASSETS: &[Asset] = assets! {
     "events.js": MODULE;
 };
 
-/// The views of an `a3 dev` cluster. The page loads them if a snapshot has the member `dev`.
+/// Extra views for `a3 dev` clusters. The page loads them if a snapshot contains a `dev` field.
 const DEV_ASSETS: &[Asset] = assets! {
     "dev/style.css": STYLE;
     "dev/views.js": MODULE;
@@ -101,8 +105,7 @@ fn etag(asset: &Asset) -> HeaderValue {
     HeaderValue::from_str(&tag).unwrap_or(HeaderValue::from_static(""))
 }
 
-/// The routes of the console's files. They are not part of the API, so OpenAPI does not describe
-/// them.
+/// Serves the console's files. They are not part of the API, so OpenAPI does not describe them.
 pub(super) fn routes() -> Router<Arc<ApiState>> {
     Router::new().route("/console/{name}", routing::get(file)).layer(CompressionLayer::new())
 }
@@ -115,7 +118,7 @@ async fn file(
     Ok(respond(find(&ASSETS[1..], &name)?, &headers))
 }
 
-/// The routes of the files that only a node of `a3 dev` serves.
+/// Serves the extra files for `a3 dev` clusters.
 pub(super) fn dev_routes() -> Router<Arc<ApiState>> {
     Router::new()
         .route("/console/dev/{name}", routing::get(dev_file))
@@ -135,7 +138,7 @@ fn find(assets: &'static [Asset], name: &str) -> Result<&'static Asset, Problem>
     found.ok_or_else(|| Problem::new(Code::NoSuchPage, "the console has no such file"))
 }
 
-/// Returns the page itself.
+/// Returns the console's HTML page.
 pub(super) fn page(headers: &HeaderMap) -> Response {
     respond(&ASSETS[0], headers)
 }
@@ -143,35 +146,38 @@ pub(super) fn page(headers: &HeaderMap) -> Response {
 fn respond(asset: &Asset, request_headers: &HeaderMap) -> Response {
     let etag = etag(asset);
     let lines = request_headers.get_all(IF_NONE_MATCH).iter().filter_map(|line| line.to_str().ok());
-    let not_modified = lines.flat_map(|line| line.split(',')).any(|tag| is_same(tag.trim(), &etag));
+    let not_modified =
+        lines.flat_map(|line| line.split(',')).any(|tag| etag_matches(tag.trim(), &etag));
     let mut response = if not_modified {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         asset.text.into_response()
     };
+
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.kind));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.content_type));
     headers.insert(ETAG, etag);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    if asset.kind == HTML {
+    if asset.content_type == HTML {
         headers.insert(VARY, HeaderValue::from_static("accept"));
     }
     response
 }
 
-/// Whether a client's tag is that of the file. Weak and strong tags name the same file.
-fn is_same(tag: &str, etag: &HeaderValue) -> bool {
-    let plain = |tag: &str| tag.strip_prefix("W/").unwrap_or(tag).to_owned();
-    tag == "*" || etag.to_str().is_ok_and(|etag| plain(etag) == plain(tag))
+/// Compares a tag from `If-None-Match` with the file's ETag, ignoring whether either one is weak.
+fn etag_matches(tag: &str, etag: &HeaderValue) -> bool {
+    let strip_weak = |tag: &str| tag.strip_prefix("W/").unwrap_or(tag).to_owned();
+    tag == "*" || etag.to_str().is_ok_and(|etag| strip_weak(etag) == strip_weak(tag))
 }
 
-/// Whether a client prefers a page to JSON, as browsers do.
+/// Whether a client prefers HTML to JSON, as browsers do.
 pub(super) fn wants_page(headers: &HeaderMap) -> bool {
-    let (page, json) = ("text/html", "application/json");
-    prefers(headers, page, json) && !prefers(headers, json, page)
+    let html = "text/html";
+    let json = "application/json";
+    prefers(headers, html, json) && !prefers(headers, json, html)
 }
 
 #[cfg(test)]
@@ -189,7 +195,7 @@ mod tests {
         ASSETS.iter().chain(DEV_ASSETS)
     }
 
-    fn accepting(line: &'static str) -> bool {
+    fn gets_page(line: &'static str) -> bool {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, HeaderValue::from_static(line));
         wants_page(&headers)
@@ -197,11 +203,13 @@ mod tests {
 
     #[test]
     fn browsers_get_the_page_and_programs_json() {
-        assert!(accepting(
+        assert!(gets_page(
             "text/html,application/xhtml+xml,application/xml;q=0.9,image/avif,*/*;q=0.8"
         ));
-        assert!(accepting("TEXT/HTML") && accepting("application/json;q=0.5, text/html"));
-        for program in [
+        assert!(gets_page("TEXT/HTML"));
+        assert!(gets_page("application/json;q=0.5, text/html"));
+
+        for accept in [
             "*/*",
             "application/json",
             "text/html;q=0",
@@ -209,7 +217,7 @@ mod tests {
             "text/*",
             "text/html;q=x",
         ] {
-            assert!(!accepting(program), "{program}");
+            assert!(!gets_page(accept), "{accept}");
         }
         assert!(!wants_page(&HeaderMap::new()));
     }
@@ -222,14 +230,14 @@ mod tests {
         }
     }
 
-    /// The browser would reject these by the content security policy, so the files must not contain
-    /// them.
+    /// The files must not contain anything that the browser would block.
     #[test]
     fn console_files_obey_the_content_security_policy() {
         for asset in all_assets() {
-            let elsewhere = asset.text.split("://").count() - 1;
+            let urls = asset.text.split("://").count() - 1;
             let namespaces = asset.text.matches("http://www.w3.org/2000/svg").count();
-            assert_eq!(elsewhere, namespaces, "{}: a URL of another host", asset.name);
+            assert_eq!(urls, namespaces, "{}: a URL of another host", asset.name);
+
             for forbidden in [
                 "innerHTML",
                 "outerHTML",
@@ -259,9 +267,9 @@ mod tests {
     #[test]
     fn all_files_that_dev_files_import_are_served() {
         let starts = [("from \"./", "dev/"), ("from \"../", ""), ("\"console/", "")];
-        for (asset, (start, folder)) in DEV_ASSETS.iter().flat_map(|a| starts.map(|s| (a, s))) {
+        for (asset, (start, directory)) in DEV_ASSETS.iter().flat_map(|a| starts.map(|s| (a, s))) {
             for name in asset.text.split(start).skip(1).filter_map(|rest| rest.split('"').next()) {
-                let name = format!("{folder}{name}");
+                let name = format!("{directory}{name}");
                 assert!(all_assets().any(|a| a.name == name), "{} imports {name}", asset.name);
             }
         }
@@ -269,7 +277,7 @@ mod tests {
 
     #[test]
     fn console_modules_have_a_header() {
-        for asset in all_assets().filter(|asset| asset.kind == MODULE) {
+        for asset in all_assets().filter(|asset| asset.content_type == MODULE) {
             assert!(asset.text.starts_with("/**\n * "), "{} has no header", asset.name);
         }
     }

@@ -1,10 +1,10 @@
-//! `/dev`: the console's way to the `a3 dev` that started this node. Other nodes have no such path.
-//! It is not part of the API, so OpenAPI does not describe it.
+//! `/dev`: lets the console talk to the `a3 dev` process that started this node. The path does not
+//! exist on other nodes, and is not part of the documented API.
 //!
 //! Invariants:
 //! - Only this machine may use it, and only under a loopback name.
 //! - Pages of other origins may not use it, even if CORS_ORIGINS lists them.
-//! - If the cluster has access tokens, it needs that of an administrator.
+//! - In a secured cluster, it requires an administrator's token.
 
 use std::sync::Arc;
 
@@ -21,28 +21,32 @@ use super::server::hosts::is_on_loopback;
 use super::server::sites::is_allowed;
 use super::{Api, ApiState};
 
-/// Maximum length of a request, in bytes.
 const BODY_BYTES_MAX: usize = 8 << 10;
 
 pub(super) fn routes() -> Router<Arc<ApiState>> {
-    Router::new().route("/dev", routing::get(state).post(ask))
+    Router::new().route("/dev", routing::get(state).post(forward))
 }
 
 async fn state(State(api): Api, _: NoParameters, request: Request) -> Result<Response, Problem> {
     Ok(Json(panel(&api, &request)?.state()).into_response())
 }
 
-async fn ask(State(api): Api, _: NoParameters, request: Request) -> Result<Json<Value>, Problem> {
+async fn forward(
+    State(api): Api,
+    _: NoParameters,
+    request: Request,
+) -> Result<Json<Value>, Problem> {
     let panel = panel(&api, &request)?;
     let body = api.bodies.read(request.into_body()).await?;
     if body.bytes.len() > BODY_BYTES_MAX {
-        let detail = format!("a request to a3 dev has at most {BODY_BYTES_MAX} bytes");
+        let detail = format!("a request to a3 dev can be at most {BODY_BYTES_MAX} bytes long");
         return Err(Problem::new(Code::BodyTooLarge, detail));
     }
+
     panel.ask(body.bytes.clone()).await.map(Json).map_err(|error| match error {
-        DevPanelError::Refused(why) => Problem::new(Code::BadRequest, why),
-        DevPanelError::NoReply(why) => {
-            Problem::new(Code::NotReady, why).with_outcome(Outcome::Unknown)
+        DevPanelError::Refused(reason) => Problem::new(Code::BadRequest, reason),
+        DevPanelError::NoReply(reason) => {
+            Problem::new(Code::NotReady, reason).with_outcome(Outcome::Unknown)
         }
     })
 }
@@ -50,11 +54,12 @@ async fn ask(State(api): Api, _: NoParameters, request: Request) -> Result<Json<
 /// Returns the panel if this request may use it.
 fn panel(api: &ApiState, request: &Request) -> Result<Arc<dyn DevPanel>, Problem> {
     if !is_on_loopback(request) {
-        let detail = "/dev works only on the machine of a3 dev; open localhost or 127.0.0.1 there";
+        let detail = "/dev works only on the machine that runs a3 dev; use localhost or 127.0.0.1";
         return Err(Problem::new(Code::UnknownHost, detail));
     }
     if !is_allowed(request, &[]) {
         return Err(Problem::new(Code::CrossSite, "only the node's own pages may use /dev"));
     }
+
     api.dev.clone().ok_or_else(|| Problem::of(Code::NoSuchPage))
 }

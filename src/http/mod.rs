@@ -1,8 +1,8 @@
-//! REST for clients and people.
+//! The REST API.
 //!
-//! A handler parses the request, makes one call of the [`Node`] and converts the result. The wire
-//! types stay in this module. Every request passes the middleware. Every response without success
-//! is a problem (RFC 9457), except for a 412 whose client prefers the value itself.
+//! A handler parses the request, makes one call to the [`Node`] and converts the result. The wire
+//! types stay in this module. Every request passes through the middleware, and every error response
+//! is a problem document (RFC 9457), except for a 412 whose client asked for the current value.
 //!
 //! Invariants:
 //! - The key is the raw path, decoded exactly once and not normalized (`request::key`).
@@ -66,7 +66,7 @@ use server::accept::Handler;
 use server::access::AccessCheck;
 use server::middleware::{Middleware, handle};
 
-/// The tables of all files of this layer that record metrics.
+/// All metrics that the HTTP layer records.
 pub const METRIC_TABLES: &[&[Metric]] = &[
     server::metrics::METRICS,
     server::accept::METRICS,
@@ -88,7 +88,7 @@ struct ApiState {
     request_timeout: Duration,
     render_metrics: RenderMetrics,
     streams: Arc<SharedLimit>,
-    /// The limit of streams of keys, including exports.
+    /// Limits the number of streamed listings and exports.
     listings: Arc<SharedLimit>,
     watches: Arc<SharedLimit>,
     long_polls: Arc<SharedLimit>,
@@ -101,7 +101,7 @@ struct ApiState {
     dev: Option<Arc<dyn DevPanel>>,
 }
 
-/// The shared state as an argument of a handler.
+/// The extractor through which a handler receives the shared state.
 type Api = State<Arc<ApiState>>;
 
 /// The whole API of one node.
@@ -112,7 +112,7 @@ type Api = State<Arc<ApiState>>;
 pub struct Service {
     middleware: Arc<Middleware>,
     api: Arc<ApiState>,
-    /// Whether pages of other origins may use the API. The router adds the headers for them.
+    /// Whether CORS is enabled. If so, GET and PUT need the router too, because it adds the headers.
     has_cors: bool,
     router: Router,
     dev: Option<Arc<DevClients>>,
@@ -121,14 +121,18 @@ pub struct Service {
 impl Handler for Service {
     async fn handle(&self, request: Request) -> Response {
         let is_http_1 = request.version() <= Version::HTTP_11;
-        let question = kv::route::RouteQuestion::of(&request);
+        let hint_request = kv::route::RouteHintRequest::of(&request);
         let has_deadline = request.headers().contains_key(&A3_DEADLINE);
         let dev = self.dev.as_ref().and_then(|dev| Some((dev, dev.on_request(&request)?)));
+
         let mut response = self.route(request).await;
+
         if let Some((dev, request)) = dev {
             dev.on_response(request, &mut response).await;
         }
-        question.inspect(|question| question.answer(&self.api.node, &mut response));
+        if let Some(hint_request) = &hint_request {
+            hint_request.add_hint(&self.api.node, &mut response);
+        }
         if has_deadline {
             response.headers_mut().insert(A3_TIME.clone(), self.api.node.cluster_time_ms().into());
         }
@@ -142,39 +146,46 @@ impl Handler for Service {
 
 impl Service {
     async fn route(&self, request: Request) -> Response {
-        /// Runs a handler inside the middleware.
-        macro_rules! directly {
+        /// Runs a handler inside the middleware, and returns its response from this function.
+        macro_rules! bypass_router {
             ($handler:path) => {{
                 let api = State(Arc::clone(&self.api));
                 let handler = async |request| $handler(api, request).await.into_response();
                 return with_length(Box::pin(handle(&self.middleware, request, handler)).await);
             }};
         }
+
         let path = request.uri().path();
         match (request.method().as_str(), path.starts_with("/kv/")) {
-            ("GET", true) if !self.has_cors => directly!(kv::get),
-            ("PUT", true) if !self.has_cors => directly!(kv::put),
+            ("GET", true) if !self.has_cors => bypass_router!(kv::get),
+            ("PUT", true) if !self.has_cors => bypass_router!(kv::put),
             // The router knows only the methods of RFC 9110.
-            ("PROPFIND", true) => directly!(kv::webdav::propfind),
-            ("LOCK" | "UNLOCK", _) if path.starts_with("/tfstate/") => directly!(kv::tfstate::lock),
+            ("PROPFIND", true) => bypass_router!(kv::webdav::propfind),
+            ("LOCK" | "UNLOCK", _) if path.starts_with("/tfstate/") => {
+                bypass_router!(kv::tfstate::lock)
+            }
             _ => {}
         }
-        let (method, unrouted) = (request.method().clone(), unrouted_methods(path));
+
+        let method = request.method().clone();
+        let extra_methods = unrouted_methods(path);
         let Ok(mut response) = self.router.clone().oneshot(request).await;
+
         if let Some(allow) = response.headers_mut().get_mut(ALLOW)
-            && let Ok(all) = HeaderValue::from_bytes(&[allow.as_bytes(), unrouted].concat())
+            && let Ok(all_methods) =
+                HeaderValue::from_bytes(&[allow.as_bytes(), extra_methods].concat())
         {
-            *allow = all;
+            *allow = all_methods;
         }
         if response.status() == StatusCode::METHOD_NOT_ALLOWED {
-            response::name_allowed_methods(&method, &mut response);
+            response::suggest_allowed_methods(&method, &mut response);
             return with_length(response);
         }
         response
     }
 }
 
-/// Returns the end of the header `Allow`: the methods of this path that the router does not know.
+/// Returns the methods to append to the `Allow` header because the router does not know them.
 fn unrouted_methods(path: &str) -> &'static [u8] {
     match path {
         _ if path.starts_with("/kv/") => b",PROPFIND",
@@ -191,7 +202,7 @@ fn with_length(mut response: Response) -> Response {
     response
 }
 
-/// Returns the whole API of one node.
+/// Builds the REST API for a node.
 pub fn service(
     node: Arc<Node>,
     entropy: &dyn Entropy,
@@ -204,6 +215,7 @@ pub fn service(
         .map(|signer| AccessCheck::new(signer, Arc::clone(&node), options.allows_plain));
     let traces = traces::RecentTraces::new(Arc::clone(&node));
     let middleware = Arc::new(Middleware::new(entropy, options, access).with_traces(&traces));
+
     let api = Arc::new(ApiState {
         node,
         bodies: BodyBudget::new(options),
@@ -222,25 +234,32 @@ pub fn service(
         change_progress: cluster::change::ProgressEstimator::default(),
         dev: options.dev.clone(),
     });
-    let (documented, _) = routes().split_for_parts();
-    let mut router = documented.merge(swagger_ui::routes()).merge(console::routes());
-    if options.dev.is_some() {
-        router = router.merge(dev::routes()).merge(console::dev_routes());
+
+    let mut router = router(options).with_state(api.clone());
+    let cors = cors(&options.cors_origins);
+    let has_cors = cors.is_some();
+    if let Some(cors) = cors {
+        router = router.layer(cors);
     }
-    let router = router.with_state(api.clone());
-    let (router, has_cors) = match cors(&options.cors_origins) {
-        Some(cors) => (router.layer(cors), true),
-        None => (router, false),
-    };
+
     let layer =
         axum::middleware::from_fn_with_state(Arc::clone(&middleware), server::middleware::layer);
     Service { middleware, api, has_cors, router: router.layer(layer), dev: DevClients::of(options) }
 }
 
-/// Returns all routes with their descriptions. Values are returned as they were stored, so they are
-/// never compressed. Neither are backups, because their response has a Content-Length.
+/// Combines the documented API with the routes that are not in the OpenAPI document.
+fn router(options: &Options) -> Router<Arc<ApiState>> {
+    let (documented, _) = routes().split_for_parts();
+    let mut router = documented.merge(swagger_ui::routes()).merge(console::routes());
+    if options.dev.is_some() {
+        router = router.merge(dev::routes()).merge(console::dev_routes());
+    }
+    router
+}
+
+/// Returns the routes of the API along with their OpenAPI descriptions.
 fn routes() -> OpenApiRouter<Arc<ApiState>> {
-    let described = OpenApiRouter::new()
+    let compressed_routes = OpenApiRouter::new()
         .merge(kv::list::routes())
         .merge(kv::batch::routes())
         .merge(export_import::routes())
@@ -255,22 +274,24 @@ fn routes() -> OpenApiRouter<Arc<ApiState>> {
         .merge(probes::routes())
         .merge(openapi::routes())
         .layer(CompressionLayer::new());
-    // Watches are not compressed either. Compression would delay an event until there are enough
-    // bytes.
+
+    // The rest is never compressed: values are returned exactly as they were stored, watch events
+    // must not wait in the compressor's buffer, and backups need their Content-Length.
     OpenApiRouter::with_openapi(openapi::base())
         .merge(kv::routes())
         .merge(kv::tfstate::routes())
         .merge(kv::watch::routes())
         .merge(backup::routes())
-        .merge(described)
+        .merge(compressed_routes)
 }
 
 fn cors(origins: &[String]) -> Option<CorsLayer> {
     let origins: Vec<HeaderValue> =
-        origins.iter().filter_map(|o| HeaderValue::from_str(o).ok()).collect();
+        origins.iter().filter_map(|origin| HeaderValue::from_str(origin).ok()).collect();
     if origins.is_empty() {
         return None;
     }
+
     let layer = CorsLayer::new()
         .allow_origin(AllowOrigin::list(origins))
         .allow_methods(AllowMethods::mirror_request())

@@ -1,4 +1,4 @@
-//! The description of the API: OpenAPI from the routes, and a page for each kind of problem.
+//! Generates the OpenAPI document from the routes, and serves a help page for each problem code.
 
 use std::sync::{Arc, LazyLock};
 
@@ -27,7 +27,7 @@ use crate::rest::problem::{BadParameter, CheckBody, FailedReplica, ProblemBody};
 /// The `id` of an operation.
 #[derive(Debug, ToSchema)]
 #[schema(value_type = String, format = "uuid")]
-#[expect(dead_code, reason = "it only describes a parameter")]
+#[expect(dead_code, reason = "only used for OpenAPI")]
 pub(super) struct OperationId(String);
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
@@ -54,13 +54,15 @@ async fn problem_page(_: NoParameters, uri: Uri) -> Result<impl IntoResponse, Pr
     let code = uri
         .path()
         .strip_prefix("/problems/")
-        .and_then(Code::named)
+        .and_then(Code::from_name)
         .ok_or_else(|| Problem::new(Code::NoSuchPage, "there is no problem with this code"))?;
+
     let about = code.about();
     let retry_help = about.retry_help();
     Ok(Html(format!(
         "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title>\n\
-         <h1>{title}</h1>\n<p>Status {status}, code <code>{name}</code>.</p>\n<p>{help}</p>\n<p>{retry_help}</p>\n</html>\n",
+         <h1>{title}</h1>\n<p>Status {status}, code <code>{name}</code>.</p>\n\
+         <p>{help}</p>\n<p>{retry_help}</p>\n</html>\n",
         title = about.title,
         status = about.status,
         name = about.name,
@@ -68,7 +70,7 @@ async fn problem_page(_: NoParameters, uri: Uri) -> Result<impl IntoResponse, Pr
     )))
 }
 
-/// Returns the frame of the description. The routes add their parts.
+/// Returns the skeleton of the OpenAPI document, to which the routes add their paths and schemas.
 pub(super) fn base() -> OpenApi {
     let tag = |name: &str, help: &str| TagBuilder::new().name(name).description(Some(help)).build();
     let info = InfoBuilder::new()
@@ -77,6 +79,7 @@ pub(super) fn base() -> OpenApi {
         .description(Some(INTRODUCTION))
         .license(Some(LicenseBuilder::new().name("MIT").identifier(Some("MIT")).build()))
         .build();
+
     OpenApiBuilder::new()
         .info(info)
         .servers(Some([ServerBuilder::new()
@@ -103,7 +106,7 @@ const INTRODUCTION: &str = "A distributed key-value store. Any node can serve an
 3. Stop a node (`a3 dev kill 2`), and store the value again.";
 
 /// Problems that any request may return.
-const COMMON: &[(u16, &str)] = &[
+const COMMON_ERRORS: &[(u16, &str)] = &[
     (400, "The request is malformed, or its key or a parameter is invalid."),
     (401, "The cluster is secured, and the access token is missing or invalid."),
     (
@@ -132,11 +135,11 @@ const NO_CA: (u16, &str) = (
     "`no-cluster-ca`: the cluster has no CA, so clients need no access tokens. `too-many-tokens`: revoke some first.",
 );
 const NO_CHANGE: (u16, &str) = (404, "No topology change is in progress.");
-const UNFIT: (u16, &str) = (
+const CHANGE_REJECTED: (u16, &str) = (
     409,
     "Nothing was started. `change-under-way`: another change is in progress. `change-unfit`: the change is not possible, and `detail` explains why.",
 );
-const UNDECIDED: (u16, &str) = (
+const CHANGE_UNDECIDED: (u16, &str) = (
     504,
     "The request timed out before a majority of the members replied. The change may still have been committed.",
 );
@@ -152,12 +155,17 @@ const TIMED_OUT: (u16, &str) = (
     504,
     "Too few replicas replied before the timeout. For a write, `outcome` says whether it was applied. If the outcome is `unknown`, the write may still take effect later, even if a read does not see it now. Retry an update or conditional write only with its original Idempotency-Key or If-Match header.",
 );
-const READ_UNMET: (u16, &str) = (412, "The If-Match or If-Unmodified-Since condition was not met.");
-const WRITE_UNMET: (u16, &str) = (412, UNMET_HELP);
-const UNMET_HELP: &str = "The condition was not met, and nothing was written. The body contains problem details, or the current value if you sent `Prefer: return=representation`.";
-const CONFLICT: (u16, &str) = (409, CONFLICT_HELP);
-const CONFLICT_HELP: &str = "Nothing was written. `conflict`: the request kept losing to concurrent conditional writes, so retry it. `condition-count-exhausted`: PUT the key once without a condition.";
-const UPDATE_UNFIT: (u16, &str) = (
+const READ_CONDITION_FAILED: (u16, &str) =
+    (412, "The If-Match or If-Unmodified-Since condition was not met.");
+const WRITE_CONDITION_FAILED: (u16, &str) = (
+    412,
+    "The condition was not met, and nothing was written. The body contains problem details, or the current value if you sent `Prefer: return=representation`.",
+);
+const CONFLICT: (u16, &str) = (
+    409,
+    "Nothing was written. `conflict`: the request kept losing to concurrent conditional writes, so retry it. `condition-count-exhausted`: PUT the key once without a condition.",
+);
+const UPDATE_REJECTED: (u16, &str) = (
     409,
     "Nothing was written. `out-of-range`: the result would be out of bounds. `not-a-number`, `not-json`: the current value has the wrong format. `conflict`: the request kept losing to concurrent writes, so retry it.",
 );
@@ -172,63 +180,74 @@ const NO_DISK_SPACE: (u16, &str) =
 const TOO_LARGE: (u16, &str) = (413, "The value is too large. `detail` gives the limit.");
 const BATCH_TOO_LARGE: (u16, &str) = (413, "The batch exceeds 16 MiB. No operation was started.");
 const BODY_TIMEOUT: (u16, &str) = (408, "The body did not arrive before the timeout.");
-const LATE: (u16, &str) =
+const DEADLINE_MISSED: (u16, &str) =
     (408, "The body did not arrive in time, or the request missed its A3-Deadline.");
-const STALLED: (u16, &str) = (
+const IMPORT_STALLED: (u16, &str) = (
     408,
     "No data arrived for 30 s. `import` contains the counts so far. You can import the same file again.",
 );
-const ENCODED: (u16, &str) = (415, "The body has a Content-Encoding, which is not supported.");
-const NO_PATCH: (u16, &str) =
+const UNSUPPORTED_ENCODING: (u16, &str) =
+    (415, "The body has a Content-Encoding, which is not supported.");
+const UNSUPPORTED_PATCH: (u16, &str) =
     (415, "The body is not of the type `application/merge-patch+json`, or has a Content-Encoding.");
-const STATE_UNMET: (u16, &str) =
+const STATE_CONDITION_FAILED: (u16, &str) =
     (412, "A condition, such as If-Match, is false. Nothing was written.");
 
-fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
-    let own: &[(u16, &str)] = match operation {
-        "getValue" => &[NO_VALUE, READ_UNMET, BAD_RANGE, TIMED_OUT],
-        "headValue" => &[NO_VALUE, READ_UNMET, TIMED_OUT],
+/// Returns the status and description of each error that an operation can return.
+fn errors_of(operation: &str) -> Vec<(u16, &'static str)> {
+    let specific_errors: &[(u16, &str)] = match operation {
+        "getValue" => &[NO_VALUE, READ_CONDITION_FAILED, BAD_RANGE, TIMED_OUT],
+        "headValue" => &[NO_VALUE, READ_CONDITION_FAILED, TIMED_OUT],
         "getState" => &[NO_VALUE, TIMED_OUT],
         "storeState" => &[
             BODY_TIMEOUT,
             LOCK_LOST,
-            STATE_UNMET,
+            STATE_CONDITION_FAILED,
             TOO_LARGE,
-            ENCODED,
+            UNSUPPORTED_ENCODING,
             LOCKED,
             TIMED_OUT,
             DISK_FULL,
         ],
-        "deleteState" => &[LOCK_LOST, STATE_UNMET, LOCKED, TIMED_OUT, DISK_FULL],
-        "putValue" => {
-            &[LATE, CONFLICT, WRITE_UNMET, TOO_LARGE, ENCODED, KEY_REUSED, TIMED_OUT, DISK_FULL]
-        }
-        "touchValue" => &[
-            NO_VALUE,
-            LATE,
-            UPDATE_UNFIT,
-            WRITE_UNMET,
+        "deleteState" => &[LOCK_LOST, STATE_CONDITION_FAILED, LOCKED, TIMED_OUT, DISK_FULL],
+        "putValue" => &[
+            DEADLINE_MISSED,
+            CONFLICT,
+            WRITE_CONDITION_FAILED,
             TOO_LARGE,
-            NO_PATCH,
+            UNSUPPORTED_ENCODING,
             KEY_REUSED,
             TIMED_OUT,
             DISK_FULL,
         ],
-        "deleteValue" => &[LATE, CONFLICT, WRITE_UNMET, KEY_REUSED, TIMED_OUT, DISK_FULL],
-        "batch" => &[LATE, BATCH_TOO_LARGE],
-        "importRecords" => &[STALLED, ENCODED, TIMED_OUT, DISK_FULL],
+        "touchValue" => &[
+            NO_VALUE,
+            DEADLINE_MISSED,
+            UPDATE_REJECTED,
+            WRITE_CONDITION_FAILED,
+            TOO_LARGE,
+            UNSUPPORTED_PATCH,
+            KEY_REUSED,
+            TIMED_OUT,
+            DISK_FULL,
+        ],
+        "deleteValue" => {
+            &[DEADLINE_MISSED, CONFLICT, WRITE_CONDITION_FAILED, KEY_REUSED, TIMED_OUT, DISK_FULL]
+        }
+        "batch" => &[DEADLINE_MISSED, BATCH_TOO_LARGE],
+        "importRecords" => &[IMPORT_STALLED, UNSUPPORTED_ENCODING, TIMED_OUT, DISK_FULL],
         "createToken" | "restoreTokens" => &[BODY_TIMEOUT, TOO_LARGE, NO_CA],
         "revokeToken" => &[NO_TOKEN, NO_CA],
         "createBackup" => &[NO_DISK_SPACE],
         "repair" => &[BODY_TIMEOUT, TOO_LARGE],
-        "planChange" => &[NO_MEMBER, BODY_TIMEOUT, UNFIT, TOO_LARGE],
-        "leaveCluster" => &[NO_MEMBER, UNFIT, UNDECIDED],
-        "changeMember" => &[NO_MEMBER, BODY_TIMEOUT, UNFIT, TOO_LARGE, UNDECIDED],
-        "changeReplicationFactor" => &[BODY_TIMEOUT, UNFIT, TOO_LARGE, UNDECIDED],
+        "planChange" => &[NO_MEMBER, BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE],
+        "leaveCluster" => &[NO_MEMBER, CHANGE_REJECTED, CHANGE_UNDECIDED],
+        "changeMember" => &[NO_MEMBER, BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE, CHANGE_UNDECIDED],
+        "changeReplicationFactor" => &[BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE, CHANGE_UNDECIDED],
         "checkOkToStop" => &[NO_MEMBER],
         "getChange" => &[NO_CHANGE],
-        "abortChange" => &[NO_CHANGE, UNFIT, UNDECIDED],
-        "recoverCluster" => &[BODY_TIMEOUT, UNFIT, TOO_LARGE],
+        "abortChange" => &[NO_CHANGE, CHANGE_REJECTED, CHANGE_UNDECIDED],
+        "recoverCluster" => &[BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE],
         "getOperation" | "getOperationEvents" => &[NO_OPERATION],
         "abortOperation" => &[NO_OPERATION],
         "listKeys" | "exportRecords" => &[TIMED_OUT],
@@ -237,56 +256,67 @@ fn problems_of(operation: &str) -> Vec<(u16, &'static str)> {
         "getProblemPage" => &[NOT_FOUND],
         _ => &[],
     };
-    [COMMON, own].concat()
+    [COMMON_ERRORS, specific_errors].concat()
 }
 
-/// Returns the API as OpenAPI 3.1 in JSON with a final newline. `/openapi.json` serves it, and
-/// `openapi/openapi.json` contains it.
+/// Returns the OpenAPI 3.1 document as JSON with a trailing newline. It is served at `/openapi.json`
+/// and checked in as `openapi/openapi.json`.
 pub fn openapi_json() -> String {
     let mut api = all_routes().into_openapi();
-    // For clients, the router's wildcard is a plain parameter.
+    add_problem_schemas(&mut api);
+    add_security(&mut api);
+
+    // OpenAPI has no wildcards, so `{*key}` becomes an ordinary path parameter.
     let paths = std::mem::take(&mut api.paths.paths).into_iter();
     api.paths.paths = paths.map(|(path, item)| (path.replace("{*", "{"), item)).collect();
-    let components = api.components.get_or_insert_default();
-    let problem_parts = [
+
+    for (path, item) in &mut api.paths.paths {
+        if let Some(head) = &mut item.head {
+            complete_operation(path, head, false);
+        }
+        let others =
+            [&mut item.get, &mut item.put, &mut item.post, &mut item.patch, &mut item.delete];
+        for operation in others.into_iter().flatten() {
+            complete_operation(path, operation, true);
+        }
+    }
+
+    // Serializing strings, maps and lists to memory cannot fail.
+    let mut text = serde_json::to_string_pretty(&api).unwrap_or_default();
+    text.push('\n');
+    text
+}
+
+fn add_problem_schemas(api: &mut OpenApi) {
+    let schemas = [
         ("Problem", ProblemBody::schema()),
         ("FailedReplica", FailedReplica::schema()),
         ("BadParameter", BadParameter::schema()),
         ("Check", CheckBody::schema()),
         ("NodeName", NodeName::schema()),
     ];
-    let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).bearer_format("JWT");
-    let bearer = bearer.description(Some("An access token, required in a secured cluster."));
-    components.add_security_scheme(BEARER, SecurityScheme::Http(bearer.build()));
-    components.schemas.extend(problem_parts.map(|(name, schema)| (name.to_owned(), schema)));
-    // An empty requirement means that a cluster without a CA needs no token.
-    api.security =
-        Some(vec![SecurityRequirement::default(), SecurityRequirement::new(BEARER, [""; 0])]);
-    for (path, item) in &mut api.paths.paths {
-        let bodiless = item.head.as_mut().into_iter().map(|o| (o, false));
-        let rest =
-            [&mut item.get, &mut item.put, &mut item.post, &mut item.patch, &mut item.delete]
-                .into_iter()
-                .flatten()
-                .map(|o| (o, true));
-        for (operation, bodies) in bodiless.chain(rest) {
-            describe_parts(operation, bodies);
-            if path == "/kv/{key}" {
-                describe_route(operation);
-            }
-        }
-    }
-    // The description has only strings, maps and lists. Serializing them to memory cannot fail.
-    let mut text = serde_json::to_string_pretty(&api).unwrap_or_default();
-    text.push('\n');
-    text
+
+    let components = api.components.get_or_insert_default();
+    components.schemas.extend(schemas.map(|(name, schema)| (name.to_owned(), schema)));
 }
 
-/// The name of the only way to authenticate.
+fn add_security(api: &mut OpenApi) {
+    let bearer = HttpBuilder::new()
+        .scheme(HttpAuthScheme::Bearer)
+        .bearer_format("JWT")
+        .description(Some("An access token, required in a secured cluster."));
+    let components = api.components.get_or_insert_default();
+    components.add_security_scheme(BEARER, SecurityScheme::Http(bearer.build()));
+
+    // The empty requirement makes the token optional, because a cluster without a CA needs none.
+    api.security =
+        Some(vec![SecurityRequirement::default(), SecurityRequirement::new(BEARER, [""; 0])]);
+}
+
+/// The name of the API's only security scheme.
 const BEARER: &str = "bearer";
 
-/// Operations that require a body.
-const NEED_BODIES: &[&str] = &[
+const OPERATIONS_WITH_REQUIRED_BODY: &[&str] = &[
     "batch",
     "storeState",
     "createToken",
@@ -297,16 +327,31 @@ const NEED_BODIES: &[&str] = &[
     "recoverCluster",
 ];
 
-fn describe_parts(operation: &mut Operation, bodies: bool) {
+/// Adds everything that the `utoipa::path` attributes leave out. `has_body` is false for HEAD, whose
+/// responses are empty.
+fn complete_operation(path: &str, operation: &mut Operation, has_body: bool) {
     let id = operation.operation_id.clone().unwrap_or_default();
+    mark_optional_inputs(operation, &id);
+    add_error_responses(operation, &id, has_body);
+
+    describe_request_id(operation);
+    if errors_of(&id).contains(&DEADLINE_MISSED) {
+        describe_deadline(operation);
+    }
+    if path == "/kv/{key}" {
+        describe_route(operation);
+    }
+}
+
+/// Marks bodies and headers as optional. The macro could only do so by making them nullable.
+fn mark_optional_inputs(operation: &mut Operation, id: &str) {
     if let Some(RefOr::T(body)) = &mut operation.request_body
-        && !NEED_BODIES.contains(&id.as_str())
+        && !OPERATIONS_WITH_REQUIRED_BODY.contains(&id)
     {
-        // A missing body is an empty value. The macro would describe it by allowing null instead.
         body.required = Some(Required::False);
     }
-    // No operation requires a header. The macro would describe this by allowing null, which a
-    // header cannot be.
+
+    // No operation requires a header.
     for parameter in operation.parameters.iter_mut().flatten() {
         if let RefOr::T(parameter) = parameter
             && matches!(parameter.parameter_in, ParameterIn::Header)
@@ -314,13 +359,14 @@ fn describe_parts(operation: &mut Operation, bodies: bool) {
             parameter.required = Required::False;
         }
     }
-    for (status, help) in problems_of(&id) {
-        let mut response = problem_response(help, bodies);
+}
+
+fn add_error_responses(operation: &mut Operation, id: &str, has_body: bool) {
+    for (status, help) in errors_of(id) {
+        let mut response = problem_response(help, has_body);
         if status == 412 {
-            describe_unmet(
-                &mut response,
-                matches!(id.as_str(), "putValue" | "touchValue" | "deleteValue"),
-            );
+            let is_write = matches!(id, "putValue" | "touchValue" | "deleteValue");
+            describe_failed_condition(&mut response, is_write);
         }
         if status == LOCKED.0 {
             let holder = ContentBuilder::new().schema(Some(Object::new())).build();
@@ -329,9 +375,9 @@ fn describe_parts(operation: &mut Operation, bodies: bool) {
         }
         operation.responses.responses.insert(status.to_string(), RefOr::T(response));
     }
-    if problems_of(&id).contains(&LATE) {
-        describe_deadline(operation);
-    }
+}
+
+fn describe_request_id(operation: &mut Operation) {
     for response in operation.responses.responses.values_mut() {
         if let RefOr::T(response) = response {
             response.headers.insert(
@@ -367,7 +413,7 @@ fn describe_deadline(operation: &mut Operation) {
     }
 }
 
-/// Describes the headers that lead a client to a home replica of its key.
+/// Describes the routing hints that direct a client to a home replica for its key.
 fn describe_route(operation: &mut Operation) {
     add_request_header(
         operation,
@@ -375,6 +421,7 @@ fn describe_route(operation: &mut Operation) {
         Object::with_type(Type::String),
         "Set to `true` to receive the A3-Node and A3-Home response headers.",
     );
+
     for (status, response) in &mut operation.responses.responses {
         if let RefOr::T(response) = response
             && status.parse().is_ok_and(is_decided)
@@ -390,20 +437,21 @@ fn describe_route(operation: &mut Operation) {
     }
 }
 
-fn problem_response(help: &str, bodies: bool) -> Response {
+fn problem_response(help: &str, has_body: bool) -> Response {
     let problem = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
     let response = ResponseBuilder::new().description(help);
-    if bodies { response.content("application/problem+json", problem) } else { response }.build()
+    if has_body { response.content("application/problem+json", problem) } else { response }.build()
 }
 
-/// Describes the response to a false condition.
-fn describe_unmet(response: &mut Response, of_write: bool) {
+/// Adds the headers and the alternative body of a 412 response.
+fn describe_failed_condition(response: &mut Response, is_write: bool) {
     let mut describe = |name: &str, help: &str| {
         response.headers.insert(name.to_owned(), RefOr::T(header(help)));
     };
     describe("ETag", "The current version, in quotes. Absent if the key has no value.");
     describe("A3-Version", "The current version.");
-    if of_write {
+
+    if is_write {
         describe(
             "Preference-Applied",
             "`return=representation`, if the body is the current value.",
@@ -441,20 +489,21 @@ mod tests {
         assert!(api["openapi"].as_str().unwrap().starts_with("3.1"));
         for (path, item) in api["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap() {
-                let at = format!("{method} {path}");
-                for member in ["operationId", "description", "summary"] {
+                let endpoint = format!("{method} {path}");
+                for field in ["operationId", "description", "summary"] {
                     assert!(
-                        operation[member].as_str().is_some_and(|t| !t.is_empty()),
-                        "{at}: {member}"
+                        operation[field].as_str().is_some_and(|t| !t.is_empty()),
+                        "{endpoint}: {field}"
                     );
                 }
-                assert_eq!(operation["tags"].as_array().unwrap().len(), 1, "{at}");
+                assert_eq!(operation["tags"].as_array().unwrap().len(), 1, "{endpoint}");
+
                 let success = |status: &&str| operation["responses"][status].is_object();
-                assert!(["200", "201", "202"].iter().any(success), "{at}: no success");
+                assert!(["200", "201", "202"].iter().any(success), "{endpoint}: no success");
                 for status in ["400", "500", "503"] {
                     assert!(
                         operation["responses"][status]["description"].is_string(),
-                        "{at}: {status}"
+                        "{endpoint}: {status}"
                     );
                 }
             }
@@ -497,6 +546,7 @@ mod tests {
                 _ => {}
             }
         }
+
         let api = api();
         walk(&api, &api);
     }

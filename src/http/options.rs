@@ -1,4 +1,4 @@
-//! The options of the REST interface, and its fixed limits.
+//! Configuration and fixed limits for the REST API.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,9 +14,8 @@ use serde_json::value::RawValue;
 
 use crate::security::{RestTls, TokenSigner};
 
-/// The default of `VALUE_BYTES_MAX`.
-pub(super) const USUAL_VALUE_BYTES_MAX: usize = 1024 * 1024;
-/// The limit of a Terraform state without a rule by prefix, unless `VALUE_BYTES_MAX` is higher.
+pub(super) const DEFAULT_VALUE_BYTES_MAX: usize = 1024 * 1024;
+/// The size limit for Terraform state, unless a prefix rule applies or `VALUE_BYTES_MAX` is higher.
 pub const STATE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum length of path and query together, in bytes.
 pub(super) const URI_BYTES_MAX: usize = 8 * 1024;
@@ -27,48 +26,47 @@ pub(super) const HEADERS_BYTES_MAX: usize = 16 * 1024;
 pub struct Options {
     /// Maximum length of a value, in bytes.
     pub value_bytes_max: usize,
-    /// Other maximum lengths, for the keys with a prefix.
+    /// Per-prefix overrides for `value_bytes_max`.
     pub value_limits: PrefixRules<usize>,
-    /// The time to live of new values whose request names none.
+    /// Per-prefix TTLs for writes that do not specify one.
     pub default_ttls: PrefixRules<Option<Ttl>>,
     /// Maximum length of a batch, in bytes.
     pub batch_bytes_max: usize,
     /// The timeout of an operation, unless the request has its own (`?timeout=`).
     pub request_timeout: Duration,
-    /// How long a head may take from its first byte, and a new connection until its first request.
+    /// How long a client may take to send its request headers, measured from their first byte or, on a
+    /// new connection, from connecting.
     pub header_timeout: Duration,
-    /// How long a request's body may be silent, or late for its minimum rate.
+    /// How long a request body may stall, or lag behind the minimum upload rate.
     pub body_timeout: Duration,
-    /// How long a connection may be idle between requests. It must exceed the idle timeout of
-    /// clients, up to 600 s at load balancers. Otherwise they send requests to a connection that is
-    /// closing.
+    /// How long a connection may be idle between requests. This must exceed the clients' own idle
+    /// timeouts (up to 600 s for load balancers), or they may send a request just as we close.
     pub idle_timeout: Duration,
-    /// How long a client may take nothing of its response before the connection is closed.
+    /// How long a client may go without reading its response before it is disconnected.
     pub write_timeout: Duration,
-    /// Maximum number of open connections. This limit and those of `memory` have some headroom
-    /// for clients that use little.
+    /// Maximum number of open connections. Like the limits in `memory`, it has some extra headroom
+    /// for light users.
     pub connections_max: usize,
     pub memory: MemoryPlan,
     /// Origins whose pages may use the API from a browser, such as `https://app.example`. Empty if
     /// CORS is off.
     pub cors_origins: Vec<String>,
-    /// HTTP_HOSTS: further names of this node. If there are any, requests with unknown names are
-    /// rejected on every connection.
+    /// Additional host names, from HTTP_HOSTS. If any are set, unknown names are rejected on all
+    /// connections rather than only on local ones.
     pub hosts: Vec<String>,
-    /// The names that the node always has: its advertised address, and the name of its machine.
+    /// The names that are always accepted: the advertised address and the machine's host name.
     pub own_names: Vec<String>,
-    /// The certificates for HTTPS. Without them, REST has no TLS.
+    /// The certificates for HTTPS, or `None` to serve only plain HTTP.
     pub tls: Option<Arc<RestTls>>,
     /// Signs and checks access tokens. Without it, clients need no token.
     pub tokens: Option<TokenSigner>,
-    /// Whether clients may send requests without TLS and without a token, in spite of both.
+    /// Whether to accept requests without TLS or a token even though both are configured.
     pub allows_plain: bool,
-    /// How long a stopping node still accepts connections and requests. Each response is the last
-    /// one on its connection. Busy clients thus move on, and readiness probes see the stop, before
-    /// anything is closed.
+    /// How long a stopping node keeps serving requests, with `Connection: close` on every response.
+    /// This lets active clients move elsewhere, and readiness probes notice, before anything closes.
     pub farewell: Duration,
-    /// How long the remaining requests may take after that. All steps of a stop together take less
-    /// than 10 s.
+    /// How long requests in progress may take to finish after `farewell`. The whole shutdown takes
+    /// less than 10 s.
     pub grace: Duration,
     /// The `a3 dev` that started this node. Without it, there is no `/dev`.
     pub dev: Option<Arc<dyn DevPanel>>,
@@ -77,7 +75,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            value_bytes_max: USUAL_VALUE_BYTES_MAX,
+            value_bytes_max: DEFAULT_VALUE_BYTES_MAX,
             value_limits: PrefixRules::default(),
             default_ttls: PrefixRules::default(),
             batch_bytes_max: 16 * 1024 * 1024,
@@ -102,27 +100,27 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the length of the longest value that some key may have.
+    /// Returns the highest value size limit across all prefixes.
     pub(super) fn largest_value_bytes(&self) -> usize {
         self.value_limits.0.values().copied().fold(self.value_bytes_max, usize::max)
     }
 }
 
-/// The `a3 dev` that started this node.
+/// A node's connection to the `a3 dev` process that started it.
 pub trait DevPanel: fmt::Debug + Send + Sync {
     /// Returns the last state that `a3 dev` has sent.
     fn state(&self) -> Arc<RawValue>;
 
-    /// Passes a request on, if it is one that `a3 dev` knows.
+    /// Validates a request from the console and forwards it to `a3 dev`.
     fn ask(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>>;
 
-    /// Whether the response to a write is to be lost. True once for each `a3 dev drop`.
+    /// Whether to discard the response to a write. Returns true once for each `a3 dev drop`.
     fn take_drop(&self) -> BoxFuture<'_, bool>;
 
     fn recorder(&self) -> Option<&Recorder>;
 }
 
-/// The reason why a request to `a3 dev` has no result.
+/// Why a request to `a3 dev` failed.
 #[derive(Debug)]
 pub enum DevPanelError {
     Refused(String),

@@ -1,4 +1,4 @@
-//! Liveness, readiness, metrics, and the index for newcomers.
+//! The endpoints for liveness, readiness and metrics, and the index at `/`.
 
 use std::sync::Arc;
 
@@ -31,11 +31,11 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 
 const NO_STORE: [(HeaderName, &str); 1] = [(CACHE_CONTROL, "no-store")];
 
-/// Serves a process without a node: `/livez` succeeds, and all else fails with this text. Never
-/// ends.
-pub async fn serve_idle(listener: TcpListener, why: &'static str) {
-    let refuse = async move || (StatusCode::SERVICE_UNAVAILABLE, [(CONNECTION, "close")], why);
-    let routes = Router::new().route("/livez", get(async move || why)).fallback(refuse);
+/// Serves HTTP for a process that is not running a node. `/livez` succeeds, and every other request
+/// fails with `reason`. Never returns.
+pub async fn serve_idle(listener: TcpListener, reason: &'static str) {
+    let refuse = async move || (StatusCode::SERVICE_UNAVAILABLE, [(CONNECTION, "close")], reason);
+    let routes = Router::new().route("/livez", get(async move || reason)).fallback(refuse);
     let _ = axum::serve(listener, routes).await;
 }
 
@@ -107,6 +107,7 @@ async fn index(State(api): Api, headers: HeaderMap, _: NoParameters) -> Result<R
     if console::wants_page(&headers) {
         return Ok(console::page(&headers));
     }
+
     let identity = api.node.identity();
     let index = IndexBody {
         name: "a3.store",
@@ -164,26 +165,27 @@ async fn readyz(
     let (params, query) = ReadinessParameters::read(uri.query());
     query.finish()?;
     let verbose = params.verbose.unwrap_or_default();
+
     let readiness = api.node.readiness();
-    let (mut ready, mut checks) = (readiness.ready, readiness.checks);
-    if params.majority.unwrap_or_else(|| headers.get(A3_MAJORITY).is_some_and(|v| v == "true")) {
+    let mut ready = readiness.ready;
+    let mut checks = readiness.checks;
+    let has_majority_header = headers.get(A3_MAJORITY).is_some_and(|value| value == "true");
+    if params.majority.unwrap_or(has_majority_header) {
         let majority = api.node.check_majority().await;
         ready &= majority.ok;
         checks.push(majority);
     }
+
+    let failed: Vec<&str> =
+        checks.iter().filter(|check| !check.ok).map(|check| check.name).collect();
+    let checks =
+        if verbose { checks.into_iter().map(CheckBody::from).collect() } else { Vec::new() };
     if ready {
-        let checks =
-            if verbose { checks.into_iter().map(CheckBody::from).collect() } else { Vec::new() };
-        return Ok((NO_STORE, Json(ReadyBody { ready, checks })));
-    }
-    let waiting: Vec<&str> = checks.iter().filter(|c| !c.ok).map(|c| c.name).collect();
-    let problem =
-        Problem::new(Code::NotReady, format!("the node is waiting for: {}", waiting.join(", ")));
-    Err(if verbose {
-        problem.with_checks(checks.into_iter().map(CheckBody::from).collect())
+        Ok((NO_STORE, Json(ReadyBody { ready, checks })))
     } else {
-        problem
-    })
+        let detail = format!("the node is waiting for: {}", failed.join(", "));
+        Err(Problem::new(Code::NotReady, detail).with_checks(checks))
+    }
 }
 
 /// Get metrics

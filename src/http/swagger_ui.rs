@@ -1,5 +1,5 @@
-//! Swagger UI, which `utoipa-swagger-ui` builds into the program. Nothing is loaded from elsewhere.
-//! The page that starts it is in `console/swagger-ui/`.
+//! Serves Swagger UI, which `utoipa-swagger-ui` embeds in the binary, so nothing is loaded from other
+//! hosts. Our start page for it is in `console/swagger-ui/`.
 
 use std::sync::Arc;
 
@@ -17,18 +17,20 @@ use super::problem::{Code, Problem};
 /// icons in the style sheet. Swagger UI turns the description into markup, which trusted types
 /// would forbid.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; \
-    img-src 'self' data: blob:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+    img-src 'self' data: blob:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'";
 
 pub(super) fn routes() -> Router<Arc<ApiState>> {
-    // A relative address stays below the path of a proxy.
+    // The redirect is relative so that it also works behind a proxy with a path prefix.
     let redirect = async || Redirect::to("swagger-ui/");
-    let guarded = async |page: Response| ([(CONTENT_SECURITY_POLICY, POLICY)], page);
+    let add_policy = async |page: Response| ([(CONTENT_SECURITY_POLICY, POLICY)], page);
+
     Router::new()
         .route("/docs", get(redirect))
         .route("/swagger-ui", get(redirect))
         .route("/swagger-ui/", get(async || file("index.html")))
         .route("/swagger-ui/{name}", get(async |Path(name): Path<String>| file(&name)))
-        .layer(map_response(guarded))
+        .layer(map_response(add_policy))
 }
 
 fn file(name: &str) -> Result<Response, Problem> {
@@ -36,12 +38,14 @@ fn file(name: &str) -> Result<Response, Problem> {
         "index.html" => ("text/html", include_str!("../../console/swagger-ui/index.html")),
         "start.js" => ("text/javascript", include_str!("../../console/swagger-ui/start.js")),
         "style.css" => ("text/css", include_str!("../../console/swagger-ui/style.css")),
-        _ => {
-            let file = utoipa_swagger_ui::serve(name, Arc::default()).ok().flatten();
-            let file =
-                file.ok_or_else(|| Problem::new(Code::NoSuchPage, "Swagger UI has no such file"))?;
-            return Ok(([(CONTENT_TYPE, file.content_type)], file.bytes).into_response());
-        }
+        _ => return bundled_file(name),
     };
     Ok(([(CONTENT_TYPE, content_type)], text).into_response())
+}
+
+fn bundled_file(name: &str) -> Result<Response, Problem> {
+    let Ok(Some(file)) = utoipa_swagger_ui::serve(name, Arc::default()) else {
+        return Err(Problem::new(Code::NoSuchPage, "Swagger UI has no such file"));
+    };
+    Ok(([(CONTENT_TYPE, file.content_type)], file.bytes).into_response())
 }

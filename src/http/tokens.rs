@@ -44,16 +44,27 @@ async fn create(
     request: Request,
 ) -> Result<(StatusCode, Extension<TokenChange>, Json<NewTokenBody>), Problem> {
     let creator = TokenHolder::of(request.extensions());
-    // The creator's CA signs. Otherwise a token of an old CA could create one that outlives that CA.
-    let signer = api.tokens.as_ref().and_then(|all| all.signer_of(&token_of(&request).ok()??));
-    let (name, grants, ttl) = wanted(&api.bodies.read(request.into_body()).await?.bytes)?;
+    let signer = signer_for(&api, &request);
+    let (name, grants, ttl) =
+        parse_token_request(&api.bodies.read(request.into_body()).await?.bytes)?;
     let (signer, creator) = signer.zip(creator).ok_or_else(no_ca)?;
+
     let access = api.node.access();
     let token = access.new_token(name, grants, ttl);
     token.check().map_err(|reason| Problem::new(Code::BadBody, reason))?;
-    let token = access.add(token, &creator.0).await.map_err(|e| problem_for(&creator, e))?;
+    let token =
+        access.add(token, &creator.0).await.map_err(|error| problem_for(&creator, error))?;
+
     let body = NewTokenBody { id: token.id.0.clone(), token: signer.sign(&token) };
     Ok((StatusCode::CREATED, Extension(TokenChange::Created(token.into())), Json(body)))
+}
+
+/// Returns the signer for the CA that issued the request's own token. Otherwise, a token from a CA
+/// that is being retired could create one that outlives that CA.
+fn signer_for(api: &ApiState, request: &Request) -> Option<TokenSigner> {
+    let signers = api.tokens.as_ref()?;
+    let token = token_of(request).ok()??;
+    signers.signer_of(&token)
 }
 
 /// List access tokens
@@ -64,8 +75,9 @@ async fn create(
     responses((status = 200, description = "The tokens.", body = TokensBody)))]
 async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
     let tokens = api.node.access().list_of_all().await.0.into_iter();
-    // Release 0.2.0 lists any text as revoked, even a name.
-    let tokens = tokens.filter(|(id, one)| one.token.is_some() || AccessId::parse(&id.0).is_some());
+    // Hide bogus entries from version 0.2.0, which accepted any text as the ID to revoke.
+    let tokens =
+        tokens.filter(|(id, entry)| entry.token.is_some() || AccessId::parse(&id.0).is_some());
     Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(id, token)).collect() })
 }
 
@@ -86,11 +98,15 @@ async fn restore(
     let cluster = api.node.identity().cluster;
     let entries = fields.take("tokens", None, "up to 100 tokens from GET /tokens", |value| {
         let tokens: Vec<TokenBody> = serde_json::from_value(value).ok()?;
-        let fits = tokens.len() <= RESTORED_MAX;
-        fits.then(|| tokens.into_iter().map(|body| listed_token(body, cluster)).collect())?
+        if tokens.len() > RESTORED_MAX {
+            return None;
+        }
+        tokens.into_iter().map(|body| listed_token(body, cluster)).collect()
     });
-    let restored = api.node.access().restore(AccessEntries(fields.finish(entries)?), &creator.0);
-    let tokens = restored.await.map_err(|e| problem_for(&creator, e))?.0.into_iter();
+    let entries = AccessEntries(fields.finish(entries)?);
+
+    let result = api.node.access().restore(entries, &creator.0).await;
+    let tokens = result.map_err(|error| problem_for(&creator, error))?.0.into_iter();
     Ok(Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(id, token)).collect() }))
 }
 
@@ -107,12 +123,17 @@ async fn revoke(
     Path(text): Path<String>,
     _: NoParameters,
 ) -> Result<(Extension<TokenChange>, Json<RevocationBody>), Problem> {
-    let token = signer(&api)?.verify(&text);
+    let token = api.tokens.as_ref().ok_or_else(no_ca)?.verify(&text);
     let id = token.as_ref().map(|token| token.id.clone()).or_else(|| AccessId::parse(&text));
-    // The detail does not repeat the text, which may be a part of a secret.
-    let detail = "this is neither the id of a token nor a whole token of this cluster; GET /tokens has the id for each name";
-    let id = id.ok_or_else(|| Problem::new(Code::NoSuchToken, detail))?;
+    let Some(id) = id else {
+        // Do not echo the input, because it may be part of a secret.
+        let detail = "this is neither a token ID nor a complete token from this cluster; use \
+            GET /tokens to look up the ID for a name";
+        return Err(Problem::new(Code::NoSuchToken, detail));
+    };
+
     let informed = api.node.access().revoke(&id, token).await.map_err(|error| problem(&error))?;
+
     let missing = informed.missing.into_iter();
     let body = RevocationBody {
         id: id.0.clone(),
@@ -127,18 +148,13 @@ async fn revoke(
     Ok((Extension(TokenChange::Revoked(id)), Json(body)))
 }
 
-/// Returns what signs the tokens of this cluster.
-fn signer(api: &ApiState) -> Result<&TokenSigner, Problem> {
-    api.tokens.as_ref().ok_or_else(no_ca)
-}
-
 fn no_ca() -> Problem {
     Problem::of(Code::NoClusterCa)
 }
 
 fn problem_for(creator: &TokenHolder, error: AccessError) -> Problem {
     match error {
-        AccessError::Creator(why) => creator.rejected(why),
+        AccessError::Creator(reason) => creator.rejected(reason),
         error => problem(&error),
     }
 }
@@ -149,6 +165,7 @@ fn problem(error: &AccessError) -> Problem {
         let failed: Vec<_> = informed.missing.clone().into_iter().collect();
         problem(Code::Unavailable).with_replies(required, &informed.members, &failed)
     };
+
     match error {
         AccessError::Full(_) => problem(Code::TooManyTokens),
         AccessError::NotReady => problem(Code::NotReady),
@@ -166,14 +183,17 @@ fn token_body(AccessId(id): AccessId, ListedToken { token, revoked }: ListedToke
     let Some(AccessToken { name, created, expires, creator, grants, .. }) = token else {
         return TokenBody { id, revoked, ..TokenBody::default() };
     };
+
     let Grants { admin, metrics, read, write } = grants;
-    let ms = |seconds: u64| seconds.saturating_mul(1000);
-    let (created_ms, expires_ms) = (Some(ms(created)), expires.map(ms));
+    let to_ms = |seconds: u64| seconds.saturating_mul(1000);
+    let created_ms = Some(to_ms(created));
+    let expires_ms = expires.map(to_ms);
     let created_by = creator.map(|AccessId(id)| id);
     TokenBody { id, name, read, write, metrics, admin, created_ms, created_by, expires_ms, revoked }
 }
 
-/// Reads what [`token_body`] wrote, as a token of this cluster. `None` if it is invalid.
+/// The inverse of [`token_body`], which assigns the token to `cluster`. Returns `None` if the token
+/// is invalid.
 fn listed_token(body: TokenBody, cluster: Option<ClusterId>) -> Option<(AccessId, ListedToken)> {
     let TokenBody { read, write, metrics, admin, revoked, .. } = body;
     let token = AccessToken {
@@ -183,9 +203,11 @@ fn listed_token(body: TokenBody, cluster: Option<ClusterId>) -> Option<(AccessId
         expires: body.expires_ms.map(|ms| ms / 1000),
         cluster,
         creator: body.created_by.as_deref().and_then(AccessId::parse),
-        // A revoked token has lost its permissions, and loses this one in the list, too.
+        // A revoked token has no permissions left, but `check` requires one. This placeholder is
+        // removed again when the token is added to the list.
         grants: Grants { admin, metrics: metrics || revoked, read, write },
     };
+
     token.check().ok()?;
     Some((token.id.clone(), ListedToken { token: Some(token), revoked }))
 }
@@ -196,7 +218,7 @@ fn listed_token(body: TokenBody, cluster: Option<ClusterId>) -> Option<(AccessId
 #[serde(deny_unknown_fields)]
 #[expect(
     dead_code,
-    reason = "it only describes a body: every fault in one is listed, which serde cannot"
+    reason = "only used for OpenAPI, because serde cannot report more than one error"
 )]
 struct WantedToken {
     /// A human-readable name.
@@ -223,24 +245,33 @@ struct WantedToken {
     ttl: Option<String>,
 }
 
-fn wanted(body: &[u8]) -> Result<(String, Grants, Option<Ttl>), Problem> {
+fn parse_token_request(body: &[u8]) -> Result<(String, Grants, Option<Ttl>), Problem> {
     let mut fields = JsonFields::of_body(body)?;
     let name = fields.take("name", None, "a string", |value| value.as_str().map(str::to_owned));
+
     let expected = "a list of at most 32 strings";
-    let mut prefixes = |name| fields.take(name, Some(Vec::new()), expected, texts);
-    let [read, write] = [prefixes("read"), prefixes("write")];
+    let mut prefixes = |name| fields.take(name, Some(Vec::new()), expected, parse_prefixes);
+    let read = prefixes("read");
+    let write = prefixes("write");
+
     let mut flag = |name| fields.take(name, Some(false), "true or false", |value| value.as_bool());
-    let [metrics, admin] = [flag("metrics"), flag("admin")];
+    let metrics = flag("metrics");
+    let admin = flag("admin");
+
     let ttl = fields.parameter("ttl", &TTL);
-    let grants =
-        (|| Some(Grants { admin: admin?, metrics: metrics?, read: read?, write: write? }))();
-    fields.finish(name.zip(grants).map(|(name, grants)| (name, grants, ttl)))
+    let build = || {
+        let grants = Grants { admin: admin?, metrics: metrics?, read: read?, write: write? };
+        Some((name?, grants, ttl))
+    };
+    fields.finish(build())
 }
 
-fn texts(value: Value) -> Option<Vec<String>> {
+fn parse_prefixes(value: Value) -> Option<Vec<String>> {
     let Value::Array(list) = value else { return None };
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    (list.len() <= ACCESS_PREFIXES_MAX).then(|| list.iter().map(text).collect())?
+    if list.len() > ACCESS_PREFIXES_MAX {
+        return None;
+    }
+    list.iter().map(|value| value.as_str().map(str::to_owned)).collect()
 }
 
 #[cfg(test)]
@@ -248,18 +279,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_faults_of_a_wanted_token_are_listed() {
-        let faults = |body: &str| {
-            let problem = wanted(body.as_bytes()).unwrap_err();
+    fn all_invalid_fields_of_token_request_are_listed() {
+        let invalid_fields = |body: &str| {
+            let problem = parse_token_request(body.as_bytes()).unwrap_err();
             let body: Value = serde_json::from_slice(&problem.body("r")).unwrap();
             let listed = body["parameters"].as_array().unwrap();
             listed.iter().map(|p| p["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
         };
-        assert_eq!(faults("{}"), ["name"]);
+
+        assert_eq!(invalid_fields("{}"), ["name"]);
         let bad = r#"{"name":1,"read":"a","write":[1],"metrics":"x","admin":null,"ttl":"9","x":1}"#;
-        assert_eq!(faults(bad), ["name", "read", "write", "metrics", "admin", "ttl", "x"]);
+        assert_eq!(invalid_fields(bad), ["name", "read", "write", "metrics", "admin", "ttl", "x"]);
+
         let (name, grants, ttl) =
-            wanted(br#"{"name":"shop","write":["orders/"],"ttl":"30d"}"#).unwrap();
+            parse_token_request(br#"{"name":"shop","write":["orders/"],"ttl":"30d"}"#).unwrap();
         assert_eq!((name.as_str(), ttl.is_some()), ("shop", true));
         assert_eq!(grants, Grants { write: vec!["orders/".into()], ..Grants::default() });
     }

@@ -1,9 +1,9 @@
-//! `/traces`: the steps of the last requests with `trace=true`.
+//! `/traces`: step-by-step traces of recent requests that were sent with `trace=true`.
 //!
 //! Invariants:
-//! - A node keeps at most [`TRACES_MAX`] traces, whatever ids its clients send.
+//! - A node keeps at most [`TRACES_MAX`] traces, no matter what request IDs its clients send.
 //! - A client sees only traces of keys that it may read.
-//! - Clients choose the ids. So a trace replaces only one of the same client.
+//! - Because clients choose the IDs, a trace can only replace another one from the same client.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use super::request::key::{key_of_path, percent_decoded};
 use super::request::parameter::{FLAG, PREFIX};
 use super::request::query::{NoParameters, parameters};
 use super::request::sender::TokenHolder;
-use super::request::shares::{Requester, RequesterName};
+use super::request::shares::{Requester, RequesterId};
 use super::response::A3_STRICT;
 use super::{Api, ApiState};
 use crate::rest::traces::{TraceBody, TraceStepBody, TracesBody};
@@ -40,7 +40,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 }
 
 parameters! {
-    /// The one parameter of a key's request that the middleware reads.
+    /// Lets the middleware check for `trace` before the handler parses the whole query.
     TraceParameter {
         trace: bool = FLAG, TRACE_HELP;
     }
@@ -50,7 +50,7 @@ parameters! {
     }
 }
 
-/// The last requests of this node that asked for a trace, the newest first.
+/// This node's most recent traces, newest first.
 pub(super) struct RecentTraces {
     node: Arc<Node>,
     requests: Mutex<VecDeque<Arc<TracedRequest>>>,
@@ -59,7 +59,7 @@ pub(super) struct RecentTraces {
 #[derive(Debug)]
 struct TracedRequest {
     id: String,
-    sender: RequesterName,
+    sender: RequesterId,
     node: NodeNum,
     method: Method,
     key: Key,
@@ -72,35 +72,33 @@ impl RecentTraces {
         Arc::new(Self { node, requests: Mutex::default() })
     }
 
-    /// Starts the trace of a request that asks for one.
+    /// Starts tracing a request if it has `trace=true`.
     pub(super) fn begin(&self, request: &Request, id: &HeaderValue) -> Option<Arc<Recorder>> {
-        // Most queries end here without being parsed. A name may be percent-encoded.
-        let query = request.uri().query().filter(|q| q.contains("trace") || q.contains('%'))?;
-        let method = request.method().clone();
-        // Other methods do nothing with a key, and OPTIONS needs no access token.
-        let uses_key = matches!(
-            method,
-            Method::GET | Method::HEAD | Method::PUT | Method::PATCH | Method::DELETE
-        );
-        let key = key_of_path(request.uri().path()).ok().filter(|_| uses_key)?;
-        TraceParameter::read(Some(query)).0.trace.filter(|is_on| *is_on)?;
-        let (id, node) = (id.to_str().ok()?.to_owned(), self.node.identity().node);
+        if !wants_trace(request) {
+            return None;
+        }
+        let key = key_of_path(request.uri().path()).ok()?;
+        let id = id.to_str().ok()?.to_owned();
+
+        let node = self.node.identity().node;
         let recorder = Recorder::new(node);
-        let (started_ms, recording) = (self.node.wall_ms(), recorder.recording());
-        let sender = Requester::of(request.extensions()).name();
-        let mut requests = self.requests.lock();
-        requests.retain(|older| older.id != id || older.sender != sender);
-        requests.truncate(TRACES_MAX - 1);
-        requests.push_front(Arc::new(TracedRequest {
+        self.insert(TracedRequest {
             id,
-            sender,
+            sender: Requester::of(request.extensions()).name(),
             node,
-            method,
+            method: request.method().clone(),
             key,
-            started_ms,
-            recording,
-        }));
+            started_ms: self.node.wall_ms(),
+            recording: recorder.recording(),
+        });
         Some(recorder)
+    }
+
+    fn insert(&self, request: TracedRequest) {
+        let mut requests = self.requests.lock();
+        requests.retain(|older| older.id != request.id || older.sender != request.sender);
+        requests.truncate(TRACES_MAX - 1);
+        requests.push_front(Arc::new(request));
     }
 
     fn matching(&self, matches: impl Fn(&TracedRequest) -> bool) -> Vec<Arc<TracedRequest>> {
@@ -108,11 +106,26 @@ impl RecentTraces {
     }
 }
 
+fn wants_trace(request: &Request) -> bool {
+    // Skip parsing for most queries. Any `%` might be hiding an encoded `trace` parameter.
+    let Some(query) = request.uri().query() else { return false };
+    if !query.contains("trace") && !query.contains('%') {
+        return false;
+    }
+
+    // Other methods do not operate on a key, and OPTIONS does not even require an access token.
+    let uses_key = matches!(
+        *request.method(),
+        Method::GET | Method::HEAD | Method::PUT | Method::PATCH | Method::DELETE
+    );
+    uses_key && TraceParameter::read(Some(query)).0.trace == Some(true)
+}
+
 /// Records the response to a traced request, before its problem is rendered.
 pub(super) fn record_response(recorder: &Recorder, response: &Response) {
     let problem = response.extensions().get::<Problem>().map(|problem| problem.code().about().name);
-    let is_weak = response.headers().get(&A3_STRICT).is_some_and(|strict| strict == "false");
-    let detail = match problem.or(is_weak.then_some("not strict")) {
+    let is_sloppy = response.headers().get(&A3_STRICT).is_some_and(|strict| strict == "false");
+    let detail = match problem.or(is_sloppy.then_some("not strict")) {
         Some(remark) => format!("sent to the client: {remark}"),
         None => "sent to the client".to_owned(),
     };
@@ -128,6 +141,7 @@ pub(super) fn record_response(recorder: &Recorder, response: &Response) {
 async fn list(State(api): Api, uri: Uri) -> Result<Json<TracesBody>, Problem> {
     let (params, query) = TracesParameters::read(uri.query());
     query.finish()?;
+
     let prefix = params.prefix.unwrap_or_default();
     let requests = api.traces.matching(|request| request.key.as_bytes().starts_with(&prefix));
     Ok(Json(TracesBody { traces: requests.iter().map(|request| request.document()).collect() }))
@@ -150,21 +164,27 @@ async fn trace(
     let id = percent_decoded(id.as_bytes()).unwrap_or_default();
     let holder = TokenHolder::of(&request.extensions);
     let sender = Requester::of(&request.extensions).name();
-    let check = |key| holder.as_ref().map_or(Ok(()), |holder| holder.check(key, false));
-    let named = api.traces.matching(|traced| *traced.id.as_bytes() == *id);
-    // The client's own trace comes first, and then the newest that it may read.
-    let traced = named.iter().min_by_key(|one| (one.sender != sender, check(&one.key).is_err()));
+    let check_access = |key| holder.as_ref().map_or(Ok(()), |holder| holder.check(key, false));
+
+    // Several clients may have used this ID. Prefer the client's own trace, and otherwise the newest
+    // one that it may read.
+    let candidates = api.traces.matching(|traced| *traced.id.as_bytes() == *id);
+    let traced = candidates
+        .iter()
+        .min_by_key(|traced| (traced.sender != sender, check_access(&traced.key).is_err()));
     let traced = traced.ok_or_else(|| Problem::of(Code::NoSuchTrace))?;
-    check(&traced.key)?;
+
+    check_access(&traced.key)?;
     Ok(Json(traced.document()))
 }
 
 impl TracedRequest {
     fn document(&self) -> TraceBody {
         let RecordedSteps { steps, dropped, status, is_complete } = self.recording.read();
-        let named = steps.iter().flat_map(|step| [Some(step.node), step.peer]).flatten();
-        let others: BTreeSet<NodeNum> = named.filter(|node| *node != self.node).collect();
+        let participants = steps.iter().flat_map(|step| [Some(step.node), step.peer]).flatten();
+        let others: BTreeSet<NodeNum> = participants.filter(|node| *node != self.node).collect();
         let (key, key_base64) = key_texts(self.key.as_bytes());
+
         TraceBody {
             id: self.id.clone(),
             node: self.node.into(),
@@ -182,6 +202,12 @@ impl TracedRequest {
 }
 
 fn step_document(TraceStep { at_us, node, kind, peer, label, detail }: TraceStep) -> TraceStepBody {
-    let (node, kind, peer) = (node.into(), kind.as_str().to_owned(), peer.map(Into::into));
-    TraceStepBody { at_us, node, kind, peer, label, detail }
+    TraceStepBody {
+        at_us,
+        node: node.into(),
+        kind: kind.as_str().to_owned(),
+        peer: peer.map(Into::into),
+        label,
+        detail,
+    }
 }

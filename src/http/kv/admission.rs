@@ -13,41 +13,41 @@ use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 use a3_types::{Key, Level, PrefixRules};
 use tokio::time::{Instant, timeout};
 
-use crate::http::options::{Options, USUAL_VALUE_BYTES_MAX};
+use crate::http::options::{DEFAULT_VALUE_BYTES_MAX, Options};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::parameter::TIMEOUT_MAX;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
-/// The bytes of the shortest operation of a batch.
+/// The size of the shortest possible batch operation.
 const OPERATION_BYTES_MIN: usize = r#"{"op":"get","key":"k"},"#.len();
 /// How long a large write or response waits for its permit, unless the request has a timeout.
-pub(super) const LARGE_WAIT: Duration = Duration::from_secs(30);
+pub(super) const LARGE_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(in crate::http) struct AdmissionControl {
     operations: Arc<SharedLimit>,
-    batched: Arc<SharedLimit>,
+    batch_operations: Arc<SharedLimit>,
     write_bytes: Arc<SharedLimit>,
     request_timeout: Duration,
     value_bytes_max: usize,
     value_limits: PrefixRules<usize>,
 }
 
-/// The permit of an operation, which lasts until this is dropped.
+/// Permission to run one operation. Dropping it frees the capacity.
 pub(super) struct Permit {
     pub(super) deadline: Instant,
     _operations: Option<Share>,
-    /// The share of a large write, and how long the disks may need for it.
+    /// For a large write, its share of `write_bytes` and how long it may hold that share.
     bytes: Option<(Share, Duration)>,
 }
 
 impl Permit {
-    /// Runs a write. One that takes longer than the disks need waits for a member, so the next
-    /// large write may begin.
+    /// Runs a write. If a large write takes longer than the disks should need, it must be waiting
+    /// for an unresponsive member, so it releases its share and lets the next one start.
     pub(super) async fn run<T>(mut self, write: impl Future<Output = T>) -> T {
         let mut write = pin!(write);
-        if let Some((_share, time)) = self.bytes.take()
-            && let Ok(result) = Box::pin(timeout(time, &mut write)).await
+        if let Some((_share, hold_time)) = self.bytes.take()
+            && let Ok(result) = Box::pin(timeout(hold_time, &mut write)).await
         {
             return result;
         }
@@ -59,7 +59,7 @@ impl AdmissionControl {
     pub(in crate::http) fn new(options: &Options) -> Self {
         Self {
             operations: SharedLimit::new(options.memory.operations),
-            batched: SharedLimit::new(options.memory.operations),
+            batch_operations: SharedLimit::new(options.memory.operations),
             write_bytes: SharedLimit::new(options.memory.writing_bytes),
             request_timeout: options.request_timeout,
             value_bytes_max: options.value_bytes_max,
@@ -67,83 +67,104 @@ impl AdmissionControl {
         }
     }
 
-    /// Returns the default timeout. It grows with the largest value that the key may have.
-    pub(super) fn timeout(&self, key: Option<&Key>) -> Duration {
+    /// Returns the default timeout, which grows with the largest value allowed for the key.
+    pub(super) fn default_timeout(&self, key: Option<&Key>) -> Duration {
         let bytes = key.and_then(|key| self.value_limits.of(key)).unwrap_or(self.value_bytes_max);
-        self.request_timeout + transfer_time(bytes.saturating_sub(USUAL_VALUE_BYTES_MAX))
+        self.request_timeout + transfer_time(bytes.saturating_sub(DEFAULT_VALUE_BYTES_MAX))
     }
 
-    /// Waits for the permit of a read. `timeout` is that of the request, and includes the wait.
-    pub(super) async fn read(
+    /// Waits for a read permit. If the request has its own `timeout`, the wait counts against it.
+    pub(super) async fn admit_read(
         &self,
         client: &Requester,
         key: &Key,
         timeout: Option<Duration>,
     ) -> Result<Permit, Problem> {
-        self.small(client, timeout, self.timeout(Some(key))).await
+        self.admit_small(client, timeout, self.default_timeout(Some(key))).await
     }
 
-    /// Waits for the permit of a write of this many bytes.
-    pub(super) async fn write(
+    /// Waits for a write permit. Small writes are limited by their number, and large writes by their
+    /// total size.
+    pub(super) async fn admit_write(
         &self,
         client: &Requester,
-        (key, bytes, level): (&Key, usize, Level),
+        key: &Key,
+        bytes: usize,
+        level: Level,
         timeout: Option<Duration>,
     ) -> Result<Permit, Problem> {
         if bytes <= SMALL_VALUE_BYTES_MAX {
-            return self.small(client, timeout, self.default_for(self.timeout(Some(key)))).await;
+            let default_timeout = self.extend_for_backlog(self.default_timeout(Some(key)));
+            return self.admit_small(client, timeout, default_timeout).await;
         }
-        let until = Instant::now() + timeout.unwrap_or(LARGE_WAIT);
-        let share = self.write_bytes.take(client, bytes, until).await.ok_or_else(no_permit)?;
-        let default = self.default_for(self.timeout(Some(key)));
-        let deadline = timeout.map_or_else(|| Instant::now() + default, |_| until);
-        // At this level, one silent member keeps every write waiting.
-        let time = if level == Level::All { default / 4 } else { default };
-        Ok(Permit { deadline, _operations: None, bytes: Some((share, time)) })
+
+        let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
+        let share = self.write_bytes.take(client, bytes, deadline).await.ok_or_else(no_permit)?;
+        let default_timeout = self.extend_for_backlog(self.default_timeout(Some(key)));
+        if timeout.is_none() {
+            deadline = Instant::now() + default_timeout;
+        }
+
+        // At level `all`, one unresponsive member stalls every write, so release the share sooner.
+        let hold_time = if level == Level::All { default_timeout / 4 } else { default_timeout };
+        Ok(Permit { deadline, _operations: None, bytes: Some((share, hold_time)) })
     }
 
-    /// Waits for the permit of a batch with a body of this many bytes.
-    pub(super) async fn batch(
+    /// Waits for a permit to run a batch whose body is `bytes` long.
+    pub(super) async fn admit_batch(
         &self,
         client: &Requester,
         bytes: usize,
         timeout: Option<Duration>,
-        usual: Duration,
+        default_timeout: Duration,
     ) -> Result<Permit, Problem> {
-        let until = Instant::now() + timeout.unwrap_or(LARGE_WAIT);
-        let mut large = None;
+        let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
+        let mut large_write = None;
         if bytes > SMALL_VALUE_BYTES_MAX {
-            let share = self.write_bytes.take(client, bytes, until).await.ok_or_else(no_permit)?;
-            large = Some((share, self.default_for(self.timeout(None))));
+            let share =
+                self.write_bytes.take(client, bytes, deadline).await.ok_or_else(no_permit)?;
+            large_write = Some((share, self.extend_for_backlog(self.default_timeout(None))));
         }
-        // Estimated, because a parsed batch needs more memory while it waits.
-        let at_once = (bytes / OPERATION_BYTES_MIN).clamp(1, KEYS_AT_ONCE);
-        let share = self.batched.take(client, at_once, until).await.ok_or_else(no_permit)?;
-        let deadline = timeout.map_or_else(|| Instant::now() + self.default_for(usual), |_| until);
-        Ok(Permit { deadline, _operations: Some(share), bytes: large })
+
+        // Estimate the number of operations, because a parsed batch would tie up more memory while
+        // it waits.
+        let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, KEYS_AT_ONCE);
+        let share = self
+            .batch_operations
+            .take(client, concurrency, deadline)
+            .await
+            .ok_or_else(no_permit)?;
+        if timeout.is_none() {
+            deadline = Instant::now() + self.extend_for_backlog(default_timeout);
+        }
+        Ok(Permit { deadline, _operations: Some(share), bytes: large_write })
     }
 
-    /// A write may wait at the disks for all large writes that run.
-    fn default_for(&self, usual: Duration) -> Duration {
-        (usual + transfer_time(self.write_bytes.used())).min(TIMEOUT_MAX.max(usual))
+    /// Extends a write's timeout, because the disks may first have to finish all the large writes
+    /// that are in progress.
+    fn extend_for_backlog(&self, timeout: Duration) -> Duration {
+        (timeout + transfer_time(self.write_bytes.used())).min(TIMEOUT_MAX.max(timeout))
     }
 
-    async fn small(
+    async fn admit_small(
         &self,
         client: &Requester,
         timeout: Option<Duration>,
-        default: Duration,
+        default_timeout: Duration,
     ) -> Result<Permit, Problem> {
-        let until = Instant::now() + timeout.unwrap_or(default);
+        let mut deadline = Instant::now() + timeout.unwrap_or(default_timeout);
         if let Some(share) = self.operations.try_take(client, 1) {
-            return Ok(Permit { deadline: until, _operations: Some(share), bytes: None });
+            return Ok(Permit { deadline, _operations: Some(share), bytes: None });
         }
-        let share = self.operations.take(client, 1, until).await.ok_or_else(no_permit)?;
-        let deadline = timeout.map_or_else(|| Instant::now() + default, |_| until);
+
+        let share = self.operations.take(client, 1, deadline).await.ok_or_else(no_permit)?;
+        if timeout.is_none() {
+            deadline = Instant::now() + default_timeout;
+        }
         Ok(Permit { deadline, _operations: Some(share), bytes: None })
     }
 }
 
 pub(super) fn no_permit() -> Problem {
-    Problem::new(Code::Overloaded, "the request has waited too long for its turn; try again later")
+    Problem::new(Code::Overloaded, "the request waited too long in the queue; try again later")
 }

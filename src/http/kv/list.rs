@@ -1,4 +1,4 @@
-//! `/kv`: the keys in order, either one page or all of them as a stream of lines.
+//! `/kv`: lists keys in order, either one page at a time or as a stream of lines.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,22 +17,20 @@ use utoipa::openapi::{KnownFormat, ObjectBuilder, SchemaFormat, Type};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::list_documents::{lines_of, write_line};
+use super::list_documents::{write_line, write_page_lines};
 use super::list_pages::PageReader;
 use super::list_stream::{PageTimeouts, PageWriter, stream_pages};
 use crate::http::problem::Problem;
 use crate::http::request::accept::prefers;
 use crate::http::request::cursor::{self, CursorKind};
-use crate::http::request::parameter::{FLAG, PREFIX, ParameterKind, TIMEOUT, custom, text};
+use crate::http::request::parameter::{FLAG, PREFIX, ParameterKind, TIMEOUT, custom_format, text};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::json;
 use crate::http::{Api, ApiState};
 use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, PageBody};
 
-/// Default number of keys on a page.
-const ITEMS: usize = 100;
-/// Lines with one JSON value each.
+const DEFAULT_PAGE_SIZE: usize = 100;
 const NDJSON: &str = "application/x-ndjson";
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
@@ -61,10 +59,10 @@ const AFTER: ParameterKind<Key> = ParameterKind::new(
 pub(in crate::http) const CURSOR: ParameterKind<Bytes> = ParameterKind::new(
     "the `next` of a previous page",
     |text| {
-        cursor::decoded(CursorKind::Listing, text)
+        cursor::decode(CursorKind::Listing, text)
             .filter(|position| position.len() <= KEY_BYTES_MAX + 1)
     },
-    || custom("cursor", "^[A-Za-z0-9_-]{6,1500}$"),
+    || custom_format("cursor", "^[A-Za-z0-9_-]{6,1500}$"),
 );
 
 const LIMIT: ParameterKind<usize> = ParameterKind::new(
@@ -111,14 +109,16 @@ async fn list(
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let streams = prefers(&headers, NDJSON, "application/json");
-    let (request, timeout) = list_request(&uri, streams)?;
+    let is_stream = prefers(&headers, NDJSON, "application/json");
+    let (request, timeout) = list_request(&uri, is_stream)?;
     let timeout = timeout.unwrap_or(api.request_timeout);
-    if streams {
+
+    if is_stream {
         let writer = ListingWriter(ListingEndBody { strict: true, ..ListingEndBody::default() });
         let timeouts = PageTimeouts { page: timeout, retry: Duration::ZERO };
         return stream_pages(&api, &client, request, timeouts, NDJSON, writer).await;
     }
+
     let reader = PageReader { api, client, request, timeout };
     let (page, memory) = reader.read(timeout).await?;
     let response = page_response(&reader.request, &page, memory.bytes);
@@ -128,6 +128,7 @@ async fn list(
 fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Response {
     let cursor = page.next.as_ref().map(|position| encoded(position));
     let link = cursor.as_ref().and_then(|cursor| link(request, cursor));
+
     let headers = [(CONTENT_TYPE, "application/json"), (VARY, "accept")];
     let mut response = (headers, json(&PageBody::of(page, cursor), bytes)).into_response();
     if let Some(link) = link {
@@ -136,8 +137,8 @@ fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Respons
     response
 }
 
-/// Parses the query. Returns the request and the timeout of a page.
-fn list_request(uri: &Uri, streams: bool) -> Result<(ListRequest, Option<Duration>), Problem> {
+/// Parses the query into a request and a per-page timeout.
+fn list_request(uri: &Uri, is_stream: bool) -> Result<(ListRequest, Option<Duration>), Problem> {
     let (params, mut query) = ListParameters::read(uri.query());
     if params.after.is_some() && params.cursor.is_some() {
         query.fault(
@@ -145,15 +146,20 @@ fn list_request(uri: &Uri, streams: bool) -> Result<(ListRequest, Option<Duratio
             "must not be combined with after; the cursor already says where to continue",
         );
     }
-    if streams && params.limit.is_some() {
+    if is_stream && params.limit.is_some() {
         query.fault("limit", "must not be set for a stream, which lists all keys");
     }
     query.finish()?;
+
     let request = ListRequest {
         prefix: params.prefix.unwrap_or_default(),
         delimiter: params.delimiter.unwrap_or_default(),
         from: params.after.as_ref().map(behind).or(params.cursor).unwrap_or_default(),
-        limit: if streams { LISTING_ITEMS_MAX } else { params.limit.unwrap_or(ITEMS) },
+        limit: if is_stream {
+            LISTING_ITEMS_MAX
+        } else {
+            params.limit.unwrap_or(DEFAULT_PAGE_SIZE)
+        },
         values: params.values.unwrap_or_default(),
         partial: params.partial.unwrap_or_default(),
     };
@@ -161,23 +167,26 @@ fn list_request(uri: &Uri, streams: bool) -> Result<(ListRequest, Option<Duratio
 }
 
 pub(in crate::http) fn encoded(position: &[u8]) -> String {
-    cursor::encoded(CursorKind::Listing, position)
+    cursor::encode(CursorKind::Listing, position)
 }
 
-/// Returns the address of the next page.
+/// Returns a `Link` header that points to the next page.
 fn link(request: &ListRequest, cursor: &str) -> Option<HeaderValue> {
-    let text = |name: &str, bytes: &Bytes| match bytes.is_empty() {
-        true => String::new(),
-        false => format!("{name}={}&", percent_encode(bytes, NON_ALPHANUMERIC)),
-    };
-    let flag =
-        |name: &str, is_set: bool| if is_set { format!("{name}=true&") } else { String::new() };
     let ListRequest { prefix, delimiter, from: _, limit, values, partial } = request;
-    let [prefix, delimiter] = [text("prefix", prefix), text("delimiter", delimiter)];
-    let [values, partial] = [flag("values", *values), flag("partial", *partial)];
-    format!("</kv?{prefix}{delimiter}{values}{partial}limit={limit}&cursor={cursor}>; rel=\"next\"")
-        .parse()
-        .ok()
+
+    let mut query = String::new();
+    for (name, bytes) in [("prefix", prefix), ("delimiter", delimiter)] {
+        if !bytes.is_empty() {
+            query.push_str(&format!("{name}={}&", percent_encode(bytes, NON_ALPHANUMERIC)));
+        }
+    }
+    for (name, is_set) in [("values", *values), ("partial", *partial)] {
+        if is_set {
+            query.push_str(&format!("{name}=true&"));
+        }
+    }
+
+    format!("</kv?{query}limit={limit}&cursor={cursor}>; rel=\"next\"").parse().ok()
 }
 
 /// Writes the keys of a listing, and counts them for its last line.
@@ -186,7 +195,7 @@ struct ListingWriter(ListingEndBody);
 impl PageWriter for ListingWriter {
     fn write_page(&mut self, page: &KeyPage, lines: &mut Vec<u8>) -> Result<(), Problem> {
         self.0.add(page);
-        lines_of(page, lines);
+        write_page_lines(page, lines);
         Ok(())
     }
 
@@ -199,8 +208,8 @@ impl PageWriter for ListingWriter {
 mod tests {
     use super::*;
 
-    fn parsed(query: &str, streams: bool) -> Result<ListRequest, Vec<String>> {
-        match list_request(&format!("/kv?{query}").parse().unwrap(), streams) {
+    fn parse(query: &str, is_stream: bool) -> Result<ListRequest, Vec<String>> {
+        match list_request(&format!("/kv?{query}").parse().unwrap(), is_stream) {
             Ok((request, _)) => Ok(request),
             Err(problem) => {
                 let body: serde_json::Value = serde_json::from_slice(&problem.body("r")).unwrap();
@@ -212,27 +221,28 @@ mod tests {
 
     #[test]
     fn all_invalid_parameters_are_listed() {
-        let bad =
-            parsed("prefix=%zz&after=&limit=1001&delimiter=&cursor=nope&values=1&more", false)
-                .unwrap_err();
+        let bad = parse("prefix=%zz&after=&limit=1001&delimiter=&cursor=nope&values=1&more", false)
+            .unwrap_err();
         assert_eq!(bad, ["prefix", "more", "after", "cursor", "limit", "delimiter", "values"]);
+
         for limit in ["0", "-1", "01", "1e2", "1001", ""] {
-            assert_eq!(parsed(&format!("limit={limit}"), false).unwrap_err(), ["limit"], "{limit}");
+            assert_eq!(parse(&format!("limit={limit}"), false).unwrap_err(), ["limit"], "{limit}");
         }
-        assert_eq!(parsed("limit=5", true).unwrap_err(), ["limit"]);
+
+        assert_eq!(parse("limit=5", true).unwrap_err(), ["limit"]);
         let both = format!("after=a&cursor={}", encoded(b"b"));
-        assert_eq!(parsed(&both, false).unwrap_err(), ["cursor"]);
+        assert_eq!(parse(&both, false).unwrap_err(), ["cursor"]);
+
         let long = "x".repeat(KEY_BYTES_MAX + 1);
-        let bad =
-            parsed(&format!("prefix={long}&after={long}&delimiter={}", "x".repeat(65)), false)
-                .unwrap_err();
+        let bad = parse(&format!("prefix={long}&after={long}&delimiter={}", "x".repeat(65)), false)
+            .unwrap_err();
         assert_eq!(bad, ["prefix", "after", "delimiter"]);
     }
 
     #[test]
     fn valid_query_is_decoded_to_bytes() {
         let request =
-            parsed("prefix=a%2F%ff&after=a%2Fb&limit=7&delimiter=%2F&values&partial=true", false)
+            parse("prefix=a%2F%ff&after=a%2Fb&limit=7&delimiter=%2F&values&partial=true", false)
                 .unwrap();
         let expected = ListRequest {
             prefix: Bytes::from_static(b"a/\xff"),
@@ -243,15 +253,16 @@ mod tests {
             partial: true,
         };
         assert_eq!(request, expected);
+
         let link = link(&request, "abc").unwrap();
         assert_eq!(
             link,
             "</kv?prefix=a%2F%FF&delimiter=%2F&values=true&partial=true&limit=7&cursor=abc>; rel=\"next\""
         );
-        let plain = parsed("", false).unwrap();
-        assert_eq!(
-            (plain.limit, plain.from.is_empty(), parsed("", true).unwrap().limit),
-            (100, true, 1000)
-        );
+
+        let plain = parse("", false).unwrap();
+        assert_eq!(plain.limit, 100);
+        assert!(plain.from.is_empty());
+        assert_eq!(parse("", true).unwrap().limit, 1000);
     }
 }

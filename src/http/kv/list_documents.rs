@@ -21,6 +21,8 @@ impl<'a> From<&'a ListedKey> for ItemBody<'a> {
         let outline = item.outline.as_ref();
         let value = outline.and_then(|outline| outline.value.as_ref());
         let text = value.and_then(|value| text::json_text(value));
+        let binary = if text.is_none() { value } else { None };
+
         Self {
             key,
             key_base64,
@@ -35,9 +37,7 @@ impl<'a> From<&'a ListedKey> for ItemBody<'a> {
             }),
             expires_at_ms: outline.and_then(|outline| outline.expires_at_ms),
             value: text.map(Cow::Borrowed),
-            value_base64: value
-                .filter(|_| text.is_none())
-                .map(|value| BASE64_STANDARD.encode(value)),
+            value_base64: binary.map(|value| BASE64_STANDARD.encode(value)),
             damaged: outline.is_none(),
         }
     }
@@ -72,8 +72,8 @@ impl ListingEndBody {
         self.items += (page.items.len() + page.common_prefixes.len()) as u64;
         self.strict &= page.strict;
         for slot in names_of(page.missing) {
-            if let Err(at) = self.unreachable_slots.binary_search(&slot) {
-                self.unreachable_slots.insert(at, slot);
+            if let Err(index) = self.unreachable_slots.binary_search(&slot) {
+                self.unreachable_slots.insert(index, slot);
             }
         }
     }
@@ -87,19 +87,20 @@ pub(super) fn problem_of(failure: ListingFailure) -> Problem {
         _ if slots.is_empty() => return no_permit(),
         _ => Code::Unavailable,
     };
+
     let slots = names_of(slots);
     let detail = match slots.len() {
         0 => format!("{kind}: no key was listed before the timeout"),
         Slot::COUNT => format!("{kind}: no slot has a majority"),
-        many => format!(
-            "{kind}: {many} of 256 slots have no majority; GET /kv?partial=true lists the others"
+        count => format!(
+            "{kind}: {count} of 256 slots have no majority; GET /kv?partial=true lists the others"
         ),
     };
     Problem::new(code, detail).with_slots(slots, failed)
 }
 
-/// Adds the lines of a page, in the order of their bytes.
-pub(super) fn lines_of(page: &KeyPage, lines: &mut Vec<u8>) {
+/// Appends a line for each key and common prefix on the page, merged in bytewise order.
+pub(super) fn write_page_lines(page: &KeyPage, lines: &mut Vec<u8>) {
     let mut prefixes = page.common_prefixes.iter().peekable();
     for item in &page.items {
         while let Some(prefix) = prefixes.next_if(|prefix| prefix[..] < *item.key.as_bytes()) {
@@ -107,12 +108,15 @@ pub(super) fn lines_of(page: &KeyPage, lines: &mut Vec<u8>) {
         }
         write_line(&ItemBody::from(item), lines);
     }
-    prefixes.for_each(|prefix| write_line(&CommonPrefixBody::from(prefix), lines));
+
+    for prefix in prefixes {
+        write_line(&CommonPrefixBody::from(prefix), lines);
+    }
 }
 
-/// Adds a document as a line.
+/// Appends `body` as one line of JSON.
 pub(in crate::http) fn write_line(body: &impl Serialize, lines: &mut Vec<u8>) {
-    // Strings, numbers and flags under string keys: serializing them to memory cannot fail.
+    // Serializing to memory cannot fail, because all map keys are strings.
     let _ = serde_json::to_writer(&mut *lines, body);
     lines.push(b'\n');
 }
@@ -146,13 +150,15 @@ mod tests {
             covered: true,
             missing: SlotSet::NONE,
         };
-        let (mut lines, mut end) =
-            (Vec::new(), ListingEndBody { strict: true, ..ListingEndBody::default() });
-        lines_of(&page, &mut lines);
+        let mut lines = Vec::new();
+        let mut end = ListingEndBody { strict: true, ..ListingEndBody::default() };
+
+        write_page_lines(&page, &mut lines);
         end.add(&page);
         write_line(&ListingEndLine { end }, &mut lines);
+
         let rest = r#""version":"0000000000050000-1-0","bytes":1,"content_type":"text/plain","expires_at_ms":9"#;
-        let wanted = [
+        let expected = [
             format!(r#"{{"key":"a",{rest},"value":"x"}}"#),
             r#"{"prefix":"a/"}"#.to_owned(),
             format!(
@@ -163,6 +169,6 @@ mod tests {
             r#"{"prefix":"z/"}"#.to_owned(),
             r#"{"end":{"items":5,"strict":true,"unreachable_slots":[]}}"#.to_owned(),
         ];
-        assert_eq!(String::from_utf8(lines).unwrap().lines().collect::<Vec<_>>(), wanted);
+        assert_eq!(String::from_utf8(lines).unwrap().lines().collect::<Vec<_>>(), expected);
     }
 }

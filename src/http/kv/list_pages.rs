@@ -1,4 +1,4 @@
-//! Reads the pages of listings and exports, each with the memory for its response.
+//! Reads the pages of listings and exports, and reserves memory for sending them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,36 +19,51 @@ pub(super) struct PageReader {
     pub(super) api: Arc<ApiState>,
     pub(super) client: Requester,
     pub(super) request: ListRequest,
-    /// The timeout of a page. The page has the keys that are listed by then.
+    /// The timeout for each page. When it expires, the keys found so far are returned.
     pub(super) timeout: Duration,
 }
 
 impl PageReader {
-    /// Returns the page of the request. It waits for memory at most this long.
-    pub(super) async fn read(&self, wait: Duration) -> Result<(KeyPage, ResponseMemory), Problem> {
-        let (node, until) = (&self.api.node, Instant::now() + wait);
+    /// Reads the requested page, waiting at most `memory_timeout` for response memory.
+    pub(super) async fn read(
+        &self,
+        memory_timeout: Duration,
+    ) -> Result<(KeyPage, ResponseMemory), Problem> {
+        let ApiState { node, responses, .. } = &*self.api;
+        let deadline = Instant::now() + memory_timeout;
         let read = || async {
             node.list(self.request.clone(), Instant::now() + self.timeout).await.map_err(problem_of)
         };
-        let bytes_of = |page: &KeyPage| {
-            let prefixes = page.common_prefixes.iter().map(|prefix| document_bytes(prefix));
-            page.items.iter().map(|item| self.bytes_of(item)).chain(prefixes).sum()
-        };
-        let (mut page, memory) =
-            self.api.responses.fit(&self.client, (read().await?, read), bytes_of, until).await?;
+
+        let page = read().await?;
+        let (mut page, memory) = responses
+            .reserve_or_reread(&self.client, page, read, |page| self.page_bytes(page), deadline)
+            .await?;
+
+        // Now that there is memory for them, fetch the values that the listing left out.
         if self.request.values {
-            let deadline = until.max(Instant::now() + self.timeout + transfer_time(memory.bytes));
-            let completed = Box::pin(node.complete_page(&mut page, deadline)).await;
-            completed.map_err(|why| failure::problem_of(FailedOperation::Read, why))?;
+            let deadline =
+                deadline.max(Instant::now() + self.timeout + transfer_time(memory.bytes));
+            let result = Box::pin(node.complete_page(&mut page, deadline)).await;
+            result.map_err(|error| failure::problem_of(FailedOperation::Read, error))?;
         }
         Ok((page, memory))
     }
 
-    fn bytes_of(&self, item: &ListedKey) -> usize {
-        let value = item.outline.as_ref().filter(|_| self.request.values).map_or(0, |info| {
-            let announced = escaped_bytes_max(VALUE_BYTES_CEILING.min(info.bytes as usize));
-            info.value.as_deref().map_or(announced, json_bytes_max)
-        });
-        document_bytes(item.key.as_bytes()) + value
+    /// Estimates the size of a page in JSON, including values that have not been fetched yet.
+    fn page_bytes(&self, page: &KeyPage) -> usize {
+        let prefixes = page.common_prefixes.iter().map(|prefix| document_bytes(prefix));
+        page.items.iter().map(|item| self.item_bytes(item)).chain(prefixes).sum()
+    }
+
+    fn item_bytes(&self, item: &ListedKey) -> usize {
+        let value_bytes = match &item.outline {
+            Some(info) if self.request.values => match &info.value {
+                Some(value) => json_bytes_max(value),
+                None => escaped_bytes_max(VALUE_BYTES_CEILING.min(info.bytes as usize)),
+            },
+            _ => 0,
+        };
+        document_bytes(item.key.as_bytes()) + value_bytes
     }
 }

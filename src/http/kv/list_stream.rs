@@ -1,10 +1,9 @@
-//! All pages of a listing as one stream of lines, for `/kv` and `/export`.
+//! Streams all pages of a listing in a single response, for `/kv` and `/export`.
 //!
 //! Invariants:
-//! - Each page is one call of the node. While a client reads slowly, only the page that is being
-//!   sent is in memory.
-//! - A client can recognize an incomplete stream. The last line confirms the end or contains the
-//!   error. A format without such a line closes the connection before the end of the response.
+//! - Pages are read on demand, so a slow client keeps only one page in memory.
+//! - A client can always detect an incomplete stream, because the last line reports either success
+//!   or an error. If the format has no such line, an error aborts the connection instead.
 
 use std::io;
 use std::sync::Arc;
@@ -19,17 +18,17 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
-use super::admission::LARGE_WAIT;
+use super::admission::LARGE_PERMIT_TIMEOUT;
 use super::list_documents::write_line;
 use super::list_pages::PageReader;
 use crate::http::ApiState;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::shares::{Requester, Share};
 use crate::http::response::budget::ResponseMemory;
-use crate::http::server::middleware::RequestName;
+use crate::http::server::middleware::RequestIdCell;
 use crate::rest::records::ErrorLine;
 
-/// Maximum number of concurrent streams. More requests get a 503.
+/// Maximum number of concurrent streams. Any more are rejected with 503.
 pub(in crate::http) const STREAMS_MAX: usize = 64;
 /// The pause between two attempts to read a page.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,12 +39,12 @@ pub(in crate::http) trait PageWriter: Send + Sync + 'static {
     /// If the format cannot represent the page. The stream then ends.
     fn write_page(&mut self, page: &KeyPage, lines: &mut Vec<u8>) -> Result<(), Problem>;
 
-    /// Whether the stream ends now, although there are more pages.
+    /// Whether to stop here even though there are more pages.
     fn is_full(&self) -> bool {
         false
     }
 
-    /// Adds the line that confirms the end.
+    /// Appends the line that marks the stream as complete.
     fn write_end(&self, lines: &mut Vec<u8>);
 
     /// Adds the line that contains the error.
@@ -60,7 +59,7 @@ pub(in crate::http) trait PageWriter: Send + Sync + 'static {
 
 /// How long a stream waits for its pages.
 pub(in crate::http) struct PageTimeouts {
-    /// The timeout of a page. The page has the keys that are listed by then.
+    /// The timeout for each page. When it expires, the keys found so far are returned.
     pub(in crate::http) page: Duration,
     /// How long a failed page is retried after the response has begun.
     pub(in crate::http) retry: Duration,
@@ -68,10 +67,10 @@ pub(in crate::http) struct PageTimeouts {
 
 struct RemainingPages<W> {
     reader: PageReader,
-    retry: Duration,
+    retry_timeout: Duration,
     writer: W,
-    /// The id of the request, for a problem in the last line.
-    name: RequestName,
+    /// Included in the last line if the stream fails.
+    request_id: RequestIdCell,
     _permit: Share,
 }
 
@@ -85,28 +84,46 @@ pub(in crate::http) async fn stream_pages(
     content_type: &'static str,
     writer: impl PageWriter,
 ) -> Result<Response, Problem> {
-    let permit = api.listings.try_take(client, 1);
-    let permit = permit.ok_or_else(|| {
-        Problem::new(Code::Overloaded, "too many exports and listing streams are open")
-    })?;
-    let (name, PageTimeouts { page: timeout, retry }) = (RequestName::default(), timeouts);
-    let reader = PageReader { api: Arc::clone(api), client: client.clone(), request, timeout };
-    let first = reader.read(LARGE_WAIT).await?;
-    let pages = RemainingPages { reader, retry, writer, name: name.clone(), _permit: permit };
-    let parts = stream::unfold(Some((pages, Some(first))), |state| async {
-        let (mut pages, page) = state?;
-        let (mut lines, mut memory) = Default::default();
-        let has_more = pages.next(page, &mut lines, &mut memory).await;
-        let rest = matches!(has_more, Ok(true)).then_some((pages, None));
-        Some((has_more.map(|_| memory.attach(lines.into())), rest))
+    let Some(permit) = api.listings.try_take(client, 1) else {
+        return Err(Problem::new(
+            Code::Overloaded,
+            "too many exports and listing streams are open",
+        ));
+    };
+    let reader = PageReader {
+        api: Arc::clone(api),
+        client: client.clone(),
+        request,
+        timeout: timeouts.page,
+    };
+    let first_page = reader.read(LARGE_PERMIT_TIMEOUT).await?;
+
+    let request_id = RequestIdCell::default();
+    let pages = RemainingPages {
+        reader,
+        retry_timeout: timeouts.retry,
+        writer,
+        request_id: request_id.clone(),
+        _permit: permit,
+    };
+    let chunks = stream::unfold(Some((pages, Some(first_page))), |state| async {
+        let (mut pages, first_page) = state?;
+        let mut lines = Vec::new();
+        let mut memory = ResponseMemory::default();
+        let has_more = pages.next(first_page, &mut lines, &mut memory).await;
+
+        let next_state = matches!(has_more, Ok(true)).then_some((pages, None));
+        Some((has_more.map(|_| memory.attach(lines.into())), next_state))
     });
-    // The compression layer keeps a part until it gets the next one, which may need the same
-    // memory.
-    let parts = parts.flat_map(|part| stream::iter([part, Ok(Bytes::new())]));
+
+    // The compression layer holds on to a chunk until it receives the next one, which may be waiting
+    // for the same memory. An empty chunk in between makes it let go.
+    let chunks = chunks.flat_map(|chunk| stream::iter([chunk, Ok(Bytes::new())]));
+
     let headers = [(CONTENT_TYPE, content_type), (VARY, "accept")];
     // Fused, because the compression layer polls once more after the end.
-    let mut response = (headers, Body::from_stream(parts.fuse())).into_response();
-    response.extensions_mut().insert(name);
+    let mut response = (headers, Body::from_stream(chunks.fuse())).into_response();
+    response.extensions_mut().insert(request_id);
     Ok(response)
 }
 
@@ -120,37 +137,35 @@ pub(in crate::http) fn check_running(node: &Node) -> Result<(), Problem> {
 }
 
 impl<W: PageWriter> RemainingPages<W> {
-    /// Adds the lines of the next page with any keys. Returns whether there are more pages.
+    /// Appends the next nonempty page to `lines`. Returns whether more pages follow.
     async fn next(
         &mut self,
-        first: Option<(KeyPage, ResponseMemory)>,
+        mut first_page: Option<(KeyPage, ResponseMemory)>,
         lines: &mut Vec<u8>,
         memory: &mut ResponseMemory,
     ) -> io::Result<bool> {
-        let mut read = first.map(Ok);
         loop {
-            let page = match read.take() {
-                Some(page) => page,
+            let page = match first_page.take() {
+                Some(page) => Ok(page),
                 None => self.read_with_retries().await,
             };
-            let written = page.and_then(|(page, taken)| {
-                lines.reserve(taken.bytes);
-                *memory = taken;
+            let next_position = page.and_then(|(page, page_memory)| {
+                lines.reserve(page_memory.bytes);
+                *memory = page_memory;
                 self.writer.write_page(&page, lines)?;
-                Ok(page.next.filter(|_| !self.writer.is_full()))
+                Ok(page.next)
             });
-            match written {
-                Err(problem) => {
-                    return self
-                        .writer
-                        .write_failure(&problem, self.name.get(), lines)
-                        .map(|()| false);
-                }
-                Ok(None) => {
+
+            match next_position {
+                Ok(Some(position)) if !self.writer.is_full() => self.reader.request.from = position,
+                Ok(_) => {
                     self.writer.write_end(lines);
                     return Ok(false);
                 }
-                Ok(Some(position)) => self.reader.request.from = position,
+                Err(problem) => {
+                    self.writer.write_failure(&problem, self.request_id.get(), lines)?;
+                    return Ok(false);
+                }
             }
             if !lines.is_empty() {
                 return Ok(true);
@@ -159,14 +174,16 @@ impl<W: PageWriter> RemainingPages<W> {
     }
 
     async fn read_with_retries(&self) -> Result<(KeyPage, ResponseMemory), Problem> {
-        let (node, deadline) = (&self.reader.api.node, Instant::now() + self.retry);
+        let node = &self.reader.api.node;
+        let deadline = Instant::now() + self.retry_timeout;
+
         loop {
             check_running(node)?;
-            match self.reader.read(LARGE_WAIT).await {
+            match self.reader.read(LARGE_PERMIT_TIMEOUT).await {
                 Err(_) if Instant::now() < deadline && !node.is_stopping() => {
                     sleep(RETRY_INTERVAL).await
                 }
-                read => return read,
+                result => return result,
             }
         }
     }

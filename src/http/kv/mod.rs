@@ -1,7 +1,7 @@
 //! `/kv/{key}`: PUT, GET, HEAD, PATCH, DELETE.
 //!
-//! The key's register decides a write with a condition or an `Idempotency-Key`, and one that
-//! builds on the current value ([`Write::Conditional`]). Any other write goes directly to the
+//! A write goes through the key's Paxos register ([`Write::Conditional`]) if it has a condition or
+//! an `Idempotency-Key`, or if it depends on the current value. All other writes go directly to the
 //! replicas ([`Write::Plain`]).
 
 pub(super) mod admission;
@@ -56,17 +56,20 @@ use super::traces::TRACE_HELP;
 use super::{Api, ApiState, response};
 use crate::http::request::shares::Requester;
 use crate::rest::records::{ReceiptBody, RecordBody};
-use admission::LARGE_WAIT;
+use admission::LARGE_PERMIT_TIMEOUT;
 use recording::RecordedOperation;
 use watch::WatchPermit;
 
-/// Maximum number of concurrent long polls. More requests get a 503.
+/// Maximum number of concurrent long polls. Any more are rejected with 503.
 pub(super) const LONG_POLLS_MAX: usize = 512;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
-    // For the router, the empty key is a separate path. The handlers reject it.
-    let empty = routing::get(get).put(put).patch(patch::patch).delete(delete);
-    OpenApiRouter::new().routes(routes!(get, head, put, patch::patch, delete)).route("/kv/", empty)
+    // The wildcard does not match an empty key. Route it anyway, so that the handlers can reject it
+    // with a helpful error.
+    let empty_key = routing::get(get).put(put).patch(patch::patch).delete(delete);
+    OpenApiRouter::new()
+        .routes(routes!(get, head, put, patch::patch, delete))
+        .route("/kv/", empty_key)
 }
 
 const TIMEOUT_HELP: &str = "The timeout for the operation, from 50ms to 60s. The default is the node's REQUEST_TIMEOUT, which is extended for large values.";
@@ -99,9 +102,9 @@ parameters! {
     }
 }
 
-/// A read ignores parameters that resemble none of these. The last ones belong to other requests,
-/// so their client has probably forgotten the method, or the path.
-const OUR_PARAMETERS: &[&str] = &[
+/// A read ignores unknown parameters unless they resemble one of these. The names from `ttl` onward
+/// are not valid for a read, so a client that sends them has probably used the wrong method or path.
+const RESERVED_PARAMETERS: &[&str] = &[
     "consistency",
     "timeout",
     "view",
@@ -141,8 +144,9 @@ const VIEW: ParameterKind<()> =
 pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
     let (params, mut query) = GetParameters::read(parts.uri.query());
-    query.ignore_unlike(OUR_PARAMETERS);
+    query.ignore_unknown_unless_similar_to(RESERVED_PARAMETERS);
     query.finish()?;
+
     read_value(&api, &parts, params).await
 }
 
@@ -154,48 +158,38 @@ async fn read_value(
     let key = key_of_path(parts.uri.path())?;
     let mut conditions = ReadConditions::of(&parts.headers)?;
     conditions.translate_dates(|second| api.node.timestamp_at(second));
-    let (level, record_view) = (params.consistency.unwrap_or_default(), params.view.is_some());
     let client = Requester::of(&parts.extensions);
-    let is_head = parts.method == Method::HEAD;
-    let purpose = match record_view {
-        true => ReadPurpose::Copies,
-        false if is_head || parts.headers.contains_key(RANGE) => ReadPurpose::Part,
-        false => ReadPurpose::Value,
-    };
-    let get = |deadline| Get { key: key.clone(), level, deadline, purpose };
-    let until =
-        Instant::now() + params.wait.unwrap_or_default() + params.timeout.unwrap_or(LARGE_WAIT);
-    let read = || read_with_permit(api, &client, get(until), params.timeout);
+    let level = params.consistency.unwrap_or_default();
+    let form = ReadForm::of(parts, &params);
+
+    // Read the key, either right away or once it has changed.
+    let wait = params.wait.unwrap_or_default();
+    let deadline = Instant::now() + wait + params.timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
+    let get = || Get { key: key.clone(), level, deadline, purpose: form.purpose() };
+    let read = || read_with_permit(api, &client, get(), params.timeout);
     let found = match params.wait {
         None => read().await?,
-        Some(wait) => {
-            let permit = api.long_polls.try_take(&client, 1);
-            let permit = permit
-                .ok_or_else(|| Problem::new(Code::Overloaded, "too many long polls are open"))?;
-            let (_permit, now) = (WatchPermit::new("long_poll", permit), Instant::now());
-            let timeout = params.timeout.unwrap_or(api.admission.timeout(Some(&key)));
-            let is_change = |found: &ReadResult| conditions.is_change(found);
-            let recorded = RecordedOperation::read(api, &get(now));
-            // Boxed, so that the futures of other reads need no memory for it.
-            let changed = api.node.get_new(get(now + timeout), timeout, is_change, now + wait);
-            let found = Box::pin(changed).await;
-            recorded.end_read(found.as_ref());
-            found.map_err(|failure| problem_of(FailedOperation::Read, failure))?
-        }
+        Some(wait) => long_poll(api, &client, get(), &conditions, wait, params.timeout).await?,
     };
-    let bytes_of = |found: &ReadResult| match (record_view, is_head) {
-        (true, _) => document_bytes(found.value()),
-        (false, true) => 0,
-        (false, false) => found.value().len(),
-    };
-    let (found, mut memory) = api.responses.fit(&client, (found, read), bytes_of, until).await?;
+
+    // Reserve memory for the response before building it. If that means waiting, the key is read
+    // again afterward.
+    let response_bytes = |found: &ReadResult| form.response_bytes(found);
+    let (found, mut memory) =
+        api.responses.reserve_or_reread(&client, found, read, response_bytes, deadline).await?;
+    let record_view = form == ReadForm::Record;
     let mut response =
-        response::found(&key, &found, &conditions, record_view, api.node.present_ms());
-    let is_ranged = purpose == ReadPurpose::Part && !is_head && response.status() == StatusCode::OK;
-    if let Some(record) = found.record.as_ref().filter(|_| is_ranged) {
-        response = response::ranged(response, record, &parts.headers);
-        memory = api.responses.exact(&client, response.body().size_hint().lower() as usize);
+        response::for_read(&key, &found, &conditions, record_view, api.node.present_ms());
+
+    // A range only needs memory for the part that is sent.
+    if form == ReadForm::Range
+        && response.status() == StatusCode::OK
+        && let Some(record) = &found.record
+    {
+        response = response::apply_range(response, record, &parts.headers);
+        memory = api.responses.force_reserve(&client, response.body().size_hint().lower() as usize);
     }
+
     response = memory.attach_to(response).await;
     if params.wait.is_some() {
         response.extensions_mut().insert(LongPolled);
@@ -203,7 +197,76 @@ async fn read_value(
     Ok(response)
 }
 
-/// Reads a key for a request that does not return its value.
+/// What a GET or HEAD request wants in its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReadForm {
+    Value,
+    /// The part of the value that the `Range` header selects.
+    Range,
+    HeadersOnly,
+    /// A JSON document that also describes each replica's copy (`view=record`).
+    Record,
+}
+
+impl ReadForm {
+    fn of(parts: &Parts, params: &GetParameters) -> Self {
+        if params.view.is_some() {
+            Self::Record
+        } else if parts.method == Method::HEAD {
+            Self::HeadersOnly
+        } else if parts.headers.contains_key(RANGE) {
+            Self::Range
+        } else {
+            Self::Value
+        }
+    }
+
+    fn purpose(self) -> ReadPurpose {
+        match self {
+            Self::Value => ReadPurpose::Value,
+            Self::Range | Self::HeadersOnly => ReadPurpose::Part,
+            Self::Record => ReadPurpose::Copies,
+        }
+    }
+
+    /// Estimates how much memory the response will need.
+    fn response_bytes(self, found: &ReadResult) -> usize {
+        match self {
+            Self::Value | Self::Range => found.value().len(),
+            Self::HeadersOnly => 0,
+            Self::Record => document_bytes(found.value()),
+        }
+    }
+}
+
+/// Waits up to `wait` for the key to differ from what the client already has, and returns the last
+/// read. Each read is limited by `timeout` rather than by `get.deadline`.
+async fn long_poll(
+    api: &ApiState,
+    client: &Requester,
+    get: Get,
+    conditions: &ReadConditions,
+    wait: Duration,
+    timeout: Option<Duration>,
+) -> Result<ReadResult, Problem> {
+    let Some(share) = api.long_polls.try_take(client, 1) else {
+        return Err(Problem::new(Code::Overloaded, "too many long polls are open"));
+    };
+    let _permit = WatchPermit::new("long_poll", share);
+
+    let now = Instant::now();
+    let timeout = timeout.unwrap_or(api.admission.default_timeout(Some(&get.key)));
+    let get = Get { deadline: now + timeout, ..get };
+    let is_change = |found: &ReadResult| conditions.is_change(found);
+
+    let recording = RecordedOperation::read(api, &get);
+    // Boxed to keep the futures of ordinary reads small.
+    let found = Box::pin(api.node.get_new(get, timeout, is_change, now + wait)).await;
+    recording.end_read(found.as_ref());
+    found.map_err(|failure| problem_of(FailedOperation::Read, failure))
+}
+
+/// Reads a key for a handler's own use, without reserving memory for a response.
 async fn look_up(
     api: &ApiState,
     client: &Requester,
@@ -211,34 +274,36 @@ async fn look_up(
     level: Level,
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
-    let deadline = Instant::now() + timeout.unwrap_or(LARGE_WAIT);
+    let deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
     let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Part };
     Box::pin(read_with_permit(api, client, get, timeout)).await
 }
 
-/// Reads a key within the timeout of its permit. If replicas have no memory for the value, the read
-/// gives up its permit, and has time until the deadline of `get`.
+/// Acquires a permit and reads the key before the permit's deadline. If the replicas are short of
+/// memory for the value, the read releases its permit and may wait until `get.deadline` instead.
 async fn read_with_permit(
     api: &ApiState,
     client: &Requester,
     get: Get,
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
-    let (permit, until) = (api.admission.read(client, &get.key, timeout).await?, get.deadline);
+    let permit = api.admission.admit_read(client, &get.key, timeout).await?;
+    let extended_deadline = get.deadline;
     let get = Get { deadline: permit.deadline, ..get };
     let begin_wait = || {
         drop(permit);
-        until
+        extended_deadline
     };
-    let recorded = RecordedOperation::read(api, &get);
+
+    let recording = RecordedOperation::read(api, &get);
     let found = api.node.get_waiting(get, begin_wait).await;
-    recorded.end_read(found.as_ref());
+    recording.end_read(found.as_ref());
     found.map_err(|failure| problem_of(FailedOperation::Read, failure))
 }
 
-/// Gives a false condition the current value if there is memory for it, and takes it away
-/// otherwise.
-async fn represent(
+/// Prepares a failed condition for `Prefer: return=representation`. Afterward, `failure` contains
+/// the current value only if memory could be reserved for sending it.
+async fn include_current_value(
     api: &ApiState,
     client: &Requester,
     key: &Key,
@@ -246,18 +311,22 @@ async fn represent(
 ) -> ResponseMemory {
     let mut memory = ResponseMemory::default();
     let Some(current) = &mut failure.failed_condition else { return memory };
+
+    // A proposer on another node omits large values from its reply, so fetch the value separately.
     if let (None, Some(version)) = (&current.record, current.version) {
-        // A proposer sends no large value to another node.
-        let found =
-            look_up(api, client, key, Level::Quorum, Some(api.admission.timeout(Some(key)))).await;
-        let was_left_out = |record: &Record| {
+        let timeout = api.admission.default_timeout(Some(key));
+        let found = look_up(api, client, key, Level::Quorum, Some(timeout)).await;
+        let was_omitted = |record: &Record| {
             record.version == version && record.content_bytes() > SMALL_VALUE_BYTES_MAX
         };
-        current.record = found.ok().and_then(|found| found.record).filter(was_left_out);
+        current.record = found.ok().and_then(|found| found.record).filter(was_omitted);
     }
-    current
-        .record
-        .take_if(|record| !api.responses.try_grow(client, &mut memory, record.content_bytes()));
+
+    if let Some(record) = &current.record
+        && !api.responses.try_grow(client, &mut memory, record.content_bytes())
+    {
+        current.record = None;
+    }
     memory
 }
 
@@ -315,20 +384,24 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
     let (parts, body) = request.into_parts();
     let key = key_of_path(parts.uri.path())?;
     let conditions = WriteConditions::of(&parts.headers)?;
+
     let (params, mut query) = PutParameters::read(parts.uri.query());
     if !conditions.is_empty() || params.ttl == Some(PutTtl::Keep) {
+        // The write needs the register, so reject the levels that the register does not support.
         query.take("consistency", &REGISTER_LEVEL);
     }
     query.finish()?;
+
     let content_type = stored_content_type(&parts)?;
     let buffered = api.bodies.read_value(&Requester::of(&parts.extensions), &key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
+
     let (edit, has_ttl) = put_edit(buffered.bytes.clone(), content_type, params.ttl);
     let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl };
     write.respond(&api, &parts, params.consistency, params.timeout).await
 }
 
-/// Returns the edit of a PUT, and whether it names the time to live of a new value.
+/// Returns the edit that a PUT makes, and whether the request overrides the default TTL.
 fn put_edit(bytes: Bytes, content_type: Option<ContentType>, ttl: Option<PutTtl>) -> (Edit, bool) {
     let edit = match ttl.unwrap_or(PutTtl::New(None)) {
         PutTtl::New(ttl) => Edit::Write(NewContent::Value { bytes, content_type, ttl }),
@@ -354,20 +427,23 @@ pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response
     let (parts, _) = request.into_parts();
     let key = key_of_path(parts.uri.path())?;
     let conditions = WriteConditions::of(&parts.headers)?;
+
     let (params, mut query) = DeleteParameters::read(parts.uri.query());
     if !conditions.is_empty() {
+        // The write needs the register, so reject the levels that the register does not support.
         query.take("consistency", &REGISTER_LEVEL);
     }
     query.finish()?;
+
     let edit = Edit::Write(NewContent::Tombstone);
     let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl: false };
     write.respond(&api, &parts, params.consistency, params.timeout).await
 }
 
 async fn execute_write(api: &ApiState, write: Write) -> Result<Receipt, Failure> {
-    let recorded = RecordedOperation::write(api, &write);
+    let recording = RecordedOperation::write(api, &write);
     let result = api.node.write(write).await;
-    recorded.end_write(result.as_ref());
+    recording.end_write(result.as_ref());
     result
 }
 
@@ -377,12 +453,12 @@ struct WriteRequest<'a> {
     conditions: WriteConditions<'a>,
     method: &'a Method,
     edit: Edit,
-    /// Whether the request names a time to live, or `none`.
+    /// Whether the request specifies a TTL (even `none`), which overrides DEFAULT_TTL.
     has_ttl: bool,
 }
 
 impl WriteRequest<'_> {
-    /// Waits for the permit of the write, and runs it.
+    /// Waits for a permit, runs the write and builds the response.
     async fn respond(
         self,
         api: &ApiState,
@@ -390,13 +466,18 @@ impl WriteRequest<'_> {
         level: Option<Level>,
         timeout: Option<Duration>,
     ) -> Result<Response, Problem> {
-        let (key, kind, level) =
-            (self.key.clone(), WriteKind::of(&self.edit), level.unwrap_or_default());
+        let key = self.key.clone();
+        let kind = WriteKind::of(&self.edit);
+        let level = level.unwrap_or_default();
         let client = Requester::of(&parts.extensions);
-        let permit = api.admission.write(&client, (&key, self.edit.size(), level), timeout).await?;
+
+        let permit =
+            api.admission.admit_write(&client, &key, self.edit.size(), level, timeout).await?;
         let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
+
         let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
-        // A conditional write that has begun may finish, because a retry can then use its result.
+        // Only a plain write stops at the client's deadline. A conditional write is allowed to
+        // finish, because a retry can reuse its result.
         if let Write::Plain(put) = &mut write {
             put.deadline = deadline;
         }
@@ -409,16 +490,19 @@ impl WriteRequest<'_> {
             }
             Err(failure) if kind.lacks_value(&failure) => Err(response::no_value(&key, None)),
             Err(mut failure) if prefers_representation(&parts.headers) => {
-                let memory = Box::pin(represent(api, &client, &key, &mut failure)).await;
-                let refusal = response::refusal(&parts.headers, failure, api.node.present_ms());
-                Ok(memory.attach_to(refusal).await)
+                let memory =
+                    Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
+                let response =
+                    response::for_failed_write(&parts.headers, failure, api.node.present_ms());
+                Ok(memory.attach_to(response).await)
             }
-            Err(failure) => Ok(response::refusal(&parts.headers, failure, api.node.present_ms())),
+            Err(failure) => {
+                Ok(response::for_failed_write(&parts.headers, failure, api.node.present_ms()))
+            }
         }
     }
 
-    /// Returns a write for the key's register if the request requires it. Otherwise it is a write
-    /// for the replicas.
+    /// Applies the default TTL, and decides whether the write has to go through the key's register.
     fn into_write(
         self,
         default_ttls: &PrefixRules<Option<Ttl>>,
@@ -426,9 +510,12 @@ impl WriteRequest<'_> {
         deadline: Instant,
     ) -> Write {
         let Self { key, conditions, method, edit, has_ttl } = self;
-        // Without the rule, so that a repeat is the same request at a node with other rules.
+
+        // Fingerprint the request before applying the default TTL, so that a retry is recognized
+        // even by a node with different DEFAULT_TTL rules.
         let idempotency = conditions.idempotency(method, &edit);
-        let default_ttl = default_ttls.of(&key).flatten().filter(|_| !has_ttl);
+        let default_ttl = if has_ttl { None } else { default_ttls.of(&key).flatten() };
+
         match edit.or_ttl(default_ttl) {
             Edit::Write(content) if conditions.is_empty() => {
                 Write::Plain(Put { key, content, level, deadline })
@@ -441,7 +528,7 @@ impl WriteRequest<'_> {
     }
 }
 
-/// The kind of a write. It decides the form of the response.
+/// What a write does, which determines the status and message of its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteKind {
     Put,
@@ -479,7 +566,7 @@ impl WriteKind {
     /// Whether a touch has failed because the key has no value.
     fn lacks_value(self, failure: &Failure) -> bool {
         self == Self::Touch
-            && failure.failed_condition.as_ref().is_some_and(|f| f.version.is_none())
+            && failure.failed_condition.as_ref().is_some_and(|current| current.version.is_none())
     }
 }
 
@@ -493,14 +580,16 @@ fn stored_content_type(parts: &Parts) -> Result<Option<ContentType>, Problem> {
         ));
     }
     check_unencoded(headers)?;
-    let mut given = headers.get_all(CONTENT_TYPE).iter();
-    let Some(value) = given.next() else { return Ok(None) };
-    if given.next().is_some() {
+
+    let mut values = headers.get_all(CONTENT_TYPE).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    if values.next().is_some() {
         return Err(Problem::new(
             Code::BadRequest,
-            "the header Content-Type is given more than once",
+            "the Content-Type header appears more than once",
         ));
     }
+
     let content_type = VALUE_TYPE.read(value.as_bytes());
     content_type.map_err(|reason| Problem::new(Code::BadRequest, format!("Content-Type: {reason}")))
 }

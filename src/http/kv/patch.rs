@@ -1,4 +1,4 @@
-//! `PATCH /kv/{key}`: an addition, a merge patch, or a new expiry time.
+//! `PATCH /kv/{key}`: increments a counter, merges JSON, or changes the TTL.
 
 use std::time::Duration;
 
@@ -68,14 +68,18 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
     let key = key_of_path(parts.uri.path())?;
     let conditions = WriteConditions::of(&parts.headers)?;
     let (params, mut query) = PatchParameters::read(parts.uri.query());
+
     let client = Requester::of(&parts.extensions);
     let buffered = api.bodies.read_value(&client, &key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
-    let (has_body, is_patch) = (!buffered.bytes.is_empty(), is_merge_patch(&parts.headers));
-    let addition = addition_of(params.add, params.min, params.max).unwrap_or_else(|(name, why)| {
-        query.fault(name, why);
-        None
-    });
+    let has_body = !buffered.bytes.is_empty();
+    let is_patch = is_merge_patch(&parts.headers);
+
+    let addition =
+        parse_addition(params.add, params.min, params.max).unwrap_or_else(|(name, reason)| {
+            query.fault(name, reason);
+            None
+        });
     if !(query.has("add") || query.has("ttl") || has_body || is_patch) {
         query.fault(
             "ttl",
@@ -85,39 +89,48 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
         );
     }
     query.finish()?;
+
     let ttl = params.ttl.flatten();
-    let bad = |detail| Err(Problem::new(Code::BadRequest, detail));
+    let bad_request = |detail| Err(Problem::new(Code::BadRequest, detail));
     let edit = match (addition, has_body, is_patch) {
         (Some(addition), false, _) => Edit::Update { update: Update::Add(addition), ttl },
-        (Some(_), true, _) => return bad("a PATCH with add must have no body"),
+        (Some(_), true, _) => {
+            return bad_request("a PATCH with the add parameter must not have a body");
+        }
         (None, false, false) => Edit::Touch { ttl },
         (None, false, true) => {
-            return bad("the patch is empty; to change only the expiry time, send no Content-Type");
+            return bad_request(
+                "the patch is empty; to change only the expiry time, send no Content-Type",
+            );
         }
         (None, true, false) => return Err(Problem::of(Code::UnsupportedPatch)),
         (None, true, true) => {
             check_unencoded(&parts.headers)?;
-            Edit::Update { update: merge_of(buffered.bytes.clone(), &key, &api.bodies)?, ttl }
+            Edit::Update { update: parse_merge(buffered.bytes.clone(), &key, &api.bodies)?, ttl }
         }
     };
+
     let has_ttl = params.ttl.is_some();
     let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl };
     write.respond(&api, &parts, params.consistency, params.timeout).await
 }
 
+/// Combines the `add`, `min` and `max` parameters. Returns `None` if all three are absent.
+///
 /// # Errors
-/// The name of a parameter that does not fit the others, and the reason.
-pub(super) fn addition_of(
+/// If they are inconsistent, returns the name of the offending parameter and the reason.
+pub(super) fn parse_addition(
     amount: Option<i64>,
     min: Option<i64>,
     max: Option<i64>,
 ) -> Result<Option<Addition>, (&'static str, &'static str)> {
     match (amount, min, max) {
         (None, None, None) => Ok(None),
-        (None, ..) => Err(("add", "missing; min and max are the bounds of an addition")),
-        (_, Some(min), Some(max)) if min > max => Err(("min", "must not be above max")),
+        (None, ..) => Err(("add", "missing; min and max can only be used with add")),
+        (_, Some(min), Some(max)) if min > max => Err(("min", "must not be greater than max")),
         (Some(amount), ..) => {
-            let (min, max) = (min.unwrap_or(i64::MIN), max.unwrap_or(i64::MAX));
+            let min = min.unwrap_or(i64::MIN);
+            let max = max.unwrap_or(i64::MAX);
             Ok(Some(Addition { amount, min, max }))
         }
     }
@@ -125,18 +138,20 @@ pub(super) fn addition_of(
 
 /// # Errors
 /// If the patch is too long, is not JSON, or is nested too deeply.
-pub(super) fn merge_of(patch: Bytes, key: &Key, bodies: &BodyBudget) -> Result<Update, Problem> {
+pub(super) fn parse_merge(patch: Bytes, key: &Key, bodies: &BodyBudget) -> Result<Update, Problem> {
     bodies.check_value(key, &patch)?;
     if patch.len() > MERGE_BYTES_MAX {
         let detail = format!("a patch can be at most {MERGE_BYTES_MAX} bytes long");
         return Err(Problem::new(Code::ValueTooLarge, detail));
     }
-    let patch =
-        MergePatch::new(patch).map_err(|e| Problem::new(Code::BadRequest, e.to_string()))?;
+
+    let patch = MergePatch::new(patch)
+        .map_err(|error| Problem::new(Code::BadRequest, error.to_string()))?;
     Ok(Update::Merge { patch, bytes_max: bodies.limit_of(key).min(MERGE_BYTES_MAX) })
 }
 
 fn is_merge_patch(headers: &HeaderMap) -> bool {
-    let essence = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()?.split(';').next());
-    essence.is_some_and(|essence| essence.trim().eq_ignore_ascii_case(MERGE_PATCH))
+    let media_type =
+        headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()?.split(';').next());
+    media_type.is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case(MERGE_PATCH))
 }

@@ -1,4 +1,4 @@
-//! Reports the operations of clients to the timeline, on a node of `a3 dev`.
+//! Records client operations for the timeline on nodes that were started by `a3 dev`.
 
 use a3_node::kv::batch::{BatchOperation, BatchResult, NotExecuted};
 use a3_node::kv::request::{Edit, Failure, Get, NewContent, ReadResult, Receipt, Write};
@@ -12,7 +12,8 @@ use crate::http::ApiState;
 use crate::http::problem::Code;
 use crate::http::response::failure::{FailedOperation, problem_of};
 
-/// An operation whose request was recorded. On any other node, it does nothing.
+/// An operation whose request has been recorded and whose response is still to come. Outside of
+/// `a3 dev`, all of its methods do nothing.
 pub(super) struct RecordedOperation<'a> {
     request: Option<(&'a Recorder, Key, Moment)>,
     kind: Option<WriteKind>,
@@ -48,11 +49,15 @@ impl<'a> RecordedOperation<'a> {
     }
 
     pub(super) fn batch(api: &'a ApiState, operations: &[BatchOperation]) -> Vec<Self> {
+        if api.dev.is_none() {
+            return Vec::new();
+        }
+
         let begin = |operation: &BatchOperation| match operation {
             BatchOperation::Get(get) => Self::read(api, get),
             BatchOperation::Write(write) => Self::write(api, write),
         };
-        operations.iter().take_while(|_| api.dev.is_some()).map(begin).collect()
+        operations.iter().map(begin).collect()
     }
 
     fn begin<'r>(
@@ -61,13 +66,14 @@ impl<'a> RecordedOperation<'a> {
         describe: impl FnOnce() -> ClientRequest<'r>,
     ) -> Self {
         let recorder = api.dev.as_ref().and_then(|dev| dev.recorder());
-        let request = recorder.map(|to| (to, key.clone(), to.request(key, describe())));
+        let request =
+            recorder.map(|recorder| (recorder, key.clone(), recorder.request(key, describe())));
         Self { request, kind: None }
     }
 
     pub(super) fn end_read(self, result: Result<&ReadResult, &Failure>) {
         self.end(|| {
-            result.map_or_else(failed, |found| ClientResponse {
+            result.map_or_else(failure_response, |found| ClientResponse {
                 status: if found.live { 200 } else { 404 },
                 version: found.record.as_ref().map(|record| record.version),
                 value: found.live.then(|| Excerpt::of(found.value())),
@@ -87,8 +93,8 @@ impl<'a> RecordedOperation<'a> {
                 strict: Some(receipt.strict),
                 ..ClientResponse::default()
             },
-            Err(failure) if kind.lacks_value(failure) => refused(Code::NoSuchKey),
-            Err(failure) => failed(failure),
+            Err(failure) if kind.lacks_value(failure) => problem_response(Code::NoSuchKey),
+            Err(failure) => failure_response(failure),
         });
     }
 
@@ -97,8 +103,8 @@ impl<'a> RecordedOperation<'a> {
             Ok(BatchResult::Found(found)) => self.end_read(Ok(found)),
             Ok(BatchResult::Wrote(receipt)) => self.end_write(Ok(receipt)),
             Err(NotExecuted::Failed(failure)) => self.end_write(Err(failure)),
-            Err(NotExecuted::Late) => self.end(|| refused(Code::TimedOut)),
-            Err(NotExecuted::Full) => self.end(|| refused(Code::BatchFull)),
+            Err(NotExecuted::Late) => self.end(|| problem_response(Code::TimedOut)),
+            Err(NotExecuted::Full) => self.end(|| problem_response(Code::BatchFull)),
         }
     }
 
@@ -153,15 +159,15 @@ fn precondition(condition: &Condition) -> Option<Precondition> {
     })
 }
 
-fn failed<'r>(failure: &Failure) -> ClientResponse<'r> {
+fn failure_response<'r>(failure: &Failure) -> ClientResponse<'r> {
     let version = failure.failed_condition.as_ref().and_then(|current| current.version);
     ClientResponse {
         version,
-        ..refused(problem_of(FailedOperation::Write, failure.clone()).code())
+        ..problem_response(problem_of(FailedOperation::Write, failure.clone()).code())
     }
 }
 
-fn refused<'r>(code: Code) -> ClientResponse<'r> {
+fn problem_response<'r>(code: Code) -> ClientResponse<'r> {
     let about = code.about();
     ClientResponse {
         status: about.status.as_u16(),

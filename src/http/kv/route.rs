@@ -1,7 +1,8 @@
-//! Tells a client where its next request for a key saves a hop, if it asks with `A3-Route: true`.
+//! Routing hints. A client that sends `A3-Route: true` learns which node it should contact next
+//! time to save a network hop.
 //!
-//! The response names nodes, and no addresses. A client thus sends its token only to addresses that
-//! its user has chosen, and proxies need no rewriting.
+//! The hints contain node names rather than addresses. That way, a client sends its token only to
+//! addresses that its user has configured, and proxies do not have to rewrite anything.
 
 use a3_node::Node;
 use a3_types::Key;
@@ -15,16 +16,19 @@ static A3_ROUTE: HeaderName = HeaderName::from_static("a3-route");
 static A3_NODE: HeaderName = HeaderName::from_static("a3-node");
 static A3_HOME: HeaderName = HeaderName::from_static("a3-home");
 
-pub(in crate::http) struct RouteQuestion {
+pub(in crate::http) struct RouteHintRequest {
     key: Key,
     is_read: bool,
 }
 
-impl RouteQuestion {
+impl RouteHintRequest {
     pub(in crate::http) fn of(request: &Request) -> Option<Self> {
-        request.headers().get(&A3_ROUTE).filter(|value| *value == "true")?;
+        if request.headers().get(&A3_ROUTE)? != "true" {
+            return None;
+        }
         let key = key_of_path(request.uri().path()).ok()?;
-        // Not OPTIONS, which needs no token.
+
+        // OPTIONS is excluded because it does not require a token.
         match request.method().as_str() {
             "GET" | "HEAD" => Some(Self { key, is_read: true }),
             "PUT" | "PATCH" | "DELETE" => Some(Self { key, is_read: false }),
@@ -32,20 +36,22 @@ impl RouteQuestion {
         }
     }
 
-    /// Adds the headers to a response that the replicas have decided. Others may go to a stranger.
-    pub(in crate::http) fn answer(&self, node: &Node, response: &mut Response) {
+    /// Adds the hint, but only if the request reached the replicas. Any other response may be going
+    /// to an unauthenticated client.
+    pub(in crate::http) fn add_hint(&self, node: &Node, response: &mut Response) {
         if is_decided(response.status())
             && let Some((me, home)) = node.route(&self.key, self.is_read)
         {
             for (name, node) in [(&A3_NODE, me), (&A3_HOME, home)] {
-                let value = HeaderValue::try_from(node.to_string());
-                response.headers_mut().extend(value.map(|value| (name.clone(), value)));
+                if let Ok(value) = HeaderValue::try_from(node.to_string()) {
+                    response.headers_mut().insert(name.clone(), value);
+                }
             }
         }
     }
 }
 
-/// Whether the replicas have decided a response with this status.
+/// Whether this status reports a result from the replicas, as opposed to a rejection or a failure.
 pub(in crate::http) fn is_decided(status: StatusCode) -> bool {
     status.is_success()
         || [StatusCode::NOT_MODIFIED, StatusCode::NOT_FOUND, StatusCode::PRECONDITION_FAILED]

@@ -1,13 +1,13 @@
 //! `/tfstate/{key}`: the `http` backend of Terraform and OpenTofu.
 //!
-//! The state is the key, and its lock is a second key with the JSON of the holder. No operation
-//! covers two keys, so a write has four steps: it reads the version of the state, checks the lock,
-//! writes on the condition of that version, and checks the lock again.
+//! The state is stored under the key itself, and its lock is a second key that describes the holder
+//! in JSON. Because no operation covers two keys, a write takes four steps: read the state's
+//! version, check the lock, write if the version is unchanged, and check the lock again.
 //!
 //! Invariants:
-//! - A run whose lock was broken does not overwrite a state of the next holder. That state would
-//!   have changed the version.
-//! - A write that succeeds has ended before its lock did, so the next holder reads it.
+//! - A run whose lock was broken cannot overwrite the next holder's state, because that holder's
+//!   write has changed the version.
+//! - A successful write finishes before its lock is released, so the next holder sees it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,9 @@ use a3_node::kv::request::{
     ConditionalPut, Failure, FailureKind, Outcome, ReadResult, Receipt, Write,
 };
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Condition, Content, ContentType, Edit, EntityTags, Key, Level, NewContent, Record};
+use a3_types::{
+    Condition, Content, ContentType, Edit, EntityTags, Key, Level, NewContent, Record, Version,
+};
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
@@ -38,14 +40,14 @@ use crate::http::request::parameter::{ParameterKind, text};
 use crate::http::request::query::{Query, parameters};
 use crate::http::request::shares::Requester;
 use crate::http::response::documents::ValueBytes;
-use crate::http::response::failure::{FailedOperation, problem_of, unmet};
+use crate::http::response::failure::{FailedOperation, condition_failed, problem_of};
 use crate::http::{Api, ApiState, response};
 use crate::rest::records::ReceiptBody;
 
 const LOCK_SUFFIX: &[u8] = b".tflock";
-/// The timeout of each step. It is long, as states are large, and their programs wait.
+/// The timeout for each step. It is generous because states can be large and Terraform is patient.
 const STEP_TIMEOUT: Option<Duration> = Some(Duration::from_secs(20));
-/// How often a request starts again after another one has changed the key.
+/// How many attempts a request makes while concurrent requests keep changing the key.
 const ATTEMPTS_MAX: usize = 8;
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
@@ -53,7 +55,7 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 }
 
 parameters! {
-    #[expect(non_snake_case, reason = "the protocol has this name")]
+    #[expect(non_snake_case, reason = "Terraform's protocol spells it this way")]
     StateParameters {
         ID: String = LOCK_ID, "The ID of the lock that the run holds. Without it, the state must not be locked.";
     }
@@ -73,8 +75,11 @@ const LOCK_ID: ParameterKind<String> =
 )]
 async fn get_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
     Query::new(parts.uri.query(), &[]).finish()?;
-    let (consistency, (none, _)) = (Some(Level::Linearizable), GetParameters::read(None));
-    read_value(&api, &parts, GetParameters { consistency, timeout: STEP_TIMEOUT, ..none }).await
+
+    let (mut params, _) = GetParameters::read(None);
+    params.consistency = Some(Level::Linearizable);
+    params.timeout = STEP_TIMEOUT;
+    read_value(&api, &parts, params).await
 }
 
 /// Store Terraform or OpenTofu state
@@ -90,18 +95,20 @@ async fn get_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
 async fn store_state(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let state = TerraformState::of(&api, &parts)?;
+
     check_unencoded(&parts.headers)?;
     let buffered = api.bodies.read_state(&state.client, &state.key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
     check_state(&buffered.bytes)?;
-    state.change(json(buffered.bytes.clone()), "stored").await
+
+    state.write(json_content(buffered.bytes.clone()), "stored").await
 }
 
-/// Rejects a body that no run could read, because it would replace the only copy of the state.
+/// Rejects a body that Terraform could not read back, because it would destroy the existing state.
 fn check_state(body: &[u8]) -> Result<(), Problem> {
     let reason = match serde_json::from_slice::<&RawValue>(body) {
         Ok(state) if state.get().starts_with('{') => return Ok(()),
-        Ok(_) => "the body is another kind of JSON".to_owned(),
+        Ok(_) => "the body is valid JSON, but not an object".to_owned(),
         Err(_) if body.is_empty() => "the body is empty".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -118,49 +125,58 @@ fn check_state(body: &[u8]) -> Result<(), Problem> {
     responses((status = 200, description = "The state was deleted or did not exist.", body = ReceiptBody)),
 )]
 async fn delete_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
-    TerraformState::of(&api, &parts)?.change(NewContent::Tombstone, "deleted").await
+    TerraformState::of(&api, &parts)?.write(NewContent::Tombstone, "deleted").await
 }
 
-/// `LOCK` and `UNLOCK`. The holder may repeat both. Terraform's `force-unlock` sends no body,
-/// whatever ID was typed. It removes the lock that it finds first, and never a later one.
+/// Handles `LOCK` and `UNLOCK`, both of which the holder may safely retry.
+///
+/// Terraform's `force-unlock` sends no body, regardless of the ID that the user typed. In that case,
+/// we remove the first lock that we see, but never one that was acquired after it.
 pub(in crate::http) async fn lock(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let (state, locks) = (TerraformState::of(&api, &parts)?, parts.method == "LOCK");
+    let state = TerraformState::of(&api, &parts)?;
+    let is_lock = parts.method == "LOCK";
     if !state.condition.is_empty() {
-        return Err(Problem::new(Code::BadRequest, "LOCK and UNLOCK accept no conditions"));
+        return Err(Problem::new(Code::BadRequest, "LOCK and UNLOCK do not support conditions"));
     }
+
     let info = api.bodies.read(body).await?.bytes;
     check_digests(&parts.headers, &info).await?;
-    let mut id = id_in(&info).filter(|_| info.len() <= SMALL_VALUE_BYTES_MAX);
-    if id.is_none() && (locks || !info.is_empty()) {
-        let detail = "the body must be a JSON object of at most 64 KiB, with the text ID";
+    let mut id = if info.len() <= SMALL_VALUE_BYTES_MAX { parse_lock_id(&info) } else { None };
+    let is_force_unlock = !is_lock && info.is_empty();
+    if id.is_none() && !is_force_unlock {
+        let detail = "the body must be a JSON object of at most 64 KiB with a string field \"ID\"";
         return Err(Problem::new(Code::BadRequest, detail));
     }
+
     for _ in 0..ATTEMPTS_MAX {
         let lock = state.read(&state.lock_key).await?;
-        id = id.or_else(|| holder(&lock).and_then(id_in));
-        let content = match (holder(&lock), locks) {
-            (Some(holder), _) if id.is_some() && id_in(holder) != id => return Ok(locked(holder)),
+        id = id.or_else(|| holder(&lock).and_then(parse_lock_id));
+        let content = match (holder(&lock), is_lock) {
+            (Some(holder), _) if id.is_some() && parse_lock_id(holder) != id => {
+                return Ok(locked_response(holder));
+            }
             (Some(_), true) | (None, false) => return Ok(StatusCode::OK.into_response()),
             (Some(_), false) => NewContent::Tombstone,
-            (None, true) => json(info.clone()),
+            (None, true) => json_content(info.clone()),
         };
-        if state.replace(&state.lock_key, unchanged(&lock), content).await?.is_some() {
+
+        if state.compare_and_swap(&state.lock_key, live_version(&lock), content).await?.is_some() {
             return Ok(StatusCode::OK.into_response());
         }
     }
     Err(Problem::of(Code::Conflict))
 }
 
-/// The keys of a request.
+/// The state and the lock that a request refers to.
 struct TerraformState<'a> {
     api: &'a ApiState,
     client: Requester,
     key: Key,
     lock_key: Key,
-    /// The parameter `ID`.
+    /// The lock that the client claims to hold, from the `ID` parameter.
     id: Option<String>,
-    /// The condition that the client has for the state.
+    /// The client's own precondition for changing the state.
     condition: Condition,
 }
 
@@ -170,64 +186,79 @@ impl<'a> TerraformState<'a> {
         let lock_key = key::key([key.as_bytes(), LOCK_SUFFIX].concat().into())?;
         let (params, query) = StateParameters::read(parts.uri.query());
         query.finish()?;
+
         let id = params.ID.filter(|id| !id.is_empty());
         let mut condition = WriteConditions::of(&parts.headers)?.condition;
         condition.translate_date(|second| api.node.timestamp_at(second));
         Ok(Self { api, client: Requester::of(&parts.extensions), key, lock_key, id, condition })
     }
 
-    async fn change(
-        &self,
-        content: NewContent,
-        message: &'static str,
-    ) -> Result<Response, Problem> {
+    /// Replaces or deletes the state, provided that the client holds the lock throughout.
+    async fn write(&self, content: NewContent, message: &'static str) -> Result<Response, Problem> {
         for _ in 0..ATTEMPTS_MAX {
-            // The block frees the old state, which may be large.
-            let (condition, is_met, version) = {
+            // Note the state's version. The block drops the state itself, which may be large.
+            let (version, is_met) = {
                 let found = self.read(&self.key).await?;
-                let live = found.record.as_ref().filter(|_| found.live);
-                (unchanged(&found), self.condition.is_met_by(live), live.map(|state| state.version))
+                (live_version(&found), self.condition.is_met_by(live_record(&found)))
             };
+
             match holder(&self.read(&self.lock_key).await?) {
-                Some(holder) if self.id.is_none() => return Ok(locked(holder)),
-                holder if holder.and_then(id_in) != self.id => {
+                Some(holder) if self.id.is_none() => return Ok(locked_response(holder)),
+                holder if holder.and_then(parse_lock_id) != self.id => {
                     return Err(Problem::of(Code::LockLost));
                 }
                 _ => {}
             }
             if !is_met {
-                let mut refusal = unmet(version.as_ref()).into_response();
-                version.inspect(|version| response::insert_version(refusal.headers_mut(), version));
-                return Ok(refusal);
+                let mut response = condition_failed(version.as_ref()).into_response();
+                if let Some(version) = &version {
+                    response::insert_version(response.headers_mut(), version);
+                }
+                return Ok(response);
             }
-            let Some(receipt) = self.replace(&self.key, condition, content.clone()).await? else {
+
+            let Some(receipt) = self.compare_and_swap(&self.key, version, content.clone()).await?
+            else {
                 continue;
             };
-            let applied = |problem: Problem| problem.with_outcome(Outcome::Applied);
-            let lock = self.read(&self.lock_key).await.map_err(applied)?;
-            if holder(&lock).and_then(id_in) != self.id {
-                let detail = "the lock changed during the write, so another run may overwrite it";
-                return Err(applied(Problem::new(Code::LockLost, detail)));
-            }
+
+            // Check the lock again. Even if this fails, the state has already been written.
+            self.check_lock_unchanged()
+                .await
+                .map_err(|problem| problem.with_outcome(Outcome::Applied))?;
             return Ok(response::receipt(StatusCode::OK, &self.key, &receipt, message));
         }
         Err(Problem::of(Code::Conflict))
+    }
+
+    async fn check_lock_unchanged(&self) -> Result<(), Problem> {
+        let lock = self.read(&self.lock_key).await?;
+        if holder(&lock).and_then(parse_lock_id) != self.id {
+            let detail = "the lock changed during the write, so another run may overwrite it";
+            return Err(Problem::new(Code::LockLost, detail));
+        }
+        Ok(())
     }
 
     async fn read(&self, key: &Key) -> Result<ReadResult, Problem> {
         look_up(self.api, &self.client, key, Level::Linearizable, STEP_TIMEOUT).await
     }
 
-    /// Returns `None` if the condition is false.
-    async fn replace(
+    /// Writes `content` if the key still has the `expected` version. Otherwise returns `None`.
+    async fn compare_and_swap(
         &self,
         key: &Key,
-        condition: Condition,
+        expected: Option<Version>,
         content: NewContent,
     ) -> Result<Option<Receipt>, Problem> {
-        let (key, edit) = (key.clone(), Edit::Write(content));
-        let size = (&key, edit.size(), Level::Linearizable);
-        let permit = self.api.admission.write(&self.client, size, STEP_TIMEOUT).await?;
+        let edit = Edit::Write(content);
+        let admission = &self.api.admission;
+        let permit = admission
+            .admit_write(&self.client, key, edit.size(), Level::Linearizable, STEP_TIMEOUT)
+            .await?;
+
+        let key = key.clone();
+        let condition = version_condition(expected);
         let put =
             ConditionalPut { key, condition, edit, idempotency: None, deadline: permit.deadline };
         match Box::pin(permit.run(super::execute_write(self.api, Write::Conditional(put)))).await {
@@ -238,14 +269,22 @@ impl<'a> TerraformState<'a> {
     }
 }
 
-/// Returns the condition that the key is still as this read found it.
-fn unchanged(found: &ReadResult) -> Condition {
-    let live = found.record.as_ref().filter(|_| found.live);
-    let if_match = live.map(|record| EntityTags::Of(vec![record.version]));
+fn live_record(found: &ReadResult) -> Option<&Record> {
+    if found.live { found.record.as_ref() } else { None }
+}
+
+fn live_version(found: &ReadResult) -> Option<Version> {
+    live_record(found).map(|record| record.version)
+}
+
+/// Returns the condition that the key has this version, or no value if the version is `None`.
+fn version_condition(version: Option<Version>) -> Condition {
+    let if_match = version.map(|version| EntityTags::Of(vec![version]));
     let if_none_match = if_match.is_none().then_some(EntityTags::Any);
     Condition { if_match, if_none_match, ..Condition::default() }
 }
 
+/// Returns the JSON that describes the lock's holder, or `None` if the lock is free.
 fn holder(lock: &ReadResult) -> Option<&Bytes> {
     let Some(Record { content: Content::Value { bytes, .. }, .. }) = &lock.record else {
         return None;
@@ -253,7 +292,7 @@ fn holder(lock: &ReadResult) -> Option<&Bytes> {
     Some(bytes)
 }
 
-fn id_in(info: &Bytes) -> Option<String> {
+fn parse_lock_id(info: &Bytes) -> Option<String> {
     #[derive(Deserialize)]
     struct LockInfo {
         #[serde(rename = "ID")]
@@ -262,11 +301,11 @@ fn id_in(info: &Bytes) -> Option<String> {
     serde_json::from_slice(info).ok().map(|LockInfo { id }| id).filter(|id| !id.is_empty())
 }
 
-fn json(bytes: Bytes) -> NewContent {
+fn json_content(bytes: Bytes) -> NewContent {
     NewContent::Value { bytes, content_type: ContentType::new("application/json").ok(), ttl: None }
 }
 
-fn locked(holder: &Bytes) -> Response {
+fn locked_response(holder: &Bytes) -> Response {
     let response = ([(CONTENT_TYPE, "application/json")], holder.clone()).into_response();
     Problem::of(Code::StateLocked).attach_to(response)
 }

@@ -1,14 +1,13 @@
-//! `/watch`: changes of keys as Server-Sent Events.
+//! `/watch`: streams key changes as Server-Sent Events.
 //!
 //! Invariants:
-//! - An event with an `id` has data. Many clients ignore an event without data, and its `id`, too.
-//! - An event's `id` is a cursor after it and all earlier events, and works at any node. Of events
-//!   that arrive together, only the last one has an `id`. A client that reconnects with an older
-//!   `id` receives some changes twice and misses none.
-//! - A stream that may have missed a change ends with an event `gone`. After any other end, the
-//!   client reconnects. So a node that is cut off simply ends its streams.
-//! - The connection's limits disconnect a slow client. Until then, the text of one update waits
-//!   for it.
+//! - Every event with an `id` has data, because many clients would otherwise ignore the `id`.
+//! - An event's `id` is a cursor that covers this event and all earlier ones, and is valid on any
+//!   node. When several events are sent together, only the last one has an `id`. A client that
+//!   reconnects with an older `id` receives some changes twice, but misses none.
+//! - A stream that may have missed a change closes with a `gone` event. If it closes for any other
+//!   reason, the client reconnects, so a node that is cut off can simply close its streams.
+//! - At most one update is buffered for a slow client, until the connection's limits disconnect it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,32 +25,31 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::list_documents::{names_of, write_line};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::cursor::{self, CursorKind};
-use crate::http::request::parameter::{PREFIX, ParameterKind, TIMEOUT, custom};
+use crate::http::request::parameter::{PREFIX, ParameterKind, TIMEOUT, custom_format};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::{Requester, Share};
-use crate::http::response::event_stream::written_events;
-use crate::http::server::middleware::RequestName;
+use crate::http::response::event_stream::raw_event_stream;
+use crate::http::server::middleware::RequestIdCell;
 use crate::http::{Api, ApiState};
 use crate::rest::key_texts;
 use crate::rest::records::KeyChangeBody;
 
-/// Maximum number of concurrent watches. More requests get a 503.
+/// Maximum number of concurrent watches. Any more are rejected with 503.
 pub(in crate::http) const WATCHES_MAX: usize = 10_000;
-/// How long a watch waits for others that start. They all resume at once when a member dies, and a
-/// browser never retries after a 503.
-const ADMISSION_WAIT: Duration = Duration::from_secs(15);
-/// How often a stream without changes sends its cursor. Only by this does a client notice a node
-/// that is paused.
-const HEARTBEAT: Duration = Duration::from_secs(3);
+/// How long a new watch waits while others are catching up. When a member dies, all of its watchers
+/// resume at the same time, and a browser never retries after a 503.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often an idle stream sends its cursor. This is a client's only way to detect a paused node.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a stream checks whether the node is stopping.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client waits before it reconnects.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
@@ -71,8 +69,8 @@ parameters! {
 
 const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
     "the id of an event from a watch",
-    |text| Cursor::from_bytes(&cursor::decoded(CursorKind::Watch, text)?).ok(),
-    || custom("watch-cursor", "^[A-Za-z0-9_-]{20,7000}$"),
+    |text| Cursor::from_bytes(&cursor::decode(CursorKind::Watch, text)?).ok(),
+    || custom_format("watch-cursor", "^[A-Za-z0-9_-]{20,7000}$"),
 );
 
 /// Watch keys
@@ -115,42 +113,61 @@ async fn watch(
 ) -> Result<Response, Problem> {
     let (params, query) = WatchParameters::read(uri.query());
     query.finish()?;
-    let header = headers.get(&LAST_EVENT_ID).filter(|id| !id.is_empty());
-    let header_cursor = header.map(|id| CURSOR.read(id.as_bytes())).transpose();
-    let header_cursor = header_cursor
-        .map_err(|reason| Problem::new(Code::BadRequest, format!("Last-Event-ID: {reason}")))?;
-    let (prefix, cursor) = (params.prefix.unwrap_or_default(), header_cursor.or(params.cursor));
-    let permit = api.watches.try_take(&client, 1);
-    let permit =
-        permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many watches are open"))?;
-    let (name, until) =
-        (format!("{:?}", client.name()), Instant::now() + params.timeout.unwrap_or(ADMISSION_WAIT));
-    let watch = loop {
-        let deadline = Instant::now() + params.timeout.unwrap_or(api.request_timeout);
-        match api.node.watch(&name, prefix.clone(), cursor.as_ref(), deadline).await {
-            Err(WatchError::Busy) if deadline < until => tokio::time::sleep_until(deadline).await,
-            result => break result,
-        }
+    let prefix = params.prefix.unwrap_or_default();
+    let cursor = last_event_id(&headers)?.or(params.cursor);
+
+    let Some(permit) = api.watches.try_take(&client, 1) else {
+        return Err(Problem::new(Code::Overloaded, "too many watches are open"));
     };
-    let (watching, name) = (watch.map_err(problem_of)?, RequestName::default());
-    let events = events_after(WatchStream {
+    let watch = start_watch(&api, &client, prefix, cursor, params.timeout).await?;
+
+    let request_id = RequestIdCell::default();
+    let events = into_stream(WatchStream {
         node: Arc::clone(&api.node),
-        watching,
-        name: name.clone(),
-        drops_cursors: drops_cursors(&headers),
-        starting: true,
-        last_sent: Instant::now(),
+        watch,
+        request_id: request_id.clone(),
+        is_legacy_client: is_legacy_client(&headers),
+        is_first_update: true,
+        last_sent_at: Instant::now(),
         _permit: WatchPermit::new("watch", permit),
     });
-    let mut response = written_events(events);
-    response.extensions_mut().insert(name);
+    let mut response = raw_event_stream(events);
+    response.extensions_mut().insert(request_id);
     Ok(response)
 }
 
-/// Whether a client treats every event with data as a change, as `a3 watch` of version 0.1.0 does.
-/// That client sends none of these headers, and it understands an `id` without data. Node's
-/// `http.get` sends only `Connection`.
-fn drops_cursors(headers: &HeaderMap) -> bool {
+fn last_event_id(headers: &HeaderMap) -> Result<Option<Cursor>, Problem> {
+    let Some(id) = headers.get(&LAST_EVENT_ID).filter(|id| !id.is_empty()) else { return Ok(None) };
+    match CURSOR.read(id.as_bytes()) {
+        Ok(cursor) => Ok(Some(cursor)),
+        Err(reason) => Err(Problem::new(Code::BadRequest, format!("Last-Event-ID: {reason}"))),
+    }
+}
+
+/// Starts a watch, retrying while the node is busy with others that are catching up.
+async fn start_watch(
+    api: &ApiState,
+    client: &Requester,
+    prefix: Bytes,
+    cursor: Option<Cursor>,
+    timeout: Option<Duration>,
+) -> Result<ActiveWatch, Problem> {
+    let client_name = format!("{:?}", client.name());
+    let final_deadline = Instant::now() + timeout.unwrap_or(ADMISSION_TIMEOUT);
+
+    loop {
+        let deadline = Instant::now() + timeout.unwrap_or(api.request_timeout);
+        match api.node.watch(&client_name, prefix.clone(), cursor.as_ref(), deadline).await {
+            Err(WatchError::Busy) if deadline < final_deadline => sleep_until(deadline).await,
+            result => return result.map_err(problem_of),
+        }
+    }
+}
+
+/// Detects version 0.1.0 of `a3 watch`, which treats every event with data as a change but accepts
+/// an `id` without data. It sends none of these headers, whereas even `http.get` in Node.js sends
+/// `Connection`.
+fn is_legacy_client(headers: &HeaderMap) -> bool {
     ![ACCEPT, ACCEPT_ENCODING, CONNECTION, USER_AGENT].iter().any(|name| headers.contains_key(name))
 }
 
@@ -180,57 +197,57 @@ metrics::table! {
 
 /// A permit for a watch or a long poll, counted in the metrics.
 pub(super) struct WatchPermit {
-    count: Gauge,
+    gauge: Gauge,
     _permit: Share,
 }
 
 impl WatchPermit {
     pub(super) fn new(kind: &'static str, permit: Share) -> Self {
-        let count = metrics::gauge(WATCHES, &[("kind", kind)]);
-        count.increment(1.0);
-        Self { count, _permit: permit }
+        let gauge = metrics::gauge(WATCHES, &[("kind", kind)]);
+        gauge.increment(1.0);
+        Self { gauge, _permit: permit }
     }
 }
 
 impl Drop for WatchPermit {
     fn drop(&mut self) {
-        self.count.decrement(1.0);
+        self.gauge.decrement(1.0);
     }
 }
 
 struct WatchStream {
     node: Arc<Node>,
-    watching: ActiveWatch,
-    /// The id of the request, for a problem in the last event.
-    name: RequestName,
-    /// Whether the client gets an `id` alone instead of an event `cursor`.
-    drops_cursors: bool,
-    /// Whether nothing was sent yet.
-    starting: bool,
-    /// When the last event was sent.
-    last_sent: Instant,
+    watch: ActiveWatch,
+    /// Included in the final event if the watch fails.
+    request_id: RequestIdCell,
+    /// Whether to send a bare `id` in place of a `cursor` event.
+    is_legacy_client: bool,
+    is_first_update: bool,
+    last_sent_at: Instant,
     _permit: WatchPermit,
 }
 
-/// Text that the connection has not sent yet. The stream waits until it is dropped, as a connection
-/// would otherwise queue ten times as much.
-struct Unsent {
+/// Events that the connection has not sent yet. The stream produces no more until they are dropped,
+/// because the connection would otherwise buffer ten times as much.
+struct UnsentEvents {
     text: Bytes,
     _permit: OwnedMutexGuard<()>,
 }
 
-impl AsRef<[u8]> for Unsent {
+impl AsRef<[u8]> for UnsentEvents {
     fn as_ref(&self) -> &[u8] {
         &self.text
     }
 }
 
-fn events_after(watch: WatchStream) -> impl Stream<Item = Result<Bytes, Infallible>> {
+fn into_stream(watch: WatchStream) -> impl Stream<Item = Result<Bytes, Infallible>> {
     stream::unfold(Some((watch, Arc::new(Mutex::new(())))), async |state| {
-        let (mut watch, permit) = state?;
-        let _permit = Arc::clone(&permit).lock_owned().await;
+        let (mut watch, send_lock) = state?;
+        let permit = Arc::clone(&send_lock).lock_owned().await;
         let (text, has_more) = watch.next().await?;
-        Some((Ok(Bytes::from_owner(Unsent { text, _permit })), has_more.then_some((watch, permit))))
+
+        let events = Bytes::from_owner(UnsentEvents { text, _permit: permit });
+        Some((Ok(events), has_more.then_some((watch, send_lock))))
     })
 }
 
@@ -241,21 +258,23 @@ impl WatchStream {
             if self.node.is_stopping() {
                 return None;
             }
+
             let now = Instant::now();
-            let until = if self.starting { now } else { now + CHECK_INTERVAL };
-            match self.watching.next(until).await {
+            let deadline = if self.is_first_update { now } else { now + STOP_CHECK_INTERVAL };
+            match self.watch.next(deadline).await {
                 Ok(update) => {
-                    let is_due = self.starting || self.last_sent.elapsed() >= HEARTBEAT;
+                    let is_due =
+                        self.is_first_update || self.last_sent_at.elapsed() >= HEARTBEAT_INTERVAL;
                     if is_due || !update.changes.is_empty() {
-                        (self.starting, self.last_sent) = (false, Instant::now());
-                        return Some((events_of(&update, self.drops_cursors), true));
+                        self.is_first_update = false;
+                        self.last_sent_at = Instant::now();
+                        return Some((encode_update(&update, self.is_legacy_client), true));
                     }
                 }
                 Err(WatchEnd::Stalled) => return None,
                 Err(WatchEnd::Gone(gone)) => {
-                    let problem =
-                        String::from_utf8_lossy(&gone_problem(gone).body(self.name.get()))
-                            .into_owned();
+                    let body = gone_problem(gone).body(self.request_id.get());
+                    let problem = String::from_utf8_lossy(&body);
                     let event = format!("event: gone\ndata: {}\n\n", problem.trim_end());
                     return Some((event.into(), false));
                 }
@@ -264,26 +283,28 @@ impl WatchStream {
     }
 }
 
-/// Converts an update to the text of its events. The last event has the cursor. Without a change it
-/// is the event `cursor`. Its data looks like a change of an empty key, because programs may read
-/// every event as a change.
-fn events_of(update: &WatchUpdate, drops_cursors: bool) -> Bytes {
+/// Encodes an update as events, the last of which carries the cursor. An update without changes
+/// becomes a `cursor` event. Its data looks like a change to the empty key, because some clients
+/// parse every event as a change.
+fn encode_update(update: &WatchUpdate, is_legacy_client: bool) -> Bytes {
     let mut text = Vec::new();
-    update.changes.write(&mut text, event_of);
-    if text.is_empty() && !drops_cursors {
+    update.changes.write(&mut text, encode_change);
+    if text.is_empty() && !is_legacy_client {
         text.extend(b"event: cursor\ndata: {\"key\":\"\",\"version\":\"\"}\n\n");
     }
+
     if let Some(cursor) = &update.cursor {
         // These lines go before the empty line that ends the last event.
         text.pop();
-        let id = cursor::encoded(CursorKind::Watch, &cursor.to_bytes());
+        let id = cursor::encode(CursorKind::Watch, &cursor.to_bytes());
         text.extend(format!("retry: {}\nid: {id}\n\n", RECONNECT_DELAY.as_millis()).as_bytes());
     }
-    // Without spare capacity, as it may wait long for its client.
+
+    // Copy to shed the spare capacity, because a slow client may keep this in memory for a while.
     Bytes::copy_from_slice(&text)
 }
 
-fn event_of(change: &KeyChange) -> Vec<u8> {
+fn encode_change(change: &KeyChange) -> Vec<u8> {
     let (name, expires_at_ms) = match change.kind {
         ChangeKind::Put { expires_at_ms } => ("put", expires_at_ms),
         ChangeKind::Delete => ("delete", None),
@@ -291,6 +312,7 @@ fn event_of(change: &KeyChange) -> Vec<u8> {
     };
     let (key, key_base64) = key_texts(change.key.as_bytes());
     let version = change.version.to_string();
+
     let mut text = format!("event: {name}\ndata: ").into_bytes();
     write_line(&KeyChangeBody { key, key_base64, version, expires_at_ms }, &mut text);
     text.push(b'\n');

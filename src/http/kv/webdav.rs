@@ -1,11 +1,11 @@
 //! `PROPFIND` (RFC 4918), which WebDAV clients such as sccache send before they write.
 //!
-//! Keys need no folders. So each path that ends with a slash is a folder that exists already.
+//! The store has no directories, so any path that ends with a slash is reported as an existing one.
 
 use a3_types::{Content, Level, Record};
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 
 use super::look_up;
@@ -16,7 +16,7 @@ use crate::http::request::query::Query;
 use crate::http::request::shares::Requester;
 use crate::http::response::{http_date, no_value};
 
-/// Returns all properties of a value or a folder, whichever the body asks for.
+/// Returns all properties of a value or a directory, regardless of which ones the body requests.
 pub(in crate::http) async fn propfind(
     State(api): Api,
     request: Request,
@@ -24,18 +24,13 @@ pub(in crate::http) async fn propfind(
     let (parts, body) = request.into_parts();
     Query::new(parts.uri.query(), &[]).finish()?;
     api.bodies.read(body).await?;
-    let (path, now_ms) = (parts.uri.path(), api.node.present_ms());
+
+    let path = parts.uri.path();
+    let now_ms = api.node.present_ms();
     if path.ends_with('/') {
-        if path != "/kv/" {
-            key_of_path(path)?;
-        }
-        if parts.headers.get("depth").is_none_or(|depth| depth != "0") {
-            let detail = "a PROPFIND of a folder needs Depth: 0; GET /kv?prefix= lists its keys";
-            return Err(Problem::new(Code::BadRequest, detail));
-        }
-        // Clients demand a date. The keys of a folder may have changed up to now.
-        return Ok(multistatus(path, now_ms, "<resourcetype><collection/></resourcetype>"));
+        return describe_directory(path, &parts.headers, now_ms);
     }
+
     let key = key_of_path(path)?;
     let found = look_up(&api, &Requester::of(&parts.extensions), &key, Level::Quorum, None).await?;
     let Some(Record {
@@ -44,17 +39,33 @@ pub(in crate::http) async fn propfind(
     else {
         return Err(no_value(&key, found.record.as_ref()));
     };
-    let kind = escaped(content_type.as_ref().map_or("application/octet-stream", |c| c.as_str()));
+
+    let content_type =
+        escape_xml(content_type.as_ref().map_or("application/octet-stream", |c| c.as_str()));
     let properties = format!(
         "<resourcetype/><getcontentlength>{}</getcontentlength>\
-         <getcontenttype>{kind}</getcontenttype><getetag>\"{version}\"</getetag>",
+         <getcontenttype>{content_type}</getcontenttype><getetag>\"{version}\"</getetag>",
         bytes.len()
     );
     Ok(multistatus(path, written.ms().min(now_ms), &properties))
 }
 
+fn describe_directory(path: &str, headers: &HeaderMap, now_ms: u64) -> Result<Response, Problem> {
+    if path != "/kv/" {
+        key_of_path(path)?;
+    }
+    if headers.get("depth").is_none_or(|depth| depth != "0") {
+        let detail = "PROPFIND on a directory requires Depth: 0; use GET /kv?prefix= to list keys";
+        return Err(Problem::new(Code::BadRequest, detail));
+    }
+
+    // Clients require a modification time, and a key in the directory may have changed just now.
+    Ok(multistatus(path, now_ms, "<resourcetype><collection/></resourcetype>"))
+}
+
 fn multistatus(path: &str, modified_ms: u64, properties: &str) -> Response {
-    let (path, modified) = (escaped(path), http_date(modified_ms));
+    let path = escape_xml(path);
+    let modified = http_date(modified_ms);
     let body = format!(
         "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n<multistatus xmlns=\"DAV:\"><response>\
          <href>{path}</href><propstat><prop><getlastmodified>{modified}</getlastmodified>\
@@ -64,6 +75,6 @@ fn multistatus(path: &str, modified_ms: u64, properties: &str) -> Response {
         .into_response()
 }
 
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

@@ -1,55 +1,73 @@
-//! Chooses between two representations by the header `Accept` (RFC 9110, section 12.5.1).
+//! Content negotiation with the `Accept` header (RFC 9110, section 12.5.1).
 
 use axum::http::HeaderMap;
 use axum::http::header::ACCEPT;
 
-/// How much a client accepts a media type. The greater one is preferred.
+/// How strongly a client prefers a media type. Greater is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Preference {
-    /// The parameter `q`, in thousandths. 0 means that the client does not accept the type.
+    /// The `q` parameter in thousandths, where 0 means that the type is not acceptable.
     quality: u16,
-    /// How exactly the range names the type: 0 for `*/*`, 1 for `text/*`, 2 for the type itself.
-    precision: u8,
+    specificity: Specificity,
 }
 
-/// Whether the client names this media type, and accepts `other` no more than this one. A range
-/// such as `*/*` is no reason to send anything but the default.
+/// How closely a media range in the header matches a media type.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Specificity {
+    /// `*/*`
+    #[default]
+    AnyType,
+    /// For example, `text/*`.
+    AnySubtype,
+    Exact,
+}
+
+/// Whether the client explicitly lists `media_type` and ranks it at least as high as `other`. A
+/// wildcard such as `*/*` is not enough to override the default format.
 pub(in crate::http) fn prefers(headers: &HeaderMap, media_type: &str, other: &str) -> bool {
-    let named = preference(headers, media_type);
-    named.quality > 0 && named.precision == 2 && named >= preference(headers, other)
+    let candidate = preference(headers, media_type);
+    candidate.quality > 0
+        && candidate.specificity == Specificity::Exact
+        && candidate >= preference(headers, other)
 }
 
-/// Returns the preference for a media type. The most precise range decides.
+/// Returns the preference for a media type, taken from the most specific range that matches it.
 fn preference(headers: &HeaderMap, media_type: &str) -> Preference {
     let lines = headers.get_all(ACCEPT).iter().filter_map(|line| line.to_str().ok());
     let ranges = lines.flat_map(|line| line.split(','));
     let matching = ranges.filter_map(|range| {
         let (name, parameters) = range.split_once(';').unwrap_or((range, ""));
-        let precision = precision(name.trim(), media_type)?;
-        Some(Preference { quality: quality(parameters), precision })
+        let specificity = specificity(name.trim(), media_type)?;
+        Some(Preference { quality: quality(parameters), specificity })
     });
-    matching.max_by_key(|found| (found.precision, found.quality)).unwrap_or_default()
+    matching.max_by_key(|found| (found.specificity, found.quality)).unwrap_or_default()
 }
 
 /// Returns `None` if the range does not contain the media type.
-fn precision(range: &str, media_type: &str) -> Option<u8> {
-    let kind = media_type.split('/').next().unwrap_or_default();
-    let is_kind = || range.strip_suffix("/*").is_some_and(|r| r.eq_ignore_ascii_case(kind));
-    match range {
-        "*/*" => Some(0),
-        _ if range.eq_ignore_ascii_case(media_type) => Some(2),
-        _ => is_kind().then_some(1),
+fn specificity(range: &str, media_type: &str) -> Option<Specificity> {
+    let main_type = media_type.split('/').next().unwrap_or_default();
+    if range == "*/*" {
+        Some(Specificity::AnyType)
+    } else if range.eq_ignore_ascii_case(media_type) {
+        Some(Specificity::Exact)
+    } else if range.strip_suffix("/*").is_some_and(|name| name.eq_ignore_ascii_case(main_type)) {
+        Some(Specificity::AnySubtype)
+    } else {
+        None
     }
 }
 
-/// Returns the quality in thousandths. An invalid one counts as 0.
+/// Parses the `q` parameter into thousandths. An invalid value counts as 0.
 fn quality(parameters: &str) -> u16 {
-    let named = parameters.split(';').filter_map(|parameter| parameter.split_once('='));
-    let mut qualities = named.filter(|(name, _)| name.trim().eq_ignore_ascii_case("q"));
-    qualities.next().map_or(1000, |(_, text)| {
-        let number = text.trim().parse::<f32>().ok().filter(|q| (0.0..=1.0).contains(q));
-        number.map_or(0, |q| (q * 1000.0).round() as u16)
-    })
+    let mut pairs = parameters.split(';').filter_map(|parameter| parameter.split_once('='));
+    let Some((_, text)) = pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("q")) else {
+        return 1000;
+    };
+
+    match text.trim().parse::<f32>() {
+        Ok(quality) if (0.0..=1.0).contains(&quality) => (quality * 1000.0).round() as u16,
+        _ => 0,
+    }
 }
 
 #[cfg(test)]
@@ -79,6 +97,7 @@ mod tests {
         ] {
             assert!(wants_events(&[accept]), "{accept}");
         }
+
         for accept in [
             "*/*",
             "text/*",

@@ -1,9 +1,9 @@
-//! Reads request bodies: up to the maximum length, while data arrives, and within the memory for
-//! all bodies.
+//! Reads request bodies, enforcing a maximum size, a minimum upload rate and a shared memory budget.
 //!
-//! A body counts by the bytes that have arrived, whatever length it announces. Small bodies do not
-//! count, as the number of requests limits them. At the limit the large ones wait, except for one.
-//! Otherwise they might all be half read, and wait for each other.
+//! A body is charged for the bytes that have arrived, regardless of its Content-Length. Small bodies
+//! are free, because the limit on concurrent requests already bounds them. When the budget runs out,
+//! large bodies wait, but one of them may overdraw it. Otherwise, they could all be half read and
+//! deadlock.
 
 use std::error::Error;
 use std::iter::successors;
@@ -26,10 +26,10 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::digest::check_digests;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
-/// The slowest upload: each of these bytes gives a body one more second.
+/// The minimum upload rate. Every time this many bytes arrive, the deadline moves back one second.
 const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
 
-/// The request bodies in memory, and their limits.
+/// The size, time and memory limits for request bodies.
 #[derive(Debug)]
 pub(in crate::http) struct BodyBudget {
     value_bytes_max: usize,
@@ -38,7 +38,7 @@ pub(in crate::http) struct BodyBudget {
     batch_bytes_max: usize,
     timeout: Duration,
     memory: Arc<SharedLimit>,
-    /// Its holder is the one body that may exceed the limit.
+    /// Held by the one body that may exceed the memory limit.
     overdraft: Arc<Mutex<()>>,
 }
 
@@ -63,30 +63,30 @@ impl BodyBudget {
         }
     }
 
-    /// Reads a whole body that is usually small. It may have the length of a value.
+    /// Reads a body that is expected to be small. The default size limit for values applies.
     ///
     /// # Errors
     /// The same as [`Self::read_value`].
     pub(in crate::http) async fn read(&self, body: Body) -> Result<BufferedBody, Problem> {
-        let too_large = |max| value_too_large(max, BY_NODE);
-        self.read_within(&Requester::default(), self.value_bytes_max, too_large, body).await
+        let too_large = |max| value_too_large(max, NODE_LIMIT_LABEL);
+        self.read_up_to(&Requester::default(), self.value_bytes_max, too_large, body).await
     }
 
-    /// Reads a whole body that is a value. If the announced length is too large, nothing is read.
+    /// Reads a value for `key`. If Content-Length exceeds the limit, it fails without reading.
     ///
     /// # Errors
-    /// A problem of the kinds `value-too-large`, `body-timeout`, `overloaded` and `bad-request`,
-    /// or `wrong-digest` for a digest in a trailer.
+    /// `value-too-large`, `body-timeout`, `overloaded` or `bad-request`, or `wrong-digest` if a
+    /// digest in the trailers does not match.
     pub(in crate::http) async fn read_value(
         &self,
         client: &Requester,
         key: &Key,
         body: Body,
     ) -> Result<BufferedBody, Problem> {
-        self.read_within(client, self.limit_of(key), |_| self.too_large_for(key), body).await
+        self.read_up_to(client, self.limit_of(key), |_| self.too_large_for(key), body).await
     }
 
-    /// Like [`Self::read_value`], for a state of Terraform.
+    /// Like [`Self::read_value`], but with the larger default limit for Terraform state.
     pub(in crate::http) async fn read_state(
         &self,
         client: &Requester,
@@ -94,10 +94,10 @@ impl BodyBudget {
         body: Body,
     ) -> Result<BufferedBody, Problem> {
         let max = self.value_limits.of(key).unwrap_or(self.value_bytes_max.max(STATE_BYTES_MAX));
-        self.read_within(client, max, |max| value_too_large(max, BY_PREFIX), body).await
+        self.read_up_to(client, max, |max| value_too_large(max, PREFIX_LIMIT_LABEL), body).await
     }
 
-    /// Reads a whole body that is a batch.
+    /// Reads the body of a batch request.
     ///
     /// # Errors
     /// The same as [`Self::read_value`], but `body-too-large` instead of `value-too-large`.
@@ -109,13 +109,13 @@ impl BodyBudget {
         let too_large = |max| {
             Problem::new(Code::BodyTooLarge, format!("a batch can be at most {max} bytes long"))
         };
-        self.read_within(client, self.batch_bytes_max, too_large, body).await
+        self.read_up_to(client, self.batch_bytes_max, too_large, body).await
     }
 
-    /// Counts this many bytes towards the limit.
+    /// Reserves memory from the budget without waiting.
     ///
     /// # Errors
-    /// A problem of the kind `overloaded`.
+    /// An `overloaded` problem.
     pub(in crate::http) fn reserve(
         &self,
         client: &Requester,
@@ -124,29 +124,30 @@ impl BodyBudget {
         self.memory.try_take(client, bytes).ok_or_else(no_memory)
     }
 
-    /// Returns the next piece of a body without a maximum length, or `None` at its end.
+    /// Returns the next chunk of a streamed body, or `None` at its end. There is no size limit.
     ///
     /// # Errors
-    /// A problem of the kinds `body-timeout` and `bad-request`.
+    /// A `body-timeout` or `bad-request` problem.
     pub(in crate::http) async fn next(&self, body: &mut Body) -> Result<Option<Bytes>, Problem> {
-        self.next_until(body, Instant::now() + self.timeout, &mut None).await
+        self.next_chunk(body, Instant::now() + self.timeout, &mut None).await
     }
 
-    async fn next_until(
+    async fn next_chunk(
         &self,
         body: &mut Body,
-        until: Instant,
+        deadline: Instant,
         trailers: &mut Option<HeaderMap>,
     ) -> Result<Option<Bytes>, Problem> {
         loop {
-            let frame = timeout_at(until, body.frame()).await.map_err(|_| {
+            let frame = timeout_at(deadline, body.frame()).await.map_err(|_| {
                 let seconds = self.timeout.as_secs_f64();
                 let detail = format!("no data arrived for {seconds} s, or it arrived too slowly");
                 Problem::new(Code::BodyTimeout, detail)
             })?;
-            let Some(frame) = frame.transpose().map_err(|error| broken(&error))? else {
+            let Some(frame) = frame.transpose().map_err(|error| body_error(&error))? else {
                 return Ok(None);
             };
+
             match frame.into_data() {
                 Ok(data) => return Ok(Some(data)),
                 Err(frame) => *trailers = frame.into_trailers().ok(),
@@ -154,7 +155,7 @@ impl BodyBudget {
         }
     }
 
-    /// Returns the length of the longest value that some key may have.
+    /// Returns the highest value size limit across all prefixes.
     pub(in crate::http) fn largest_value_bytes(&self) -> usize {
         self.largest_value_bytes
     }
@@ -169,54 +170,59 @@ impl BodyBudget {
         if value.len() > self.limit_of(key) { Err(self.too_large_for(key)) } else { Ok(()) }
     }
 
-    async fn read_within(
+    async fn read_up_to(
         &self,
         client: &Requester,
         max: usize,
         too_large: impl Fn(usize) -> Problem,
         mut body: Body,
     ) -> Result<BufferedBody, Problem> {
-        let expected = body.size_hint().exact().unwrap_or(max as u64);
-        if expected > max as u64 {
+        let expected_bytes = body.size_hint().exact().unwrap_or(max as u64);
+        if expected_bytes > max as u64 {
             return Err(too_large(max));
         }
-        let (mut read, mut all) = (BufferedBody::default(), Vec::new());
-        let (mut until, mut counted) = (Instant::now() + self.timeout, SMALL_VALUE_BYTES_MAX);
+
+        let mut buffered = BufferedBody::default();
+        let mut buffer = Vec::new();
         let mut trailers = None;
-        while let Some(piece) = self.next_until(&mut body, until, &mut trailers).await? {
-            let length = all.len() + piece.len();
+        let mut allowed_bytes = SMALL_VALUE_BYTES_MAX;
+        let mut deadline = Instant::now() + self.timeout;
+        while let Some(chunk) = self.next_chunk(&mut body, deadline, &mut trailers).await? {
+            let length = buffer.len() + chunk.len();
             if length > max {
                 return Err(too_large(max));
             }
-            if length > counted {
-                // In steps, so that tiny pieces do not each get a share.
-                let (step, began) = (length + SMALL_VALUE_BYTES_MAX - counted, Instant::now());
+
+            // Reserve memory ahead, so that tiny chunks do not each need a share. Time spent waiting
+            // for it does not count against the client.
+            if length > allowed_bytes {
+                let extra_bytes = length + SMALL_VALUE_BYTES_MAX - allowed_bytes;
+                let started_at = Instant::now();
                 let is_bulk = self.memory.is_bulk(length + body.size_hint().lower() as usize);
-                let client = if is_bulk { &client.in_bulk() } else { client };
-                Box::pin(self.count(&mut read, client, step)).await?;
-                (counted, until) = (counted + step, until + began.elapsed());
+                let client = if is_bulk { &client.as_bulk() } else { client };
+                Box::pin(self.grow_reservation(&mut buffered, client, extra_bytes)).await?;
+                allowed_bytes += extra_bytes;
+                deadline += started_at.elapsed();
             }
-            // A body in one piece, as small ones are, is not copied.
-            if all.is_empty() && body.is_end_stream() {
-                return Ok(BufferedBody { bytes: piece, ..read });
+
+            // Small bodies usually arrive in a single chunk, which does not need to be copied.
+            if buffer.is_empty() && body.is_end_stream() {
+                return Ok(BufferedBody { bytes: chunk, ..buffered });
             }
-            if length > all.capacity() {
-                // Growing would copy a huge body. Its pages take no memory until they are written.
-                let wanted = if length >= HUGE_VALUE_BYTES_MIN { max } else { 8 * length };
-                all.reserve_exact(wanted.min(expected as usize).max(length) - all.len());
-            }
-            all.extend_from_slice(&piece);
-            let earned = Duration::from_secs(piece.len() as u64) / BYTES_PER_SECOND_MIN;
-            until = (until + earned).min(Instant::now() + self.timeout);
+            append_chunk(&mut buffer, &chunk, expected_bytes as usize);
+
+            let extra_time = Duration::from_secs(chunk.len() as u64) / BYTES_PER_SECOND_MIN;
+            deadline = (deadline + extra_time).min(Instant::now() + self.timeout);
         }
+
         if let Some(trailers) = trailers {
-            Box::pin(check_digests(&trailers, &all)).await?;
+            Box::pin(check_digests(&trailers, &buffer)).await?;
         }
-        Ok(BufferedBody { bytes: all.into(), ..read })
+        Ok(BufferedBody { bytes: buffer.into(), ..buffered })
     }
 
-    /// Waits until a body may have this many bytes more.
-    async fn count(
+    /// Reserves more memory for a body, waiting until either the memory or the overdraft is free.
+    async fn grow_reservation(
         &self,
         body: &mut BufferedBody,
         client: &Requester,
@@ -233,27 +239,40 @@ impl BodyBudget {
                 overdraft = overdraft => body.overdraft = Some(overdraft),
             }
         }
-        body.shares.push(self.memory.force(&client.in_bulk(), bytes));
+
+        body.shares.push(self.memory.force(&client.as_bulk(), bytes));
         Ok(())
     }
 
     fn too_large_for(&self, key: &Key) -> Problem {
-        let setting = self.value_limits.of(key).map_or(BY_NODE, |_| BY_PREFIX);
+        let setting = self.value_limits.of(key).map_or(NODE_LIMIT_LABEL, |_| PREFIX_LIMIT_LABEL);
         value_too_large(self.limit_of(key), setting)
     }
 }
 
-const BY_NODE: &str = "on this node (VALUE_BYTES_MAX)";
-const BY_PREFIX: &str = "under this key (PREFIX_BYTES_MAX)";
+/// Appends a chunk to a body that is expected to be at most `expected_bytes` long.
+fn append_chunk(buffer: &mut Vec<u8>, chunk: &[u8], expected_bytes: usize) {
+    let length = buffer.len() + chunk.len();
+    if length > buffer.capacity() {
+        // Give a huge body its full capacity right away, because growing again would copy it. The
+        // pages use no memory until they are written.
+        let capacity = if length >= HUGE_VALUE_BYTES_MIN { expected_bytes } else { 8 * length };
+        buffer.reserve_exact(capacity.min(expected_bytes).max(length) - buffer.len());
+    }
+    buffer.extend_from_slice(chunk);
+}
+
+const NODE_LIMIT_LABEL: &str = "on this node (VALUE_BYTES_MAX)";
+const PREFIX_LIMIT_LABEL: &str = "under this key (PREFIX_BYTES_MAX)";
 
 fn value_too_large(max: usize, setting: &str) -> Problem {
     Problem::new(Code::ValueTooLarge, format!("a value can be at most {max} bytes long {setting}"))
 }
 
-/// Checks that a body is sent as it is. Several encodings may be listed, also on several lines.
+/// Rejects any Content-Encoding other than `identity`. The header may be a list, and may be repeated.
 ///
 /// # Errors
-/// A problem of the kind `unsupported-encoding`.
+/// An `unsupported-encoding` problem.
 pub(in crate::http) fn check_unencoded(headers: &HeaderMap) -> Result<(), Problem> {
     let lines = headers.get_all(CONTENT_ENCODING).iter().map(HeaderValue::as_bytes);
     let mut encodings = lines.flat_map(|line| line.split(|b| *b == b',')).map(<[u8]>::trim_ascii);
@@ -263,10 +282,12 @@ pub(in crate::http) fn check_unencoded(headers: &HeaderMap) -> Result<(), Proble
     Err(Problem::of(Code::UnsupportedEncoding))
 }
 
-fn broken(error: &(dyn Error + 'static)) -> Problem {
+fn body_error(error: &(dyn Error + 'static)) -> Problem {
     let mut causes = successors(Some(error), |&error| error.source());
     match causes.find_map(|cause| cause.downcast_ref::<TokenRejection>()) {
-        Some(why) => Problem::invalid_token(format!("the access token {why} during the request")),
+        Some(reason) => {
+            Problem::invalid_token(format!("the access token {reason} during the request"))
+        }
         None => Problem::new(Code::BadRequest, "the body ended early or is malformed"),
     }
 }
@@ -295,10 +316,10 @@ mod tests {
         BodyBudget::new(&options)
     }
 
-    fn pieces(pieces: &[&'static str]) -> Body {
-        let pieces: Vec<_> =
-            pieces.iter().map(|p| Ok::<_, Error>(Bytes::from_static(p.as_bytes()))).collect();
-        Body::from_stream(stream::iter(pieces))
+    fn chunks(chunks: &[&'static str]) -> Body {
+        let chunks: Vec<_> =
+            chunks.iter().map(|p| Ok::<_, Error>(Bytes::from_static(p.as_bytes()))).collect();
+        Body::from_stream(stream::iter(chunks))
     }
 
     #[tokio::test]
@@ -306,37 +327,29 @@ mod tests {
         let bodies = bodies(6);
         assert_eq!(bodies.read(Body::empty()).await.unwrap().bytes, "");
         assert_eq!(bodies.read(Body::from("123456")).await.unwrap().bytes, "123456");
-        assert_eq!(bodies.read(pieces(&["12", "", "34", "56"])).await.unwrap().bytes, "123456");
+        assert_eq!(bodies.read(chunks(&["12", "", "34", "56"])).await.unwrap().bytes, "123456");
+
         assert_eq!(
             bodies.read(Body::from("1234567")).await.unwrap_err().code(),
             Code::ValueTooLarge
         );
         assert_eq!(
-            bodies.read(pieces(&["12", "34567"])).await.unwrap_err().code(),
+            bodies.read(chunks(&["12", "34567"])).await.unwrap_err().code(),
             Code::ValueTooLarge
         );
+
         let broken = stream::iter([Ok(Bytes::from_static(b"1")), Err(Error::new("gone"))]);
         assert_eq!(
             bodies.read(Body::from_stream(broken)).await.unwrap_err().code(),
             Code::BadRequest
         );
-        assert_eq!(
-            bodies
-                .read_batch(&Requester::default(), Body::from("123456789012"))
-                .await
-                .unwrap()
-                .bytes
-                .len(),
-            12
-        );
-        assert_eq!(
-            bodies
-                .read_batch(&Requester::default(), Body::from("1234567890123"))
-                .await
-                .unwrap_err()
-                .code(),
-            Code::BodyTooLarge
-        );
+
+        let client = Requester::default();
+        let largest_batch = bodies.read_batch(&client, Body::from("123456789012")).await;
+        assert_eq!(largest_batch.unwrap().bytes.len(), 12);
+        let oversized_batch = bodies.read_batch(&client, Body::from("1234567890123")).await;
+        assert_eq!(oversized_batch.unwrap_err().code(), Code::BodyTooLarge);
+
         assert_eq!(bodies.memory.used(), 0);
     }
 
@@ -346,6 +359,7 @@ mod tests {
             let line = |line: &&'static str| (CONTENT_ENCODING, HeaderValue::from_static(line));
             check_unencoded(&lines.iter().map(line).collect()).map_err(|problem| problem.code())
         };
+
         for plain in [&[][..], &[""], &["Identity"], &["identity", "identity, identity"]] {
             assert_eq!(check(plain), Ok(()), "{plain:?}");
         }
@@ -358,27 +372,31 @@ mod tests {
     async fn endless_body_times_out() {
         let endless =
             stream::iter([Ok::<_, Error>(Bytes::from_static(b"1"))]).chain(stream::pending());
-        let started = Instant::now();
+        let started_at = Instant::now();
+
         assert_eq!(
             bodies(6).read(Body::from_stream(endless)).await.unwrap_err().code(),
             Code::BodyTimeout
         );
-        assert_eq!(started.elapsed().as_secs(), 30);
+        assert_eq!(started_at.elapsed().as_secs(), 30);
     }
 
     #[tokio::test(start_paused = true)]
     async fn streamed_body_times_out_only_between_pieces() {
-        let (bodies, started) = (bodies(6), Instant::now());
+        let bodies = bodies(6);
+        let started_at = Instant::now();
         let slow = stream::iter(0..10).then(async |_| {
             tokio::time::sleep(Duration::from_secs(29)).await;
             Ok::<_, Error>(Bytes::from_static(b"1234567"))
         });
         let mut body = Body::from_stream(slow.chain(stream::pending()));
+
         for _ in 0..10 {
             assert_eq!(bodies.next(&mut body).await.unwrap().unwrap(), "1234567");
         }
         assert_eq!(bodies.next(&mut body).await.unwrap_err().code(), Code::BodyTimeout);
-        assert_eq!(started.elapsed().as_secs(), 320);
+        assert_eq!(started_at.elapsed().as_secs(), 320);
+
         let broken = stream::iter([Ok(Bytes::from_static(b"1")), Err(Error::new("gone"))]);
         let mut body = Body::from_stream(broken);
         assert!(bodies.next(&mut body).await.is_ok());
@@ -388,8 +406,8 @@ mod tests {
 
     const MIB: usize = 1024 * 1024;
 
-    /// Returns a body of pieces of this size, each after that many seconds.
-    fn arriving(count: usize, bytes: usize, seconds: u64) -> Body {
+    /// Returns a body of `count` chunks, each of which is `bytes` long and takes `seconds` to arrive.
+    fn slow_body(count: usize, bytes: usize, seconds: u64) -> Body {
         Body::from_stream(stream::iter(0..count).then(move |_| async move {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             Ok::<_, Error>(vec![0; bytes])
@@ -399,23 +417,25 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn body_may_take_long_while_enough_arrives() {
         let bodies = bodies(8 * MIB);
-        assert_eq!(bodies.read(arriving(8, MIB, 29)).await.unwrap().bytes.len(), 8 * MIB);
-        assert_eq!(bodies.read(arriving(8, 100, 10)).await.unwrap_err().code(), Code::BodyTimeout);
+        assert_eq!(bodies.read(slow_body(8, MIB, 29)).await.unwrap().bytes.len(), 8 * MIB);
+        assert_eq!(bodies.read(slow_body(8, 100, 10)).await.unwrap_err().code(), Code::BodyTimeout);
     }
 
     #[tokio::test(start_paused = true)]
     async fn bodies_that_do_not_fit_together_all_arrive_and_small_ones_do_not_wait() {
         let bodies = bodies(8 * MIB);
         let large = async |_| {
-            let _body = bodies.read(arriving(8, MIB, 1)).await.unwrap();
+            let _body = bodies.read(slow_body(8, MIB, 1)).await.unwrap();
             assert!(bodies.memory.used() <= (16 + 8 + 2) * MIB, "{}", bodies.memory.used());
         };
         let small = async {
             tokio::time::sleep(Duration::from_secs(5)).await;
-            let (began, used) = (Instant::now(), bodies.memory.used());
+            let started_at = Instant::now();
+            assert!(bodies.memory.used() >= 16 * MIB);
             assert!(bodies.read(Body::from("v")).await.is_ok());
-            assert!(began.elapsed().is_zero() && used >= 16 * MIB);
+            assert!(started_at.elapsed().is_zero());
         };
+
         tokio::join!(futures_util::future::join_all([(); 6].map(large)), small);
         assert_eq!(bodies.memory.used(), 0);
     }
@@ -423,7 +443,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn body_that_has_not_arrived_takes_no_memory() {
         let bodies = bodies(8 * MIB);
-        let mut waiting = Box::pin(bodies.read(arriving(2, 1, 10)));
+        let mut waiting = Box::pin(bodies.read(slow_body(2, 1, 10)));
         assert!(tokio::time::timeout(Duration::from_secs(15), &mut waiting).await.is_err());
         assert_eq!(bodies.memory.used(), 0);
     }

@@ -2,8 +2,8 @@
 //!
 //! For writes, the key's register evaluates a [`Condition`]. For reads,
 //! [`ReadConditions::evaluate`] does. An invalid condition is rejected and never ignored, because
-//! ignoring it could lose another client's write. The RFC demands two exceptions: an invalid date
-//! has no effect, and `If-Modified-Since` applies to reads alone.
+//! ignoring it could lose another client's write. The RFC requires two exceptions: an invalid date
+//! has no effect, and `If-Modified-Since` applies only to reads.
 //!
 //! Conditions matter only if the response would be a success without them (section 13.2.1). A read
 //! of a missing value is therefore 404, whatever its conditions. A write would succeed, so its
@@ -27,7 +27,7 @@ use crate::http::problem::{Code, Problem};
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 static PREFER: HeaderName = HeaderName::from_static("prefer");
 
-/// Describes the headers that a type is made from.
+/// Describes, for OpenAPI, the headers that a type is parsed from.
 macro_rules! headers {
     ($Conditions:ty { $($name:literal: $schema:expr, $help:expr;)* }) => {
         impl IntoParams for $Conditions {
@@ -45,7 +45,7 @@ pub(in crate::http) struct WriteConditions<'a> {
     key: Option<&'a [u8]>,
 }
 
-/// Returns the schema of a unique name for a request.
+/// Returns the OpenAPI schema of an idempotency key.
 pub(in crate::http) fn idempotency_schema() -> ObjectBuilder {
     pattern("^[!-~]{1,255}$")
 }
@@ -64,31 +64,35 @@ headers! {
 
 impl<'a> WriteConditions<'a> {
     /// # Errors
-    /// A problem of the kind `bad-request`. Nothing was written.
+    /// A `bad-request` problem. Nothing was written.
     pub(in crate::http) fn of(headers: &'a HeaderMap) -> Result<Self, Problem> {
-        let condition =
-            Condition { if_none_match: tags(headers, &IF_NONE_MATCH)?, ..first(headers)? };
+        let condition = Condition {
+            if_none_match: tags(headers, &IF_NONE_MATCH)?,
+            ..match_condition(headers)?
+        };
         Ok(Self { condition, key: idempotency_key(headers)? })
     }
 
-    /// Whether there are none, so that the write needs no register.
+    /// Whether the request has neither a condition nor an idempotency key.
     pub(in crate::http) fn is_empty(&self) -> bool {
         self.key.is_none() && self.condition.is_empty()
     }
 
-    /// Returns the id of a request with an `Idempotency-Key`. It covers everything that decides
-    /// what the request does, as the node parsed it. The timeout is not part of it, so a retry with
-    /// a longer timeout is the same request.
+    /// Identifies a request that has an `Idempotency-Key`. The fingerprint covers, in parsed form,
+    /// everything that affects what the request does. It excludes the timeout, so a retry with a
+    /// longer timeout still counts as the same request.
     pub(in crate::http) fn idempotency(
         &self,
         method: &Method,
         edit: &Edit,
     ) -> Option<IdempotencyId> {
         let key = self.key?;
+
         let Condition { if_match, if_none_match, if_unmodified_since, .. } = &self.condition;
-        let (if_match, if_none_match) =
-            (tags_text(if_match.as_ref()), tags_text(if_none_match.as_ref()));
+        let if_match = tags_text(if_match.as_ref());
+        let if_none_match = tags_text(if_none_match.as_ref());
         let since = if_unmodified_since.map_or_else(String::new, |seconds| seconds.to_string());
+
         let numbers;
         let (kind, content_type, body, ttl) = match edit {
             Edit::Write(NewContent::Value { bytes, content_type, ttl }) => {
@@ -107,29 +111,38 @@ impl<'a> WriteConditions<'a> {
         };
         let content_type = content_type.as_ref().map_or("", |c| c.as_str());
         let ttl = ttl.map(Ttl::ms).unwrap_or_default().to_le_bytes();
-        let text = [kind, &if_match, &if_none_match, &since, content_type].map(str::as_bytes);
-        let [kind, if_match, if_none_match, since, content_type] = text;
-        Some(IdempotencyId::of(
-            key,
-            &[kind, if_match, if_none_match, since, content_type, body, &ttl],
-        ))
+
+        let fingerprint_parts: [&[u8]; 7] = [
+            kind.as_bytes(),
+            if_match.as_bytes(),
+            if_none_match.as_bytes(),
+            since.as_bytes(),
+            content_type.as_bytes(),
+            body,
+            &ttl,
+        ];
+        Some(IdempotencyId::of(key, &fingerprint_parts))
     }
 }
 
-/// Returns the preconditions that reads and writes evaluate first. A time counts only if there is
-/// no `If-Match`.
-fn first(headers: &HeaderMap) -> Result<Condition, Problem> {
+/// Parses `If-Match` or, in its absence, `If-Unmodified-Since`. Both reads and writes evaluate this
+/// condition first.
+fn match_condition(headers: &HeaderMap) -> Result<Condition, Problem> {
     let if_match = tags(headers, &IF_MATCH)?;
     let if_unmodified_since =
         if if_match.is_none() { date(headers, &IF_UNMODIFIED_SINCE) } else { None };
     Ok(Condition { if_match, if_unmodified_since, ..Condition::default() })
 }
 
-/// Returns the seconds since 1970 of a header with one HTTP date. The RFC demands that anything
-/// else is ignored.
+/// Parses a header as a single HTTP date, in seconds since 1970. The RFC requires anything else to
+/// be ignored.
 fn date(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let mut lines = headers.get_all(name).iter();
-    let (line, None) = (lines.next()?, lines.next()) else { return None };
+    let line = lines.next()?;
+    if lines.next().is_some() {
+        return None;
+    }
+
     let time = httpdate::parse_http_date(line.to_str().ok()?).ok()?;
     time.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs())
 }
@@ -140,9 +153,10 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<&[u8]>, Problem> {
     if lines.next().is_some() {
         return Err(Problem::new(
             Code::BadRequest,
-            "the header Idempotency-Key is given more than once",
+            "the Idempotency-Key header appears more than once",
         ));
     }
+
     if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len())
         || !key.iter().all(u8::is_ascii_graphic)
     {
@@ -154,8 +168,8 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<&[u8]>, Problem> {
     Ok(Some(key))
 }
 
-/// Returns a list of tags as text. Versions have neither spaces nor stars, so different lists have
-/// different texts.
+/// Encodes a list of tags for the fingerprint. The encoding is unambiguous, because versions contain
+/// neither spaces nor asterisks.
 fn tags_text(tags: Option<&EntityTags>) -> String {
     match tags {
         None => "-".to_owned(),
@@ -178,10 +192,11 @@ pub(in crate::http) enum ReadDecision {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::http) struct ReadConditions {
-    must: Condition,
-    /// Only `If-None-Match`.
-    unless: Condition,
-    /// The opposite of `If-Modified-Since`.
+    /// `If-Match` or `If-Unmodified-Since`. If it fails, the response is 412.
+    precondition: Condition,
+    /// `If-None-Match`. If it fails, the response is 304.
+    none_match: Condition,
+    /// The negation of `If-Modified-Since`. If it holds, the response is 304.
     unmodified: Condition,
 }
 
@@ -198,32 +213,34 @@ headers! {
 
 impl ReadConditions {
     /// # Errors
-    /// A problem of the kind `bad-request`.
+    /// A `bad-request` problem.
     pub(in crate::http) fn of(headers: &HeaderMap) -> Result<Self, Problem> {
-        let must = first(headers)?;
+        let precondition = match_condition(headers)?;
         let if_none_match = tags(headers, &IF_NONE_MATCH)?;
         let modified_since =
             if if_none_match.is_none() { date(headers, &IF_MODIFIED_SINCE) } else { None };
+
         Ok(Self {
-            must,
-            unless: Condition { if_none_match, ..Condition::default() },
+            precondition,
+            none_match: Condition { if_none_match, ..Condition::default() },
             unmodified: Condition { if_unmodified_since: modified_since, ..Condition::default() },
         })
     }
 
     /// Translates the dates; see [`Condition::translate_date`].
     pub(in crate::http) fn translate_dates(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
-        self.must.translate_date(&timestamp_at);
+        self.precondition.translate_date(&timestamp_at);
         self.unmodified.translate_date(&timestamp_at);
     }
 
     /// Evaluates the conditions in the order of section 13.2.2.
     pub(in crate::http) fn evaluate(&self, record: &Record) -> ReadDecision {
-        if !self.must.is_met_by(Some(record)) {
+        if !self.precondition.is_met_by(Some(record)) {
             return ReadDecision::Failed;
         }
+
         let unmodified = !self.unmodified.is_empty() && self.unmodified.is_met_by(Some(record));
-        if unmodified || !self.unless.is_met_by(Some(record)) {
+        if unmodified || !self.none_match.is_met_by(Some(record)) {
             ReadDecision::NotModified
         } else {
             ReadDecision::Send
@@ -235,7 +252,7 @@ impl ReadConditions {
     /// - A missing value does only if the request has `If-None-Match`. A deletion is reported once,
     ///   because the client may list the tombstone's version next time.
     pub(in crate::http) fn is_change(&self, found: &ReadResult) -> bool {
-        match (&found.record, &self.unless.if_none_match) {
+        match (&found.record, &self.none_match.if_none_match) {
             (Some(record), _) if found.live => self.evaluate(record) != ReadDecision::NotModified,
             (_, None) => false,
             (Some(tombstone), Some(EntityTags::Of(known))) => !known.contains(&tombstone.version),
@@ -244,19 +261,20 @@ impl ReadConditions {
     }
 }
 
-/// Whether the response to a failed write should contain the current value: `Prefer:
-/// return=representation` (RFC 7240). Only the first preference of a name counts.
+/// Whether the client sent `Prefer: return=representation` (RFC 7240) to receive the current value
+/// if its write fails. If `return` appears several times, only the first one counts.
 pub(in crate::http) fn prefers_representation(headers: &HeaderMap) -> bool {
     let preferences = headers
         .get_all(&PREFER)
         .iter()
         .filter_map(|line| line.to_str().ok())
         .flat_map(split_unquoted);
-    let named = preferences.filter_map(|preference| {
+
+    let mut return_values = preferences.filter_map(|preference| {
         let (name, value) = preference.split(';').next()?.split_once('=')?;
         name.trim().eq_ignore_ascii_case("return").then(|| value.trim().trim_matches('"'))
     });
-    named.take(1).any(|value| value == "representation")
+    return_values.next() == Some("representation")
 }
 
 /// Splits a list at its commas, except for those in quotes.
@@ -300,6 +318,7 @@ mod tests {
     fn write_conditions_are_read_from_headers() {
         let of = || Some(EntityTags::Of(vec![version()]));
         let none = Condition::default;
+
         assert_eq!(write(&[]), Ok(none()));
         assert_eq!(write(&[("if-match", TAG)]), Ok(Condition { if_match: of(), ..none() }));
         assert_eq!(
@@ -310,6 +329,7 @@ mod tests {
             write(&[("if-unmodified-since", DATE)]),
             Ok(Condition { if_unmodified_since: Some(5), ..none() })
         );
+
         let both =
             write(&[("if-match", "*"), ("if-none-match", TAG), ("if-unmodified-since", DATE)]);
         assert_eq!(
@@ -325,6 +345,7 @@ mod tests {
             write(&[("if-match", "\"nonsense\"")]).unwrap().if_match,
             Some(EntityTags::Of(Vec::new()))
         );
+
         let weak = format!("W/{TAG}");
         assert_eq!(
             write(&[("if-match", &weak)]).unwrap().if_match,
@@ -334,6 +355,7 @@ mod tests {
             write(&[("if-none-match", &weak)]).unwrap().if_none_match,
             Some(EntityTags::Of(vec![version()]))
         );
+
         for name in ["if-match", "if-none-match"] {
             assert_eq!(write(&[(name, "nonsense")]), Err(Code::BadRequest));
         }
@@ -345,6 +367,7 @@ mod tests {
             let fields: Vec<_> = fields.iter().map(|text| ("if-unmodified-since", *text)).collect();
             write(&fields).unwrap().if_unmodified_since
         };
+
         for text in [
             "Sunday, 06-Nov-94 08:49:37 GMT",
             "Sun Nov  6 08:49:37 1994",
@@ -352,6 +375,7 @@ mod tests {
         ] {
             assert_eq!(since(&[text]), Some(784_111_777), "{text}");
         }
+
         for text in [
             "",
             "5",
@@ -373,6 +397,7 @@ mod tests {
                 !WriteConditions::of(&headers(&[("idempotency-key", key)])).unwrap().is_empty()
             );
         }
+
         for key in ["", "a b", "\u{e9}", &format!("{long}k")] {
             assert_eq!(write(&[("idempotency-key", key)]), Err(Code::BadRequest), "{key}");
         }
@@ -397,14 +422,16 @@ mod tests {
                 .unwrap()
                 .request
         };
+
         let first = fingerprint(Method::PUT, &[("if-match", TAG)], &value("v", None));
-        let understood = format!(" ,W/{TAG}, \"x\"");
+        let equivalent_tags = format!(" ,W/{TAG}, \"x\"");
         assert_eq!(
             first,
-            fingerprint(Method::PUT, &[("if-match", &understood)], &value("v", None)),
+            fingerprint(Method::PUT, &[("if-match", &equivalent_tags)], &value("v", None)),
             "equal conditions have one fingerprint"
         );
-        let short = Edit::Write(NewContent::Value {
+
+        let with_ttl = Edit::Write(NewContent::Value {
             bytes: "v".into(),
             content_type: None,
             ttl: Ttl::from_ms(1),
@@ -418,19 +445,21 @@ mod tests {
             fingerprint(Method::PUT, &[("if-match", TAG)], &value("w", None)),
             fingerprint(Method::PUT, &[("if-match", TAG)], &value("v", Some("text/plain"))),
             fingerprint(Method::PUT, &[("if-match", TAG)], &value("", None)),
-            fingerprint(Method::PUT, &[("if-match", TAG)], &short),
+            fingerprint(Method::PUT, &[("if-match", TAG)], &with_ttl),
             fingerprint(Method::DELETE, &[("if-match", TAG)], &Edit::Write(NewContent::Tombstone)),
             fingerprint(Method::PATCH, &[("if-match", TAG)], &Edit::Touch { ttl: Ttl::from_ms(1) }),
             fingerprint(Method::PATCH, &[("if-match", TAG)], &Edit::Touch { ttl: None }),
         ];
         for (i, other) in others.iter().enumerate() {
-            assert!(*other != first && !others[..i].contains(other), "{i}");
+            assert_ne!(*other, first, "{i}");
+            assert!(!others[..i].contains(other), "{i}");
         }
-        let unnamed = WriteConditions { condition: Condition::default(), key: None };
-        assert_eq!(unnamed.idempotency(&Method::PUT, &value("v", None)), None);
+
+        let without_key = WriteConditions { condition: Condition::default(), key: None };
+        assert_eq!(without_key.idempotency(&Method::PUT, &value("v", None)), None);
     }
 
-    /// Evaluates a read of a record that was written in the sixth second.
+    /// Evaluates the conditions against a record that was written at 00:00:05.999.
     fn evaluate_read(fields: &[(&'static str, &str)]) -> ReadDecision {
         let content = Content::value("v");
         let record = Record::seal(&Key::new("k").unwrap(), version(), Hlc::from_ms(5_999), content);
@@ -440,7 +469,8 @@ mod tests {
     #[test]
     fn read_conditions_are_evaluated_in_rfc_order() {
         use ReadDecision::{Failed, NotModified, Send};
-        let (early, weak) = ("Thu, 01 Jan 1970 00:00:04 GMT", format!("W/{TAG}"));
+        let early = "Thu, 01 Jan 1970 00:00:04 GMT";
+        let weak = format!("W/{TAG}");
         let table: [(&[(&'static str, &str)], ReadDecision); 17] = [
             (&[], Send),
             (&[("if-match", TAG)], Send),
@@ -460,6 +490,7 @@ mod tests {
             (&[("if-none-match", "\"x\""), ("if-modified-since", DATE)], Send),
             (&[("if-unmodified-since", early), ("if-modified-since", DATE)], Failed),
         ];
+
         for (fields, expected) in table {
             assert_eq!(evaluate_read(fields), expected, "{fields:?}");
         }
@@ -471,6 +502,7 @@ mod tests {
             let fields: Vec<_> = lines.iter().map(|line| ("prefer", *line)).collect();
             prefers_representation(&headers(&fields))
         };
+
         assert!(prefers(&["return=representation"]));
         assert!(prefers(&["respond-async, Return = \"representation\"; x=1"]));
         assert!(prefers(&["wait=10", "return=representation"]));

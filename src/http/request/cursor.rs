@@ -1,8 +1,8 @@
 //! Cursors: positions that a response returns and a later request resumes from. Clients treat them
 //! as opaque text.
 //!
-//! Each cursor ends with a checksum. A truncated or invented cursor, or one for another path, is
-//! therefore rejected.
+//! Each cursor ends with a checksum, so that we can reject one that is truncated, made up, or meant
+//! for a different endpoint.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -16,19 +16,19 @@ pub(in crate::http) enum CursorKind {
     Watch = 1,
 }
 
-const SUM_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 
-pub(in crate::http) fn encoded(kind: CursorKind, position: &[u8]) -> String {
-    BASE64_URL_SAFE_NO_PAD.encode([position, &sum_of(kind, position)].concat())
+pub(in crate::http) fn encode(kind: CursorKind, position: &[u8]) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode([position, &checksum_of(kind, position)].concat())
 }
 
-pub(in crate::http) fn decoded(kind: CursorKind, cursor: &[u8]) -> Option<Bytes> {
+pub(in crate::http) fn decode(kind: CursorKind, cursor: &[u8]) -> Option<Bytes> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(cursor).ok()?;
-    let (position, sum) = bytes.split_at_checked(bytes.len().checked_sub(SUM_BYTES)?)?;
-    (sum == sum_of(kind, position)).then(|| Bytes::copy_from_slice(position))
+    let (position, checksum) = bytes.split_at_checked(bytes.len().checked_sub(CHECKSUM_BYTES)?)?;
+    (checksum == checksum_of(kind, position)).then(|| Bytes::copy_from_slice(position))
 }
 
-fn sum_of(kind: CursorKind, position: &[u8]) -> [u8; SUM_BYTES] {
+fn checksum_of(kind: CursorKind, position: &[u8]) -> [u8; CHECKSUM_BYTES] {
     (xxh3_64_with_seed(position, kind as u64) as u32).to_be_bytes()
 }
 
@@ -42,11 +42,11 @@ mod tests {
         fn cursor_round_trips_and_rejects_truncation_and_other_kinds(
             position in prop::collection::vec(any::<u8>(), 0..40), cut in 1usize..4,
         ) {
-            let cursor = encoded(CursorKind::Listing, &position);
+            let cursor = encode(CursorKind::Listing, &position);
             let part = &cursor.as_bytes()[..cursor.len() - cut];
-            prop_assert_eq!(decoded(CursorKind::Listing, part), None);
-            prop_assert_eq!(decoded(CursorKind::Watch, cursor.as_bytes()), None);
-            let whole = decoded(CursorKind::Listing, cursor.as_bytes());
+            prop_assert_eq!(decode(CursorKind::Listing, part), None);
+            prop_assert_eq!(decode(CursorKind::Watch, cursor.as_bytes()), None);
+            let whole = decode(CursorKind::Listing, cursor.as_bytes());
             prop_assert_eq!(whole, Some(Bytes::from(position)));
         }
     }

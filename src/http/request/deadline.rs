@@ -16,34 +16,41 @@ use crate::http::problem::{Code, Problem};
 
 pub(in crate::http) static A3_DEADLINE: HeaderName = HeaderName::from_static("a3-deadline");
 pub(in crate::http) static A3_TIME: HeaderName = HeaderName::from_static("a3-time");
-/// Exposes a client whose clock is ahead, and whose deadlines would therefore protect nothing.
+/// Detects a client whose clock is ahead, which would make its deadlines ineffective.
 static A3_NOT_BEFORE: HeaderName = HeaderName::from_static("a3-not-before");
 
-/// Returns the node's `own` deadline for a write, or the client's if that is earlier.
+/// Returns the earlier of the node's deadline and the client's `A3-Deadline`.
 ///
 /// # Errors
-/// A header is malformed, or the attempt is not valid at this time.
+/// If a header is malformed, or the request arrived outside of its time window.
 pub(in crate::http) fn attempt_deadline(
     node: &Node,
     headers: &HeaderMap,
-    own: Instant,
+    node_deadline: Instant,
 ) -> Result<Instant, Problem> {
-    let not_before_ms = time_in(headers, &A3_NOT_BEFORE)?.unwrap_or(0);
-    let Some(deadline_ms) = time_in(headers, &A3_DEADLINE)? else { return Ok(own) };
-    // In this order, a pause of the process between the two readings shortens the deadline.
+    let not_before_ms = parse_time_header(headers, &A3_NOT_BEFORE)?.unwrap_or(0);
+    let Some(deadline_ms) = parse_time_header(headers, &A3_DEADLINE)? else {
+        return Ok(node_deadline);
+    };
+
+    // Read the clocks in this order, so that a pause between them can only shorten the deadline.
     let now = Instant::now();
     let now_ms = node.cluster_time_ms();
-    let detail = if now_ms >= deadline_ms {
-        format!("the A3-Deadline of this request passed {} ms ago", now_ms - deadline_ms)
-    } else if now_ms < not_before_ms {
-        format!("A3-Not-Before is {} ms ahead of the cluster's clock", not_before_ms - now_ms)
-    } else {
-        return Ok(now + Duration::from_millis(deadline_ms - now_ms).min(own - now));
-    };
-    Err(Problem::new(Code::Mistimed, detail))
+    if now_ms >= deadline_ms {
+        let late_ms = now_ms - deadline_ms;
+        let detail = format!("the A3-Deadline of this request passed {late_ms} ms ago");
+        return Err(Problem::new(Code::Mistimed, detail));
+    }
+    if now_ms < not_before_ms {
+        let early_ms = not_before_ms - now_ms;
+        let detail = format!("A3-Not-Before is {early_ms} ms ahead of the cluster's clock");
+        return Err(Problem::new(Code::Mistimed, detail));
+    }
+
+    Ok(now + Duration::from_millis(deadline_ms - now_ms).min(node_deadline - now))
 }
 
-fn time_in(headers: &HeaderMap, name: &HeaderName) -> Result<Option<u64>, Problem> {
+fn parse_time_header(headers: &HeaderMap, name: &HeaderName) -> Result<Option<u64>, Problem> {
     let Some(value) = headers.get(name) else { return Ok(None) };
     let time = value.to_str().ok().and_then(|text| text.parse().ok());
     time.map(Some).ok_or_else(|| {

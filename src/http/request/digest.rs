@@ -15,29 +15,30 @@ static DIGEST_LISTS: [HeaderName; 2] =
     [HeaderName::from_static("content-digest"), HeaderName::from_static("repr-digest")];
 static CONTENT_MD5: HeaderName = HeaderName::from_static("content-md5");
 
-/// Other requests get a turn after this many bytes.
-const STEP_BYTES: usize = 256 * 1024;
+/// Hashing yields to other tasks after this many bytes.
+const BYTES_PER_YIELD: usize = 256 * 1024;
 
 /// # Errors
-/// A problem of the kind `wrong-digest`.
+/// A `wrong-digest` problem.
 pub(in crate::http) async fn check_digests(
     headers: &HeaderMap,
     body: &[u8],
 ) -> Result<(), Problem> {
-    // Each algorithm runs once, however often it is named.
-    let mut known: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
-    for (algorithm, claimed) in claims(headers) {
+    // Cache the digests, because a request may list the same algorithm many times.
+    let mut digests: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
+    for (algorithm, claimed) in claimed_digests(headers) {
         let algorithm = algorithm.to_ascii_lowercase();
-        if !known.contains_key(&algorithm) {
-            known.insert(algorithm.clone(), Box::pin(digest(&algorithm, body)).await);
+        if !digests.contains_key(&algorithm) {
+            digests.insert(algorithm.clone(), Box::pin(digest(&algorithm, body)).await);
         }
-        let Some(Some(actual)) = known.get(&algorithm) else { continue };
+        let Some(Some(actual)) = digests.get(&algorithm) else { continue };
         let actual = BASE64_STANDARD.encode(actual);
+
         // The padding is optional (RFC 8941, section 4.2.7).
         if ![actual.as_bytes(), actual.trim_end_matches('=').as_bytes()].contains(&claimed) {
             let name = algorithm.escape_ascii();
             let detail = format!(
-                "the {name} of the body is {actual} in base64, and the request has another; \
+                "the {name} of the body is {actual} in base64, which does not match the request; \
                  Content-Digest has the form {name}=:base64:"
             );
             return Err(Problem::new(Code::WrongDigest, detail));
@@ -46,8 +47,8 @@ pub(in crate::http) async fn check_digests(
     Ok(())
 }
 
-/// Returns each algorithm with its digest in base64.
-fn claims(headers: &HeaderMap) -> Vec<(&[u8], &[u8])> {
+/// Returns the digests in the headers, as pairs of an algorithm and a base64 value.
+fn claimed_digests(headers: &HeaderMap) -> Vec<(&[u8], &[u8])> {
     let lines = DIGEST_LISTS.iter().flat_map(|name| headers.get_all(name));
     let listed = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(|member| {
         let mut parts = member.split(|byte| *byte == b':');
@@ -65,18 +66,18 @@ async fn digest(algorithm: &[u8], body: &[u8]) -> Option<Vec<u8>> {
         b"sha-512" => Context::new(&SHA512),
         b"md5" => {
             let mut md5 = Md5::new();
-            in_steps(body, |step| md5.update(step)).await;
+            hash_in_chunks(body, |chunk| md5.update(chunk)).await;
             return Some(md5.finalize().to_vec());
         }
         _ => return None,
     };
-    in_steps(body, |step| sha.update(step)).await;
+    hash_in_chunks(body, |chunk| sha.update(chunk)).await;
     Some(sha.finish().as_ref().to_vec())
 }
 
-async fn in_steps(body: &[u8], mut update: impl FnMut(&[u8])) {
-    for step in body.chunks(STEP_BYTES) {
-        update(step);
+async fn hash_in_chunks(body: &[u8], mut update: impl FnMut(&[u8])) {
+    for chunk in body.chunks(BYTES_PER_YIELD) {
+        update(chunk);
         tokio::task::yield_now().await;
     }
 }

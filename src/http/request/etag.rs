@@ -1,4 +1,4 @@
-//! ETags: a version in quotes. Preconditions contain lists of them.
+//! Formats and parses ETags. An ETag is simply a version in quotes.
 
 use std::fmt::Write;
 
@@ -8,11 +8,11 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use utoipa::openapi::ObjectBuilder;
 
-use super::parameter::custom;
+use super::parameter::custom_format;
 use crate::http::problem::{Code, Problem};
 
-/// A version as two header values: quoted for `ETag`, plain for `A3-Version`. They share their
-/// bytes.
+/// A version as two header values that share one buffer: quoted for `ETag`, and bare for
+/// `A3-Version`.
 #[derive(Clone, Debug)]
 pub(in crate::http) struct VersionHeaders {
     pub(in crate::http) etag: HeaderValue,
@@ -25,27 +25,29 @@ impl VersionHeaders {
         // Writing to a string cannot fail.
         let _ = write!(quoted, "\"{version}\"");
         let quoted = Bytes::from(quoted);
-        let inner = quoted.slice(1..quoted.len() - 1);
+        let unquoted = quoted.slice(1..quoted.len() - 1);
+
         // Hexadecimal digits, dashes and quotes are always a valid header value.
         let value =
             |bytes| HeaderValue::from_maybe_shared(bytes).unwrap_or(HeaderValue::from_static(""));
-        Self { etag: value(quoted), version: value(inner) }
+        Self { etag: value(quoted), version: value(unquoted) }
     }
 }
 
 /// Proxies that compress a response append one of these to a strong tag, after one or two dashes.
 /// Apache and Caddy append `-gzip`, Jetty `--gzip`.
-const CODINGS: &[&str] = &["gzip", "br", "zstd", "deflate"];
+const COMPRESSION_SUFFIXES: &[&str] = &["gzip", "br", "zstd", "deflate"];
 
-/// Returns the tags in all lines of a header such as `If-Match`, or `None` without such a header. A
-/// tag that is not a version matches nothing and is left out. Weak tags count as strong ones. A
-/// proxy that compresses makes tags weak, but a version still identifies exactly one value
-/// (docs/internals/around-the-core.md).
+/// Parses the tags from all lines of a header such as `If-Match`. Returns `None` if it is absent.
+///
+/// Tags that are not versions cannot match anything, so they are dropped. Weak tags are treated as
+/// strong: a compressing proxy weakens them, but a version still identifies exactly one value (see
+/// docs/internals/around-the-core.md).
 ///
 /// # Errors
-/// A problem of the kind `bad-request` if the header
+/// A `bad-request` problem if the header
 /// - is neither `*` nor a list of tags,
-/// - lists no tag, which means that the client has lost it,
+/// - is empty, which suggests that the client has lost its ETag,
 /// - or lists more than [`CONDITION_TAGS_MAX`].
 pub(super) fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTags>, Problem> {
     let mut lines = headers.get_all(name).iter().map(HeaderValue::as_bytes);
@@ -54,11 +56,12 @@ pub(super) fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Enti
     if first.trim_ascii() == b"*" && second.is_none() {
         return Ok(Some(EntityTags::Any));
     }
+
     let mut versions = Vec::new();
     let mut count = 0;
     for line in [first].into_iter().chain(second).chain(lines) {
         let mut rest = line;
-        while let Some((tag, tail)) = next_tag(rest).map_err(|NoTag| malformed(name))? {
+        while let Some((tag, tail)) = next_tag(rest).map_err(|MalformedTag| malformed(name))? {
             rest = tail;
             count += 1;
             if count > CONDITION_TAGS_MAX {
@@ -68,13 +71,14 @@ pub(super) fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Enti
             versions.extend(std::str::from_utf8(tag).ok().and_then(version_of));
         }
     }
+
     if count == 0 { Err(malformed(name)) } else { Ok(Some(EntityTags::Of(versions))) }
 }
 
 /// Returns the schema of what [`tags`] accepts, except for the maximum number of tags.
 pub(super) fn tags_schema() -> ObjectBuilder {
     let tags = "^(\\*|[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\"([ \\t]*,[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\")*[ \\t,]*)$";
-    custom("entity-tags", tags)
+    custom_format("entity-tags", tags)
 }
 
 fn malformed(name: &HeaderName) -> Problem {
@@ -84,34 +88,42 @@ fn malformed(name: &HeaderName) -> Problem {
     )
 }
 
-/// Returns the version in a tag, also if a proxy has appended a coding.
+/// Parses the version in a tag, ignoring any compression suffix that a proxy has appended.
 fn version_of(tag: &str) -> Option<Version> {
-    let without = |coding: &&str| tag.strip_suffix(*coding)?.strip_suffix('-');
-    let ours =
-        CODINGS.iter().find_map(without).map_or(tag, |ours| ours.strip_suffix('-').unwrap_or(ours));
-    ours.parse().ok()
+    let without_suffix =
+        COMPRESSION_SUFFIXES.iter().find_map(|name| tag.strip_suffix(name)?.strip_suffix('-'));
+    let version = match without_suffix {
+        Some(rest) => rest.strip_suffix('-').unwrap_or(rest),
+        None => tag,
+    };
+    version.parse().ok()
 }
 
 /// An entity tag without its quotes, and the rest of the list.
 type TagAndRest<'a> = (&'a [u8], &'a [u8]);
 
-/// The text is not an entity tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct NoTag;
+struct MalformedTag;
 
-/// Returns the first tag of a list without its quotes, and the rest. Lists may have empty members.
-/// A tag may contain commas, so it ends at its quote.
-fn next_tag(list: &[u8]) -> Result<Option<TagAndRest<'_>>, NoTag> {
-    let begin = list.iter().position(|b| !matches!(b, b' ' | b'\t' | b','));
-    let Some(begin) = begin else { return Ok(None) };
-    let rest = &list[begin..];
+/// Splits the first tag off a list, skipping empty elements. Splitting at commas would not work,
+/// because a tag may contain them.
+fn next_tag(list: &[u8]) -> Result<Option<TagAndRest<'_>>, MalformedTag> {
+    let start = list.iter().position(|b| !matches!(b, b' ' | b'\t' | b','));
+    let Some(start) = start else { return Ok(None) };
+    let rest = &list[start..];
     let rest = rest.strip_prefix(b"W/").unwrap_or(rest);
-    let rest = rest.strip_prefix(b"\"").ok_or(NoTag)?;
-    let end =
-        rest.iter().position(|b| !is_tag_byte(*b)).filter(|at| rest[*at] == b'"').ok_or(NoTag)?;
-    let (opaque, tail) = (&rest[..end], rest[end + 1..].trim_ascii_start());
+    let rest = rest.strip_prefix(b"\"").ok_or(MalformedTag)?;
+
+    let end = rest
+        .iter()
+        .position(|b| !is_tag_byte(*b))
+        .filter(|at| rest[*at] == b'"')
+        .ok_or(MalformedTag)?;
+    let tag = &rest[..end];
+    let tail = rest[end + 1..].trim_ascii_start();
+
     // Only a comma or the end of the list may follow.
-    if tail.first().is_some_and(|b| *b != b',') { Err(NoTag) } else { Ok(Some((opaque, tail))) }
+    if tail.first().is_some_and(|b| *b != b',') { Err(MalformedTag) } else { Ok(Some((tag, tail))) }
 }
 
 /// Whether a tag may contain this byte: any visible ASCII character except a double quote, and all
@@ -127,13 +139,13 @@ mod tests {
 
     use super::*;
 
-    const OURS: &str = "000000000000018f-2-0";
+    const VERSION_TEXT: &str = "000000000000018f-2-0";
 
-    fn ours() -> Version {
+    fn version() -> Version {
         Version::plain(Hlc(0x18f), Writer(2))
     }
 
-    fn parsed(lines: &[&[u8]]) -> Result<Option<EntityTags>, Code> {
+    fn parse(lines: &[&[u8]]) -> Result<Option<EntityTags>, Code> {
         let mut headers = HeaderMap::new();
         for line in lines {
             headers.append(IF_MATCH, HeaderValue::from_bytes(line).unwrap());
@@ -147,23 +159,26 @@ mod tests {
 
     #[test]
     fn version_is_quoted_only_in_etag() {
-        let headers = VersionHeaders::of(&ours());
+        let headers = VersionHeaders::of(&version());
         assert_eq!(headers.etag, "\"000000000000018f-2-0\"");
         assert_eq!(headers.version, "000000000000018f-2-0");
     }
 
     #[test]
     fn tags_of_all_header_lines_form_one_list() {
-        let tag = format!("\"{OURS}\"");
-        let next = ours().conditional().unwrap();
-        assert_eq!(parsed(&[]), Ok(None));
-        assert_eq!(parsed(&[b" * "]), Ok(Some(EntityTags::Any)));
-        assert_eq!(parsed(&[tag.as_bytes()]), of(&[ours()]));
+        let tag = format!("\"{VERSION_TEXT}\"");
+        let next = version().conditional().unwrap();
+
+        assert_eq!(parse(&[]), Ok(None));
+        assert_eq!(parse(&[b" * "]), Ok(Some(EntityTags::Any)));
+        assert_eq!(parse(&[tag.as_bytes()]), of(&[version()]));
+
         let list = format!(",\t, {tag} ,,\"{next}\" , ");
-        assert_eq!(parsed(&[list.as_bytes()]), of(&[ours(), next]));
+        assert_eq!(parse(&[list.as_bytes()]), of(&[version(), next]));
+
         let lines =
             [tag.as_bytes(), b"", b"\"x\"", format!("\"{next}\"").as_bytes()].map(<[u8]>::to_vec);
-        assert_eq!(parsed(&lines.each_ref().map(Vec::as_slice)), of(&[ours(), next]));
+        assert_eq!(parse(&lines.each_ref().map(Vec::as_slice)), of(&[version(), next]));
     }
 
     #[test]
@@ -171,9 +186,10 @@ mod tests {
         for changed in
             ["W/\"V\"", "\"V-gzip\"", "\"V--gzip\"", "W/\"V-br\"", "\"V-zstd\"", "\"V-deflate\""]
         {
-            let tag = changed.replace('V', OURS);
-            assert_eq!(parsed(&[tag.as_bytes()]), of(&[ours()]), "{tag}");
+            let tag = changed.replace('V', VERSION_TEXT);
+            assert_eq!(parse(&[tag.as_bytes()]), of(&[version()]), "{tag}");
         }
+
         for other in [
             "\"Vgzip\"",
             "\"V---gzip\"",
@@ -183,8 +199,8 @@ mod tests {
             "\"-gzip\"",
             "\"V-GZIP\"",
         ] {
-            let tag = other.replace('V', OURS);
-            assert_eq!(parsed(&[tag.as_bytes()]), of(&[]), "{tag}");
+            let tag = other.replace('V', VERSION_TEXT);
+            assert_eq!(parse(&[tag.as_bytes()]), of(&[]), "{tag}");
         }
     }
 
@@ -198,10 +214,11 @@ mod tests {
             b"\"\xe9\xff\"",
             b"\"*\"",
         ] {
-            assert_eq!(parsed(&[tag]), of(&[]), "{}", tag.escape_ascii());
+            assert_eq!(parse(&[tag]), of(&[]), "{}", tag.escape_ascii());
         }
-        let hidden = format!("\"x,{OURS},y\", \"{OURS}\"");
-        assert_eq!(parsed(&[hidden.as_bytes()]), of(&[ours()]));
+
+        let hidden = format!("\"x,{VERSION_TEXT},y\", \"{VERSION_TEXT}\"");
+        assert_eq!(parse(&[hidden.as_bytes()]), of(&[version()]));
     }
 
     #[test]
@@ -210,7 +227,7 @@ mod tests {
             &[b""],
             &[b" , ,"],
             &[b"a"],
-            &[OURS.as_bytes()],
+            &[VERSION_TEXT.as_bytes()],
             &[b"\"a"],
             &[b"a\""],
             &[b"\"a\"\"b\""],
@@ -223,16 +240,17 @@ mod tests {
             &[b"\"a\", *"],
             &[b"*", b"*"],
         ];
+
         for lines in bad {
             let shown: Vec<_> = lines.iter().map(|line| line.escape_ascii().to_string()).collect();
-            assert_eq!(parsed(lines), Err(Code::BadRequest), "{shown:?}");
+            assert_eq!(parse(lines), Err(Code::BadRequest), "{shown:?}");
         }
     }
 
     #[test]
     fn tag_list_length_is_limited() {
         let many = |n: usize| vec!["\"x\""; n].join(",").into_bytes();
-        assert_eq!(parsed(&[&many(CONDITION_TAGS_MAX)]), of(&[]));
-        assert_eq!(parsed(&[&many(CONDITION_TAGS_MAX), b"\"x\""]), Err(Code::BadRequest));
+        assert_eq!(parse(&[&many(CONDITION_TAGS_MAX)]), of(&[]));
+        assert_eq!(parse(&[&many(CONDITION_TAGS_MAX), b"\"x\""]), Err(Code::BadRequest));
     }
 }

@@ -1,77 +1,79 @@
-//! Reads the members of a JSON object. Each must be known and valid. Otherwise the response is a
-//! 400 that lists all wrong ones, which serde cannot do.
+//! Parses the fields of a JSON object. If any are unknown or invalid, the response is a 400 that
+//! lists all of them, whereas serde would stop at the first.
 
 use serde_json::{Map, Value};
 
 use super::parameter::ParameterKind;
 use crate::http::problem::{BadParameter, Code, Problem};
 
-/// Maximum number of values in a body. A full batch has about 12,000. In memory, a value takes up
-/// to a hundred times its length.
+/// Maximum number of JSON values in a body; a full batch has about 12,000. The limit is necessary
+/// because a parsed value can need a hundred times as much memory as its text.
 const VALUES_MAX: usize = 32_000;
 /// Maximum number of errors that a problem lists.
-const FAULTS_MAX: usize = 32;
+const ERRORS_MAX: usize = 32;
 
-/// The members of a JSON object. The caller takes them one by one, and errors are collected.
+/// A JSON object whose fields the caller takes one by one, while errors accumulate.
 #[derive(Debug)]
 pub(in crate::http) struct JsonFields {
-    members: Map<String, Value>,
+    fields: Map<String, Value>,
     /// The names that the caller has asked for. All others are unknown.
     known: Vec<&'static str>,
-    bad: Vec<BadParameter>,
+    errors: Vec<BadParameter>,
 }
 
 impl From<Map<String, Value>> for JsonFields {
-    fn from(members: Map<String, Value>) -> Self {
-        Self { members, known: Vec::new(), bad: Vec::new() }
+    fn from(fields: Map<String, Value>) -> Self {
+        Self { fields, known: Vec::new(), errors: Vec::new() }
     }
 }
 
 impl JsonFields {
     /// # Errors
-    /// A problem of the kind `bad-request` if the body is not a JSON object, and `bad-body` if it
+    /// A `errors-request` problem if the body is not a JSON object, and `errors-body` if it
     /// has too many values.
     pub(in crate::http) fn of_body(body: &[u8]) -> Result<Self, Problem> {
         if has_too_many_values(body) {
             let detail = format!(
-                "the body has more than {VALUES_MAX} JSON values; a batch may have 1000 operations"
+                "the body has more than {VALUES_MAX} JSON values; a batch is limited to 1000 operations"
             );
             return Err(Problem::new(Code::BadBody, detail));
         }
-        let members: Result<Map<String, Value>, _> = serde_json::from_slice(body);
-        members.map(Self::from).map_err(|error| {
+
+        let fields: Result<Map<String, Value>, _> = serde_json::from_slice(body);
+        fields.map(Self::from).map_err(|error| {
             Problem::new(Code::BadRequest, format!("the body is not a JSON object: {error}"))
         })
     }
 
     pub(in crate::http) fn has(&self, name: &str) -> bool {
-        self.members.contains_key(name)
+        self.fields.contains_key(name)
     }
 
-    /// Returns a member that `read` converts, or the default if the member is missing. A member
-    /// without a default is required. `expected` describes a valid one.
+    /// Removes a field and converts it with `parse`. The field is required unless it has a `default`.
+    /// `expected` describes a valid value for the error message.
     pub(in crate::http) fn take<T>(
         &mut self,
         name: &'static str,
         default: Option<T>,
         expected: &str,
-        read: impl FnOnce(Value) -> Option<T>,
+        parse: impl FnOnce(Value) -> Option<T>,
     ) -> Option<T> {
         self.known.push(name);
-        let Some(value) = self.members.remove(name) else {
+        let Some(value) = self.fields.remove(name) else {
             if default.is_none() {
                 self.fault(name, format!("missing; must be {expected}"));
             }
             return default;
         };
-        let read = read(value);
-        if read.is_none() {
+
+        let value = parse(value);
+        if value.is_none() {
             self.fault(name, format!("must be {expected}"));
         }
-        read
+        value
     }
 
-    /// Returns a member that is a text. `null` counts as missing.
+    /// Takes an optional string field. `null` counts as missing.
     pub(in crate::http) fn text(&mut self, name: &'static str) -> Option<String> {
         let text = self.take(name, Some(None), "a string", |value| match value {
             Value::String(text) => Some(Some(text)),
@@ -81,7 +83,7 @@ impl JsonFields {
         text.flatten()
     }
 
-    /// Returns a member with the texts of a parameter.
+    /// Takes an optional string field, and parses it like a query parameter.
     pub(in crate::http) fn parameter<T>(
         &mut self,
         name: &'static str,
@@ -92,47 +94,59 @@ impl JsonFields {
     }
 
     pub(in crate::http) fn fault(&mut self, name: &str, reason: impl Into<String>) {
-        // At most one error for each member.
-        if self.bad.len() < FAULTS_MAX && !self.bad.iter().any(|b| b.name == name) {
-            self.bad.push(BadParameter {
+        // Report only the first error for each field.
+        if self.errors.len() < ERRORS_MAX && !self.errors.iter().any(|error| error.name == name) {
+            self.errors.push(BadParameter {
                 name: name.chars().take(64).collect(),
                 reason: reason.into(),
             });
         }
     }
 
-    /// Returns a problem with the errors up to now.
+    /// Returns a problem that lists the errors found so far.
     pub(in crate::http) fn problem(self) -> Problem {
-        Problem::bad_members(self.bad)
+        Problem::bad_members(self.errors)
     }
 
-    /// Returns the value that the caller made from the members.
+    /// Returns `value`, which the caller built from the fields, provided that all were valid.
     ///
     /// # Errors
-    /// A problem with all errors. Members that the caller has not asked for are errors, too.
+    /// A problem that lists all errors, including any fields that the caller did not take.
     pub(in crate::http) fn finish<T>(mut self, value: Option<T>) -> Result<T, Problem> {
-        for name in std::mem::take(&mut self.members).keys() {
-            self.fault(
-                name,
-                format!("unknown; the members of this object are {}", self.known.join(", ")),
-            );
+        for name in std::mem::take(&mut self.fields).keys() {
+            self.fault(name, format!("unknown; the valid fields are {}", self.known.join(", ")));
         }
+
         match value {
-            Some(value) if self.bad.is_empty() => Ok(value),
+            Some(value) if self.errors.is_empty() => Ok(value),
             _ => Err(self.problem()),
         }
     }
 }
 
-/// Counts the values without parsing them: each follows a comma or a bracket outside of a string.
+/// Estimates the number of values without parsing them, by counting the commas and opening brackets
+/// outside of strings.
 fn has_too_many_values(json: &[u8]) -> bool {
-    let (mut is_in_string, mut is_escaped) = (false, false);
-    let mut begins_value = |byte: &&u8| {
-        is_in_string ^= **byte == b'"' && !is_escaped;
-        is_escaped = is_in_string && **byte == b'\\' && !is_escaped;
-        !is_in_string && matches!(**byte, b',' | b'[' | b'{')
-    };
-    json.len() > VALUES_MAX && json.iter().filter(&mut begins_value).nth(VALUES_MAX).is_some()
+    if json.len() <= VALUES_MAX {
+        return false;
+    }
+
+    let mut count = 0;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    for byte in json {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' if is_in_string => is_escaped = true,
+            b'"' => is_in_string = !is_in_string,
+            b',' | b'[' | b'{' if !is_in_string => count += 1,
+            _ => {}
+        }
+        if count > VALUES_MAX {
+            return true;
+        }
+    }
+    false
 }
 
 #[cfg(test)]

@@ -19,7 +19,8 @@ pub(in crate::http) fn raw_key(path: &str) -> Option<&str> {
     path.strip_prefix("/kv/").or_else(|| path.strip_prefix("/tfstate/"))
 }
 
-/// The bytes of a key. [`key`] checks them, because an invalid key has problems of its own.
+/// A key as a query parameter. It is validated later by [`key`], because invalid keys have their own
+/// problem codes.
 pub(in crate::http) const KEY: ParameterKind<Bytes> = ParameterKind::new(
     "a key",
     |bytes| Some(Bytes::copy_from_slice(bytes)),
@@ -27,7 +28,7 @@ pub(in crate::http) const KEY: ParameterKind<Bytes> = ParameterKind::new(
 )
 .required();
 
-/// Describes the key in the path.
+/// The OpenAPI description of the `key` path parameter.
 pub(in crate::http) struct KeyInPath;
 
 impl IntoParams for KeyInPath {
@@ -38,15 +39,15 @@ impl IntoParams for KeyInPath {
 }
 
 /// # Errors
-/// A problem of the kinds `bad-key` and `key-too-long`.
+/// A `bad-key` or `key-too-long` problem.
 pub(in crate::http) fn key_of_path(path: &str) -> Result<Key, Problem> {
     key(Bytes::from(key_bytes(path)?.into_owned()))
 }
 
-/// Returns the bytes of the key in a path, whatever their number.
+/// Decodes the key in a path without enforcing the maximum length.
 ///
 /// # Errors
-/// A problem of the kind `bad-key`.
+/// A `bad-key` problem.
 pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
     let Some(raw) = raw_key(path) else {
         return Err(Problem::new(Code::BadKey, "the path does not begin with /kv/"));
@@ -57,6 +58,7 @@ pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
             "the key is empty; if it was . or .., the client removed it from the URL: use POST /batch",
         ));
     }
+
     percent_decoded(raw.as_bytes()).ok_or_else(|| {
         Problem::new(
             Code::BadKey,
@@ -66,7 +68,7 @@ pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
 }
 
 /// # Errors
-/// A problem of the kinds `bad-key` and `key-too-long`.
+/// A `bad-key` or `key-too-long` problem.
 pub(in crate::http) fn key(bytes: Bytes) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| match error {
         KeyError::Empty => Problem::new(Code::BadKey, error.to_string()),
@@ -79,6 +81,7 @@ pub(in crate::http) fn percent_decoded(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
     let Some(first) = raw.iter().position(|b| *b == b'%') else {
         return Some(Cow::Borrowed(raw));
     };
+
     let (plain, mut rest) = raw.split_at(first);
     let mut decoded = Vec::with_capacity(raw.len());
     decoded.extend_from_slice(plain);

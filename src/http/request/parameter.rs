@@ -1,5 +1,5 @@
-//! The kinds of parameters. A kind has the parser of its texts and their schema for OpenAPI, which
-//! accept the same texts.
+//! The types that a parameter can have. Each [`ParameterKind`] pairs a parser with an OpenAPI schema,
+//! and the two must accept the same input.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use bytes::Bytes;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{KnownFormat, ObjectBuilder, RefOr, Required, Schema, SchemaFormat, Type};
 
-/// Limits of `?timeout=`.
+/// The valid range for `?timeout=`.
 const TIMEOUT_MIN: Duration = Duration::from_millis(50);
 pub(in crate::http) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The texts that a parameter accepts.
+/// How to parse a parameter, and how to describe it in errors and in OpenAPI.
 pub(in crate::http) struct ParameterKind<T> {
-    /// Describes a valid text. It follows the words "must be" in an error.
+    /// Completes the sentence "must be ..." in an error message.
     expected: &'static str,
     parse: fn(&[u8]) -> Option<T>,
     pub(super) schema: fn() -> ObjectBuilder,
@@ -44,18 +44,18 @@ impl<T> ParameterKind<T> {
         (self.parse)(text).ok_or_else(|| format!("must be {}", self.expected))
     }
 
-    /// Returns the schema of a member of a JSON body that accepts the same texts.
+    /// Returns the schema for a JSON field of this kind.
     pub(in crate::http) fn described(&self, help: &str) -> Schema {
         (self.schema)().description(Some(help)).into()
     }
 
-    /// Returns the description of a query parameter of this kind.
+    /// Returns the OpenAPI description of a query parameter of this kind.
     pub(in crate::http) fn describe(&self, name: &str, help: &str) -> Parameter {
         describe(ParameterIn::Query, name, self.required, (self.schema)(), help)
     }
 }
 
-/// A flag that is on if it is present, also without a value.
+/// A boolean. Giving the name without a value means `true`.
 pub(in crate::http) const FLAG: ParameterKind<bool> = ParameterKind::new(
     "true or false",
     |text| match text {
@@ -72,14 +72,13 @@ pub(in crate::http) const LEVEL: ParameterKind<Level> = ParameterKind::new(
     || words(Level::EVERY.map(Level::as_str)),
 );
 
-/// The level of a write that the key's register decides.
+/// The consistency levels that are valid for a write that goes through the key's register.
 pub(in crate::http) const REGISTER_LEVEL: ParameterKind<Level> = ParameterKind::new(
     "quorum or linearizable; a conditional write, a write with an Idempotency-Key or ttl=keep, and a PATCH are always linearizable",
     |text| (LEVEL.parse)(text).filter(|level| level.suits_register()),
     || words(["quorum", "linearizable"]),
 );
 
-/// The first bytes of keys.
 pub(in crate::http) const PREFIX: ParameterKind<Bytes> = ParameterKind::new(
     "at most 1024 bytes long, like a key",
     |bytes| (bytes.len() <= KEY_BYTES_MAX).then(|| Bytes::copy_from_slice(bytes)),
@@ -90,7 +89,7 @@ pub(in crate::http) const TIMEOUT: ParameterKind<Duration> = ParameterKind::new(
     "a duration from 50ms to 60s, such as 500ms or 2s",
     |text| {
         duration(text, &[("ms", 5), ("s", 2), ("m", 1)])
-            .filter(|d| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(d))
+            .filter(|timeout| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(timeout))
     },
     || pattern("^(([5-9][0-9]|[1-9][0-9]{2,3}|[1-5][0-9]{4}|60000)ms|([1-9]|[1-5][0-9]|60)s|1m)$"),
 );
@@ -114,7 +113,7 @@ pub(in crate::http) const NEW_TTL: ParameterKind<Option<Ttl>> = ParameterKind::n
     },
 );
 
-/// The parameter `ttl` of a PUT.
+/// The `ttl` parameter of a PUT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum PutTtl {
     New(Option<Ttl>),
@@ -142,14 +141,14 @@ pub(in crate::http) const INTEGER: ParameterKind<i64> = ParameterKind::new(
     },
 );
 
-/// The content type of a value. Types that clients send by default are `None`, like no type.
+/// A value's content type. The generic types that clients send by default are parsed as `None`.
 pub(in crate::http) const VALUE_TYPE: ParameterKind<Option<ContentType>> = ParameterKind::new(
     "a content type of 1 to 255 visible ASCII characters",
     |text| {
-        let essence = text.split(|b| *b == b';').next().unwrap_or_default().trim_ascii();
-        let anonymous: [&[u8]; 3] =
+        let media_type = text.split(|b| *b == b';').next().unwrap_or_default().trim_ascii();
+        let generic_types: [&[u8]; 3] =
             [b"", b"application/octet-stream", b"application/x-www-form-urlencoded"];
-        if anonymous.iter().any(|a| essence.eq_ignore_ascii_case(a)) {
+        if generic_types.iter().any(|generic| media_type.eq_ignore_ascii_case(generic)) {
             return Some(None);
         }
         ContentType::new(Bytes::copy_from_slice(text)).ok().map(Some)
@@ -158,27 +157,31 @@ pub(in crate::http) const VALUE_TYPE: ParameterKind<Option<ContentType>> = Param
 );
 
 pub(in crate::http) const BASE64: ParameterKind<Bytes> = ParameterKind::new(
-    "base64 with its padding",
+    "base64 with padding",
     |text| BASE64_STANDARD.decode(text).ok().map(Bytes::from),
     text,
 );
 
-/// Parses a duration without spaces and leading zeros. `units` has the valid units, each with its
-/// maximum number of digits, so that a regular expression can describe all valid texts.
+/// Parses a duration that has no spaces or leading zeros. `units` lists the allowed units and their
+/// maximum number of digits, so that the schema's regular expression can accept the same input.
 fn duration(text: &[u8], units: &[(&str, usize)]) -> Option<Duration> {
     let text = std::str::from_utf8(text).ok()?;
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let (_, digits_max) = units.iter().find(|(name, _)| *name == unit)?;
-    parse_duration(text).filter(|_| number.len() <= *digits_max && !number.starts_with('0'))
+    if number.len() > *digits_max || number.starts_with('0') {
+        return None;
+    }
+
+    parse_duration(text)
 }
 
-/// Returns the schema of any text. Parameters have no examples, because Swagger UI would fill them
-/// in and send them.
+/// Returns the schema for an arbitrary string.
 pub(in crate::http) fn text() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::String)
 }
 
-/// Swagger UI fills in the example, so only required parameters have one.
+/// Adds an example. Use this only for required parameters, because Swagger UI fills in and sends
+/// every example.
 #[expect(deprecated, reason = "Swagger UI reads `example`, and not `examples`")]
 pub(super) fn with_example(schema: ObjectBuilder, example: &str) -> ObjectBuilder {
     schema.example(Some(example.into()))
@@ -188,9 +191,9 @@ pub(in crate::http) fn pattern(pattern: &str) -> ObjectBuilder {
     text().pattern(Some(pattern))
 }
 
-/// Returns the schema of texts with a format of our own. `tests/system/run api` generates such
-/// texts.
-pub(in crate::http) fn custom(format: &str, pattern: &str) -> ObjectBuilder {
+/// Returns the schema for a string in a custom format. `tests/system/run api` has a generator for
+/// each of these formats.
+pub(in crate::http) fn custom_format(format: &str, pattern: &str) -> ObjectBuilder {
     text().pattern(Some(pattern)).format(Some(SchemaFormat::Custom(format.into())))
 }
 
@@ -199,14 +202,14 @@ pub(in crate::http) fn words<const N: usize>(words: [&str; N]) -> ObjectBuilder 
 }
 
 pub(super) fn describe(
-    place: ParameterIn,
+    location: ParameterIn,
     name: &str,
     required: bool,
     schema: impl Into<RefOr<Schema>>,
     help: &str,
 ) -> Parameter {
     let required = if required { Required::True } else { Required::False };
-    let parameter = ParameterBuilder::new().parameter_in(place).name(name).required(required);
+    let parameter = ParameterBuilder::new().parameter_in(location).name(name).required(required);
     parameter.schema(Some(schema)).description(Some(help)).build()
 }
 
@@ -227,6 +230,7 @@ mod tests {
         ] {
             assert_eq!(ms(text), Some(expected), "{text}");
         }
+
         let invalid =
             "|5|s|49ms|61s|2m|1min|-2s|+2s|2 s| 2s|1.5s|02s|2S|99999999999999999999s|0ms|²s";
         for text in invalid.split('|') {
@@ -244,6 +248,7 @@ mod tests {
         for text in ["999999999999ms", "999999999s", "9999999m", "99999h", "9999d"] {
             assert!(ms(text).is_some(), "{text}");
         }
+
         let invalid =
             "|0s|01s|1|s|1w|1.5s|-1s|1000000000000ms|1000000000s|10000000m|100000h|10000d|none";
         for text in invalid.split('|') {

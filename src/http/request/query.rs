@@ -1,5 +1,5 @@
-//! Reads query parameters. Each must be known, valid and given at most once. Otherwise the response
-//! is a 400 that lists all wrong ones.
+//! Parses query parameters. Each must be known, valid and given at most once. Otherwise, the
+//! response is a 400 that lists every offending parameter.
 
 use std::borrow::Cow;
 
@@ -11,9 +11,8 @@ use super::key::percent_decoded;
 use super::parameter::ParameterKind;
 use crate::http::problem::{BadParameter, Problem};
 
-/// Defines the query parameters of paths. A row has the name, the type, the kind and the
-/// description of a parameter. The macro makes a struct of the rows, which reads them and describes
-/// them for OpenAPI.
+/// Defines a handler's query parameters. Each row gives a parameter's name, type, kind and
+/// description. The generated struct both parses the parameters and describes them for OpenAPI.
 macro_rules! parameters {
     ($($(#[$doc:meta])* $Parameters:ident {
         $($name:ident: $type:ty = $kind:expr, $help:expr;)*
@@ -23,8 +22,8 @@ macro_rules! parameters {
         struct $Parameters { $($name: Option<$type>,)* }
 
         impl $Parameters {
-            /// Returns the valid parameters, and the query with the errors of the others. The
-            /// caller may add errors before it calls `finish`.
+            /// Returns the valid parameters, and a query that holds the errors for the invalid ones.
+            /// The caller may add more errors, and must then call `finish`.
             fn read(query: Option<&str>) -> (Self, $crate::http::request::query::Query<'_>) {
                 let known = [$(stringify!($name)),*];
                 let mut query = $crate::http::request::query::Query::new(query, &known);
@@ -47,7 +46,7 @@ pub(in crate::http) use parameters;
 #[derive(Debug, Default)]
 pub(in crate::http) struct Query<'a> {
     parameters: Vec<(&'static str, Cow<'a, [u8]>)>,
-    bad: Vec<BadParameter>,
+    errors: Vec<BadParameter>,
 }
 
 impl<'a> Query<'a> {
@@ -63,9 +62,9 @@ impl<'a> Query<'a> {
     }
 
     fn add(&mut self, name: &str, value: &'a str, known: &[&'static str]) {
-        let decoded =
-            form_decoded(name).and_then(|n| known.iter().find(|k| k.as_bytes() == n.as_ref()));
-        let Some(name) = decoded.copied() else {
+        let known_name = form_decoded(name)
+            .and_then(|name| known.iter().find(|known| known.as_bytes() == name.as_ref()));
+        let Some(&name) = known_name else {
             let reason = if known.is_empty() {
                 "unknown; this path has no parameters".to_owned()
             } else {
@@ -73,9 +72,10 @@ impl<'a> Query<'a> {
             };
             return self.fault(name, reason);
         };
-        if self.parameters.iter().any(|(n, _)| *n == name) {
+        if self.has(name) {
             return self.fault(name, "given more than once");
         }
+
         match form_decoded(value) {
             Some(value) => self.parameters.push((name, value)),
             None => {
@@ -90,7 +90,7 @@ impl<'a> Query<'a> {
         name: &'static str,
         kind: &ParameterKind<T>,
     ) -> Option<T> {
-        let Some((_, text)) = self.parameters.iter().find(|(n, _)| *n == name) else {
+        let Some((_, text)) = self.parameters.iter().find(|(given, _)| *given == name) else {
             if kind.required {
                 self.fault(name, "missing");
             }
@@ -99,27 +99,24 @@ impl<'a> Query<'a> {
         kind.read(text).map_err(|reason| self.fault(name, reason)).ok()
     }
 
-    /// Whether the parameter is given, also with an invalid value.
+    /// Whether the parameter is present, even if its value is invalid.
     pub(in crate::http) fn has(&self, name: &str) -> bool {
         self.parameters.iter().any(|(given, _)| *given == name)
     }
 
-    /// Accepts unknown parameters, such as `v=2` against caches, unless they resemble one of these.
-    pub(in crate::http) fn ignore_unlike(&mut self, ours: &[&str]) {
-        let resembles = |name: &str, our: &str| {
-            let typos = if our.len() > 3 { our.len() / 4 } else { 0 };
-            strsim::osa_distance(name, our) <= typos || our.len() > 7 && name.contains(our)
-        };
-        self.bad.retain(|bad| {
-            let name = percent_decode_str(&bad.name).decode_utf8_lossy().to_ascii_lowercase();
-            ours.iter().any(|our| resembles(&name, our))
+    /// Accepts unknown parameters, such as the cache buster `v=2`, unless they look like a
+    /// misspelling of one of the `reserved` names.
+    pub(in crate::http) fn ignore_unknown_unless_similar_to(&mut self, reserved: &[&str]) {
+        self.errors.retain(|error| {
+            let name = percent_decode_str(&error.name).decode_utf8_lossy().to_ascii_lowercase();
+            reserved.iter().any(|reserved| resembles(&name, reserved))
         });
     }
 
     pub(in crate::http) fn fault(&mut self, name: &str, reason: impl Into<String>) {
-        // At most one error for each parameter, even if it is given three times.
-        if !self.bad.iter().any(|b| b.name == name) {
-            self.bad.push(BadParameter {
+        // Report only the first error for each parameter.
+        if !self.errors.iter().any(|error| error.name == name) {
+            self.errors.push(BadParameter {
                 name: name.chars().take(64).collect(),
                 reason: reason.into(),
             });
@@ -129,11 +126,18 @@ impl<'a> Query<'a> {
     /// # Errors
     /// A problem that lists all errors, if there are any.
     pub(in crate::http) fn finish(self) -> Result<(), Problem> {
-        if self.bad.is_empty() { Ok(()) } else { Err(Problem::bad_parameters(self.bad)) }
+        if self.errors.is_empty() { Ok(()) } else { Err(Problem::bad_parameters(self.errors)) }
     }
 }
 
-/// Decodes a text as in HTML forms: `+` becomes a space, then percent-decoding follows.
+/// Whether `name` is within a few typos of `reserved`, or contains it if it is a long word.
+fn resembles(name: &str, reserved: &str) -> bool {
+    let typos_max = reserved.len() / 4;
+    strsim::osa_distance(name, reserved) <= typos_max
+        || (reserved.len() > 7 && name.contains(reserved))
+}
+
+/// Decodes text from an HTML form: `+` becomes a space, and the result is percent-decoded.
 fn form_decoded(raw: &str) -> Option<Cow<'_, [u8]>> {
     if !raw.contains('+') {
         return percent_decoded(raw.as_bytes());
@@ -159,7 +163,7 @@ mod tests {
     use super::super::parameter::{FLAG, LEVEL};
     use super::*;
 
-    fn faults(query: Query<'_>) -> Vec<String> {
+    fn invalid_parameters(query: Query<'_>) -> Vec<String> {
         match query.finish() {
             Ok(()) => Vec::new(),
             Err(problem) => {
@@ -175,7 +179,7 @@ mod tests {
         let mut query = Query::new(Some("a=1&b=x&nope=1&a=2&a=3&c=%zz&=&"), &["a", "b", "c", "d"]);
         assert_eq!((query.take("b", &LEVEL), query.take("b", &FLAG)), (None, None));
         assert_eq!((query.take("c", &KEY), query.take("d", &KEY)), (None, None));
-        assert_eq!(faults(query), ["nope", "a", "c", "", "b", "d"]);
+        assert_eq!(invalid_parameters(query), ["nope", "a", "c", "", "b", "d"]);
     }
 
     #[test]

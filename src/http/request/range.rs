@@ -7,13 +7,14 @@ use axum::http::{HeaderMap, HeaderValue};
 
 use crate::http::problem::{Code, Problem};
 
-/// Most ranges in a request. Several of them get the whole value, as the RFC allows.
+/// Maximum number of ranges in a request. If there is more than one, the whole value is returned,
+/// as the RFC allows.
 const RANGES_MAX: usize = 100;
 
 /// Returns the requested part of a value with this ETag and length, or `None` for all of it.
 ///
 /// # Errors
-/// A problem of the kind `bad-range`.
+/// A problem of the kind `bad_range-range`.
 pub(in crate::http) fn requested_part(
     headers: &HeaderMap,
     etag: &HeaderValue,
@@ -23,36 +24,46 @@ pub(in crate::http) fn requested_part(
     let Some((_, list)) = text.filter(|(unit, _)| unit.eq_ignore_ascii_case("bytes")) else {
         return Ok(None);
     };
-    // A date never matches, as a key may have several values within one second.
-    if headers.get(IF_RANGE).is_some_and(|known| known != etag) {
+    // A date in `If-Range` never matches, because a key can change several times within a second.
+    if headers.get(IF_RANGE).is_some_and(|validator| validator != etag) {
         return Ok(None);
     }
-    let bad = |detail: String| Err(Problem::new(Code::BadRange, detail));
+
+    let bad_range = |detail: String| Err(Problem::new(Code::BadRange, detail));
     let ranges: Vec<&str> = list.split(',').map(str::trim).filter(|r| !r.is_empty()).collect();
-    let bounds = match ranges[..] {
+    let part = match ranges[..] {
         [] => None,
-        [range] => range.split_once('-'),
+        [range] => parse_range(range, length),
         _ if ranges.len() <= RANGES_MAX => return Ok(None),
-        _ => return bad(format!("the request has more than {RANGES_MAX} ranges; send one")),
+        _ => return bad_range(format!("the request has more than {RANGES_MAX} ranges; send one")),
     };
-    let part = bounds.and_then(|bounds| match bounds {
-        ("", count) => Some(length.saturating_sub(number(count)?)..length),
-        (first, "") => Some(number(first)?..length),
-        (first, last) => Some(number(first)?..number(last)?.saturating_add(1).min(length)),
-    });
+
     match part {
-        None => bad("a range looks like bytes=0-99, bytes=100- or bytes=-100".into()),
+        None => {
+            bad_range("invalid range; use the form bytes=0-99, bytes=100- or bytes=-100".into())
+        }
         // Content-Range cannot describe the end of an empty value.
         Some(_) if length == 0 && list.trim().starts_with('-') => Ok(None),
         Some(part) if part.is_empty() => {
-            bad(format!("the range has none of the {length} bytes of the value"))
+            bad_range(format!("the range selects nothing; the value is {length} bytes long"))
         }
         part => Ok(part),
     }
 }
 
-/// A number that overflows lies beyond every value.
-fn number(digits: &str) -> Option<usize> {
+/// Parses a range such as `0-99`, and clamps its end to `length`.
+fn parse_range(range: &str, length: usize) -> Option<Range<usize>> {
+    match range.split_once('-')? {
+        ("", count) => Some(length.saturating_sub(parse_offset(count)?)..length),
+        (first, "") => Some(parse_offset(first)?..length),
+        (first, last) => {
+            Some(parse_offset(first)?..parse_offset(last)?.saturating_add(1).min(length))
+        }
+    }
+}
+
+/// Saturates on overflow, because such an offset is past the end of any value.
+fn parse_offset(digits: &str) -> Option<usize> {
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| digits.parse().unwrap_or(usize::MAX))
 }
@@ -68,16 +79,19 @@ mod tests {
             requested_part(&headers, &HeaderValue::from_static("\"v\""), length).map_err(drop)
         };
         let huge = "9".repeat(30);
+
         for (range, expected) in
             [("0-0", 0..1), ("2-99", 2..10), ("9-", 9..10), ("-3", 7..10), ("-99", 0..10)]
         {
             assert_eq!(part(&format!("Bytes={range}"), 10), Ok(Some(expected)), "{range}");
         }
         assert_eq!(part(&format!("bytes=1-{huge}"), 10), Ok(Some(1..10)));
+
         let many = "0-0,".repeat(RANGES_MAX + 1);
         for range in ["10-", "5-4", "-0", "", "-", "1", "a-", "+1-2", &format!("{huge}-"), &many] {
             assert_eq!(part(&format!("bytes={range}"), 10), Err(()), "{range}");
         }
+
         for (range, length) in [("lines=0-1", 10), ("bytes=0-1,4-5", 10), ("bytes=-1", 0)] {
             assert_eq!(part(range, length), Ok(None), "{range}");
         }

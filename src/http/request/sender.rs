@@ -9,32 +9,35 @@ use axum::http::Extensions;
 
 use crate::http::problem::{Code, Problem};
 
-/// The client that sent a request. Handlers that learn keys from a body ask it for permission.
+/// An authenticated client. Handlers whose keys are in the request body use it to check access.
 #[derive(Clone, Debug)]
 pub(in crate::http) struct TokenHolder(pub(in crate::http) Arc<AccessToken>);
 
 impl TokenHolder {
-    /// Returns the client of a request. `None` if the request needs no token.
+    /// Returns `None` if the request did not need a token.
     pub(in crate::http) fn of(extensions: &Extensions) -> Option<Self> {
         extensions.get().cloned()
     }
 
-    /// Returns the problem of this client, whose token the node does not accept.
-    pub(in crate::http) fn rejected(&self, why: TokenRejection) -> Problem {
+    /// Returns the problem that explains why this client's token was rejected.
+    pub(in crate::http) fn rejected(&self, reason: TokenRejection) -> Problem {
         let name = &self.0.name;
-        match why {
+        match reason {
             TokenRejection::ListIncomplete => {
-                Problem::new(Code::NotReady, format!("the access token {name} {why}"))
+                Problem::new(Code::NotReady, format!("the access token {name} {reason}"))
             }
-            _ => Problem::invalid_token(format!("the access token {name} is not valid: it {why}")),
+            _ => {
+                Problem::invalid_token(format!("the access token {name} is not valid: it {reason}"))
+            }
         }
     }
 
     /// # Errors
-    /// The problem of a client that may not write this key, or not read it.
+    /// If the token does not grant access to the key.
     pub(in crate::http) fn check(&self, key: &Key, writes: bool) -> Result<(), Problem> {
         let Self(token) = self;
-        let (grants, key) = (&token.grants, key.as_bytes());
+        let grants = &token.grants;
+        let key = key.as_bytes();
         let is_granted = if writes { grants.may_write(key) } else { grants.may_read(key) };
         if is_granted { Ok(()) } else { Err(not_allowed(token)) }
     }
@@ -47,18 +50,24 @@ pub(in crate::http) struct ConnectionAddresses {
     pub(in crate::http) client: IpAddr,
 }
 
+/// Returns a 403 problem that lists what the token is allowed to do.
 pub(in crate::http) fn not_allowed(token: &AccessToken) -> Problem {
     let Grants { read, write, metrics, .. } = &token.grants;
-    let listed = |what: &str, prefixes: &[String]| {
-        let quoted: Vec<String> = prefixes.iter().map(|prefix| format!("{prefix:?}")).collect();
-        (!quoted.is_empty()).then(|| format!("{what} keys that begin with {}", quoted.join(" or ")))
-    };
-    let granted = [listed("write", write), listed("read", read)];
-    let metrics = metrics.then(|| "read the metrics".to_owned());
-    let granted: Vec<String> = granted.into_iter().chain([metrics]).flatten().collect();
+
+    let mut permissions = Vec::new();
+    for (verb, prefixes) in [("write", write), ("read", read)] {
+        if !prefixes.is_empty() {
+            let quoted: Vec<String> = prefixes.iter().map(|prefix| format!("{prefix:?}")).collect();
+            permissions.push(format!("{verb} keys that begin with {}", quoted.join(" or ")));
+        }
+    }
+    if *metrics {
+        permissions.push("read the metrics".to_owned());
+    }
+
     let name = &token.name;
     Problem::new(
         Code::NotAllowed,
-        format!("the access token {name} may {}", granted.join(", and ")),
+        format!("the access token {name} may {}", permissions.join(", and ")),
     )
 }

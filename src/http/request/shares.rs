@@ -1,11 +1,12 @@
-//! Limits that clients share: connections, requests, streams, memory.
+//! Shares limited resources among clients: connections, requests, streams and memory.
 //!
-//! Below a limit, any client may take all of it. Above it there is some headroom, which only
-//! clients get that have little. So a client that takes all it can locks no other one out. An
-//! administrator gets that little even when the headroom is gone.
+//! A single client may use an entire limit. Above the limit there is some *headroom*, from which
+//! each client gets only a small allowance, so a greedy client cannot lock the others out. An
+//! administrator gets that allowance even when the headroom is exhausted.
 //!
-//! One *bulk* share, such as a huge value, can exceed the limit by more than the whole headroom.
-//! Ordinary shares therefore ignore that excess, and the bulk shares of their own client.
+//! A *bulk* share, such as a huge value, can overshoot the limit by more than the whole headroom.
+//! When an ordinary share is requested, we therefore ignore both that excess and the client's own
+//! bulk shares.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -25,17 +26,19 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
 
-/// The headroom is this part of a limit, and one client may have the second part of that.
-const HEADROOM_PART: usize = 8;
-const LITTLE_PART: usize = 4;
-/// A limit of bytes has this much headroom if it can, which is enough for a few usual values.
+/// The headroom is the limit divided by this number.
+const HEADROOM_DIVISOR: usize = 8;
+/// Each client's allowance is the headroom divided by this number.
+const ALLOWANCE_DIVISOR: usize = 4;
+/// Memory limits aim for at least this much headroom, which is enough for a few typical values.
 const HEADROOM_BYTES: usize = 6 << 20;
-/// How often an ordinary share that waits behind bulk ones looks for headroom.
-const HEADROOM_CHECK: Duration = Duration::from_millis(20);
-/// Most clients that wait for one limit. HTTP/2 has many requests on each connection.
+/// How often an ordinary request that is stuck behind bulk transfers checks for headroom.
+const HEADROOM_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of requests that may wait for one limit. The connection limit is not enough,
+/// because HTTP/2 multiplexes many requests over each connection.
 const WAITING_MAX: usize = 8192;
 
-/// Whose share a request takes: that of its access token, or else that of its address.
+/// The client that is charged for a request, identified by its access token or else by its address.
 #[derive(Clone, Debug, Default)]
 pub(in crate::http) struct Requester {
     holder: Option<TokenHolder>,
@@ -44,7 +47,7 @@ pub(in crate::http) struct Requester {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::http) enum RequesterName {
+pub(in crate::http) enum RequesterId {
     Token(AccessId),
     Address(Option<IpAddr>),
 }
@@ -59,15 +62,15 @@ impl Requester {
         Self { address: Some(address), ..Self::default() }
     }
 
-    /// Returns the same client for a bulk transfer that takes its shares in small steps.
-    pub(in crate::http) fn in_bulk(&self) -> Self {
+    /// Returns a copy whose shares all count as bulk, for a transfer that reserves in small steps.
+    pub(in crate::http) fn as_bulk(&self) -> Self {
         Self { is_bulk: true, ..self.clone() }
     }
 
-    pub(in crate::http) fn name(&self) -> RequesterName {
+    pub(in crate::http) fn name(&self) -> RequesterId {
         match &self.holder {
-            Some(TokenHolder(token)) => RequesterName::Token(token.id.clone()),
-            None => RequesterName::Address(self.address),
+            Some(TokenHolder(token)) => RequesterId::Token(token.id.clone()),
+            None => RequesterId::Address(self.address),
         }
     }
 
@@ -84,10 +87,14 @@ impl<S: Sync> FromRequestParts<S> for Requester {
     }
 }
 
-/// A client, and whether its bulk shares or its ordinary ones are meant.
-type Account = (RequesterName, bool);
+/// Usage is tracked separately for each client's bulk shares and ordinary shares.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Account {
+    client: RequesterId,
+    is_bulk: bool,
+}
 
-/// A limit, in any unit. The last share that it gives may exceed it, so any single one fits.
+/// A limit on some resource. The last share may overshoot it, so no share is ever too large.
 #[derive(Debug)]
 pub(in crate::http) struct SharedLimit {
     max: usize,
@@ -95,32 +102,43 @@ pub(in crate::http) struct SharedLimit {
     used: AtomicUsize,
     /// The part of `used` by which bulk shares have exceeded the limit.
     excess: AtomicUsize,
-    /// The amounts that clients took while more than half was used. A quiet node thus takes no
-    /// lock.
+    /// Usage per client. Shares are only recorded while more than half of the limit is in use, so a
+    /// lightly loaded node avoids the lock.
     by_client: Mutex<BTreeMap<Account, usize>>,
     waiting: AtomicUsize,
-    /// Its holder is the next client to get a share. The others follow in their order.
+    /// Keeps waiters in FIFO order. Whoever holds this lock is served next.
     queue: tokio::sync::Mutex<()>,
     freed: Notify,
 }
 
 impl SharedLimit {
     pub(in crate::http) fn new(max: usize) -> Arc<Self> {
-        Self::with_headroom(max, max.div_ceil(HEADROOM_PART))
+        Self::with_headroom(max, max.div_ceil(HEADROOM_DIVISOR))
     }
 
     pub(in crate::http) fn of_bytes(max: usize) -> Arc<Self> {
-        Self::with_headroom(max, max.div_ceil(HEADROOM_PART).max(HEADROOM_BYTES.min(max / 4 * 3)))
+        Self::with_headroom(
+            max,
+            max.div_ceil(HEADROOM_DIVISOR).max(HEADROOM_BYTES.min(max / 4 * 3)),
+        )
     }
 
     fn with_headroom(max: usize, headroom: usize) -> Arc<Self> {
-        let (used, excess, by_client, waiting, queue, freed) = Default::default();
-        Arc::new(Self { max, headroom, used, excess, by_client, waiting, queue, freed })
+        Arc::new(Self {
+            max,
+            headroom,
+            used: AtomicUsize::new(0),
+            excess: AtomicUsize::new(0),
+            by_client: Mutex::default(),
+            waiting: AtomicUsize::new(0),
+            queue: tokio::sync::Mutex::default(),
+            freed: Notify::new(),
+        })
     }
 
     /// Whether one share of this size could use up the headroom.
     pub(in crate::http) fn is_bulk(&self, amount: usize) -> bool {
-        amount > self.headroom - self.headroom / LITTLE_PART
+        amount > self.headroom - self.headroom / ALLOWANCE_DIVISOR
     }
 
     pub(in crate::http) fn used(&self) -> usize {
@@ -131,7 +149,7 @@ impl SharedLimit {
         self.used() < self.max + self.headroom
     }
 
-    /// Returns a share if the client need not wait for it.
+    /// Returns a share if one is available without waiting.
     pub(in crate::http) fn try_take(
         self: &Arc<Self>,
         client: &Requester,
@@ -142,14 +160,22 @@ impl SharedLimit {
     }
 
     fn fits_headroom(&self, client: &Requester, amount: usize) -> bool {
-        let own =
-            |is_bulk| self.by_client.lock().get(&(client.name(), is_bulk)).copied().unwrap_or(0);
-        let (used, own) = match client.is_bulk || self.is_bulk(amount) {
-            true => (self.used(), own(false) + own(true)),
-            false => (self.used().saturating_sub(self.excess.load(Ordering::SeqCst)), own(false)),
+        let usage = |is_bulk| {
+            let account = Account { client: client.name(), is_bulk };
+            self.by_client.lock().get(&account).copied().unwrap_or(0)
         };
-        (client.is_admin() || used < self.max + self.headroom)
-            && own < self.headroom.div_ceil(LITTLE_PART)
+
+        let mut total_usage = self.used();
+        let mut client_usage = usage(false);
+        if client.is_bulk || self.is_bulk(amount) {
+            client_usage += usage(true);
+        } else {
+            total_usage = total_usage.saturating_sub(self.excess.load(Ordering::SeqCst));
+        }
+
+        let has_headroom = total_usage < self.max + self.headroom;
+        let allowance = self.headroom.div_ceil(ALLOWANCE_DIVISOR);
+        (client.is_admin() || has_headroom) && client_usage < allowance
     }
 
     /// Waits for a share. Returns `None` if there is none by the deadline.
@@ -162,74 +188,82 @@ impl SharedLimit {
         if let Some(share) = self.try_take(client, amount) {
             return Some(share);
         }
-        let wait = async {
-            let _waiting = Waiting::begin(&self.waiting)?;
-            let in_order = async {
-                let first = self.queue.lock().await;
-                while self.used() >= self.max {
-                    self.freed.notified().await;
-                }
-                first
-            };
-            let in_headroom = async {
-                while !self.fits_headroom(client, amount) {
-                    sleep(HEADROOM_CHECK).await;
-                }
-            };
-            // A slow bulk transfer may keep the limit exceeded for minutes.
-            let is_behind_bulk =
-                self.excess.load(Ordering::SeqCst) > 0 && !(client.is_bulk || self.is_bulk(amount));
-            tokio::select! {
-                biased;
-                _first = in_order => Some(self.force(client, amount)),
-                () = in_headroom, if is_behind_bulk => Some(self.force(client, amount)),
-            }
-        };
-        // Boxed, so that the futures of requests that do not wait need no memory for it.
-        Box::pin(timeout_at(deadline, wait)).await.ok()?
+
+        // Boxed to keep the future small for the requests that do not have to wait.
+        Box::pin(timeout_at(deadline, self.wait_for_share(client, amount))).await.ok()?
     }
 
-    /// Returns a share whatever is used.
+    /// Joins the queue for a share. Returns `None` if the queue is full.
+    async fn wait_for_share(self: &Arc<Self>, client: &Requester, amount: usize) -> Option<Share> {
+        let _waiter = Waiter::begin(&self.waiting)?;
+        let wait_in_queue = async {
+            let queue_guard = self.queue.lock().await;
+            while self.used() >= self.max {
+                self.freed.notified().await;
+            }
+            queue_guard
+        };
+
+        // A slow bulk transfer may keep usage above the limit for minutes. In that case, an ordinary
+        // request may skip the queue as soon as it fits into the headroom.
+        let is_behind_bulk =
+            self.excess.load(Ordering::SeqCst) > 0 && !(client.is_bulk || self.is_bulk(amount));
+        let wait_for_headroom = async {
+            while !self.fits_headroom(client, amount) {
+                sleep(HEADROOM_CHECK_INTERVAL).await;
+            }
+        };
+
+        tokio::select! {
+            biased;
+            _queue_guard = wait_in_queue => Some(self.force(client, amount)),
+            () = wait_for_headroom, if is_behind_bulk => Some(self.force(client, amount)),
+        }
+    }
+
+    /// Returns a share even if the limit is exhausted.
     pub(in crate::http) fn force(self: &Arc<Self>, client: &Requester, amount: usize) -> Share {
         let used = self.used.fetch_add(amount, Ordering::SeqCst) + amount;
         let is_bulk = client.is_bulk || self.is_bulk(amount);
         let excess = if is_bulk { used.saturating_sub(self.max).min(amount) } else { 0 };
         self.excess.fetch_add(excess, Ordering::SeqCst);
-        let counted_for = (used > self.max / 2 && amount > 0).then(|| (client.name(), is_bulk));
-        if let Some(name) = &counted_for {
-            *self.by_client.lock().entry(name.clone()).or_default() += amount;
+
+        let is_tracked = used > self.max / 2 && amount > 0;
+        let account = is_tracked.then(|| Account { client: client.name(), is_bulk });
+        if let Some(account) = &account {
+            *self.by_client.lock().entry(account.clone()).or_default() += amount;
         }
-        Share { limit: Arc::clone(self), amount, counted_for, excess }
+        Share { limit: Arc::clone(self), amount, account, excess }
     }
 }
 
 /// Counts a client as waiting until it is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+struct Waiter<'a>(&'a AtomicUsize);
 
-impl<'a> Waiting<'a> {
+impl<'a> Waiter<'a> {
     fn begin(count: &'a AtomicUsize) -> Option<Self> {
         let waiting = Self(count);
         (count.fetch_add(1, Ordering::SeqCst) < WAITING_MAX).then_some(waiting)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-/// A part of a limit. Dropping it gives it back.
+/// A reserved amount of a [`SharedLimit`], which is released when this is dropped.
 #[derive(Debug)]
 pub(in crate::http) struct Share {
     limit: Arc<SharedLimit>,
     amount: usize,
-    counted_for: Option<Account>,
+    account: Option<Account>,
     excess: usize,
 }
 
 impl Share {
-    /// Returns the same bytes, which keep this share until their last user drops them.
+    /// Ties the share to `bytes`, so that it is released when their last clone is dropped.
     pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
         struct Owner(Bytes, #[expect(dead_code, reason = "it is only dropped")] Share);
         impl AsRef<[u8]> for Owner {
@@ -243,13 +277,14 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        if let Some(name) = &self.counted_for {
+        if let Some(account) = &self.account {
             let mut by_client = self.limit.by_client.lock();
-            match by_client.get_mut(name) {
-                Some(own) if *own > self.amount => *own -= self.amount,
-                _ => drop(by_client.remove(name)),
+            match by_client.get_mut(account) {
+                Some(usage) if *usage > self.amount => *usage -= self.amount,
+                _ => drop(by_client.remove(account)),
             }
         }
+
         self.limit.excess.fetch_sub(self.excess, Ordering::SeqCst);
         self.limit.used.fetch_sub(self.amount, Ordering::SeqCst);
         if self.limit.waiting.load(Ordering::SeqCst) > 0 {
@@ -271,7 +306,7 @@ mod tests {
         Requester::at([10, 0, 0, number].into())
     }
 
-    fn all_it_can(limit: &Arc<SharedLimit>, client: &Requester) -> Vec<Share> {
+    fn take_all(limit: &Arc<SharedLimit>, client: &Requester) -> Vec<Share> {
         from_fn(|| limit.try_take(client, 1)).take(1000).collect()
     }
 
@@ -279,17 +314,20 @@ mod tests {
     fn bulk_shares_leave_the_headroom_to_ordinary_ones() {
         let limit = SharedLimit::new(100);
         let [greedy, other] = [1, 2].map(|last| Requester::at([10, 0, 0, last].into()));
+
         let _downloads = [60, 60].map(|amount| limit.try_take(&greedy, amount).unwrap());
         assert!(limit.try_take(&other, 60).is_none());
+
         let _small = [&greedy, &other].map(|client| limit.try_take(client, 4).unwrap());
         assert!(limit.try_take(&greedy, 4).is_none());
     }
 
     #[test]
-    fn client_that_takes_all_leaves_a_little_to_each_other_one() {
+    fn greedy_client_leaves_an_allowance_for_others() {
         let limit = SharedLimit::new(256);
-        let taken: Vec<_> = (1..=6).map(|number| all_it_can(&limit, &at(number))).collect();
+        let taken: Vec<_> = (1..=6).map(|number| take_all(&limit, &at(number))).collect();
         assert_eq!(taken.iter().map(Vec::len).collect::<Vec<_>>(), [256, 8, 8, 8, 8, 0]);
+
         let token = AccessToken {
             id: AccessId("a".into()),
             name: "a".into(),
@@ -300,21 +338,25 @@ mod tests {
             grants: Grants { admin: true, ..Grants::default() },
         };
         let admin = Requester { holder: Some(TokenHolder(Arc::new(token))), ..at(1) };
-        assert_eq!(all_it_can(&limit, &admin).len(), 8);
+        assert_eq!(take_all(&limit, &admin).len(), 8);
+
         drop(taken);
-        assert!(limit.used() == 0 && limit.by_client.lock().is_empty());
+        assert_eq!(limit.used(), 0);
+        assert!(limit.by_client.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn clients_wait_in_their_order_until_their_deadline() {
-        let (limit, began) = (SharedLimit::new(10), Instant::now());
+        let limit = SharedLimit::new(10);
+        let started_at = Instant::now();
         let hold = async |seconds| {
-            let _share = limit.take(&at(1), 64, began + Duration::from_secs(seconds)).await?;
+            let _share = limit.take(&at(1), 64, started_at + Duration::from_secs(seconds)).await?;
             sleep(Duration::from_secs(2)).await;
-            Some(began.elapsed().as_secs())
+            Some(started_at.elapsed().as_secs())
         };
-        let ends = futures_util::future::join_all([9, 9, 3, 9].map(hold)).await;
-        assert_eq!(ends, [Some(2), Some(4), None, Some(6)]);
+
+        let finish_times = futures_util::future::join_all([9, 9, 3, 9].map(hold)).await;
+        assert_eq!(finish_times, [Some(2), Some(4), None, Some(6)]);
         assert_eq!(limit.waiting.load(Ordering::SeqCst), 0);
     }
 

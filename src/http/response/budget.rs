@@ -1,5 +1,5 @@
-//! The memory of responses. A response with values takes its memory before it is built, and keeps
-//! it until its client has read it.
+//! The memory budget for responses. A response that contains values reserves memory before it is
+//! built, and holds the reservation until the client has read it.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
-/// A response up to this length counts as a part of its connection.
+/// Responses up to this size need no reservation, because the connection limit accounts for them.
 const UNCOUNTED_BYTES_MAX: usize = 4096;
-/// The usual bytes of a record in a document, without its value.
-const RECORD_BYTES: usize = 512;
+/// The typical size of a record in JSON, excluding its value.
+const RECORD_OVERHEAD_BYTES: usize = 512;
 
 /// Small responses have a limit of their own, so that large ones do not keep them waiting.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(in crate::http) struct ResponseBudget {
     large: Arc<SharedLimit>,
 }
 
-/// The memory of one response.
+/// The memory reserved for one response.
 #[derive(Debug, Default)]
 pub(in crate::http) struct ResponseMemory {
     pub(in crate::http) bytes: usize,
@@ -46,15 +46,15 @@ impl ResponseBudget {
         if bytes <= SMALL_VALUE_BYTES_MAX { &self.small } else { &self.large }
     }
 
-    /// Adds to a reservation, if the client need not wait for that.
+    /// Grows a reservation. Returns false if the client would have to wait for the memory.
     pub(in crate::http) fn try_grow(
         &self,
         client: &Requester,
         memory: &mut ResponseMemory,
-        more: usize,
+        extra_bytes: usize,
     ) -> bool {
-        let bytes = memory.bytes + more;
-        if more > 0 && bytes > UNCOUNTED_BYTES_MAX {
+        let bytes = memory.bytes + extra_bytes;
+        if extra_bytes > 0 && bytes > UNCOUNTED_BYTES_MAX {
             let Some(share) = self.limit_for(bytes).try_take(client, bytes) else { return false };
             memory.share = Some(share);
         }
@@ -62,43 +62,55 @@ impl ResponseBudget {
         true
     }
 
-    /// Returns the result of a read, with memory for its response. Without memory it drops that,
-    /// waits, and reads again: the values would need the memory that is missing.
-    pub(in crate::http) async fn fit<T, F: Future<Output = Result<T, Problem>>>(
+    /// Reserves memory for sending `found`, the result of a read. If none is available, it drops the
+    /// result, waits, and reads again, because holding on to the values would use the very memory
+    /// that is scarce.
+    pub(in crate::http) async fn reserve_or_reread<T, F: Future<Output = Result<T, Problem>>>(
         &self,
         client: &Requester,
-        (mut found, read_again): (T, impl Fn() -> F),
+        mut found: T,
+        read_again: impl Fn() -> F,
         bytes_of: impl Fn(&T) -> usize,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<(T, ResponseMemory), Problem> {
         let mut memory = ResponseMemory::default();
         loop {
             let bytes = bytes_of(&found);
-            let missing = bytes.saturating_sub(memory.bytes);
-            // A value that grows a little with each read must not wait for ever.
-            if missing <= memory.bytes / 8 || self.try_grow(client, &mut memory, missing) {
+            let shortfall = bytes.saturating_sub(memory.bytes);
+            // Tolerate a small shortfall, or a value that keeps growing would be reread forever.
+            if shortfall <= memory.bytes / 8 || self.try_grow(client, &mut memory, shortfall) {
                 return Ok((found, memory));
             }
+
             drop((found, memory));
-            let share = self.limit_for(bytes).take(client, bytes, until).await.ok_or_else(|| {
-                let detail = "responses that other clients have not read yet use all the memory for responses; try again later";
-                Problem::new(Code::Overloaded, detail)
-            })?;
+            let share =
+                self.limit_for(bytes).take(client, bytes, deadline).await.ok_or_else(no_memory)?;
             memory = ResponseMemory { bytes, share: Some(share) };
             found = Box::pin(read_again()).await?;
         }
     }
 
-    /// Returns the memory of a response that is built already, to replace the estimated one.
-    pub(in crate::http) fn exact(&self, client: &Requester, bytes: usize) -> ResponseMemory {
+    /// Reserves memory even if that exceeds the limit. This replaces the estimate once a response
+    /// has been built and its exact size is known.
+    pub(in crate::http) fn force_reserve(
+        &self,
+        client: &Requester,
+        bytes: usize,
+    ) -> ResponseMemory {
         let share =
             (bytes > UNCOUNTED_BYTES_MAX).then(|| self.limit_for(bytes).force(client, bytes));
         ResponseMemory { bytes, share }
     }
 }
 
+fn no_memory() -> Problem {
+    let detail = "the memory for responses is used up because other clients are reading slowly; \
+        try again later";
+    Problem::new(Code::Overloaded, detail)
+}
+
 impl ResponseMemory {
-    /// Returns the same bytes, which keep this memory until their last user drops them.
+    /// Ties the reservation to `bytes`, so that it is released when their last clone is dropped.
     pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
         match self.share {
             Some(share) => share.attach(bytes),
@@ -111,22 +123,23 @@ impl ResponseMemory {
         if self.share.is_none() {
             return response;
         }
+
         let (head, body) = response.into_parts();
-        // A body in memory is one piece, and cannot fail.
+        // An in-memory body is a single chunk, so reading it cannot fail.
         let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
         Response::from_parts(head, Body::from(self.attach(bytes)))
     }
 }
 
-/// Estimates the bytes of a record with this value in a document.
+/// Estimates the size in JSON of a record with this value.
 pub(in crate::http) fn document_bytes(value: &[u8]) -> usize {
-    RECORD_BYTES + json_bytes_max(value)
+    RECORD_OVERHEAD_BYTES + json_bytes_max(value)
 }
 
-/// Serializes a document of about this many bytes. A buffer that grows would copy its values.
+/// Serializes a document into a preallocated buffer, because growing it would copy the values.
 pub(in crate::http) fn json(document: &impl Serialize, bytes: usize) -> Vec<u8> {
     let mut json = Vec::with_capacity(bytes);
-    // Strings, numbers and lists under string keys: serializing them to memory cannot fail.
+    // Serializing to memory cannot fail, because all map keys are strings.
     let _ = serde_json::to_writer(&mut json, document);
     json
 }

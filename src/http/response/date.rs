@@ -1,17 +1,16 @@
-//! Formats moments as texts, exact to the millisecond. HTTP's own dates are only exact to the
-//! second.
+//! Formats timestamps with millisecond precision. HTTP's own date format only has whole seconds.
 
 use time::UtcDateTime;
 
 /// The end of the year 9999, the last one with four digits.
 const MS_MAX: u64 = 253_402_300_799_999;
 
-/// Formats a moment as RFC 3339 in UTC: `2026-11-29T00:46:21.123Z`.
+/// Formats a Unix timestamp as RFC 3339 in UTC, such as `2026-11-29T00:46:21.123Z`.
 pub(in crate::http) fn exact(ms: u64) -> String {
     let seconds = (ms.min(MS_MAX) / 1000) as i64;
-    let at = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);
-    let (hour, minute, second) = at.as_hms();
-    format!("{}T{hour:02}:{minute:02}:{second:02}.{:03}Z", at.date(), ms.min(MS_MAX) % 1000)
+    let datetime = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);
+    let (hour, minute, second) = datetime.as_hms();
+    format!("{}T{hour:02}:{minute:02}:{second:02}.{:03}Z", datetime.date(), ms.min(MS_MAX) % 1000)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Converts records and receipts to documents.
+//! Converts records and receipts to JSON response bodies.
 
 use a3_node::kv::request::{ReadResult, Receipt};
 use a3_ports::RecordSummary;
@@ -11,7 +11,7 @@ use crate::rest::{key_texts, names};
 /// A value, consisting of arbitrary bytes.
 #[derive(Debug, ToSchema)]
 #[schema(as = Value, value_type = String, format = Binary, example = "hello")]
-#[expect(dead_code, reason = "it only describes a body")]
+#[expect(dead_code, reason = "only used for OpenAPI")]
 pub(in crate::http) struct ValueBytes(Vec<u8>);
 
 impl ReceiptBody {
@@ -42,8 +42,8 @@ impl From<&(NodeNum, Option<RecordSummary>)> for CopyBody {
     fn from((node, summary): &(NodeNum, Option<RecordSummary>)) -> Self {
         Self {
             node: (*node).into(),
-            version: summary.map(|s| s.version.to_string()),
-            live: summary.is_some_and(|s| s.live),
+            version: summary.map(|summary| summary.version.to_string()),
+            live: summary.is_some_and(|summary| summary.live),
         }
     }
 }
@@ -109,25 +109,26 @@ mod tests {
     fn record_has_text_or_base64_and_each_copy() {
         let key = Key::new("k").unwrap();
         let version = Version::plain(Hlc::from_ms(5), Writer(1));
-        let shown = |bytes: &'static [u8]| {
+        let record_json = |bytes: &'static [u8]| {
             let content = Content::Value {
                 bytes: bytes.into(),
                 content_type: Some(ContentType::new("text/plain").unwrap()),
                 expires_at_ms: None,
             };
             let record = Record::seal(&key, version, Hlc::from_ms(5), content);
-            let seen = RecordSummary::of(&record, Hlc::from_ms(6));
+            let summary = RecordSummary::of(&record, Hlc::from_ms(6));
             let found = ReadResult {
                 record: Some(record.clone()),
                 live: true,
                 strict: true,
                 replicas: vec![NodeNum(1), NodeNum(2)],
-                copies: vec![(NodeNum(1), Some(seen)), (NodeNum(2), None)],
+                copies: vec![(NodeNum(1), Some(summary)), (NodeNum(2), None)],
                 purged_up_to: Version::default(),
             };
             serde_json::to_value(RecordBody::of(&key, &record, &found).unwrap()).unwrap()
         };
-        let text = shown(b"hi");
+
+        let text = record_json(b"hi");
         assert_eq!(
             (&text["value"], &text["bytes"], &text["written_ms"]),
             (&json!("hi"), &json!(2), &json!(5))
@@ -139,7 +140,8 @@ mod tests {
                 {"node": "n2", "version": null, "live": false},
             ])
         );
-        let raw = shown(b"\xff");
+
+        let raw = record_json(b"\xff");
         assert_eq!((&raw["value_base64"], raw.get("value")), (&json!("/w=="), None));
     }
 }

@@ -1,4 +1,4 @@
-//! Server-Sent Events: the one response of all streams of events.
+//! Builds responses that stream Server-Sent Events.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -12,27 +12,30 @@ use axum::response::{IntoResponse, Response, Sse};
 use bytes::Bytes;
 use futures_util::Stream;
 
-/// After this time without an event, a comment is sent. Otherwise a proxy might close the silent
-/// connection. Every stream has a heartbeat of its own, which comes earlier.
-const COMMENT_AFTER: Duration = Duration::from_secs(15);
+/// How often an idle stream sends a comment, so that proxies do not close the connection. This is
+/// only a safety net, because every stream has a more frequent heartbeat of its own.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-const UNBUFFERED: HeaderName = HeaderName::from_static("x-accel-buffering");
+const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
-/// Like [`event_stream`], for events that are text already. They need a heartbeat of their own.
-pub(in crate::http) fn written_events(
+/// Like [`event_stream`], but for events that are already encoded. The caller must send heartbeats.
+pub(in crate::http) fn raw_event_stream(
     text: impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static,
 ) -> Response {
-    let headers =
-        [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache"), (UNBUFFERED, "no")];
+    let headers = [
+        (CONTENT_TYPE, "text/event-stream"),
+        (CACHE_CONTROL, "no-cache"),
+        (X_ACCEL_BUFFERING, "no"),
+    ];
     (headers, Body::from_stream(text)).into_response()
 }
 
 pub(in crate::http) fn event_stream<E: Into<BoxError>>(
     events: impl Stream<Item = Result<Event, E>> + Send + 'static,
 ) -> Response {
-    let comments = KeepAlive::new().interval(COMMENT_AFTER).text("still here");
+    let comments = KeepAlive::new().interval(KEEP_ALIVE_INTERVAL).text("still here");
     let mut response = Sse::new(events).keep_alive(comments).into_response();
-    // Without this header, nginx delays events until it has several kilobytes.
-    response.headers_mut().insert(UNBUFFERED, HeaderValue::from_static("no"));
+    // Without this header, nginx holds events back until it has buffered several kilobytes.
+    response.headers_mut().insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
     response
 }

@@ -1,22 +1,23 @@
-//! Converts failures of the node to problems. The conversion is exhaustive.
+//! Explains failed reads and writes to the client by converting them to problems.
 
 use a3_node::kv::request::{Failure, FailureKind, Outcome};
+use a3_protocol::topology::ring::Placement;
 use a3_types::{Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Version};
 
 use crate::http::problem::{Code, Problem};
 
-/// The way out if one of two copies is down, and the request needs a majority of them.
-const THREE_COPIES: &str = "Conditions, linearizable requests and requests with an Idempotency-Key \
+/// Advice for a request that needs a majority of two replicas while one of them is down.
+const THIRD_COPY_ADVICE: &str = "Conditions, linearizable requests and requests with an Idempotency-Key \
     need three copies on three nodes to survive a dead node. When all nodes are up again, run: \
     a3 replication-factor 3";
 
-/// The way out if replicas reject only the values of a prefix.
-const PREFIX_FULL: &str = "The disks are as full as PREFIX_DISK_MAX permits for this key. Delete \
-    keys, or raise the setting. To see what takes the room, run: a3 du";
+/// Advice for a write that was rejected because of its prefix's disk limit.
+const PREFIX_FULL_ADVICE: &str = "Disk usage has reached the PREFIX_DISK_MAX limit for this key. Delete \
+    keys or raise the limit. To see what is using the space, run: a3 du";
 
-/// The detail of a write whose outcome is unknown, though no replica has failed.
-const OVERTAKEN: &str = "another node wrote this key at the same moment, so it is unknown whether \
-    this write was applied. A write with an Idempotency-Key can be repeated safely";
+/// Explains how a write's outcome can be unknown even though no replica has failed.
+const CONCURRENT_WRITE_DETAIL: &str = "another node wrote this key at the same moment, so it is unknown whether \
+    this write was applied. A write with an Idempotency-Key can be retried safely";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum FailedOperation {
@@ -24,27 +25,23 @@ pub(in crate::http) enum FailedOperation {
     Write,
 }
 
-/// Returns the problem of a failed operation. A write without a recorded outcome counts as unknown,
-/// which is always true.
+/// Converts a failure to a problem. If a write has no recorded outcome, it is reported as unknown,
+/// which is always safe.
 pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) -> Problem {
     let problem = match failure.kind {
-        FailureKind::Unavailable => Problem::new(Code::Unavailable, shortage(&failure)),
-        FailureKind::TimedOut => Problem::new(Code::TimedOut, shortage(&failure)),
-        FailureKind::DiskFull => Problem::new(Code::DiskFull, shortage(&failure)),
+        FailureKind::Unavailable => Problem::new(Code::Unavailable, describe_shortage(&failure)),
+        FailureKind::TimedOut => Problem::new(Code::TimedOut, describe_shortage(&failure)),
+        FailureKind::DiskFull => Problem::new(Code::DiskFull, describe_shortage(&failure)),
         FailureKind::ClockSkew { .. } => Problem::new(Code::ClockSkew, failure.kind.to_string()),
         FailureKind::NotReady => Problem::new(Code::NotReady, failure.kind.to_string()),
         // The register's decision is final. The number of replicas that confirmed it is of no use
         // to a client.
         FailureKind::ConditionFailed => {
-            return unmet(
-                failure
-                    .failed_condition
-                    .and_then(|failed_condition| failed_condition.version)
-                    .as_ref(),
-            )
-            .with_outcome(decided(failure.outcome));
+            let version = failure.failed_condition.and_then(|current| current.version);
+            return condition_failed(version.as_ref())
+                .with_outcome(outcome_of_rejection(failure.outcome));
         }
-        FailureKind::Conflict => return refused(Code::Conflict, &failure),
+        FailureKind::Conflict => return rejection(Code::Conflict, &failure),
         FailureKind::Unfit { error, .. } => {
             let code = match error {
                 UpdateError::OutOfRange { .. } => Code::OutOfRange,
@@ -52,12 +49,13 @@ pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) 
                 UpdateError::NotJson => Code::NotJson,
                 UpdateError::TooLarge { .. } => Code::ValueTooLarge,
             };
-            return refused(code, &failure);
+            return rejection(code, &failure);
         }
-        FailureKind::NotUpgraded => return refused(Code::NotUpgraded, &failure),
-        FailureKind::KeyReused => return refused(Code::KeyReused, &failure),
-        FailureKind::Exhausted => return refused(Code::Exhausted, &failure),
+        FailureKind::NotUpgraded => return rejection(Code::NotUpgraded, &failure),
+        FailureKind::KeyReused => return rejection(Code::KeyReused, &failure),
+        FailureKind::Exhausted => return rejection(Code::Exhausted, &failure),
     };
+
     let mut problem = problem.with_replies(failure.required, &failure.acked, &failure.failed);
     if needs_third_copy(&failure) {
         problem = problem.needing_third_copy(failure.down_for);
@@ -68,7 +66,8 @@ pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) 
     }
 }
 
-/// Whether a linearizable request lacks one of two replicas, old or new ones if the slot is moving.
+/// Whether a linearizable request failed because one of only two replicas did. While the slot is
+/// moving, this applies to both the old and the new replicas.
 fn needs_third_copy(failure: &Failure) -> bool {
     let has_failed = |node: &NodeNum| failure.failed.iter().any(|(failed, _)| failed == node);
     let mut sets = failure.placement.iter().flat_map(|placement| &placement.write_sets);
@@ -76,8 +75,8 @@ fn needs_third_copy(failure: &Failure) -> bool {
         && sets.any(|set| set.len() == 2 && set.iter().any(has_failed))
 }
 
-/// Returns the problem of a condition that is false for this version, or for a missing value.
-pub(in crate::http) fn unmet(version: Option<&Version>) -> Problem {
+/// Returns the problem for a failed condition. `version` is the current one, if the key has a value.
+pub(in crate::http) fn condition_failed(version: Option<&Version>) -> Problem {
     let detail = match version {
         Some(version) => format!("the condition is false: the current version is {version}"),
         None => "the condition is false: the key has no value".to_owned(),
@@ -85,82 +84,115 @@ pub(in crate::http) fn unmet(version: Option<&Version>) -> Problem {
     Problem::new(Code::PreconditionFailed, detail)
 }
 
-/// Describes how many home replicas could take part, and how many the level needs.
-///
-/// An operation that cannot succeed asks no replica, and stops waiting for those that it has asked.
-/// So before the deadline, a replica counts unless it is known to fail.
-fn shortage(failure: &Failure) -> String {
+/// Explains why too few replicas took part in an operation, and what can be done about it.
+fn describe_shortage(failure: &Failure) -> String {
     let Failure { kind, level, required, acked, failed, placement, .. } = failure;
     let Some(placement) = placement else { return kind.to_string() };
     let is_undecided = *level == Level::Linearizable && failure.outcome == Some(Outcome::Unknown);
     if is_undecided && acked.is_empty() && failed.is_empty() {
-        return OVERTAKEN.to_owned();
+        return CONCURRENT_WRITE_DETAIL.to_owned();
     }
-    let may_reply = [ReplyError::NotAsked, ReplyError::NoReply];
-    let is_down = [PeerError::Unreachable, PeerError::Lost].map(ReplyError::Peer);
-    let failing =
-        || failed.iter().filter(|(node, why)| placement.is_home(*node) && !may_reply.contains(why));
-    let counts = |node: &&NodeNum| match kind {
-        FailureKind::TimedOut => acked.contains(node),
-        _ => failing().all(|(failing, _)| failing != *node),
-    };
-    let name = match level {
+
+    let subject = match level {
         Level::Quorum => level.to_string(),
         Level::Linearizable => "this request".to_owned(),
         _ => format!("consistency {level}"),
     };
-    let sets = &placement.write_sets;
-    let mut tallies =
-        sets.iter().map(|set| (set.iter().filter(counts).count(), set.len())).zip(0..);
-    let Some(((count, total), at)) = tallies.find(|((n, total), _)| *n < level.required(*total))
-    else {
-        return format!("{name} needs {required} replicas in each of its steps, and one had fewer");
+    let Some(Shortfall { set_index, available, total }) = find_shortfall(failure, placement) else {
+        return format!(
+            "{subject} needs {required} replicas in each of its steps, and one had fewer"
+        );
     };
-    let which = if sets.len() == 1 { "" } else { ["old ", "new "][usize::from(at > 0)] };
+
+    let is_moving = placement.write_sets.len() > 1;
+    let set_name = match (is_moving, set_index) {
+        (false, _) => "",
+        (true, 0) => "old ",
+        (true, _) => "new ",
+    };
+    let errors = || failed_homes(failure, placement).map(|(_, error)| error);
     let state = match kind {
         FailureKind::TimedOut => "replied in time",
         FailureKind::DiskFull => "can store the write",
-        _ if failing().all(|(_, why)| is_down.contains(why)) => "can be reached",
+        _ if errors().all(is_unreachable) => "can be reached",
         _ => "can serve the request",
     };
-    let needed = level.required(total);
-    // The Python client of 0.4.0 matches this sentence.
-    let mut text = format!("{count} of {total} {which}replicas {state}, {name} needs {needed}");
-    for (fallback, why) in failed.iter().filter(|(node, _)| !placement.is_home(*node)) {
-        if let ReplyError::Refused(refusal) = why {
-            text.push_str(&format!("; the fallback {fallback} took no hint: {refusal}"));
+    let quorum = level.required(total);
+
+    // Version 0.4.0 of the Python client matches this sentence.
+    let mut text =
+        format!("{available} of {total} {set_name}replicas {state}, {subject} needs {quorum}");
+    for (fallback, error) in failed.iter().filter(|(node, _)| !placement.is_home(*node)) {
+        if let ReplyError::Refused(refusal) = error {
+            text.push_str(&format!("; the fallback {fallback} rejected the hint: {refusal}"));
         }
     }
-    if sets.len() > 1 {
+
+    if is_moving {
         text.push_str(" (a topology change is moving the key)");
-    } else if *level == Level::Linearizable
-        && total == 2
-        && failing().any(|(_, why)| is_down.contains(why))
-    {
-        text.push_str(&format!(". {THREE_COPIES}"));
+    } else if *level == Level::Linearizable && total == 2 && errors().any(is_unreachable) {
+        text.push_str(&format!(". {THIRD_COPY_ADVICE}"));
     }
-    if failing().any(|(_, why)| *why == ReplyError::Refused(Refusal::PrefixFull)) {
-        text.push_str(&format!(". {PREFIX_FULL}"));
+    if errors().any(|error| *error == ReplyError::Refused(Refusal::PrefixFull)) {
+        text.push_str(&format!(". {PREFIX_FULL_ADVICE}"));
     }
     text
 }
 
-fn refused(code: Code, failure: &Failure) -> Problem {
-    Problem::new(code, failure.kind.to_string()).with_outcome(decided(failure.outcome))
+/// A write set with fewer available replicas than the consistency level requires.
+struct Shortfall {
+    set_index: usize,
+    available: usize,
+    total: usize,
 }
 
-/// These failures occur only if nothing was written.
-fn decided(outcome: Option<Outcome>) -> Outcome {
+/// Finds the first write set that fell short.
+///
+/// An operation gives up as soon as it cannot succeed, without contacting or waiting for the other
+/// replicas. So unless it timed out, every replica that is not known to have failed is available.
+fn find_shortfall(failure: &Failure, placement: &Placement) -> Option<Shortfall> {
+    let is_available = |node: &&NodeNum| match failure.kind {
+        FailureKind::TimedOut => failure.acked.contains(node),
+        _ => failed_homes(failure, placement).all(|(failed, _)| failed != *node),
+    };
+
+    for (set_index, set) in placement.write_sets.iter().enumerate() {
+        let available = set.iter().filter(is_available).count();
+        if available < failure.level.required(set.len()) {
+            return Some(Shortfall { set_index, available, total: set.len() });
+        }
+    }
+    None
+}
+
+/// Returns the home replicas that are known to have failed, along with their errors.
+fn failed_homes<'a>(
+    failure: &'a Failure,
+    placement: &'a Placement,
+) -> impl Iterator<Item = &'a (NodeNum, ReplyError)> {
+    failure.failed.iter().filter(|(node, error)| {
+        placement.is_home(*node) && !matches!(error, ReplyError::NotAsked | ReplyError::NoReply)
+    })
+}
+
+fn is_unreachable(error: &ReplyError) -> bool {
+    matches!(error, ReplyError::Peer(PeerError::Unreachable | PeerError::Lost))
+}
+
+fn rejection(code: Code, failure: &Failure) -> Problem {
+    Problem::new(code, failure.kind.to_string()).with_outcome(outcome_of_rejection(failure.outcome))
+}
+
+/// Defaults to `NotApplied`, because a write can only be rejected before anything is stored.
+fn outcome_of_rejection(outcome: Option<Outcome>) -> Outcome {
     outcome.unwrap_or(Outcome::NotApplied)
 }
 
 #[cfg(test)]
 mod tests {
-    use a3_protocol::topology::ring::Placement;
-
     use super::*;
 
-    fn shown(
+    fn problem_json(
         operation: FailedOperation,
         kind: FailureKind,
         outcome: Option<Outcome>,
@@ -188,8 +220,9 @@ mod tests {
             (FailureKind::NotReady, 503, "not-ready"),
             (FailureKind::DiskFull, 507, "disk-full"),
         ];
+
         for (kind, status, code) in table {
-            let body = shown(FailedOperation::Write, kind, Some(Outcome::NotApplied));
+            let body = problem_json(FailedOperation::Write, kind, Some(Outcome::NotApplied));
             assert_eq!((&body["status"], &body["code"]), (&status.into(), &code.into()));
             assert_eq!((&body["outcome"], &body["required"]), (&"not_applied".into(), &3.into()));
             assert_eq!(
@@ -207,9 +240,10 @@ mod tests {
             (FailureKind::KeyReused, 422, "idempotency-key-reused", false),
             (FailureKind::Exhausted, 409, "condition-count-exhausted", false),
         ];
+
         for (kind, status, code, retryable) in table {
             for outcome in [None, Some(Outcome::NotApplied)] {
-                let body = shown(FailedOperation::Write, kind, outcome);
+                let body = problem_json(FailedOperation::Write, kind, outcome);
                 assert_eq!((&body["status"], &body["code"]), (&status.into(), &code.into()));
                 assert_eq!(
                     (&body["outcome"], &body["retryable"]),
@@ -220,11 +254,12 @@ mod tests {
         }
     }
 
-    /// Returns the detail of a failure with these write sets, and a reason for each replica from
-    /// n1 on. An empty reason is an acknowledgement.
+    /// Returns the detail for a failure with these write sets. `reasons` contains the replies of n1,
+    /// n2 and so on, where an empty string stands for an acknowledgement.
     fn detail(kind: FailureKind, level: Level, sets: &[&[u16]], reasons: &[&str]) -> String {
         let write_sets = sets.iter().map(|set| set.iter().copied().map(NodeNum).collect());
         let placement = Placement { write_sets: write_sets.collect(), ..Placement::default() };
+
         let known = [
             ReplyError::NotAsked,
             ReplyError::NoReply,
@@ -234,20 +269,21 @@ mod tests {
         let reason = |text| {
             known
                 .iter()
-                .find(|why| why.to_string() == text)
+                .find(|error| error.to_string() == text)
                 .cloned()
                 .unwrap_or(ReplyError::Other(text))
         };
-        let replies = (1..).map(NodeNum).zip(reasons.iter().map(|why| (*why).to_owned()));
-        let (acked, failed): (Vec<_>, Vec<_>) = replies.partition(|(_, why)| why.is_empty());
-        shortage(&Failure {
+        let replies = (1..).map(NodeNum).zip(reasons.iter().map(|error| (*error).to_owned()));
+        let (acked, failed): (Vec<_>, Vec<_>) = replies.partition(|(_, error)| error.is_empty());
+
+        describe_shortage(&Failure {
             kind,
             outcome: Some(Outcome::Unknown),
             level,
             required: placement.needed(level),
             placement: Some(placement.into()),
             acked: acked.into_iter().map(|(node, _)| node).collect(),
-            failed: failed.into_iter().map(|(node, why)| (node, reason(why))).collect(),
+            failed: failed.into_iter().map(|(node, error)| (node, reason(error))).collect(),
             failed_condition: None,
             down_for: None,
         })
@@ -256,9 +292,11 @@ mod tests {
     #[test]
     fn detail_counts_the_replicas_that_could_take_part() {
         use FailureKind::{TimedOut, Unavailable};
-        let (skipped, silent) = (ReplyError::NotAsked.to_string(), ReplyError::NoReply.to_string());
+        let skipped = ReplyError::NotAsked.to_string();
+        let silent = ReplyError::NoReply.to_string();
         let of_three =
             |kind, level, reasons: [&str; 3]| detail(kind, level, &[&[1, 2, 3]], &reasons);
+
         for first in ["", &skipped, &silent] {
             assert_eq!(
                 of_three(Unavailable, Level::Quorum, [first, "unreachable", "connection lost"]),
@@ -277,6 +315,7 @@ mod tests {
             of_three(TimedOut, Level::Linearizable, ["", "", &silent]),
             "this request needs 2 replicas in each of its steps, and one had fewer"
         );
+
         // While a slot moves, the total would hide that one write set lacks replicas.
         assert_eq!(
             detail(Unavailable, Level::Quorum, &[&[1, 2], &[2, 3]], &["", "", "unreachable"]),
@@ -287,15 +326,15 @@ mod tests {
     #[test]
     fn overtaken_write_blames_no_replica() {
         let of = |reasons| detail(FailureKind::TimedOut, Level::Linearizable, &[&[1, 2]], reasons);
-        assert_eq!(of(&[]), OVERTAKEN);
+        assert_eq!(of(&[]), CONCURRENT_WRITE_DETAIL);
         assert_eq!(of(&["timed out"]), "0 of 2 replicas replied in time, this request needs 2");
     }
 
     #[test]
     fn third_copy_is_advised_only_if_it_would_have_helped() {
-        let advises = |level, homes: &[u16], why| {
-            let reasons = ["", why, why];
-            detail(FailureKind::Unavailable, level, &[homes], &reasons).ends_with(THREE_COPIES)
+        let advises = |level, homes: &[u16], error| {
+            let reasons = ["", error, error];
+            detail(FailureKind::Unavailable, level, &[homes], &reasons).ends_with(THIRD_COPY_ADVICE)
         };
         assert!(advises(Level::Linearizable, &[1, 2], "unreachable"));
         assert!(!advises(Level::Linearizable, &[1, 2, 3], "unreachable"));
@@ -305,7 +344,8 @@ mod tests {
 
     #[test]
     fn clock_skew_names_the_difference() {
-        let body = shown(FailedOperation::Read, FailureKind::ClockSkew { by_ms: -7000 }, None);
+        let body =
+            problem_json(FailedOperation::Read, FailureKind::ClockSkew { by_ms: -7000 }, None);
         assert_eq!(
             body["detail"],
             "this node's clock is -7000 ms off the median of its peers' clocks"
@@ -314,9 +354,12 @@ mod tests {
 
     #[test]
     fn only_writes_have_an_outcome() {
-        assert_eq!(shown(FailedOperation::Read, FailureKind::TimedOut, None).get("outcome"), None);
         assert_eq!(
-            shown(FailedOperation::Write, FailureKind::TimedOut, None)["outcome"],
+            problem_json(FailedOperation::Read, FailureKind::TimedOut, None).get("outcome"),
+            None
+        );
+        assert_eq!(
+            problem_json(FailedOperation::Write, FailureKind::TimedOut, None)["outcome"],
             "unknown"
         );
     }

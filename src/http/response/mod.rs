@@ -24,7 +24,7 @@ use super::request::conditions::{ReadConditions, ReadDecision, prefers_represent
 use super::request::etag::VersionHeaders;
 use super::request::range::requested_part;
 use crate::rest::records::{ReceiptBody, RecordBody};
-use failure::{FailedOperation, problem_of, unmet};
+use failure::{FailedOperation, condition_failed, problem_of};
 
 static A3_VERSION: HeaderName = HeaderName::from_static("a3-version");
 pub(super) static A3_STRICT: HeaderName = HeaderName::from_static("a3-strict");
@@ -32,7 +32,7 @@ static A3_DELETED: HeaderName = HeaderName::from_static("a3-deleted");
 static A3_EXPIRES_AT: HeaderName = HeaderName::from_static("a3-expires-at");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
-/// The response headers that a page of an allowed origin may read.
+/// The response headers that scripts from an allowed origin may read.
 pub(super) static EXPOSED_HEADERS: [HeaderName; 15] = [
     ACCEPT_RANGES,
     CONTENT_RANGE,
@@ -54,9 +54,9 @@ pub(super) static EXPOSED_HEADERS: [HeaderName; 15] = [
 /// The last millisecond that an HTTP date can represent: the end of the year 9999.
 const HTTP_DATE_MS_MAX: u64 = 253_402_300_799_000;
 
-/// A stored page runs no script, belongs to no origin, and cannot be shown in a frame.
+/// Sandboxes stored pages: they cannot run scripts, share this node's origin, or be framed.
 const VALUE_POLICY: &str = "sandbox; frame-ancestors 'none'";
-/// The page that Chromium makes for a video loads it again, and needs its origin for that.
+/// Chromium wraps a video in a page that fetches it again, which only works from the same origin.
 const MEDIA_POLICY: &str = "sandbox allow-same-origin; frame-ancestors 'none'";
 
 /// Returns the response to a successful write.
@@ -66,11 +66,11 @@ pub(super) fn receipt(
     receipt: &Receipt,
     message: &'static str,
 ) -> Response {
-    // The body has only strings, booleans and lists of strings. Serializing them to memory cannot
-    // fail.
+    // Serializing strings, booleans and lists to memory cannot fail.
     let body = serde_json::to_vec(&ReceiptBody::of(key, receipt, message)).unwrap_or_default();
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
+
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     insert_version(headers, &receipt.version);
@@ -80,7 +80,7 @@ pub(super) fn receipt(
 }
 
 /// Returns the response to a read: the value, or a 304, 404 or 412.
-pub(super) fn found(
+pub(super) fn for_read(
     key: &Key,
     found: &ReadResult,
     conditions: &ReadConditions,
@@ -89,11 +89,12 @@ pub(super) fn found(
 ) -> Response {
     let record = match &found.record {
         Some(record) if found.live => record,
-        absent => return missing(key, absent.as_ref(), found.strict),
+        absent => return not_found(key, absent.as_ref(), found.strict),
     };
+
     let mut response = match conditions.evaluate(record) {
         ReadDecision::Failed => {
-            let mut response = unmet(Some(&record.version)).into_response();
+            let mut response = condition_failed(Some(&record.version)).into_response();
             insert_version(response.headers_mut(), &record.version);
             response.headers_mut().insert(A3_STRICT.clone(), flag(found.strict));
             return response;
@@ -106,8 +107,9 @@ pub(super) fn found(
                 .unwrap_or_default();
             with_type(body.into(), HeaderValue::from_static("application/json"))
         }
-        _ => with_ranges(value(record)),
+        _ => advertise_ranges(value_response(record)),
     };
+
     let headers = response.headers_mut();
     headers.reserve(8);
     insert_version(headers, &record.version);
@@ -118,26 +120,35 @@ pub(super) fn found(
     response
 }
 
-fn with_ranges(mut response: Response) -> Response {
+fn advertise_ranges(mut response: Response) -> Response {
     response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     response
 }
 
-/// Cuts the response with a record's whole value to the range that the request asks for.
-pub(super) fn ranged(mut response: Response, record: &Record, request: &HeaderMap) -> Response {
+/// Narrows a response that contains the whole value to the requested byte range.
+pub(super) fn apply_range(
+    mut response: Response,
+    record: &Record,
+    request: &HeaderMap,
+) -> Response {
     let (Content::Value { bytes, .. }, Some(etag)) =
         (&record.content, response.headers().get(ETAG))
     else {
         return response;
     };
+
     let range = match requested_part(request, etag, bytes.len()) {
         Ok(None) => return response,
         Ok(Some(part)) => {
             let range = format!("{}-{}", part.start, part.end - 1);
-            // A slice would keep the whole value in memory until the client has read it.
-            let is_most = part.len() > bytes.len() / 2;
-            let part =
-                if is_most { bytes.slice(part) } else { Bytes::copy_from_slice(&bytes[part]) };
+            // Copy a small part, because a slice would keep the whole value in memory until the
+            // client has read it.
+            let is_most_of_value = part.len() > bytes.len() / 2;
+            let part = if is_most_of_value {
+                bytes.slice(part)
+            } else {
+                Bytes::copy_from_slice(&bytes[part])
+            };
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
             *response.body_mut() = part.into();
             range
@@ -147,17 +158,24 @@ pub(super) fn ranged(mut response: Response, record: &Record, request: &HeaderMa
             "*".to_owned()
         }
     };
-    let range = HeaderValue::try_from(format!("bytes {range}/{}", bytes.len()));
-    response.headers_mut().extend(range.map(|range| (CONTENT_RANGE, range)));
+
+    if let Ok(content_range) = HeaderValue::try_from(format!("bytes {range}/{}", bytes.len())) {
+        response.headers_mut().insert(CONTENT_RANGE, content_range);
+    }
     response
 }
 
-/// Returns the response to a failed write. If a condition is false, it has the current version. It
-/// also has the current value instead of a problem if the client prefers this and the value is
-/// known.
-pub(super) fn refusal(request_headers: &HeaderMap, failure: Failure, now_ms: u64) -> Response {
+/// Returns the response to a failed write. If a condition failed, the headers contain the current
+/// version. The current value replaces the problem in the body if it is known and the client asked
+/// for it.
+pub(super) fn for_failed_write(
+    request_headers: &HeaderMap,
+    failure: Failure,
+    now_ms: u64,
+) -> Response {
     let failed_condition = failure.failed_condition.clone();
-    let (kind, problem) = (failure.kind, problem_of(FailedOperation::Write, failure));
+    let kind = failure.kind;
+    let problem = problem_of(FailedOperation::Write, failure);
     let Some(failed_condition) = failed_condition else {
         let mut response = problem.into_response();
         if let FailureKind::Unfit { expires_at_ms, .. } = kind {
@@ -165,54 +183,58 @@ pub(super) fn refusal(request_headers: &HeaderMap, failure: Failure, now_ms: u64
         }
         return response;
     };
+
     let FailedCondition { version, record } = *failed_condition;
-    let mut response = match record.filter(|_| prefers_representation(request_headers)) {
-        Some(record) => {
-            let mut response = problem.attach_to(value(&record));
+    let mut response = match record {
+        Some(record) if prefers_representation(request_headers) => {
+            let mut response = problem.attach_to(value_response(&record));
             let applied = HeaderValue::from_static("return=representation");
             response.headers_mut().insert(PREFERENCE_APPLIED.clone(), applied);
             insert_last_modified(response.headers_mut(), &record, now_ms);
             insert_expiry(response.headers_mut(), record.expires_at_ms());
             response
         }
-        None => problem.into_response(),
+        _ => problem.into_response(),
     };
+
     if let Some(version) = version {
         insert_version(response.headers_mut(), &version);
     }
     response
 }
 
-/// Returns the problem of a key without a value: it was never written, was deleted or has expired.
+/// Returns the problem for a key that was never written, was deleted, or has expired.
 pub(super) fn no_value(key: &Key, record: Option<&Record>) -> Problem {
-    let why = match record {
+    let reason = match record {
         None => "",
         Some(record) if record.version.is_expiry() => ": it has expired",
         Some(_) => ": it was deleted",
     };
     let key = String::from_utf8_lossy(key.as_bytes());
-    Problem::new(Code::NoSuchKey, format!("key {key:?} not found{why}"))
+    Problem::new(Code::NoSuchKey, format!("key {key:?} not found{reason}"))
 }
 
-/// Writes the methods that the path supports into the problem of a 405. The router adds the header
-/// `Allow` only after the middleware has rendered the problem.
-pub(super) fn name_allowed_methods(method: &Method, response: &mut Response) {
+/// Renders a 405 again so that it suggests the supported methods. The middleware cannot do this,
+/// because the router adds the `Allow` header only after the middleware has run.
+pub(super) fn suggest_allowed_methods(method: &Method, response: &mut Response) {
     let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
     let (Some(allowed), Some(id)) = (header("allow"), header("x-request-id")) else { return };
     let allowed: Vec<&str> = allowed.split(',').filter(|name| *name != "HEAD").collect();
-    // `curl -d` sends a POST.
-    let is_put_meant = method == Method::POST && allowed.contains(&"PUT");
-    let instead = if is_put_meant { "PUT".to_owned() } else { allowed.join(" or ") };
-    let detail = format!("{method} is not allowed here; use {instead}");
+
+    // `curl -d` sends a POST by default, so the user probably meant PUT.
+    let meant_put = method == Method::POST && allowed.contains(&"PUT");
+    let suggestion = if meant_put { "PUT".to_owned() } else { allowed.join(" or ") };
+    let detail = format!("{method} is not allowed here; use {suggestion}");
     let mut problem = Problem::new(Code::MethodNotAllowed, detail);
     if !method.is_safe() {
         problem = problem.with_outcome(Outcome::NotApplied);
     }
+
     let id = id.to_owned();
     problem.render(&id, response);
 }
 
-fn missing(key: &Key, record: Option<&Record>, strict: bool) -> Response {
+fn not_found(key: &Key, record: Option<&Record>, strict: bool) -> Response {
     let mut response = no_value(key, record).into_response();
     let headers = response.headers_mut();
     headers.insert(A3_STRICT.clone(), flag(strict));
@@ -223,35 +245,38 @@ fn missing(key: &Key, record: Option<&Record>, strict: bool) -> Response {
     response
 }
 
-/// Returns the bytes as they were stored. A browser that opens them must neither guess a type nor
-/// run anything.
-fn value(record: &Record) -> Response {
+/// Returns the value exactly as it was stored, with headers that keep a browser from sniffing its
+/// type or running scripts.
+fn value_response(record: &Record) -> Response {
     let (bytes, content_type) = match &record.content {
         Content::Value { bytes, content_type, .. } => (bytes.clone(), content_type.as_ref()),
         Content::Tombstone => (Bytes::new(), None),
     };
-    let octets = HeaderValue::from_static("application/octet-stream");
+
     // A content type is always printable ASCII and thus a valid header value.
-    let kind = content_type
-        .and_then(|c| HeaderValue::from_maybe_shared(c.bytes().clone()).ok())
-        .unwrap_or(octets);
-    let policy = if is_media(kind.as_bytes()) { MEDIA_POLICY } else { VALUE_POLICY };
-    let mut response = with_type(bytes.into(), kind);
+    let content_type = content_type
+        .and_then(|stored| HeaderValue::from_maybe_shared(stored.bytes().clone()).ok())
+        .unwrap_or(HeaderValue::from_static("application/octet-stream"));
+    let policy = if is_media(content_type.as_bytes()) { MEDIA_POLICY } else { VALUE_POLICY };
+
+    let mut response = with_type(bytes.into(), content_type);
+
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
     response
 }
 
-/// Browsers show a type with `+xml` as a page, and take the last type of a list.
-fn is_media(kind: &[u8]) -> bool {
-    (kind.starts_with(b"video/") || kind.starts_with(b"audio/"))
-        && !kind.iter().any(|byte| b"+,".contains(byte))
+/// Whether every browser treats this type as audio or video. Suffixes and lists do not qualify,
+/// because browsers render `+xml` types as pages and use the last type in a list.
+fn is_media(content_type: &[u8]) -> bool {
+    (content_type.starts_with(b"video/") || content_type.starts_with(b"audio/"))
+        && !content_type.iter().any(|byte| b"+,".contains(byte))
 }
 
-fn with_type(body: Body, kind: HeaderValue) -> Response {
+fn with_type(body: Body, content_type: HeaderValue) -> Response {
     let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }
 
@@ -261,8 +286,8 @@ pub(super) fn insert_version(headers: &mut HeaderMap, version: &Version) {
     headers.insert(A3_VERSION.clone(), version.version);
 }
 
-/// Adds the time of the write, or the present if the clock of the writing node was ahead. HTTP
-/// allows no time in the future.
+/// Adds the time of the write, capped at `now_ms`. The writer's clock may have been ahead, and HTTP
+/// forbids a `Last-Modified` in the future.
 fn insert_last_modified(headers: &mut HeaderMap, record: &Record, now_ms: u64) {
     let date = http_date(record.written.ms().min(now_ms));
     if let Ok(date) = HeaderValue::from_maybe_shared(Bytes::from(date)) {
@@ -274,7 +299,6 @@ pub(super) fn http_date(ms: u64) -> String {
     httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(ms.min(HTTP_DATE_MS_MAX)))
 }
 
-/// Adds the expiry time, if there is one.
 fn insert_expiry(headers: &mut HeaderMap, expires_at_ms: Option<u64>) {
     if let Some(ms) = expires_at_ms
         && let Ok(date) = HeaderValue::from_maybe_shared(Bytes::from(date::exact(ms)))
@@ -329,7 +353,7 @@ mod tests {
     }
 
     /// Returns the response as the middleware sends it.
-    async fn sent(mut response: Response) -> (StatusCode, HeaderMap, Bytes) {
+    async fn render(mut response: Response) -> (StatusCode, HeaderMap, Bytes) {
         let problem = Problem::of_response(&mut response);
         problem.render("r", &mut response);
         let (parts, body) = response.into_parts();
@@ -344,18 +368,21 @@ mod tests {
             (Some(version), None, true),
             (None, None, true),
         ];
+
         for (version, record, prefers) in cases {
             let (status, headers, body) =
-                sent(refusal(&preferring(prefers), failed(version, record), NOW_MS)).await;
+                render(for_failed_write(&preferring(prefers), failed(version, record), NOW_MS))
+                    .await;
+
             assert_eq!(
                 (status.as_u16(), headers[CONTENT_TYPE].as_bytes()),
                 (412, &b"application/problem+json"[..])
             );
-            let shown = (headers.get(ETAG), headers.get(&A3_VERSION)).0.map(HeaderValue::as_bytes);
-            assert_eq!(shown, version.map(|_| ETAG_TEXT.as_bytes()));
-            assert!(
-                !headers.contains_key(&PREFERENCE_APPLIED) && !headers.contains_key(RETRY_AFTER)
-            );
+            let etag = headers.get(ETAG).map(HeaderValue::as_bytes);
+            assert_eq!(etag, version.map(|_| ETAG_TEXT.as_bytes()));
+            assert!(!headers.contains_key(&PREFERENCE_APPLIED));
+            assert!(!headers.contains_key(RETRY_AFTER));
+
             let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
             assert_eq!(
                 (&body["code"], &body["outcome"]),
@@ -367,14 +394,15 @@ mod tests {
 
     #[tokio::test]
     async fn failed_condition_returns_current_value_if_preferred() {
-        let (status, headers, body) = sent(refusal(
+        let (status, headers, body) = render(for_failed_write(
             &preferring(true),
             failed(Some(record().version), Some(record())),
             NOW_MS,
         ))
         .await;
+
         assert_eq!((status.as_u16(), &body[..]), (412, &b"<b>"[..]));
-        let wanted = [
+        let expected = [
             (CONTENT_TYPE, "text/html"),
             (ETAG, ETAG_TEXT),
             (A3_VERSION.clone(), ETAG_TEXT.trim_matches('"')),
@@ -383,7 +411,7 @@ mod tests {
             (CONTENT_SECURITY_POLICY, VALUE_POLICY),
             (LAST_MODIFIED, "Thu, 01 Jan 1970 00:00:05 GMT"),
         ];
-        for (name, value) in wanted {
+        for (name, value) in expected {
             assert_eq!(headers[&name], value, "{name}");
         }
     }
@@ -392,7 +420,8 @@ mod tests {
     async fn other_failures_return_no_version_or_value() {
         let failure =
             Failure { kind: FailureKind::Conflict, failed_condition: None, ..failed(None, None) };
-        let (status, headers, body) = sent(refusal(&preferring(true), failure, NOW_MS)).await;
+        let (status, headers, body) =
+            render(for_failed_write(&preferring(true), failure, NOW_MS)).await;
         assert_eq!((status.as_u16(), headers.get(ETAG)), (409, None));
         assert!(body.starts_with(br#"{"type":"/problems/conflict""#));
     }
@@ -409,19 +438,21 @@ mod tests {
             purged_up_to: Version::default(),
         };
         let read =
-            async |name: &'static str, value: &'static str, found_: &ReadResult, record_view| {
+            async |name: &'static str, value: &'static str, found: &ReadResult, record_view| {
                 let mut headers = HeaderMap::new();
                 headers.insert(name, HeaderValue::from_static(value));
                 let conditions = ReadConditions::of(&headers).unwrap();
-                sent_read(found(&key, found_, &conditions, record_view, NOW_MS)).await
+                status_and_has_etag(for_read(&key, found, &conditions, record_view, NOW_MS)).await
             };
-        let there = of(Some(record()), true);
-        assert_eq!(read("if-match", ETAG_TEXT, &there, false).await, (200, true));
-        assert_eq!(read("if-match", "\"x\"", &there, false).await, (412, true));
-        assert_eq!(read("if-match", "\"x\"", &there, true).await, (412, true));
-        assert_eq!(read("if-none-match", ETAG_TEXT, &there, false).await, (304, true));
-        assert_eq!(read("if-none-match", ETAG_TEXT, &there, true).await, (200, true));
-        // If the response is no success anyway, conditions are not evaluated.
+
+        let present = of(Some(record()), true);
+        assert_eq!(read("if-match", ETAG_TEXT, &present, false).await, (200, true));
+        assert_eq!(read("if-match", "\"x\"", &present, false).await, (412, true));
+        assert_eq!(read("if-match", "\"x\"", &present, true).await, (412, true));
+        assert_eq!(read("if-none-match", ETAG_TEXT, &present, false).await, (304, true));
+        assert_eq!(read("if-none-match", ETAG_TEXT, &present, true).await, (200, true));
+
+        // Conditions are not evaluated if the read would fail without them.
         assert_eq!(read("if-match", "*", &of(None, false), false).await, (404, false));
         assert_eq!(
             read("if-none-match", "*", &of(Some(record()), false), false).await,
@@ -446,11 +477,10 @@ mod tests {
         assert_eq!(date(3_999), "Thu, 01 Jan 1970 00:00:03 GMT");
     }
 
-    /// Returns the status, and whether there is an ETag.
-    async fn sent_read(response: Response) -> (u16, bool) {
+    async fn status_and_has_etag(response: Response) -> (u16, bool) {
         let status = response.status();
         let (status, headers) = if status.is_client_error() {
-            let (status, headers, _) = sent(response).await;
+            let (status, headers, _) = render(response).await;
             (status, headers)
         } else {
             (status, response.headers().clone())

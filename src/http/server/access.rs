@@ -1,9 +1,9 @@
-//! Decides by its access token whether a request may continue.
+//! Authenticates and authorizes requests by their access token.
 //!
 //! Invariants:
-//! - A request that [`Needed::of`] does not know needs the permission of an administrator.
-//! - Nothing is filtered in silence. A client that may not see all that it asks for gets a 403.
-//! - A token counts only while it is valid: also for the body of a request, and for a stream.
+//! - Any request that [`Permission::for_request`] does not recognize requires an administrator.
+//! - Results are never filtered silently. A client that asks for more than it may see gets a 403.
+//! - A token must stay valid for the whole request, including its body and a streamed response.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 
 use a3_node::Node;
 use a3_ports::metrics::{self, Counter};
+use a3_protocol::access::TokenRejection;
 use a3_types::{AccessToken, Grants};
 use axum::body::{Body, HttpBody};
 use axum::http::{Method, Request};
@@ -34,8 +35,8 @@ use crate::http::request::query::parameters;
 use crate::http::request::sender::{TokenHolder, not_allowed};
 use crate::security::TokenSigner;
 
-/// Maximum number of tokens whose signature is remembered.
-const VERIFIED_MAX: usize = 1024;
+/// Maximum number of tokens in the cache of verified signatures.
+const CACHED_TOKENS_MAX: usize = 1024;
 
 metrics::table! {
     WITHOUT_TOKEN: Counter = "a3_http_requests_without_token_total",
@@ -43,23 +44,23 @@ metrics::table! {
 }
 
 parameters! {
-    /// The one parameter that decides which keys a request concerns.
+    /// The only query parameter that affects which keys a request can access.
     PrefixParameter {
-        prefix: Bytes = PREFIX, "The first bytes of the keys.";
+        prefix: Bytes = PREFIX, "The key prefix.";
     }
 }
 
-/// Returns the parameter `prefix` of a query.
+/// Extracts the `prefix` parameter from a query.
 pub(super) fn prefix_of(query: Option<&str>) -> Option<Bytes> {
     PrefixParameter::read(query).0.prefix
 }
 
 /// The permission that a request needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Needed<'a> {
-    Nothing,
-    /// Any token, except one that is only for metrics. Handlers check each key by themselves.
-    Any,
+enum Permission<'a> {
+    Public,
+    /// Any token except a metrics-only one. The handler checks access to individual keys.
+    AnyToken,
     Metrics,
     /// Reading all keys with this prefix.
     Read(Cow<'a, [u8]>),
@@ -67,45 +68,49 @@ enum Needed<'a> {
     Admin,
 }
 
-impl<'a> Needed<'a> {
-    fn of(method: &Method, path: &'a str, query: Option<&str>) -> Self {
-        let is_read = is_safe(method);
-        // A preflight has no headers of its own, and learns nothing.
+impl<'a> Permission<'a> {
+    fn for_request(method: &Method, path: &'a str, query: Option<&str>) -> Self {
+        // A CORS preflight cannot carry a token, and reveals nothing.
         if *method == Method::OPTIONS {
-            return Self::Nothing;
+            return Self::Public;
         }
+
+        let is_read = is_safe(method);
         if raw_key(path).is_some() {
             return match key_bytes(path) {
                 Ok(key) if is_read => Self::Read(key),
                 Ok(key) => Self::Write(key),
-                // The handler rejects the same key.
-                Err(_) => Self::Any,
+                // The handler will reject this key anyway.
+                Err(_) => Self::AnyToken,
             };
         }
-        let is_below = |folder: &str| path.starts_with(folder);
+
+        let is_under = |prefix: &str| path.starts_with(prefix);
         match path {
-            "/batch" | "/import" => Self::Any,
+            "/batch" | "/import" => Self::AnyToken,
             _ if !is_read => Self::Admin,
-            "/" | "/livez" | "/readyz" | "/openapi.json" | "/docs" => Self::Nothing,
-            _ if ["/console/", "/swagger-ui", "/problems/"].into_iter().any(is_below) => {
-                Self::Nothing
+            "/" | "/livez" | "/readyz" | "/openapi.json" | "/docs" => Self::Public,
+            _ if ["/console/", "/swagger-ui", "/problems/"].into_iter().any(is_under) => {
+                Self::Public
             }
             "/metrics" => Self::Metrics,
             "/kv" | "/watch" | "/export" | "/traces" => {
                 Self::Read(prefix_of(query).unwrap_or_default().to_vec().into())
             }
-            // With parameters, this names keys.
+            // With parameters, the response may reveal any key.
             "/cluster/convergence" if query.is_some() => Self::Read(Cow::default()),
-            "/hints" | "/tombstones" | "/cluster" => Self::Any,
-            _ if ["/cluster/", "/operations", "/traces/"].into_iter().any(is_below) => Self::Any,
+            "/hints" | "/tombstones" | "/cluster" => Self::AnyToken,
+            _ if ["/cluster/", "/operations", "/traces/"].into_iter().any(is_under) => {
+                Self::AnyToken
+            }
             _ => Self::Admin,
         }
     }
 
     fn is_granted(&self, grants: &Grants) -> bool {
         match self {
-            Self::Nothing => true,
-            Self::Any => grants.may_see_cluster(),
+            Self::Public => true,
+            Self::AnyToken => grants.may_see_cluster(),
             Self::Metrics => grants.metrics || grants.admin,
             Self::Read(prefix) => grants.may_read(prefix),
             Self::Write(prefix) => grants.may_write(prefix),
@@ -114,7 +119,7 @@ impl<'a> Needed<'a> {
     }
 }
 
-/// Checks the tokens of requests.
+/// Verifies access tokens, enforces their permissions and tracks their usage.
 pub(in crate::http) struct AccessCheck {
     signer: TokenSigner,
     node: Arc<Node>,
@@ -122,9 +127,9 @@ pub(in crate::http) struct AccessCheck {
     is_optional: bool,
     without_token: Counter,
     usage: TokenUsage,
-    /// The tokens whose signature was checked, by the SHA-256 of their text. Searching for the text
-    /// itself would take longer the more of it is right.
-    verified: Mutex<BTreeMap<Vec<u8>, Arc<AccessToken>>>,
+    /// Caches signature checks. It is keyed by the token's SHA-256, because comparing the secret
+    /// itself would allow a timing attack.
+    verified_tokens: Mutex<BTreeMap<Vec<u8>, Arc<AccessToken>>>,
 }
 
 impl AccessCheck {
@@ -136,35 +141,37 @@ impl AccessCheck {
             is_optional,
             without_token,
             usage: TokenUsage::new(),
-            verified: Mutex::default(),
+            verified_tokens: Mutex::default(),
         }
     }
 
-    /// Returns the token in a text, if this cluster has signed it.
+    /// Decodes a token. Returns `None` unless this cluster signed it.
     fn verify(&self, text: &str) -> Option<Arc<AccessToken>> {
         let sha256 = digest(&SHA256, text.as_bytes());
-        if let Some(token) = self.verified.lock().get(sha256.as_ref()) {
+        if let Some(token) = self.verified_tokens.lock().get(sha256.as_ref()) {
             return Some(Arc::clone(token));
         }
+
         let token = Arc::new(self.signer.verify(text)?);
-        let mut verified = self.verified.lock();
-        if verified.len() >= VERIFIED_MAX {
-            verified.clear();
+        let mut verified_tokens = self.verified_tokens.lock();
+        if verified_tokens.len() >= CACHED_TOKENS_MAX {
+            verified_tokens.clear();
         }
-        verified.insert(sha256.as_ref().to_vec(), Arc::clone(&token));
+        verified_tokens.insert(sha256.as_ref().to_vec(), Arc::clone(&token));
         Some(token)
     }
 
-    /// Checks a request. Sets `holder` if this cluster's CA has signed the token, even if it is
-    /// rejected. The audit log names that client, too.
+    /// Authorizes a request. If the token's signature is valid, `holder` is set even when the request
+    /// is rejected, so that the audit log can identify the client.
     pub(super) fn check(
         &self,
         request: &mut Request<Body>,
         holder: &mut Option<TokenHolder>,
     ) -> Result<(), Problem> {
         self.check_token(request, holder).map_err(|problem| {
-            let is_tool = raw_key(request.uri().path()).is_some() && !is_browser(request.headers());
-            if is_tool { problem.offer_basic() } else { problem }
+            let may_use_basic =
+                raw_key(request.uri().path()).is_some() && !is_browser(request.headers());
+            if may_use_basic { problem.offer_basic() } else { problem }
         })
     }
 
@@ -174,39 +181,47 @@ impl AccessCheck {
         holder: &mut Option<TokenHolder>,
     ) -> Result<(), Problem> {
         let uri = request.uri();
-        let needed = Needed::of(request.method(), uri.path(), uri.query());
-        if needed == Needed::Nothing {
+        let permission = Permission::for_request(request.method(), uri.path(), uri.query());
+        if permission == Permission::Public {
             return Ok(());
         }
+
         let token = match token_of(request)? {
             Some(text) => self.verify(&text).ok_or_else(|| {
                 Problem::invalid_token(
                     "the access token was not issued by this cluster, or is incomplete",
                 )
             })?,
-            // A new token would still be valid once all requests need one.
+            // `/tokens` always requires a token. Otherwise, anyone could create one now and keep
+            // their access after tokens become mandatory.
             None if self.is_optional && !uri.path().starts_with("/tokens") => {
                 self.without_token.increment(1);
                 return Ok(());
             }
             None => return Err(Problem::of(Code::NeedsToken)),
         };
+
         let holder = holder.insert(TokenHolder(token));
-        self.node.access().check(&holder.0).map_err(|why| holder.rejected(why))?;
-        if !needed.is_granted(&holder.0.grants) {
+        self.node.access().check(&holder.0).map_err(|reason| holder.rejected(reason))?;
+        if !permission.is_granted(&holder.0.grants) {
             return Err(not_allowed(&holder.0));
         }
+
         request.extensions_mut().insert(holder.clone());
         if !request.body().is_end_stream() {
-            let (body, node) = (std::mem::take(request.body_mut()), Arc::clone(&self.node));
-            let (counters, holder) = (self.usage.of(&holder.0.name), holder.clone());
-            *request.body_mut() = Body::new(CheckedBody { body, node, holder, counters });
+            let body = CheckedBody {
+                body: std::mem::take(request.body_mut()),
+                node: Arc::clone(&self.node),
+                holder: holder.clone(),
+                counters: self.usage.of(&holder.0.name),
+            };
+            *request.body_mut() = Body::new(body);
         }
         Ok(())
     }
 
-    /// Counts a request and the body of its response for the token's name.
-    pub(super) fn count(
+    /// Adds the request and the size of its response to the token's usage metrics.
+    pub(super) fn record_usage(
         &self,
         holder: &TokenHolder,
         method: &Method,
@@ -217,10 +232,12 @@ impl AccessCheck {
         if *method == Method::HEAD {
             return response;
         }
+
         if let Some(bytes) = response.body().size_hint().exact() {
             counters.sent.increment(bytes);
             return response;
         }
+
         let count = move |frame: Frame<Bytes>| {
             counters.sent.increment(data_bytes(&frame));
             frame
@@ -228,41 +245,45 @@ impl AccessCheck {
         response.map(|body| Body::new(body.map_frame(count)))
     }
 
-    /// Limits a response to the time in which the token of its client is valid.
-    ///
-    /// A stream then ends with an error, so that the client does not take it for complete.
-    pub(super) fn limit(&self, holder: TokenHolder, response: Response) -> Response {
+    /// Makes a long poll or a stream fail if the client's token expires or is revoked in the meantime.
+    pub(super) fn enforce_validity(&self, holder: TokenHolder, response: Response) -> Response {
         let is_long_poll = response.extensions().get::<LongPolled>().is_some();
-        if is_long_poll && let Err(why) = self.node.access().check(&holder.0) {
-            let mut response = holder.rejected(why).into_response();
+        if is_long_poll && let Err(reason) = self.node.access().check(&holder.0) {
+            let mut response = holder.rejected(reason).into_response();
             response.extensions_mut().insert(LongPolled);
             return response;
         }
+
         if response.body().size_hint().exact().is_some() {
             return response;
         }
         let node = Arc::clone(&self.node);
-        let ended = Box::pin(async move { node.access().ended(&holder.0).await });
-        response.map(|body| {
-            let frames = Some((BodyStream::new(body), ended));
-            Body::new(StreamBody::new(stream::unfold(frames, async |frames| {
-                let (mut body, mut ended) = frames?;
-                tokio::select! {
-                    biased;
-                    why = &mut ended => Some((Err(axum::Error::new(why)), None)),
-                    frame = body.next() => Some((frame?, Some((body, ended)))),
-                }
-            })))
-        })
+        let rejection = async move { node.access().ended(&holder.0).await };
+        response.map(|body| abort_on(rejection, body))
     }
+}
+
+/// Streams `body` until `rejection` resolves. It then fails, so that the client cannot mistake the
+/// stream for a complete one.
+fn abort_on(rejection: impl Future<Output = TokenRejection> + Send + 'static, body: Body) -> Body {
+    let state = Some((BodyStream::new(body), Box::pin(rejection)));
+    let frames = stream::unfold(state, async |state| {
+        let (mut body, mut rejection) = state?;
+        tokio::select! {
+            biased;
+            reason = &mut rejection => Some((Err(axum::Error::new(reason)), None)),
+            frame = body.next() => Some((frame?, Some((body, rejection)))),
+        }
+    });
+    Body::new(StreamBody::new(frames))
 }
 
 fn data_bytes(frame: &Frame<Bytes>) -> u64 {
     frame.data_ref().map_or(0, |data| data.len() as u64)
 }
 
-/// The body of a request, which fails when the token of its client is no longer valid. Otherwise a
-/// client could send the head before a revocation, and decide afterwards what to write.
+/// A request body that fails once the client's token is no longer valid. Otherwise, a client could
+/// send the headers before a revocation and decide what to write afterward.
 struct CheckedBody {
     body: Body,
     node: Arc<Node>,
@@ -284,7 +305,7 @@ impl HttpBody for CheckedBody {
         }
         match self.node.access().check(&self.holder.0) {
             Ok(()) => Poll::Ready(frame),
-            Err(why) => Poll::Ready(Some(Err(axum::Error::new(why)))),
+            Err(reason) => Poll::Ready(Some(Err(axum::Error::new(reason)))),
         }
     }
 
@@ -297,11 +318,11 @@ impl HttpBody for CheckedBody {
     }
 }
 
-/// Marks the response to a batch of which an operation was refused.
+/// Marks the response to a batch in which the token did not permit some operation.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::http) struct RefusedInPart;
+pub(in crate::http) struct PartlyForbidden;
 
-/// Marks the response to a long poll. Its duration says nothing about the node.
+/// Marks the response to a long poll, which is excluded from latency metrics.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::http) struct LongPolled;
 
@@ -309,28 +330,29 @@ pub(in crate::http) struct LongPolled;
 mod tests {
     use super::*;
 
-    fn needed<'a>(method: &str, target: &'a str) -> Needed<'a> {
+    fn permission<'a>(method: &str, target: &'a str) -> Permission<'a> {
         let (path, query) = match target.split_once('?') {
             Some((path, query)) => (path, Some(query)),
             None => (target, None),
         };
-        Needed::of(&method.parse().unwrap(), path, query)
+        Permission::for_request(&method.parse().unwrap(), path, query)
     }
 
     #[test]
     fn permission_depends_on_the_key_or_prefix() {
         let orders = || Cow::from(b"orders/");
-        assert_eq!(needed("GET", "/kv/orders%2F"), Needed::Read(orders()));
-        assert_eq!(needed("HEAD", "/kv/orders/"), Needed::Read(orders()));
+        assert_eq!(permission("GET", "/kv/orders%2F"), Permission::Read(orders()));
+        assert_eq!(permission("HEAD", "/kv/orders/"), Permission::Read(orders()));
         for method in ["PUT", "PATCH", "DELETE"] {
-            assert_eq!(needed(method, "/kv/orders/"), Needed::Write(orders()));
+            assert_eq!(permission(method, "/kv/orders/"), Permission::Write(orders()));
         }
+
         for path in ["/kv", "/watch", "/export"] {
             let with_prefix = format!("{path}?x=1&prefix=orders%2F&cursor=abc");
-            assert_eq!(needed("GET", &with_prefix), Needed::Read(orders()));
-            assert_eq!(needed("GET", path), Needed::Read(Cow::default()));
+            assert_eq!(permission("GET", &with_prefix), Permission::Read(orders()));
+            assert_eq!(permission("GET", path), Permission::Read(Cow::default()));
             let doubled = format!("{path}?prefix=orders%2F&prefix=");
-            assert_ne!(needed("GET", &doubled), Needed::Nothing);
+            assert_ne!(permission("GET", &doubled), Permission::Public);
         }
     }
 
@@ -339,7 +361,7 @@ mod tests {
         for (method, path) in
             [("GET", "/new"), ("POST", "/cluster"), ("DELETE", "/hints"), ("GET", "/tokens")]
         {
-            assert_eq!(needed(method, path), Needed::Admin, "{method} {path}");
+            assert_eq!(permission(method, path), Permission::Admin, "{method} {path}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The audit log of a secured cluster: which client did what.
 //!
-//! Each request is one line with the target `a3::audit`. `info` has refused requests, and all that
-//! change or copy the whole cluster. `debug` has the others. A line has no value, no token and no
-//! header, except the request id.
+//! Each request is logged as one line with the target `a3::audit`. Refused requests, and those that
+//! change or copy the whole cluster, are logged at `info`, and all others at `debug`. A line never
+//! contains a value, a secret, or any header other than the request ID.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -17,27 +17,27 @@ use tokio::time::Instant;
 use tracing::level_filters::LevelFilter;
 use tracing::{debug, info};
 
-use super::access::{RefusedInPart, prefix_of};
+use super::access::{PartlyForbidden, prefix_of};
 use super::sites::is_safe;
 use crate::http::options::URI_BYTES_MAX;
 use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
 use crate::security::TokenSigner;
 
 const TARGET: &str = "a3::audit";
-/// Maximum number of refused requests that are logged within [`REFUSALS_PER`]. The others are
-/// counted, so that a client cannot fill the log.
+/// Maximum number of refused requests that are logged per [`REFUSAL_WINDOW`]. The rest are only
+/// counted, so that a client cannot flood the log.
 const REFUSALS_MAX: u32 = 10;
-const REFUSALS_PER: Duration = Duration::from_secs(1);
+const REFUSAL_WINDOW: Duration = Duration::from_secs(1);
 
-/// Marks a response with what the request has done to a token.
+/// Attached to a response to tell the audit log that a token was created or revoked.
 #[derive(Clone, Debug)]
 pub(in crate::http) enum TokenChange {
     Created(Box<AccessToken>),
     Revoked(AccessId),
 }
 
-/// A request that is logged when it is dropped. The log thus also has requests whose client has
-/// gone.
+/// A request that is logged when it is dropped, so that it is recorded even if the client
+/// disconnects before the response.
 #[derive(Debug)]
 pub(super) struct AuditedRequest<'a> {
     log: &'a AuditLog,
@@ -54,10 +54,15 @@ pub(super) struct AuditedRequest<'a> {
 }
 
 impl AuditedRequest<'_> {
-    pub(super) fn note(&mut self, response: &mut Response) {
-        let is_refused = response.extensions().get::<RefusedInPart>().is_some();
+    pub(super) fn record_response(&mut self, response: &mut Response) {
+        let is_refused = response.extensions().get::<PartlyForbidden>().is_some();
         self.status = Some(if is_refused { StatusCode::FORBIDDEN } else { response.status() });
         self.change = response.extensions_mut().remove();
+    }
+
+    fn is_refused(&self) -> bool {
+        !self.is_admitted
+            || matches!(self.status, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))
     }
 }
 
@@ -67,19 +72,19 @@ impl Drop for AuditedRequest<'_> {
     }
 }
 
-/// Writes the log, and counts what it leaves out.
+/// Writes the audit log, and rate-limits the entries for refused requests.
 #[derive(Debug, Default)]
-pub(super) struct AuditLog(Mutex<Option<Refusals>>);
+pub(super) struct AuditLog(Mutex<Option<RefusalWindow>>);
 
-/// The refused requests since a moment.
+/// Counts the refused requests in the current rate-limiting window.
 #[derive(Debug)]
-struct Refusals {
-    since: Instant,
+struct RefusalWindow {
+    started_at: Instant,
     count: u32,
 }
 
 impl AuditLog {
-    /// Returns `None` if the request will get no line. Most requests thus pay nothing for the log.
+    /// Returns `None` if the request will not be logged, so that most requests cost nothing.
     pub(super) fn begin(
         &self,
         request: &Request,
@@ -87,8 +92,12 @@ impl AuditLog {
         holder: Option<&TokenHolder>,
         is_admitted: bool,
     ) -> Option<AuditedRequest<'_>> {
-        let is_routine = is_admitted && is_prompt_for_one_key(request.uri());
-        (!is_routine || LevelFilter::current() >= LevelFilter::DEBUG).then(|| AuditedRequest {
+        let is_routine = is_admitted && is_simple_key_request(request.uri());
+        if is_routine && LevelFilter::current() < LevelFilter::DEBUG {
+            return None;
+        }
+
+        Some(AuditedRequest {
             log: self,
             method: request.method().clone(),
             uri: request.uri().clone(),
@@ -102,16 +111,20 @@ impl AuditLog {
     }
 
     fn write(&self, request: &AuditedRequest<'_>) {
-        let AuditedRequest { method, uri, from, holder, id, is_admitted, status, .. } = request;
+        // The names of these variables become the names of the log fields.
+        let AuditedRequest { method, uri, from, holder, id, status, .. } = request;
         let token = holder.as_ref().map(|TokenHolder(token)| token);
         let who = token.map_or("-", |token| token.name.as_str());
         let token = token.map_or("-", |token| token.id.0.as_str());
         let from = from.map(tracing::field::display);
-        let (path, request_id) = (&*logged_path(uri.path()), id.to_str().unwrap_or_default());
-        let prefix = prefix_of(uri.query());
-        let prefix = prefix.as_deref().map(String::from_utf8_lossy);
-        let prefix = prefix.as_deref().map(without_token);
+
+        let request_id = id.to_str().unwrap_or_default();
+        let path = &*redacted_path(uri.path());
+        let prefix = redacted_prefix(uri);
         let prefix = prefix.as_deref();
+        // Status 0 means that there was no response. The request may still have been executed.
+        let status = status.map_or(0, |status| status.as_u16());
+
         let (created, revoked) = match &request.change {
             Some(TokenChange::Created(token)) => (Some(token), None),
             Some(TokenChange::Revoked(id)) => (None, Some(id.0.as_str())),
@@ -120,10 +133,7 @@ impl AuditLog {
         let name = created.map(|token| token.name.as_str());
         let admin = created.map(|token| token.grants.admin);
         let created = created.map(|token| token.id.0.as_str());
-        let is_refused = !is_admitted
-            || matches!(*status, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN));
-        // A request without a response may have been executed.
-        let status = status.map_or(0, |status| status.as_u16());
+
         macro_rules! log {
             ($level:ident $($more:tt)*) => {
                 $level!(
@@ -132,55 +142,66 @@ impl AuditLog {
                 )
             };
         }
-        let is_of_keys =
-            path.starts_with("/kv") || matches!(path, "/batch" | "/watch" | "/metrics" | "/");
-        match path {
-            _ if is_refused => {
-                if let Some(unlogged) = self.admit_refusal() {
-                    log!(info, unlogged, "refused a request");
-                }
+        if request.is_refused() {
+            if let Some(unlogged) = self.rate_limit_refusal() {
+                log!(info, unlogged, "refused a request");
             }
-            "/export" => log!(info, "request"),
-            _ if !is_safe(method) && !is_of_keys => log!(info, "request"),
-            _ => log!(debug, "request"),
+        } else if affects_whole_cluster(method, path) {
+            log!(info, "request");
+        } else {
+            log!(debug, "request");
         }
     }
 
-    /// Returns how many refusals were left out before this one. `None` if it is left out, too.
-    fn admit_refusal(&self) -> Option<u32> {
+    /// Returns `None` if this refusal must not be logged, or else the number of refusals that were
+    /// suppressed since the last logged one.
+    fn rate_limit_refusal(&self) -> Option<u32> {
         let mut refusals = self.0.lock();
         let now = Instant::now();
+
         match &mut *refusals {
-            Some(Refusals { since, count }) if now - *since < REFUSALS_PER => {
+            Some(RefusalWindow { started_at, count }) if now - *started_at < REFUSAL_WINDOW => {
                 *count += 1;
                 (*count <= REFUSALS_MAX).then_some(0)
             }
-            last => {
-                let before = last.replace(Refusals { since: now, count: 1 });
-                Some(before.map_or(0, |before| before.count.saturating_sub(REFUSALS_MAX)))
+            window => {
+                let previous = window.replace(RefusalWindow { started_at: now, count: 1 });
+                Some(previous.map_or(0, |previous| previous.count.saturating_sub(REFUSALS_MAX)))
             }
         }
     }
 }
 
-/// Returns a path without secrets. It is escaped, so it cannot break a line.
-fn logged_path(path: &str) -> Cow<'_, str> {
+/// Whether a request changes or copies the cluster as a whole, as opposed to individual keys.
+fn affects_whole_cluster(method: &Method, path: &str) -> bool {
+    let is_routine =
+        path.starts_with("/kv") || matches!(path, "/batch" | "/watch" | "/metrics" | "/");
+    path == "/export" || (!is_safe(method) && !is_routine)
+}
+
+fn redacted_prefix(uri: &Uri) -> Option<String> {
+    let prefix = prefix_of(uri.query())?;
+    Some(redact_token(&String::from_utf8_lossy(&prefix)).into_owned())
+}
+
+/// Removes secrets from a path. The path is still percent-encoded, so it cannot contain a newline.
+fn redacted_path(path: &str) -> Cow<'_, str> {
     match path.strip_prefix("/tokens/") {
         // A client may send a token, or any part of it, in place of the id.
         Some(id) if AccessId::parse(id).is_none() => "/tokens/...".into(),
-        _ => without_token(path),
+        _ => redact_token(path),
     }
 }
 
-/// Cuts a text where an access token begins, or at the length of a URL.
-pub(in crate::http) fn without_token(text: &str) -> Cow<'_, str> {
+/// Truncates `text` at the start of any access token in it, and at the maximum URL length.
+pub(in crate::http) fn redact_token(text: &str) -> Cow<'_, str> {
     let text = &text[..text.floor_char_boundary(URI_BYTES_MAX)];
     TokenSigner::find_in(text).map_or(text.into(), |at| format!("{}...", &text[..at]).into())
 }
 
-/// Whether a request concerns one key, and is certainly no long poll. A long poll is refused later
-/// if its token ends. The name of its parameter may be percent-encoded.
-fn is_prompt_for_one_key(uri: &Uri) -> bool {
+/// Whether a request is for a single key and is certainly not a long poll, which could still be
+/// refused later if its token expires. Any `%` might be hiding an encoded `wait` parameter.
+fn is_simple_key_request(uri: &Uri) -> bool {
     let may_wait = |query: &str| query.contains("wait") || query.contains('%');
     uri.path().starts_with("/kv/") && !uri.query().is_some_and(may_wait)
 }
@@ -192,9 +213,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn excess_refusals_are_counted_and_not_logged() {
         let log = AuditLog::default();
-        let first: Vec<_> = (0..15).map(|_| log.admit_refusal()).collect();
+
+        let first: Vec<_> = (0..15).map(|_| log.rate_limit_refusal()).collect();
         assert_eq!(first.iter().filter(|logged| **logged == Some(0)).count(), 10);
-        tokio::time::advance(REFUSALS_PER).await;
-        assert_eq!([log.admit_refusal(), log.admit_refusal()], [Some(5), Some(0)]);
+
+        tokio::time::advance(REFUSAL_WINDOW).await;
+        assert_eq!([log.rate_limit_refusal(), log.rate_limit_refusal()], [Some(5), Some(0)]);
     }
 }

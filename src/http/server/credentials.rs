@@ -1,8 +1,8 @@
-//! Finds the access token in the headers of a request: after `Bearer`, or as the password of
-//! `Basic` (RFC 7617) for programs that can send nothing else.
+//! Extracts the access token from the `Authorization` header. It is sent either as a `Bearer` token
+//! or, by tools that support nothing else, as the `Basic` password (RFC 7617).
 //!
-//! Browsers remember Basic credentials and send them unasked, also for pages of other sites. So
-//! they do not count there, and browsers are never asked for them.
+//! Browsers remember Basic credentials and send them automatically, even on behalf of other sites.
+//! We therefore reject them in cross-site requests, and never prompt a browser for them.
 
 use std::borrow::Cow;
 
@@ -15,26 +15,30 @@ use super::sites::is_from_other_site;
 use crate::http::problem::{Code, Problem};
 
 /// # Errors
-/// A problem of the kind `needs-token`, if the header is malformed or does not count.
+/// A `needs-token` problem if the header is malformed, or uses Basic in a cross-site request.
 pub(in crate::http) fn token_of<B>(request: &Request<B>) -> Result<Option<Cow<'_, str>>, Problem> {
-    let malformed = |detail| Problem::new(Code::NeedsToken, detail);
-    let mut given = request.headers().get_all(AUTHORIZATION).iter();
-    let Some(header) = given.next() else { return Ok(None) };
-    if given.next().is_some() {
-        return Err(malformed("the header Authorization is given more than once"));
+    let unauthorized = |detail| Problem::new(Code::NeedsToken, detail);
+    let mut values = request.headers().get_all(AUTHORIZATION).iter();
+    let Some(header) = values.next() else { return Ok(None) };
+    if values.next().is_some() {
+        return Err(unauthorized("the Authorization header appears more than once"));
     }
-    let (scheme, text) = header.to_str().ok().and_then(|t| t.split_once(' ')).unwrap_or_default();
+
+    let (scheme, text) =
+        header.to_str().ok().and_then(|text| text.split_once(' ')).unwrap_or_default();
     if scheme.eq_ignore_ascii_case("bearer") {
         return Ok(Some(text.trim().into()));
     }
+
     let is_basic = scheme.eq_ignore_ascii_case("basic");
-    match password(text.trim()).filter(|_| is_basic) {
-        Some(_) if is_from_other_site(request) => Err(malformed(
-            "Basic does not count in a request from a page of another site (Origin, Referer or Sec-Fetch-Site); use Bearer",
+    let token = if is_basic { password(text.trim()) } else { None };
+    match token {
+        Some(_) if is_from_other_site(request) => Err(unauthorized(
+            "Basic authentication is not allowed in a cross-site request (see Origin, Referer or Sec-Fetch-Site); use Bearer",
         )),
         Some(token) => Ok(Some(token.into())),
-        None => Err(malformed(
-            "the header Authorization must be `Bearer` and an access token, or `Basic` with the token as the password",
+        None => Err(unauthorized(
+            "the Authorization header must be `Bearer` and an access token, or `Basic` with the token as the password",
         )),
     }
 }
@@ -59,6 +63,7 @@ mod tests {
         let of = |lines: &[&str]| {
             token(&lines.iter().map(|line| ("authorization", *line)).collect::<Vec<_>>())
         };
+
         assert_eq!(of(&[]), Ok(None));
         for line in ["Bearer b", "bearer b", "Basic YTpi"] {
             assert_eq!(of(&[line]), Ok(Some("b".into())), "{line}");
@@ -70,8 +75,8 @@ mod tests {
     }
 
     #[test]
-    fn basic_does_not_count_for_other_sites() {
-        for (page, counts) in [
+    fn basic_is_rejected_in_cross_site_requests() {
+        for (page, is_accepted) in [
             (("sec-fetch-site", "same-origin"), true),
             (("sec-fetch-site", "none"), true),
             (("sec-fetch-site", "same-site"), false),
@@ -81,7 +86,7 @@ mod tests {
             (("referer", "https://b/a:1"), false),
         ] {
             let found = token(&[("authorization", "Basic YTpi"), page]);
-            assert_eq!(found.is_ok(), counts, "{page:?}");
+            assert_eq!(found.is_ok(), is_accepted, "{page:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The host names of a node, as a defence against DNS rebinding.
+//! Validates the `Host` header as a defense against DNS rebinding.
 //!
 //! A web page can make its own name resolve to 127.0.0.1. To the browser, a node on this machine
 //! then belongs to that page's origin, and only `Host` shows the difference. A name that public DNS
@@ -24,21 +24,22 @@ impl ConnectionAddresses {
     }
 }
 
-/// Returns the host and port to which a request was sent. HTTP/2 has them in the target. A full
-/// target overrides `Host` (RFC 9112, section 3.2.2).
+/// Returns the host and port that a request was sent to. An absolute URI, which HTTP/2 normally uses,
+/// takes precedence over the `Host` header (RFC 9112, section 3.2.2).
 pub(super) fn authority_of<B>(request: &Request<B>) -> Option<&str> {
     let host = || request.headers().get(HOST).map(HeaderValue::to_str).and_then(Result::ok);
     request.uri().authority().map(|authority| authority.as_str()).or_else(host)
 }
 
-/// Whether a request names a loopback host, and arrived at a loopback address. Only a client on
-/// this machine can connect there.
+/// Whether a request both uses a loopback host name and arrived on a loopback address, which only
+/// clients on this machine can reach.
 pub(in crate::http) fn is_on_loopback<B>(request: &Request<B>) -> bool {
     let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
-    let host = authority_of(request).map_or("", |authority| split(authority).0);
-    let is_named = host.eq_ignore_ascii_case("localhost")
+    let host = authority_of(request).map_or("", |authority| split_authority(authority).0);
+    let has_loopback_name = host.eq_ignore_ascii_case("localhost")
         || host.trim_matches(['[', ']']).parse().is_ok_and(is_loopback);
-    is_named && ConnectionAddresses::of(request).is_some_and(|at| is_loopback(at.local.ip()))
+    has_loopback_name
+        && ConnectionAddresses::of(request).is_some_and(|address| is_loopback(address.local.ip()))
 }
 
 /// HTTP/1.1 requires exactly one Host header. HTTP/2 carries the host as the authority.
@@ -46,17 +47,17 @@ pub(super) fn check_host<B>(request: &Request<B>) -> Result<(), Problem> {
     let mut hosts = request.headers().get_all(HOST).iter();
     let problem = |detail: &'static str| Err(Problem::new(Code::BadRequest, detail));
     match (hosts.next(), hosts.next()) {
-        (_, Some(_)) => problem("the header Host is given more than once"),
+        (_, Some(_)) => problem("the Host header appears more than once"),
         (Some(host), None) if !is_authority(host.as_bytes()) => {
-            problem("the header Host is not a valid host with an optional port")
+            problem("the Host header is not a valid host with an optional port")
         }
         (None, None) if request.version() == Version::HTTP_11 => {
-            problem("the header Host is missing")
+            problem("the Host header is missing")
         }
         (None, None)
             if request.version() == Version::HTTP_2 && request.uri().authority().is_none() =>
         {
-            problem("the pseudo-header :authority is missing")
+            problem("the :authority pseudo-header is missing")
         }
         _ => Ok(()),
     }
@@ -66,36 +67,37 @@ fn is_authority(host: &[u8]) -> bool {
     !host.is_empty() && host.iter().all(|b| b.is_ascii_alphanumeric() || b"-._~:[]%".contains(b))
 }
 
-/// The names of this node.
+/// The host names that this node accepts.
 #[derive(Debug)]
 pub(super) struct Hosts {
-    /// In lower case, without a final dot.
+    /// Lowercase names without a trailing dot.
     known: Vec<String>,
-    /// Whether HTTP_HOSTS is set. It extends the check from connections of this machine to all
-    /// connections.
+    /// Whether HTTP_HOSTS is set, in which case all connections are checked, not just local ones.
     is_strict: bool,
 }
 
 impl Hosts {
-    /// Takes the names in HTTP_HOSTS, and those that the node has without it.
+    /// Combines the names `listed` in HTTP_HOSTS with the node's `own` names.
     pub(super) fn new(listed: &[String], own: &[String]) -> Self {
-        let known = |name: &String| name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-        let known = listed.iter().chain(own).map(known).collect();
+        let normalize = |name: &String| name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+        let known = listed.iter().chain(own).map(normalize).collect();
         Self { known, is_strict: !listed.is_empty() }
     }
 
-    /// Returns the host of a request if it is not a name of this node.
+    /// Returns the request's host name if it must be rejected.
     ///
-    /// A page can rebind its name but not its port. A proxy on this machine that passes on its own
-    /// `Host` is therefore accepted, because it has another port. Connections to a published
-    /// container port do not arrive at loopback. HTTP_HOSTS protects them.
-    pub(super) fn unknown<'a>(
+    /// A page can rebind its name but not its port. A different port therefore indicates a local
+    /// proxy that forwards its own `Host`, which we accept. Connections to a published container
+    /// port do not arrive on loopback, so they are only protected if HTTP_HOSTS is set.
+    pub(super) fn unknown_host<'a>(
         &self,
         authority: &'a str,
         local: Option<SocketAddr>,
     ) -> Option<&'a str> {
-        let (host, port) = split(authority);
-        let is_local = |at: SocketAddr| at.ip().to_canonical().is_loopback() && at.port() == port;
+        let (host, port) = split_authority(authority);
+        let is_local = |address: SocketAddr| {
+            address.ip().to_canonical().is_loopback() && address.port() == port
+        };
         let is_checked = self.is_strict || local.is_some_and(is_local);
         (is_checked && !self.is_known(host)).then_some(host)
     }
@@ -106,25 +108,26 @@ impl Hosts {
         if !host.contains('.') || is_ip_address(host) {
             return true;
         }
+
         let host = host.to_ascii_lowercase();
-        let is_below =
+        let is_subdomain_of =
             |domain: &&str| host.strip_suffix(*domain).is_some_and(|rest| rest.ends_with('.'));
-        PRIVATE_DOMAINS.iter().any(is_below) || self.known.contains(&host)
+        PRIVATE_DOMAINS.iter().any(is_subdomain_of) || self.known.contains(&host)
     }
 }
 
-/// Whether a host is an IPv6 address in brackets, or what programs accept as an IPv4 address. Such
-/// an address ends with a number, as in `127.1`.
+/// Whether a host is an IP address. Anything that ends in a number counts, because clients accept
+/// IPv4 shorthands such as `127.1`.
 fn is_ip_address(host: &str) -> bool {
-    let last = host.rsplit('.').next().unwrap_or_default();
+    let last_label = host.rsplit('.').next().unwrap_or_default();
     host.starts_with('[')
         || host.parse::<IpAddr>().is_ok()
-        || (!last.is_empty() && last.bytes().all(|b| b.is_ascii_digit()))
+        || (!last_label.is_empty() && last_label.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// Splits an authority into host and port. An IPv6 address has its colons in brackets. An invalid
-/// port becomes 0, which no node uses.
-fn split(authority: &str) -> (&str, u16) {
+/// Splits an authority into host and port, ignoring the colons in a bracketed IPv6 address. An
+/// invalid port becomes 0, which no node uses.
+fn split_authority(authority: &str) -> (&str, u16) {
     match authority.rsplit_once(':') {
         Some((host, "")) => (host, DEFAULT_PORT),
         Some((host, port)) if !port.ends_with(']') => (host, port.parse().unwrap_or(0)),
@@ -137,13 +140,13 @@ mod tests {
     use super::*;
 
     const LOOPBACK: &str = "127.0.0.1:8001";
-    const OWN: &[&str] = &["node1.example.com", "Machine.Example.Org"];
+    const OWN_NAMES: &[&str] = &["node1.example.com", "Machine.Example.Org"];
 
     fn accepts(listed: &[&str], authority: &str, local: &str) -> bool {
         let owned =
             |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let local = Some(local.parse().unwrap());
-        Hosts::new(&owned(listed), &owned(OWN)).unknown(authority, local).is_none()
+        Hosts::new(&owned(listed), &owned(OWN_NAMES)).unknown_host(authority, local).is_none()
     }
 
     #[test]
@@ -177,6 +180,7 @@ mod tests {
             ("machine.example.org.:8001", true),
             ("x.machine.example.org:8001", false),
         ];
+
         for (authority, accepted) in cases {
             for local in [LOOPBACK, "127.0.1.1:8001", "[::1]:8001", "[::ffff:127.0.0.1]:8001"] {
                 assert_eq!(accepts(&[], authority, local), accepted, "{authority} at {local}");
@@ -203,6 +207,7 @@ mod tests {
             ("evil.example:8001", "10.0.0.1:8001"),
             ("app.example", LOOPBACK),
         ];
+
         for (authority, local) in evil {
             assert!(accepts(&[], authority, local), "{authority}");
             assert!(!accepts(&["shop.example"], authority, local), "{authority}");
@@ -220,18 +225,20 @@ mod tests {
 
     #[test]
     fn loopback_needs_both_the_name_and_the_address() {
-        let is = |host: &str, local: &str| {
+        let is_loopback = |host: &str, local: &str| {
             let local =
                 ConnectionAddresses { local: local.parse().unwrap(), client: [0; 4].into() };
             is_on_loopback(
                 &Request::builder().header(HOST, host).extension(local).body(()).unwrap(),
             )
         };
+
         for host in ["localhost:8001", "LocalHost", "127.0.0.1:9000", "[::1]:8001"] {
-            assert!(is(host, LOOPBACK) && !is(host, "10.0.0.1:8001"), "{host}");
+            assert!(is_loopback(host, LOOPBACK), "{host}");
+            assert!(!is_loopback(host, "10.0.0.1:8001"), "{host}");
         }
         for host in ["devbox:8001", "a.local:8001", "10.0.0.1:8001", "localhost.example:443"] {
-            assert!(!is(host, LOOPBACK), "{host}");
+            assert!(!is_loopback(host, LOOPBACK), "{host}");
         }
     }
 
@@ -243,6 +250,7 @@ mod tests {
                 .fold(Request::builder().uri(uri), |request, host| request.header(HOST, host));
             request.body(()).unwrap()
         };
+
         assert_eq!(authority_of(&request("/kv/a", Some("a:1"))), Some("a:1"));
         assert_eq!(authority_of(&request("http://b:2/kv/a", None)), Some("b:2"));
         assert_eq!(authority_of(&request("http://b:2/kv/a", Some("a:1"))), Some("b:2"));

@@ -1,5 +1,5 @@
-//! Metrics of HTTP requests. Their handles are created once, by method and status class, and looked
-//! up by index.
+//! HTTP request metrics. The counters for every method and status class are created up front, so
+//! recording a response is just an array lookup.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use a3_ports::metrics::{self, Counter, Gauge, Histogram};
 use axum::http::{Method, StatusCode};
 
 const METHODS: [&str; 8] = ["GET", "HEAD", "PUT", "PATCH", "DELETE", "POST", "OPTIONS", "other"];
-const CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
+const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
 
 metrics::table! {
     HTTP_REQUESTS: Counter = "a3_http_requests_total",
-        "HTTP responses, by request method and status class.", method: &METHODS, status: &CLASSES;
+        "HTTP responses, by request method and status class.", method: &METHODS, status: &STATUS_CLASSES;
     HTTP_SECONDS: Histogram = "a3_http_request_duration_seconds",
         "Time from receiving a request's headers to responding, in seconds.";
     HTTP_IN_FLIGHT: Gauge = "a3_http_requests_in_flight", "HTTP requests in progress.";
@@ -20,7 +20,7 @@ metrics::table! {
 }
 
 pub(super) struct Metrics {
-    requests: [[Counter; CLASSES.len()]; METHODS.len()],
+    requests: [[Counter; STATUS_CLASSES.len()]; METHODS.len()],
     seconds: Histogram,
     in_flight: Gauge,
     shed: Counter,
@@ -32,7 +32,7 @@ impl Default for Metrics {
             metrics::counter(HTTP_REQUESTS, &[("method", method), ("status", class)])
         };
         Self {
-            requests: METHODS.map(|method| CLASSES.map(|class| counter(method, class))),
+            requests: METHODS.map(|method| STATUS_CLASSES.map(|class| counter(method, class))),
             seconds: metrics::histogram(HTTP_SECONDS, &[]),
             in_flight: metrics::gauge(HTTP_IN_FLIGHT, &[]),
             shed: metrics::counter(HTTP_SHED, &[]),
@@ -53,12 +53,17 @@ impl Metrics {
         self.shed.increment(1);
     }
 
-    /// Counts a response. `took` is `None` if the duration says nothing about the node.
-    pub(super) fn on_response(&self, method: &Method, status: StatusCode, took: Option<Duration>) {
+    /// Counts a response, and records its latency if one is given.
+    pub(super) fn on_response(
+        &self,
+        method: &Method,
+        status: StatusCode,
+        latency: Option<Duration>,
+    ) {
         // Both functions return only valid indexes.
         self.requests[method_index(method)][class_index(status)].increment(1);
-        if let Some(took) = took {
-            self.seconds.record(took.as_secs_f64());
+        if let Some(latency) = latency {
+            self.seconds.record(latency.as_secs_f64());
         }
     }
 }
@@ -98,7 +103,7 @@ mod tests {
         for (status, class) in
             [(200, "2xx"), (204, "2xx"), (304, "3xx"), (404, "4xx"), (503, "5xx"), (999, "5xx")]
         {
-            assert_eq!(CLASSES[class_index(StatusCode::from_u16(status).unwrap())], class);
+            assert_eq!(STATUS_CLASSES[class_index(StatusCode::from_u16(status).unwrap())], class);
         }
     }
 }

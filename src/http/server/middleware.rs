@@ -1,9 +1,10 @@
-//! The middleware of every request, whatever its path.
+//! The middleware that every request passes through.
 //!
-//! A single layer does all of this, so that a request pays for one boxed future and not for ten:
-//! - request ids, limits of the head, and load shedding
-//! - the rules for host names ([`super::hosts`]) and web pages ([`super::sites`])
-//! - metrics, and the rendering of problems. A panic in a handler becomes a 500.
+//! A single layer does all of the following, so that a request pays for one boxed future instead of
+//! ten:
+//! - It assigns a request ID, limits the size of the URI and headers, and sheds load.
+//! - It checks the host name ([`super::hosts`]), the origin ([`super::sites`]) and the access token.
+//! - It records metrics, renders problems, and turns a panic in a handler into a 500.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -17,7 +18,7 @@ use a3_types::Trace;
 use a3_types::trace::is_traceparent;
 use axum::extract::{Request, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY};
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
@@ -38,15 +39,16 @@ use crate::http::request::shares::{Requester, Share, SharedLimit};
 use crate::http::traces::{RecentTraces, record_response};
 
 static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
-/// The content security policy of a response that has none of its own.
-const UNFRAMED: &str = "frame-ancestors 'none'";
+/// The default content security policy. It prevents clickjacking by forbidding other sites to embed
+/// this node's pages in a frame.
+const NO_FRAMING_POLICY: &str = "frame-ancestors 'none'";
 
-/// Marks a request with both a Content-Length and a Transfer-Encoding. Two readers would see two
-/// different bodies.
+/// Marks a request with both Content-Length and Transfer-Encoding. A proxy and this node might
+/// disagree about where its body ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConflictingLengths;
 
-/// Marks a request that came from another machine without TLS, although this node demands it.
+/// Marks a plaintext request from another machine to a node that requires TLS.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MissingTls;
 
@@ -54,12 +56,12 @@ pub(super) struct MissingTls;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HadToken;
 
-/// The id of a request, for a handler that still sends events after its response has begun. The
-/// handler attaches this to the response, and the middleware sets the id.
+/// Gives a streaming handler access to the request ID, so that it can report errors mid-stream. The
+/// handler attaches a clone to its response, and the middleware fills in the ID.
 #[derive(Clone, Debug, Default)]
-pub(in crate::http) struct RequestName(Arc<OnceLock<HeaderValue>>);
+pub(in crate::http) struct RequestIdCell(Arc<OnceLock<HeaderValue>>);
 
-impl RequestName {
+impl RequestIdCell {
     pub(in crate::http) fn get(&self) -> &str {
         self.0.get().and_then(|id| id.to_str().ok()).unwrap_or_default()
     }
@@ -69,8 +71,8 @@ pub(in crate::http) struct Middleware {
     ids: RequestIds,
     metrics: Metrics,
     requests: Arc<SharedLimit>,
-    /// How long a request waits at that limit. A client that is rejected at once asks again at
-    /// once.
+    /// How long a request may wait for a share of `requests`. Rejecting it immediately would only
+    /// make the client retry immediately.
     wait_max: Duration,
     origins: Vec<HeaderValue>,
     hosts: Hosts,
@@ -94,7 +96,7 @@ impl Middleware {
             origins: options
                 .cors_origins
                 .iter()
-                .filter_map(|o| HeaderValue::from_str(o).ok())
+                .filter_map(|origin| HeaderValue::from_str(origin).ok())
                 .collect(),
             hosts: Hosts::new(&options.hosts, &options.own_names),
             access,
@@ -107,29 +109,23 @@ impl Middleware {
         Self { traces: Some(Arc::clone(traces)), ..self }
     }
 
-    /// Waits until the client of an admitted request may have one more. A probe has no client.
-    async fn place_of(
+    /// Waits until the client may start another request. Probes have no `client` and need no permit.
+    async fn acquire_permit(
         &self,
-        client: Result<Option<Requester>, Problem>,
-        started: Instant,
+        client: Option<Requester>,
+        started_at: Instant,
     ) -> Result<Option<Share>, Problem> {
-        let Some(client) = client? else { return Ok(None) };
-        let place = self.requests.take(&client, 1, started + self.wait_max).await;
-        place.map(Some).ok_or_else(|| Problem::of(Code::Overloaded))
+        let Some(client) = client else { return Ok(None) };
+        let permit = self.requests.take(&client, 1, started_at + self.wait_max).await;
+        permit.map(Some).ok_or_else(|| Problem::of(Code::Overloaded))
     }
 
-    /// Decides whether a request may continue, by its head.
-    fn admit(&self, request: &Request) -> Result<(), Problem> {
-        let headers = request.headers();
-        if request.uri().path_and_query().is_some_and(|p| p.as_str().len() > URI_BYTES_MAX) {
-            return Err(Problem::of(Code::UriTooLong));
-        }
-        let bytes: usize =
-            headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-        if bytes > HEADERS_BYTES_MAX {
-            return Err(Problem::of(Code::HeadersTooLarge));
-        }
-        if request.extensions().get::<MissingTls>().is_some() && !is_health(request.uri().path()) {
+    /// Validates the request line and the headers.
+    fn check_head(&self, request: &Request) -> Result<(), Problem> {
+        check_head_size(request)?;
+        if request.extensions().get::<MissingTls>().is_some()
+            && !is_health_check(request.uri().path())
+        {
             return Err(Problem::of(Code::NeedsHttps));
         }
         if request.extensions().get::<ConflictingLengths>().is_some() {
@@ -138,16 +134,18 @@ impl Middleware {
                 "the request has both Content-Length and Transfer-Encoding; send only one of them",
             ));
         }
+
         check_host(request)?;
         let local = ConnectionAddresses::of(request).map(|addresses| addresses.local);
         if let Some(host) =
-            authority_of(request).and_then(|authority| self.hosts.unknown(authority, local))
+            authority_of(request).and_then(|authority| self.hosts.unknown_host(authority, local))
         {
             let detail = format!(
                 "this node does not know the host name {host}; if it is yours, add it to HTTP_HOSTS"
             );
             return Err(Problem::new(Code::UnknownHost, detail));
         }
+
         if !is_allowed(request, &self.origins) {
             return Err(Problem::of(Code::CrossSite));
         }
@@ -155,13 +153,30 @@ impl Middleware {
     }
 }
 
-/// Liveness must not depend on load, and metrics matter most when a node is overloaded.
-fn is_probe(path: &str) -> bool {
-    is_health(path) || path == "/metrics"
+fn check_head_size(request: &Request) -> Result<(), Problem> {
+    if request.uri().path_and_query().is_some_and(|uri| uri.as_str().len() > URI_BYTES_MAX) {
+        return Err(Problem::of(Code::UriTooLong));
+    }
+
+    let header_bytes: usize = request
+        .headers()
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len() + ": \r\n".len())
+        .sum();
+    if header_bytes > HEADERS_BYTES_MAX {
+        return Err(Problem::of(Code::HeadersTooLarge));
+    }
+    Ok(())
 }
 
-/// Load balancers ask for these two without TLS.
-pub(super) fn is_health(path: &str) -> bool {
+/// Whether the path is exempt from load shedding. Health checks must not depend on load, and metrics
+/// matter most when a node is overloaded.
+fn is_probe(path: &str) -> bool {
+    is_health_check(path) || path == "/metrics"
+}
+
+/// Whether the path is a health check, which load balancers may request without TLS.
+pub(super) fn is_health_check(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz")
 }
 
@@ -181,19 +196,19 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// Returns the trace that other nodes receive with the request. If the client sent no id, there is
-/// a trace only if this node logs lines about requests. Two ids of 24 bytes would noticeably
-/// enlarge each write.
+/// Returns the trace context to send to other nodes. It is omitted unless the client supplied an ID
+/// or this node logs requests, because two 24-byte IDs would noticeably enlarge every write.
 fn request_trace(
     request: &Request,
     id: &HeaderValue,
-    trace: Option<&HeaderValue>,
+    traceparent: Option<&HeaderValue>,
 ) -> Option<Arc<Trace>> {
-    if trace.is_none() && !request.headers().contains_key(&X_REQUEST_ID) && !trace::wanted() {
+    if traceparent.is_none() && !request.headers().contains_key(&X_REQUEST_ID) && !trace::wanted() {
         return None;
     }
-    let trace = trace.and_then(|t| t.to_str().ok());
-    Trace::new(id.to_str().ok()?, trace).map(Arc::new)
+
+    let traceparent = traceparent.and_then(|value| value.to_str().ok());
+    Trace::new(id.to_str().ok()?, traceparent).map(Arc::new)
 }
 
 /// The middleware as a layer of the router.
@@ -205,37 +220,43 @@ pub(in crate::http) async fn layer(
     handle(&middleware, request, |request| next.run(request)).await
 }
 
-/// The middleware itself, around the `handler` of a request.
+/// Admits a request, runs its `handler`, and completes the response.
 pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     middleware: &Middleware,
     mut request: Request,
     handler: impl FnOnce(Request) -> F,
 ) -> Response {
-    let started = Instant::now();
+    let started_at = Instant::now();
     let _in_flight = InFlight::enter(middleware);
-    let id = middleware.ids.of(request.headers());
-    let traceparent =
-        request.headers().get(&TRACEPARENT).filter(|t| is_traceparent(t.as_bytes())).cloned();
     let method = request.method().clone();
-    let prefix = ProxyPrefix::of(request.headers());
-    let origin = listed_origin(request.headers(), &middleware.origins);
-    let trace = request_trace(&request, &id, traceparent.as_ref());
-    // This span adds the request's id to the log lines of a write. If these lines are off, it costs
-    // one atomic load.
+    let context = RequestContext::of(middleware, request.headers());
+
+    // The span adds the request ID to log lines. If they are disabled, it costs one atomic load.
+    let trace = request_trace(&request, &context.id, context.traceparent.as_ref());
     let span = trace::span(trace.as_deref());
     let trace = trace::within(&span, trace);
-    let mut admitted = middleware.admit(&request);
-    let (mut holder, mut audited) = (None, None);
+
+    // Decide whether the request is allowed.
+    let mut verdict = middleware.check_head(&request);
+    let mut holder = None;
+    let mut audit_entry = None;
     if let Some(access) = &middleware.access {
-        admitted = admitted.and_then(|()| access.check(&mut request, &mut holder));
-        audited = middleware.audit.begin(&request, &id, holder.as_ref(), admitted.is_ok());
+        verdict = verdict.and_then(|()| access.check(&mut request, &mut holder));
+        audit_entry =
+            middleware.audit.begin(&request, &context.id, holder.as_ref(), verdict.is_ok());
     }
-    let had_token = admitted.is_ok() && holder.is_some();
+    let had_token = verdict.is_ok() && holder.is_some();
+
+    // Run the handler as soon as the node has capacity for it.
     let client = (!is_probe(request.uri().path())).then(|| Requester::of(request.extensions()));
-    let mut response = match middleware.place_of(admitted.map(|()| client), started).await {
-        Ok(_place) => {
+    let permit = match verdict {
+        Ok(()) => middleware.acquire_permit(client, started_at).await,
+        Err(problem) => Err(problem),
+    };
+    let mut response = match permit {
+        Ok(_permit) => {
             let traces = middleware.traces.as_ref();
-            let recorder = traces.and_then(|all| all.begin(&request, &id));
+            let recorder = traces.and_then(|traces| traces.begin(&request, &context.id));
 
             // Pinned first, so that the wrappers below do not copy this large future.
             let handling = pin!(handler(request));
@@ -243,60 +264,106 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
                 .catch_unwind()
                 .instrument(span)
                 .await
-                .unwrap_or_else(|_| panicked(&method));
-            recorder.inspect(|recorder| record_response(recorder, &response));
+                .unwrap_or_else(|_| panic_response(&method));
+            if let Some(recorder) = recorder {
+                record_response(&recorder, &response);
+            }
             response
         }
         Err(problem) => problem.into_response(),
     };
+
+    // Complete the response, whether it is the handler's or a rejection.
     if let (Some(access), Some(holder)) = (&middleware.access, holder) {
-        response = access.count(&holder, &method, response);
-        response = access.limit(holder, response);
+        response = access.record_usage(&holder, &method, response);
+        response = access.enforce_validity(holder, response);
     }
-    finish(&mut response, &method, &id, &middleware.metrics);
+    render_error(&mut response, &method, &context.id, &middleware.metrics);
     if had_token {
         response.extensions_mut().insert(HadToken);
     }
-    if let Some(origin) = origin {
-        allow_origin(origin, response.headers_mut());
+    context.adapt_to_origin_and_proxy(response.headers_mut());
+    if let Some(entry) = &mut audit_entry {
+        entry.record_response(&mut response);
     }
-    if let Some(prefix) = prefix {
-        prefix.apply(response.headers_mut());
-    }
-    if let Some(request) = &mut audited {
-        request.note(&mut response);
-    }
-    if is_safe(&method) {
-        // Keeps pages of other sites from showing a page of this node in a frame and misusing the
-        // clicks of its user.
-        response
-            .headers_mut()
-            .entry(CONTENT_SECURITY_POLICY)
-            .or_insert(HeaderValue::from_static(UNFRAMED));
-    }
-    // A shared cache may keep a response without this header, for days after the state has changed.
-    response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-    if let Some(RequestName(cell)) = response.extensions_mut().remove() {
-        cell.get_or_init(|| id.clone());
-    }
-    response.headers_mut().insert(X_REQUEST_ID.clone(), id);
-    if let Some(traceparent) = traceparent {
-        response.headers_mut().insert(TRACEPARENT.clone(), traceparent);
-    }
-    let took = response.extensions().get::<LongPolled>().is_none().then(|| started.elapsed());
-    middleware.metrics.on_response(&method, response.status(), took);
+    add_default_headers(&method, response.headers_mut());
+    context.add_ids(&mut response);
+
+    // A long poll is slow on purpose, and would distort the latency histogram.
+    let is_long_poll = response.extensions().get::<LongPolled>().is_some();
+    let latency = (!is_long_poll).then(|| started_at.elapsed());
+    middleware.metrics.on_response(&method, response.status(), latency);
     response
 }
 
-/// The outcome of a write is unknown after a panic.
-fn panicked(method: &Method) -> Response {
-    let problem = Problem::of(Code::Internal);
-    if is_safe(method) { problem } else { problem.with_outcome(Outcome::Unknown) }.into_response()
+/// The parts of a request that are still needed after the handler has consumed it.
+struct RequestContext<'a> {
+    id: HeaderValue,
+    traceparent: Option<HeaderValue>,
+    proxy_prefix: Option<ProxyPrefix>,
+    /// The request's origin, if it is listed in CORS_ORIGINS.
+    origin: Option<&'a HeaderValue>,
 }
 
-fn finish(response: &mut Response, method: &Method, id: &HeaderValue, metrics: &Metrics) {
+impl<'a> RequestContext<'a> {
+    fn of(middleware: &'a Middleware, headers: &HeaderMap) -> Self {
+        let traceparent = headers.get(&TRACEPARENT);
+        Self {
+            id: middleware.ids.of(headers),
+            traceparent: traceparent.filter(|value| is_traceparent(value.as_bytes())).cloned(),
+            proxy_prefix: ProxyPrefix::of(headers),
+            origin: listed_origin(headers, &middleware.origins),
+        }
+    }
+
+    /// Adds the CORS headers, and prepends the proxy's path prefix to links.
+    fn adapt_to_origin_and_proxy(&self, headers: &mut HeaderMap) {
+        if let Some(origin) = self.origin {
+            allow_origin(origin, headers);
+        }
+        if let Some(prefix) = &self.proxy_prefix {
+            prefix.apply(headers);
+        }
+    }
+
+    /// Labels the response with the request ID and the client's `traceparent`.
+    fn add_ids(self, response: &mut Response) {
+        if let Some(RequestIdCell(cell)) = response.extensions_mut().remove() {
+            cell.get_or_init(|| self.id.clone());
+        }
+
+        response.headers_mut().insert(X_REQUEST_ID.clone(), self.id);
+        if let Some(traceparent) = self.traceparent {
+            response.headers_mut().insert(TRACEPARENT.clone(), traceparent);
+        }
+    }
+}
+
+fn add_default_headers(method: &Method, headers: &mut HeaderMap) {
+    if is_safe(method) {
+        headers
+            .entry(CONTENT_SECURITY_POLICY)
+            .or_insert(HeaderValue::from_static(NO_FRAMING_POLICY));
+    }
+
+    // Without this header, a shared cache could serve a stale response for days.
+    headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+}
+
+/// Returns the response for a handler that panicked. A write may or may not have been applied.
+fn panic_response(method: &Method) -> Response {
+    let mut problem = Problem::of(Code::Internal);
+    if !is_safe(method) {
+        problem = problem.with_outcome(Outcome::Unknown);
+    }
+    problem.into_response()
+}
+
+/// If the response is an error, renders its problem as the body and logs it.
+fn render_error(response: &mut Response, method: &Method, id: &HeaderValue, metrics: &Metrics) {
     let status = response.status();
     if status == StatusCode::METHOD_NOT_ALLOWED && *method == Method::OPTIONS {
+        // OPTIONS needs no handler, because the router lists the allowed methods in its 405.
         *response.status_mut() = StatusCode::NO_CONTENT;
         response.headers_mut().remove(CONTENT_LENGTH);
         return;
@@ -304,20 +371,22 @@ fn finish(response: &mut Response, method: &Method, id: &HeaderValue, metrics: &
     if !status.is_client_error() && !status.is_server_error() {
         return;
     }
+
     let id = id.to_str().unwrap_or_default();
     let mut problem = Problem::of_response(response);
     if !is_safe(method) {
-        // A write that reached the replicas already has an outcome, so this one did not reach them.
+        // If the write had reached the replicas, the problem would already have an outcome.
         problem = problem.or_outcome(Outcome::NotApplied);
     }
     problem.render(id, response);
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+
     if problem.code() == Code::Overloaded {
         metrics.shed();
     }
     match problem.code() {
         Code::Internal => {
-            tracing::error!(request_id = id, %method, "a request failed because of a defect in this node")
+            tracing::error!(request_id = id, %method, "request failed with an internal error")
         }
         code => {
             let code = code.about().name;
@@ -330,7 +399,7 @@ fn finish(response: &mut Response, method: &Method, id: &HeaderValue, metrics: &
 mod tests {
     use a3_types::memory::MemoryPlan;
     use axum::body::Body;
-    use axum::http::{HeaderMap, Version};
+    use axum::http::Version;
 
     use super::*;
 
@@ -358,21 +427,22 @@ mod tests {
         headers.iter().fold(request, |r, (n, v)| r.header(*n, *v)).body(Body::empty()).unwrap()
     }
 
-    fn refusal(
+    fn rejection(
         middleware: &Middleware,
         method: &str,
         path: &str,
         headers: &[(&str, &str)],
     ) -> Option<Code> {
-        middleware.admit(&request(method, path, headers)).err().map(|p| p.code())
+        middleware.check_head(&request(method, path, headers)).err().map(|p| p.code())
     }
 
     #[test]
     fn request_needs_exactly_one_valid_host() {
         let middleware = middleware(&[]);
-        assert_eq!(refusal(&middleware, "GET", "/", &[("host", "a:1")]), None);
-        assert_eq!(refusal(&middleware, "GET", "/", &[("host", "[::1]:80")]), None);
-        assert_eq!(refusal(&middleware, "GET", "http://other/", &[("host", "a")]), None);
+        assert_eq!(rejection(&middleware, "GET", "/", &[("host", "a:1")]), None);
+        assert_eq!(rejection(&middleware, "GET", "/", &[("host", "[::1]:80")]), None);
+        assert_eq!(rejection(&middleware, "GET", "http://other/", &[("host", "a")]), None);
+
         for hosts in [
             &[][..],
             &[("host", "a"), ("host", "a")],
@@ -381,7 +451,7 @@ mod tests {
             &[("host", "u@a")],
         ] {
             assert_eq!(
-                refusal(&middleware, "GET", "/", hosts),
+                rejection(&middleware, "GET", "/", hosts),
                 Some(Code::BadRequest),
                 "{hosts:?}"
             );
@@ -393,8 +463,9 @@ mod tests {
         let refused = |path: &str| {
             let mut request = request("GET", path, &[("host", "a")]);
             request.extensions_mut().insert(MissingTls);
-            middleware(&[]).admit(&request).err().map(|problem| problem.code())
+            middleware(&[]).check_head(&request).err().map(|problem| problem.code())
         };
+
         assert_eq!([refused("/livez"), refused("/readyz")], [None, None]);
         for path in ["/kv/a", "/metrics", "/", "/livez/x"] {
             assert_eq!(refused(path), Some(Code::NeedsHttps), "{path}");
@@ -405,15 +476,17 @@ mod tests {
     fn uri_and_headers_have_size_limits() {
         let middleware = middleware(&[]);
         let host = ("host", "a");
+
         let path = format!("/{}", "p".repeat(URI_BYTES_MAX - 1));
-        assert_eq!(refusal(&middleware, "GET", &path, &[host]), None);
+        assert_eq!(rejection(&middleware, "GET", &path, &[host]), None);
         assert_eq!(
-            refusal(&middleware, "GET", &format!("{path}p"), &[host]),
+            rejection(&middleware, "GET", &format!("{path}p"), &[host]),
             Some(Code::UriTooLong)
         );
+
         let long = "v".repeat(HEADERS_BYTES_MAX);
         assert_eq!(
-            refusal(&middleware, "GET", "/", &[host, ("x", &long)]),
+            rejection(&middleware, "GET", "/", &[host, ("x", &long)]),
             Some(Code::HeadersTooLarge)
         );
     }
@@ -422,7 +495,7 @@ mod tests {
     fn only_configured_origins_may_write() {
         let middleware = middleware(&["https://ok.example"]);
         let of = |origin| {
-            refusal(&middleware, "PUT", "/kv/a", &[("host", "a:8001"), ("origin", origin)])
+            rejection(&middleware, "PUT", "/kv/a", &[("host", "a:8001"), ("origin", origin)])
         };
         assert_eq!(
             [of("https://ok.example"), of("https://evil.example")],
@@ -438,19 +511,20 @@ mod tests {
             let mut request = request(method, "/kv/a", &headers);
             let local = "127.0.0.1:8001".parse().unwrap();
             request.extensions_mut().insert(ConnectionAddresses { local, client: local.ip() });
-            let problem = middleware.admit(&request).unwrap_err();
+
+            let problem = middleware.check_head(&request).unwrap_err();
             assert_eq!(problem.code(), Code::UnknownHost, "{method}");
             assert!(problem.detail().contains("host name evil.example"), "{}", problem.detail());
         }
     }
 
     #[test]
-    fn same_origin_is_recognised_over_http_2() {
+    fn same_origin_is_recognized_over_http_2() {
         let middleware = middleware(&[]);
         let of = |origin| {
             let mut request = request("PUT", "http://a:8001/kv/a", &[("origin", origin)]);
             *request.version_mut() = Version::HTTP_2;
-            middleware.admit(&request).err().map(|p| p.code())
+            middleware.check_head(&request).err().map(|p| p.code())
         };
         assert_eq!([of("http://a:8001"), of("http://b:8001")], [None, Some(Code::CrossSite)]);
     }
@@ -465,6 +539,7 @@ mod tests {
             };
             handle(&middleware, request("GET", path, &[("host", "a")]), handler).await.status()
         };
+
         let requests = [("/a", 900), ("/b", 5000), ("/c", 900), ("/d", 0), ("/livez", 0)];
         let statuses = futures_util::future::join_all(requests.map(status)).await;
         assert_eq!(statuses, [200, 200, 200, 503, 200]);
@@ -486,15 +561,18 @@ mod tests {
         let id = HeaderValue::from_static("abc-1");
         let parent =
             HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
+
         let none = request("GET", "/", &[]);
         assert_eq!(
             request_trace(&none, &id, None),
             None,
             "the id was generated, and tracing is off"
         );
-        let named =
+
+        let with_client_id =
             request_trace(&request("GET", "/", &[("x-request-id", "abc-1")]), &id, None).unwrap();
-        assert_eq!((named.request_id(), named.traceparent()), ("abc-1", None));
+        assert_eq!((with_client_id.request_id(), with_client_id.traceparent()), ("abc-1", None));
+
         let traced = request_trace(&none, &id, Some(&parent)).unwrap();
         assert_eq!(traced.traceparent(), parent.to_str().ok());
     }

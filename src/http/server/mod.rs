@@ -1,4 +1,4 @@
-//! Connections, and the middleware of every request.
+//! The HTTP server: connection handling, and the middleware that every request passes through.
 
 pub(super) mod accept;
 pub(super) mod access;

@@ -1,14 +1,14 @@
-//! Keeps the addresses in a response below the path at which a proxy serves the node.
+//! Rewrites the links in a response when a proxy serves the node under a path prefix.
 //!
-//! The proxy names that path in `X-Forwarded-Prefix`. Relative addresses would need no header, but
-//! released commands append a `Location` to the address of the node.
+//! The proxy sends the prefix in `X-Forwarded-Prefix`. Relative links would work without it, but
+//! released versions of the CLI append `Location` directly to the node's address.
 
 use axum::http::header::{LINK, LOCATION};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 static X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
-/// A path such as `/a3`, without a slash at its end.
+/// A path such as `/a3`, without a trailing slash.
 #[derive(Debug)]
 pub(super) struct ProxyPrefix(String);
 

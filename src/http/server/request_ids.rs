@@ -1,4 +1,4 @@
-//! The ids of requests, in the header `X-Request-Id`.
+//! Assigns each request the ID that is returned in `X-Request-Id`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 pub(super) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// The source of request ids. It uses the client's id if that is valid, otherwise a new one.
+/// Uses the client's request ID if it is valid, and generates one otherwise.
 #[derive(Debug)]
 pub(super) struct RequestIds {
     /// 48 random bits, so that a restarted node does not repeat ids.
@@ -23,23 +23,26 @@ impl RequestIds {
     }
 
     pub(super) fn of(&self, headers: &HeaderMap) -> HeaderValue {
-        let given = headers.get(&X_REQUEST_ID);
-        given.filter(|id| is_request_id(id.as_bytes())).cloned().unwrap_or_else(|| self.generate())
+        match headers.get(&X_REQUEST_ID) {
+            Some(id) if is_request_id(id.as_bytes()) => id.clone(),
+            _ => self.generate(),
+        }
     }
 
     fn generate(&self) -> HeaderValue {
-        let n = self.next.fetch_add(1, Ordering::Relaxed);
+        let sequence = self.next.fetch_add(1, Ordering::Relaxed);
         let mut id = [0u8; 24];
-        hex(self.prefix, &mut id[..12]);
-        hex(n, &mut id[12..]);
+        write_hex(self.prefix, &mut id[..12]);
+        write_hex(sequence, &mut id[12..]);
+
         // Hexadecimal digits are always a valid header value.
         HeaderValue::from_maybe_shared(Bytes::copy_from_slice(&id))
             .unwrap_or(HeaderValue::from_static(""))
     }
 }
 
-/// Writes the last digits of a number in hexadecimal.
-fn hex(mut number: u64, digits: &mut [u8]) {
+/// Fills `digits` with the low-order hexadecimal digits of `number`.
+fn write_hex(mut number: u64, digits: &mut [u8]) {
     for digit in digits.iter_mut().rev() {
         *digit = b"0123456789abcdef"[(number & 15) as usize];
         number >>= 4;

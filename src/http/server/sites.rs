@@ -1,10 +1,10 @@
-//! The requests that web pages may send to a node. Browsers describe the page in `Origin` and Fetch
-//! Metadata (`Sec-Fetch-*`).
+//! Restricts the requests that web pages may send to a node.
 //!
-//! A page of another site cannot read a response, unless CORS_ORIGINS lists its origin. Without
-//! these rules it could still write, start costly reads and keep streams open. Clients other than
-//! browsers send none of these headers. Browsers send `Sec-Fetch-*` only over TLS and to this
-//! machine.
+//! A page from another site cannot read a response unless its origin is in CORS_ORIGINS. Without
+//! these rules, however, it could still write, start expensive reads and hold streams open.
+//!
+//! Browsers identify the page in the `Origin` and `Sec-Fetch-*` headers, although they send the
+//! latter only over TLS or to localhost. Other clients send neither.
 
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ORIGIN, REFERER, USER_AGENT, VARY,
@@ -19,8 +19,8 @@ use crate::http::response::EXPOSED_HEADERS;
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 static SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 
-/// Destinations that run a response as code or use it as a style.
-const CODE: &[&[u8]] = &[
+/// The `Sec-Fetch-Dest` values with which a browser runs the response as a script or style sheet.
+const CODE_DESTINATIONS: &[&[u8]] = &[
     b"script",
     b"style",
     b"worker",
@@ -31,6 +31,7 @@ const CODE: &[&[u8]] = &[
     b"xslt",
 ];
 
+/// Whether a method is safe in the HTTP sense, meaning that it does not change anything.
 pub(in crate::http) fn is_safe(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
         || method == "PROPFIND"
@@ -43,7 +44,7 @@ pub(super) fn is_browser(headers: &HeaderMap) -> bool {
         || agent.starts_with(b"Mozilla/")
 }
 
-/// Whether a browser sent the request for a page of another origin, as far as it says.
+/// Whether the headers show that a browser sent the request on behalf of another origin.
 pub(in crate::http) fn is_from_other_site<B>(request: &Request<B>) -> bool {
     let headers = request.headers();
     match (headers.get(&SEC_FETCH_SITE), headers.get(ORIGIN).or(headers.get(REFERER))) {
@@ -52,28 +53,31 @@ pub(in crate::http) fn is_from_other_site<B>(request: &Request<B>) -> bool {
     }
 }
 
-/// Whether a page may send this request. `allowed` has the origins of CORS_ORIGINS.
+/// Whether a page may send this request, given the origins that are `allowed` by CORS_ORIGINS.
 pub(in crate::http) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValue]) -> bool {
     let headers = request.headers();
-    let (origin, site) =
-        (headers.get(ORIGIN), headers.get(&SEC_FETCH_SITE).map(HeaderValue::as_bytes));
-    if (origin, site) == (None, None) || origin.is_some_and(|origin| allowed.contains(origin)) {
+    let origin = headers.get(ORIGIN);
+    let is_from_page = origin.is_some() || headers.contains_key(&SEC_FETCH_SITE);
+    if !is_from_page || origin.is_some_and(|origin| allowed.contains(origin)) {
         return true;
     }
+
     let dest = headers.get(&SEC_FETCH_DEST).map(HeaderValue::as_bytes);
     let is_value = raw_key(request.uri().path()).is_some_and(|key| !key.is_empty());
     if !is_from_other_site(request) {
-        // The console's policy allows scripts and styles of this origin, and stored values have
-        // this origin, too.
-        return !(is_value && dest.is_some_and(|dest| CODE.contains(&dest)));
+        // Stored values share the console's origin, so its content security policy alone would not
+        // stop them from running as scripts.
+        return !(is_value && dest.is_some_and(|dest| CODE_DESTINATIONS.contains(&dest)));
     }
+
     let query = percent_decode_str(request.uri().query().unwrap_or_default()).decode_utf8_lossy();
     let is_cheap =
         matches!(request.uri().path(), "/livez" | "/readyz" | "/metrics" | "/cluster/health")
-            || is_value && !query.contains("wait=");
-    // A preflight only asks for permission. A user who follows a link leaves the other site.
-    request.method() == Method::OPTIONS
-        || is_safe(request.method()) && (is_cheap || dest == Some(b"document"))
+            || (is_value && !query.contains("wait="));
+    // A user who follows a link leaves the other site, and a preflight only asks for permission.
+    let is_navigation = dest == Some(b"document");
+    let is_preflight = request.method() == Method::OPTIONS;
+    is_preflight || (is_safe(request.method()) && (is_cheap || is_navigation))
 }
 
 /// Returns the origin of a request, if CORS_ORIGINS lists it.
@@ -84,22 +88,25 @@ pub(super) fn listed_origin<'a>(
     allowed.iter().find(|allowed| headers.get(ORIGIN) == Some(allowed))
 }
 
-/// Lets a page read a response that the middleware has made, such as a 401. Responses of handlers
-/// have these headers from the router.
+/// Adds CORS headers to a response that the middleware produced, such as a 401. Responses from
+/// handlers have already received them from the router.
 pub(super) fn allow_origin(origin: &HeaderValue, headers: &mut HeaderMap) {
-    if !headers.contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
-        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
-        headers.append(VARY, ORIGIN.into());
-        let exposed = EXPOSED_HEADERS.iter().map(HeaderName::as_str).collect::<Vec<_>>().join(",");
-        let exposed = HeaderValue::try_from(exposed).ok();
-        headers.extend(exposed.map(|exposed| (ACCESS_CONTROL_EXPOSE_HEADERS, exposed)));
+    if headers.contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
+        return;
+    }
+
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+    headers.append(VARY, ORIGIN.into());
+    let names: Vec<_> = EXPOSED_HEADERS.iter().map(HeaderName::as_str).collect();
+    if let Ok(names) = HeaderValue::try_from(names.join(",")) {
+        headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, names);
     }
 }
 
 fn is_own_origin(origin: &HeaderValue, authority: Option<&str>) -> bool {
     let origin = origin.as_bytes();
     let host = origin.strip_prefix(b"http://").or_else(|| origin.strip_prefix(b"https://"));
-    // A referrer has a path, too.
+    // The value may come from `Referer`, which also includes a path.
     let host = host.and_then(|host| host.split(|byte| *byte == b'/').next());
     host.zip(authority).is_some_and(|(host, own)| host.eq_ignore_ascii_case(own.as_bytes()))
 }
@@ -108,7 +115,7 @@ fn is_own_origin(origin: &HeaderValue, authority: Option<&str>) -> bool {
 mod tests {
     use super::*;
 
-    fn may(method: &str, path: &str, headers: &[(&str, &str)]) -> bool {
+    fn allows(method: &str, path: &str, headers: &[(&str, &str)]) -> bool {
         let request = Request::builder().method(method).uri(path).header("host", "a:8001");
         let request =
             headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
@@ -137,16 +144,17 @@ mod tests {
             "/kv/a?%77ait=60s",
             "/cluster/events",
         ];
+
         for (headers, allowed) in cases {
             for method in ["PUT", "DELETE", "POST", "PATCH"] {
-                assert_eq!(may(method, "/kv/a", headers), allowed, "{method} {headers:?}");
+                assert_eq!(allows(method, "/kv/a", headers), allowed, "{method} {headers:?}");
             }
             for path in costly {
-                assert_eq!(may("GET", path, headers), allowed, "{path} {headers:?}");
-                assert!(may("OPTIONS", path, headers), "a preflight");
+                assert_eq!(allows("GET", path, headers), allowed, "{path} {headers:?}");
+                assert!(allows("OPTIONS", path, headers), "a preflight");
             }
             for path in ["/kv/a", "/kv/a?consistency=one", "/livez", "/metrics"] {
-                assert!(may("GET", path, headers), "{path} {headers:?}");
+                assert!(allows("GET", path, headers), "{path} {headers:?}");
             }
         }
     }
@@ -154,28 +162,36 @@ mod tests {
     #[test]
     fn cross_site_links_are_allowed_and_frames_rejected() {
         let to = |dest| {
-            may("GET", "/cluster", &[("sec-fetch-site", "cross-site"), ("sec-fetch-dest", dest)])
+            allows("GET", "/cluster", &[("sec-fetch-site", "cross-site"), ("sec-fetch-dest", dest)])
         };
         assert_eq!(
             ["document", "iframe", "embed", "image", "empty"].map(to),
             [true, false, false, false, false]
         );
+
         let form =
             [("sec-fetch-site", "cross-site"), ("sec-fetch-dest", "document"), ("origin", "null")];
-        assert!(!may("POST", "/backup", &form));
+        assert!(!allows("POST", "/backup", &form));
     }
 
     #[test]
     fn stored_values_cannot_run_as_same_origin_scripts() {
-        let of = |site, dest| {
-            may("GET", "/kv/a.js", &[("sec-fetch-site", site), ("sec-fetch-dest", dest)])
+        let may_load = |site, dest| {
+            allows("GET", "/kv/a.js", &[("sec-fetch-site", site), ("sec-fetch-dest", dest)])
         };
+
         for dest in ["script", "style", "worker", "serviceworker"] {
-            assert!(!of("same-origin", dest), "{dest}");
-            assert!(of("cross-site", dest), "{dest}: pages of other sites may run any script");
+            assert!(!may_load("same-origin", dest), "{dest}");
+            assert!(
+                may_load("cross-site", dest),
+                "{dest}: pages of other sites may run any script"
+            );
         }
-        assert!(of("same-origin", "empty") && of("same-origin", "image") && of("none", "document"));
+        assert!(may_load("same-origin", "empty"));
+        assert!(may_load("same-origin", "image"));
+        assert!(may_load("none", "document"));
+
         let own = [("sec-fetch-site", "same-origin"), ("sec-fetch-dest", "script")];
-        assert!(may("GET", "/console/app.js", &own));
+        assert!(allows("GET", "/console/app.js", &own));
     }
 }

@@ -1,8 +1,8 @@
 //! `POST /batch`: several reads and writes in one request. A batch is not a transaction: see
 //! [`a3_node::kv::batch`].
 //!
-//! An invalid operation has its error as its own result and does not affect the others. Only a body
-//! that is not a batch at all is rejected as a whole.
+//! An invalid operation fails on its own without affecting the others. The whole request is rejected
+//! only if its body is not a batch at all.
 
 mod operation;
 mod results;
@@ -17,6 +17,7 @@ use axum::extract::{Request, State};
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -33,7 +34,7 @@ use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::{ResponseMemory, document_bytes, json};
-use crate::http::server::access::RefusedInPart;
+use crate::http::server::access::PartlyForbidden;
 use crate::http::{Api, ApiState};
 use crate::rest::records::BatchBody;
 use operation::{BatchOperationBody, Defaults, ParsedOperation};
@@ -41,11 +42,11 @@ use operation::{BatchOperationBody, Defaults, ParsedOperation};
 /// Maximum number of operations in a batch.
 const OPERATIONS_MAX: usize = 1000;
 /// The default timeout of a batch, as a multiple of REQUEST_TIMEOUT.
-const TIMEOUTS: u32 = 10;
+const TIMEOUT_MULTIPLIER: u32 = 10;
 
-/// Marks the response to a batch that has no write, on a node of `a3 dev`.
+/// Marks the response to a read-only batch. Only nodes started by `a3 dev` set it.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::http) struct WithoutWrites;
+pub(in crate::http) struct ReadOnlyBatch;
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(batch))
@@ -79,14 +80,19 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let (params, query) = BatchParameters::read(parts.uri.query());
     query.finish()?;
-    // Kept until the response is ready, because the operations use this memory.
-    let sender = Requester::of(&parts.extensions);
-    let buffered = api.bodies.read_batch(&sender, body).await?;
+
+    // The body keeps its memory reservation until we return, which accounts for the parsed
+    // operations as well.
+    let client = Requester::of(&parts.extensions);
+    let buffered = api.bodies.read_batch(&client, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
-    let usual_timeout = (api.request_timeout * TIMEOUTS).min(TIMEOUT_MAX);
+
+    let default_timeout = (api.request_timeout * TIMEOUT_MULTIPLIER).min(TIMEOUT_MAX);
+    let body_bytes = buffered.bytes.len();
     let permit =
-        api.admission.batch(&sender, buffered.bytes.len(), params.timeout, usual_timeout).await?;
-    let values = operations(&buffered.bytes)?;
+        api.admission.admit_batch(&client, body_bytes, params.timeout, default_timeout).await?;
+
+    let values = parse_batch(&buffered.bytes)?;
     let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
     let defaults = Defaults {
         level: params.consistency,
@@ -94,45 +100,63 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         bodies: &api.bodies,
         ttls: &api.default_ttls,
     };
-    let client = TokenHolder::of(&parts.extensions);
-    let permitted = |operation: Result<ParsedOperation, Problem>| {
-        let operation = operation?;
-        client.as_ref().map_or(Ok(()), |c| c.check(&operation.key, operation.verb.writes()))?;
-        Ok(operation)
-    };
-    let items: Vec<Result<ParsedOperation, Problem>> = values
+    let holder = TokenHolder::of(&parts.extensions);
+    let items: Vec<_> = values
         .into_iter()
-        .map(|value| ParsedOperation::of(value, &defaults))
-        .map(permitted)
+        .map(|value| parse_and_authorize(value, &defaults, holder.as_ref()))
         .collect();
     let operations: Vec<_> = items.iter().flatten().map(|item| item.operation.clone()).collect();
-    // A batch cannot wait for memory and run again, as a single read does.
+
+    // Unlike a single read, a batch cannot wait for memory and then run again. Instead, it reserves
+    // memory for each value as it goes.
     let memory = Mutex::new(ResponseMemory::default());
     let reserve_memory =
-        |value: &[u8]| api.responses.try_grow(&sender, &mut memory.lock(), json_bytes_max(value));
-    let recorded = RecordedOperation::batch(&api, &operations);
+        |value: &[u8]| api.responses.try_grow(&client, &mut memory.lock(), json_bytes_max(value));
+    let recordings = RecordedOperation::batch(&api, &operations);
     let results = permit.run(api.node.batch(operations, deadline, reserve_memory)).await;
-    recorded.into_iter().zip(&results).for_each(|(one, result)| one.end_in_batch(result));
-    let body = json(
-        &BatchBody::of(&items, &results),
-        memory.lock().bytes + items.len() * document_bytes(b""),
-    );
-    let body = api.responses.exact(&sender, body.len()).attach(body.into());
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let is_refused =
-        |item: &Result<_, Problem>| matches!(item, Err(p) if p.code() == Code::NotAllowed);
-    if items.iter().any(is_refused) {
-        response.extensions_mut().insert(RefusedInPart);
+    for (recording, result) in recordings.into_iter().zip(&results) {
+        recording.end_in_batch(result);
     }
-    if api.dev.is_some() && !items.iter().flatten().any(|item| item.verb.writes()) {
-        response.extensions_mut().insert(WithoutWrites);
-    }
-    Ok(response)
+
+    let estimated_bytes = memory.lock().bytes + items.len() * document_bytes(b"");
+    let body = json(&BatchBody::of(&items, &results), estimated_bytes);
+    let body = api.responses.force_reserve(&client, body.len()).attach(body.into());
+    Ok(batch_response(&api, &items, body))
 }
 
-/// Returns the operations in a body.
-fn operations(body: &[u8]) -> Result<Vec<Value>, Problem> {
+fn parse_and_authorize(
+    value: Value,
+    defaults: &Defaults<'_>,
+    holder: Option<&TokenHolder>,
+) -> Result<ParsedOperation, Problem> {
+    let operation = ParsedOperation::of(value, defaults)?;
+    if let Some(holder) = holder {
+        holder.check(&operation.key, operation.verb.writes())?;
+    }
+    Ok(operation)
+}
+
+/// Builds the response, and marks it with what the outer layers cannot tell from its status.
+fn batch_response(
+    api: &ApiState,
+    items: &[Result<ParsedOperation, Problem>],
+    body: Bytes,
+) -> Response {
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+
+    let mut problems = items.iter().filter_map(|item| item.as_ref().err());
+    if problems.any(|problem| problem.code() == Code::NotAllowed) {
+        response.extensions_mut().insert(PartlyForbidden);
+    }
+    if api.dev.is_some() && !items.iter().flatten().any(|item| item.verb.writes()) {
+        response.extensions_mut().insert(ReadOnlyBatch);
+    }
+    response
+}
+
+/// Extracts the list of operations from the body, without validating the operations themselves.
+fn parse_batch(body: &[u8]) -> Result<Vec<Value>, Problem> {
     let mut fields = JsonFields::of_body(body)?;
     let operations =
         fields.take("ops", None, "a list of at most 1000 operations", |value| match value {
@@ -140,24 +164,33 @@ fn operations(body: &[u8]) -> Result<Vec<Value>, Problem> {
             _ => None,
         });
     let mut operations = fields.finish(operations)?;
+
     keep_patches_exact(&mut operations, body);
     Ok(operations)
 }
 
-/// Replaces each patch that is an object with its text in the body. A `Value` has rounded numbers.
+/// Replaces each merge patch that was sent as an object with its original text, because parsing it
+/// into a `Value` may have rounded its numbers.
 fn keep_patches_exact(operations: &mut [Value], body: &[u8]) {
-    type Members<'a> = BTreeMap<String, &'a RawValue>;
     let has_patch =
         |operation: &Value| operation["op"] == "merge" && operation["value"].is_object();
     if !operations.iter().any(has_patch) {
         return;
     }
-    let member = |object, name| serde_json::from_slice::<Members<'_>>(object).ok()?.remove(name);
-    let texts = member(body, "ops").and_then(|list| serde_json::from_str(list.get()).ok());
+
+    let texts = raw_field(body, "ops").and_then(|list| serde_json::from_str(list).ok());
     let texts: Vec<&RawValue> = texts.unwrap_or_default();
-    for (operation, text) in operations.iter_mut().zip(texts).filter(|(op, _)| has_patch(op)) {
-        operation["value"] = member(text.get().as_bytes(), "value").map(RawValue::get).into();
+    for (operation, text) in operations.iter_mut().zip(texts) {
+        if has_patch(operation) {
+            operation["value"] = raw_field(text.get().as_bytes(), "value").into();
+        }
     }
+}
+
+/// Returns the unparsed text of one field of a JSON object.
+fn raw_field<'a>(object: &'a [u8], name: &str) -> Option<&'a str> {
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_slice(object).ok()?;
+    fields.remove(name).map(RawValue::get)
 }
 
 /// Several operations.
@@ -167,7 +200,7 @@ fn keep_patches_exact(operations: &mut [Value], body: &[u8]) {
 #[serde(deny_unknown_fields)]
 #[expect(
     dead_code,
-    reason = "it only describes a body: every fault in one is listed, which serde cannot"
+    reason = "only used for OpenAPI, because serde cannot report more than one error"
 )]
 struct BatchRequest {
     /// The operations.
@@ -182,8 +215,9 @@ mod tests {
     #[test]
     fn invalid_batch_body_is_rejected_as_a_whole() {
         let code = |body: &str| {
-            operations(body.as_bytes()).map(|ops| ops.len()).map_err(|problem| problem.code())
+            parse_batch(body.as_bytes()).map(|ops| ops.len()).map_err(|problem| problem.code())
         };
+
         assert_eq!(code(r#"{"ops":[]}"#), Ok(0));
         assert_eq!(code(r#"{"ops":[1,{},"x"]}"#), Ok(3));
         for body in ["", "[]", "1", "{\"ops\":[}"] {
@@ -192,6 +226,7 @@ mod tests {
         for body in ["{}", r#"{"ops":{}}"#, r#"{"ops":[],"atomic":true}"#] {
             assert_eq!(code(body), Err(Code::BadBody), "{body}");
         }
+
         let many = |n: usize| format!(r#"{{"ops":[{}]}}"#, vec!["0"; n].join(","));
         assert_eq!(code(&many(OPERATIONS_MAX)), Ok(OPERATIONS_MAX));
         assert_eq!(code(&many(OPERATIONS_MAX + 1)), Err(Code::BadBody));

@@ -1,4 +1,4 @@
-//! Parses an operation of a batch from its JSON. The result lists every error in it.
+//! Parses one batch operation from JSON, reporting all of its errors together.
 
 use a3_node::kv::batch::BatchOperation;
 use a3_node::kv::request::{Edit, Get, NewContent, ReadPurpose};
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use utoipa::openapi::schema::SchemaType;
 use utoipa::openapi::{ObjectBuilder, Schema, Type};
 
-use crate::http::kv::patch::{addition_of, merge_of};
+use crate::http::kv::patch::{parse_addition, parse_merge};
 use crate::http::kv::{WriteKind, WriteRequest, put_edit};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
@@ -39,7 +39,7 @@ pub(super) struct ParsedOperation {
     pub(super) operation: BatchOperation,
 }
 
-/// The kind of an operation. It decides the form of the result.
+/// What an operation does, which determines the form of its result.
 #[derive(Debug)]
 pub(super) enum Verb {
     Get(Box<ReadConditions>),
@@ -53,36 +53,36 @@ impl Verb {
 }
 
 impl ParsedOperation {
-    /// Parses an operation.
-    ///
     /// # Errors
-    /// Returns all errors of the operation.
+    /// A problem that lists everything that is wrong with the operation.
     pub(super) fn of(value: Value, defaults: &Defaults<'_>) -> Result<Self, Problem> {
-        let Value::Object(members) = value else {
+        let Value::Object(fields) = value else {
             return Err(Problem::new(Code::BadBody, "the operation is not a JSON object"));
         };
-        let mut members = JsonFields::from(members);
-        match members.text("op").as_deref() {
-            Some("get") => get(members, defaults),
-            Some("put") => put(members, defaults),
-            Some("delete") => delete(members, defaults),
-            Some("add") => add(members, defaults),
-            Some("merge") => merge(members, defaults),
-            Some("touch") => touch(members, defaults),
+
+        let mut fields = JsonFields::from(fields);
+        match fields.text("op").as_deref() {
+            Some("get") => get(fields, defaults),
+            Some("put") => put(fields, defaults),
+            Some("delete") => delete(fields, defaults),
+            Some("add") => add(fields, defaults),
+            Some("merge") => merge(fields, defaults),
+            Some("touch") => touch(fields, defaults),
             _ => {
-                members.fault("op", "must be get, put, delete, add, merge or touch");
-                Err(members.problem())
+                fields.fault("op", "must be get, put, delete, add, merge or touch");
+                Err(fields.problem())
             }
         }
     }
 }
 
-fn get(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let key = members.key();
-    let level = members.parameter("consistency", &LEVEL).or(defaults.level).unwrap_or_default();
-    let headers = members.conditions();
-    let key = members.finish(key)??;
+fn get(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+    let key = fields.key();
+    let level = fields.parameter("consistency", &LEVEL).or(defaults.level).unwrap_or_default();
+    let headers = fields.conditions();
+    let key = fields.finish(key)??;
     let conditions = ReadConditions::of(&headers)?;
+
     let get =
         Get { key: key.clone(), level, deadline: defaults.deadline, purpose: ReadPurpose::Value };
     Ok(ParsedOperation {
@@ -92,75 +92,86 @@ fn get(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperati
     })
 }
 
-fn put(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let key = members.key();
-    let bytes = members.bytes("value", "value_base64").unwrap_or_default();
-    let content_type = members.parameter("content_type", &VALUE_TYPE).flatten();
-    let ttl = members.parameter("ttl", &PUT_TTL);
-    write(members, key, (&Method::PUT, ttl == Some(PutTtl::Keep)), defaults, |key| {
+fn put(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+    let key = fields.key();
+    let bytes = fields.bytes("value", "value_base64").unwrap_or_default();
+    let content_type = fields.parameter("content_type", &VALUE_TYPE).flatten();
+    let ttl = fields.parameter("ttl", &PUT_TTL);
+    let reads_value = ttl == Some(PutTtl::Keep);
+
+    write(fields, key, &Method::PUT, reads_value, defaults, |key| {
         defaults.bodies.check_value(key, &bytes)?;
         Ok(put_edit(bytes, content_type, ttl))
     })
 }
 
-fn delete(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let (key, edit) = (members.key(), Edit::Write(NewContent::Tombstone));
-    write(members, key, (&Method::DELETE, false), defaults, |_| Ok((edit, false)))
+fn delete(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+    let key = fields.key();
+    let edit = Edit::Write(NewContent::Tombstone);
+    write(fields, key, &Method::DELETE, false, defaults, |_| Ok((edit, false)))
 }
 
-fn touch(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let (key, ttl) = (members.key(), members.parameter("ttl", &NEW_TTL));
+fn touch(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+    let key = fields.key();
+    let ttl = fields.parameter("ttl", &NEW_TTL);
     if ttl.is_none() {
-        members.fault("ttl", "missing");
+        fields.fault("ttl", "missing");
     }
+
     let edit = Edit::Touch { ttl: ttl.flatten() };
-    write(members, key, (&Method::PATCH, true), defaults, |_| Ok((edit, true)))
+    write(fields, key, &Method::PATCH, true, defaults, |_| Ok((edit, true)))
 }
 
-fn add(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let key = members.key();
-    let [amount, min, max] = ["add", "min", "max"].map(|name| members.integer(name));
-    let addition = addition_of(amount.or(Some(1)), min, max);
-    let addition = addition.map_err(|(name, why)| members.fault(name, why)).ok().flatten();
-    update(members, key, defaults, |_| Ok(Update::Add(addition.unwrap_or(Addition::of(0)))))
+fn add(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+    let key = fields.key();
+    let [amount, min, max] = ["add", "min", "max"].map(|name| fields.integer(name));
+    let addition = parse_addition(amount.or(Some(1)), min, max).unwrap_or_else(|(name, reason)| {
+        fields.fault(name, reason);
+        None
+    });
+
+    update(fields, key, defaults, |_| Ok(Update::Add(addition.unwrap_or(Addition::of(0)))))
 }
 
-fn merge(mut members: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let key = members.key();
-    let patch = members.bytes("value", "value_base64").unwrap_or_default();
-    update(members, key, defaults, |key| merge_of(patch, key, defaults.bodies))
+fn merge(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+    let key = fields.key();
+    let patch = fields.bytes("value", "value_base64").unwrap_or_default();
+    update(fields, key, defaults, |key| parse_merge(patch, key, defaults.bodies))
 }
 
 fn update(
-    mut members: JsonFields,
+    mut fields: JsonFields,
     key: Option<Result<Key, Problem>>,
     defaults: &Defaults<'_>,
     update: impl FnOnce(&Key) -> Result<Update, Problem>,
 ) -> Result<ParsedOperation, Problem> {
-    let ttl = members.parameter("ttl", &NEW_TTL);
-    write(members, key, (&Method::PATCH, true), defaults, |key| {
+    let ttl = fields.parameter("ttl", &NEW_TTL);
+    write(fields, key, &Method::PATCH, true, defaults, |key| {
         Ok((Edit::Update { update: update(key)?, ttl: ttl.flatten() }, ttl.is_some()))
     })
 }
 
-/// Parses what all writes have in common. `edit` is called if all members are valid, and also
-/// returns whether they name a time to live.
+/// Parses the fields that all writes have in common. If every field is valid, it calls `edit`, which
+/// returns the edit and whether the operation specifies a TTL.
 fn write(
-    mut members: JsonFields,
+    mut fields: JsonFields,
     key: Option<Result<Key, Problem>>,
-    (method, reads_value): (&Method, bool),
+    method: &Method,
+    reads_value: bool,
     defaults: &Defaults<'_>,
     edit: impl FnOnce(&Key) -> Result<(Edit, bool), Problem>,
 ) -> Result<ParsedOperation, Problem> {
-    let headers = members.write_conditions();
+    let headers = fields.write_conditions();
     let uses_register = reads_value || !headers.is_empty();
-    let requested =
-        members.parameter("consistency", if uses_register { &REGISTER_LEVEL } else { &LEVEL });
-    let key = members.finish(key)??;
+    let requested_level =
+        fields.parameter("consistency", if uses_register { &REGISTER_LEVEL } else { &LEVEL });
+    let key = fields.finish(key)??;
     let conditions = WriteConditions::of(&headers)?;
-    // A level `one` or `all` for the whole batch applies only to operations that support it.
+
+    // If the batch's level is `one` or `all`, it applies only to the operations that support it.
     let default = defaults.level.filter(|level| !uses_register || level.suits_register());
-    let level = requested.or(default).unwrap_or_default();
+    let level = requested_level.or(default).unwrap_or_default();
+
     let (edit, has_ttl) = edit(&key)?;
     let verb = Verb::Write(WriteKind::of(&edit));
     let request = WriteRequest { key: key.clone(), conditions, method, edit, has_ttl };
@@ -169,7 +180,7 @@ fn write(
 }
 
 impl JsonFields {
-    /// Returns bytes from one of two members: as text, or in base64.
+    /// Reads bytes that may be given either in a text field or in a base64 field.
     fn bytes(&mut self, text: &'static str, base64: &'static str) -> Option<Bytes> {
         match (self.text(text), self.text(base64)) {
             (Some(text), None) => Some(text.into()),
@@ -197,38 +208,36 @@ impl JsonFields {
         self.bytes("key", "key_base64").map(key)
     }
 
-    /// Returns the conditions as headers, so that the parser of headers reads them, too. A single
-    /// ETag may lack its quotes, as versions in receipts do.
+    /// Converts the conditions to headers, so that they can be parsed like those of a standalone
+    /// request. A single ETag may be unquoted, because that is how receipts show versions.
     fn conditions(&mut self) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for (name, header) in [("if_match", IF_MATCH), ("if_none_match", IF_NONE_MATCH)] {
             let Some(text) = self.text(name) else { continue };
-            let unquoted = text.parse::<Version>().is_ok();
-            self.header(
-                &mut headers,
-                name,
-                header,
-                if unquoted { format!("\"{text}\"") } else { text },
-            );
+            let is_bare_version = text.parse::<Version>().is_ok();
+            let etags = if is_bare_version { format!("\"{text}\"") } else { text };
+            self.insert_header(&mut headers, name, header, etags);
         }
         headers
     }
 
-    /// Returns the conditions of a write, and its `Idempotency-Key`.
+    /// Like [`Self::conditions`], but also includes the `Idempotency-Key`.
     fn write_conditions(&mut self) -> HeaderMap {
         let mut headers = self.conditions();
         if let Some(text) = self.text("idempotency_key") {
-            self.header(
-                &mut headers,
-                "idempotency_key",
-                HeaderName::from_static("idempotency-key"),
-                text,
-            );
+            let header = HeaderName::from_static("idempotency-key");
+            self.insert_header(&mut headers, "idempotency_key", header, text);
         }
         headers
     }
 
-    fn header(&mut self, headers: &mut HeaderMap, name: &str, header: HeaderName, text: String) {
+    fn insert_header(
+        &mut self,
+        headers: &mut HeaderMap,
+        name: &str,
+        header: HeaderName,
+        text: String,
+    ) {
         match HeaderValue::from_str(&text) {
             Ok(value) => drop(headers.insert(header, value)),
             Err(_) => self.fault(name, "must be visible ASCII characters"),
@@ -239,7 +248,7 @@ impl JsonFields {
 /// One operation.
 #[derive(Debug, utoipa::ToSchema)]
 #[schema(as = BatchOperation)]
-#[expect(dead_code, reason = "it only describes a body")]
+#[expect(dead_code, reason = "only used for OpenAPI")]
 pub(super) struct BatchOperationBody {
     op: OperationName,
     /// The key as text. Exactly one of `key` and `key_base64` is required.
@@ -248,7 +257,7 @@ pub(super) struct BatchOperationBody {
     /// The key in base64, for keys that are not UTF-8.
     #[schema(nullable = false)]
     key_base64: Option<String>,
-    #[schema(schema_with = value_member, required = false)]
+    #[schema(schema_with = value_schema, required = false)]
     value: Option<String>,
     /// The increment for an `add` operation. The default is 1.
     #[schema(nullable = false)]
@@ -265,9 +274,9 @@ pub(super) struct BatchOperationBody {
     /// The content type of the value of a put. The default is `application/octet-stream`.
     #[schema(nullable = false)]
     content_type: Option<String>,
-    #[schema(schema_with = ttl_member, required = false)]
+    #[schema(schema_with = ttl_schema, required = false)]
     ttl: Option<String>,
-    #[schema(schema_with = level_member, required = false)]
+    #[schema(schema_with = level_schema, required = false)]
     consistency: Option<String>,
     /// Like the `If-Match` header. Quotes are optional for a single version.
     #[schema(nullable = false)]
@@ -275,29 +284,30 @@ pub(super) struct BatchOperationBody {
     /// Like the `If-None-Match` header. Quotes are optional for a single version.
     #[schema(nullable = false)]
     if_none_match: Option<String>,
-    #[schema(schema_with = idempotency_member, required = false)]
+    #[schema(schema_with = idempotency_key_schema, required = false)]
     idempotency_key: Option<String>,
 }
 
-// The macro cannot add a description to a schema that is not its own.
+// The derive macro ignores doc comments on fields with a custom schema, so these functions supply
+// the descriptions.
 
-fn ttl_member() -> Schema {
+fn ttl_schema() -> Schema {
     PUT_TTL.described(
         "Like `?ttl=` of a PUT or a PATCH. A touch requires it. Only a put accepts `keep`.",
     )
 }
 
-fn value_member() -> Schema {
+fn value_schema() -> Schema {
     let help = "The value of a put as text. A put requires exactly one of `value` and `value_base64`. For a merge it is the patch, as an object or as text.";
     let kinds = SchemaType::from_iter([Type::String, Type::Object]);
     ObjectBuilder::new().schema_type(kinds).description(Some(help)).into()
 }
 
-fn level_member() -> Schema {
+fn level_schema() -> Schema {
     LEVEL.described("The consistency level for this operation.")
 }
 
-fn idempotency_member() -> Schema {
+fn idempotency_key_schema() -> Schema {
     idempotency_schema()
         .description(Some("Like the header `Idempotency-Key`, for any write."))
         .into()
@@ -306,7 +316,7 @@ fn idempotency_member() -> Schema {
 /// The kind of an operation.
 #[derive(Debug, utoipa::ToSchema)]
 #[schema(rename_all = "lowercase")]
-#[expect(dead_code, reason = "it only describes a body")]
+#[expect(dead_code, reason = "only used for OpenAPI")]
 pub(super) enum OperationName {
     Get,
     Put,
@@ -337,7 +347,7 @@ mod tests {
         )
     }
 
-    async fn faults(value: Value) -> Vec<String> {
+    async fn invalid_fields(value: Value) -> Vec<String> {
         let problem = of(value, None).await.unwrap_err();
         let body = serde_json::to_value(problem.shown(None)).unwrap();
         let listed = body["parameters"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -357,6 +367,7 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(plain(&item), Some((Level::One, NewContent::value("v"))));
+
         let binary =
             json!({"op": "put", "key_base64": "/w==", "value_base64": "AAE=", "ttl": "60s"});
         let item = of(binary, Some(Level::All)).await.unwrap();
@@ -365,8 +376,10 @@ mod tests {
             panic!("{item:?}")
         };
         assert_eq!((&bytes[..], ttl.map(|t| t.ms())), (&[0, 1][..], Some(60_000)));
+
         let item = of(json!({"op": "delete", "key": "k"}), None).await.unwrap();
         assert_eq!(plain(&item), Some((Level::Quorum, NewContent::Tombstone)));
+
         let item = of(json!({"op": "get", "key": "k", "if_none_match": null}), Some(Level::One))
             .await
             .unwrap();
@@ -386,35 +399,38 @@ mod tests {
             };
             assert!(put.condition.if_match.is_some());
         }
-        let named = json!({"op": "delete", "key": "k", "idempotency_key": "a"});
+
+        let idempotent = json!({"op": "delete", "key": "k", "idempotency_key": "a"});
         let BatchOperation::Write(Write::Conditional(put)) =
-            of(named, None).await.unwrap().operation
+            of(idempotent, None).await.unwrap().operation
         else {
             panic!()
         };
         assert!(put.idempotency.is_some());
+
         let value =
             json!({"op": "put", "key": "k", "value": "v", "if_match": "*", "consistency": "one"});
-        assert_eq!(faults(value).await, ["consistency"]);
+        assert_eq!(invalid_fields(value).await, ["consistency"]);
     }
 
     #[tokio::test]
-    async fn all_invalid_members_of_operation_are_listed() {
-        assert_eq!(faults(json!({"op": "drop", "key": "k"})).await, ["op"]);
-        assert_eq!(faults(json!({"key": "k"})).await, ["op"]);
-        assert_eq!(faults(json!({"op": "get"})).await, ["key"]);
-        assert_eq!(faults(json!({"op": "get", "key": 1})).await, ["key"]);
+    async fn all_invalid_fields_of_operation_are_listed() {
+        assert_eq!(invalid_fields(json!({"op": "drop", "key": "k"})).await, ["op"]);
+        assert_eq!(invalid_fields(json!({"key": "k"})).await, ["op"]);
+        assert_eq!(invalid_fields(json!({"op": "get"})).await, ["key"]);
+        assert_eq!(invalid_fields(json!({"op": "get", "key": 1})).await, ["key"]);
         assert_eq!(
-            faults(json!({"op": "get", "key": "a", "key_base64": "YQ=="})).await,
+            invalid_fields(json!({"op": "get", "key": "a", "key_base64": "YQ=="})).await,
             ["key_base64"]
         );
-        assert_eq!(faults(json!({"op": "get", "key_base64": "?"})).await, ["key_base64"]);
-        assert_eq!(faults(json!({"op": "put", "key": "k"})).await, ["value"]);
+        assert_eq!(invalid_fields(json!({"op": "get", "key_base64": "?"})).await, ["key_base64"]);
+        assert_eq!(invalid_fields(json!({"op": "put", "key": "k"})).await, ["value"]);
+
         let many = json!({"op": "put", "key": "k", "value": "v", "ttl": "0s", "content_type": "\u{e9}", "kez": 1});
-        assert_eq!(faults(many).await, ["content_type", "ttl", "kez"]);
-        assert_eq!(faults(json!({"op": "get", "key": "k", "value": "v"})).await, ["value"]);
+        assert_eq!(invalid_fields(many).await, ["content_type", "ttl", "kez"]);
+        assert_eq!(invalid_fields(json!({"op": "get", "key": "k", "value": "v"})).await, ["value"]);
         assert_eq!(
-            faults(json!({"op": "get", "key": "k", "idempotency_key": "a"})).await,
+            invalid_fields(json!({"op": "get", "key": "k", "idempotency_key": "a"})).await,
             ["idempotency_key"]
         );
     }

@@ -1,5 +1,7 @@
-//! Admits connections up to their limit, which addresses share. At the limit, an idle connection
-//! makes way for a new one: first one that never had a valid access token.
+//! Limits the number of open connections, and shares the limit among client addresses.
+//!
+//! At the limit, a new connection evicts an idle one, preferably one that has never presented a
+//! valid access token.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 use crate::http::server::guard::Traffic;
 
-/// A connection that had a request more recently may be about to send the next one.
-const IDLE_MIN: Duration = Duration::from_secs(1);
+/// How long a connection must be idle before it can be evicted. One that was used more recently may
+/// be about to send another request.
+const IDLE_TIME_MIN: Duration = Duration::from_secs(1);
 
 pub(super) struct Admission {
     limit: Arc<SharedLimit>,
@@ -24,7 +27,7 @@ pub(super) struct Admission {
 
 #[derive(Default)]
 struct OpenConnections {
-    /// Those that were not asked to close, the oldest first.
+    /// The connections that have not been evicted, oldest first.
     by_number: BTreeMap<u64, (Arc<Traffic>, CancellationToken)>,
     next_number: u64,
 }
@@ -34,21 +37,27 @@ impl Admission {
         Arc::new(Self { limit: SharedLimit::new(connections_max), open: Mutex::default(), gauge })
     }
 
-    /// `close` asks the new connection to close after its responses.
+    /// Returns a permit for a new connection, or `None` if it must be rejected. If the connection is
+    /// evicted later, `close` is canceled.
     pub(super) fn admit(
         self: &Arc<Self>,
         address: IpAddr,
         close: CancellationToken,
     ) -> Option<ConnectionPermit> {
-        let (client, mut open) = (Requester::at(address), self.open.lock());
-        let share = self.limit.try_take(&client, 1).or_else(|| {
-            let has_made_way = self.limit.has_headroom() && open.close_an_idle_one();
-            has_made_way.then(|| self.limit.force(&client, 1))
-        })?;
-        let (number, traffic) = (open.next_number, Arc::<Traffic>::default());
+        let client = Requester::at(address);
+        let mut open = self.open.lock();
+        let share = match self.limit.try_take(&client, 1) {
+            Some(share) => share,
+            None if self.limit.has_headroom() && open.evict_idle() => self.limit.force(&client, 1),
+            None => return None,
+        };
+
+        let number = open.next_number;
+        let traffic = Arc::<Traffic>::default();
         open.next_number += 1;
         open.by_number.insert(number, (Arc::clone(&traffic), close.clone()));
         self.gauge.increment(1.0);
+
         Some(ConnectionPermit {
             traffic,
             close,
@@ -60,18 +69,23 @@ impl Admission {
 }
 
 impl OpenConnections {
-    fn close_an_idle_one(&mut self) -> bool {
+    /// Asks one idle connection to close. Returns false if there is none.
+    fn evict_idle(&mut self) -> bool {
         let now = tokio::time::Instant::now();
-        let mut idle =
-            self.by_number.iter().filter(|(_, (traffic, _))| traffic.idle_time(now) >= IDLE_MIN);
-        let stranger = idle.clone().find(|(_, (traffic, _))| !traffic.had_token());
-        let number = stranger.or_else(|| idle.next()).map(|(number, _)| *number);
-        let closed = number.and_then(|number| self.by_number.remove(&number));
-        closed.inspect(|(_, close)| close.cancel()).is_some()
+        let mut idle = self
+            .by_number
+            .iter()
+            .filter(|(_, (traffic, _))| traffic.idle_time(now) >= IDLE_TIME_MIN);
+        let anonymous = idle.clone().find(|(_, (traffic, _))| !traffic.had_token());
+        let Some((&number, (_, close))) = anonymous.or_else(|| idle.next()) else { return false };
+
+        close.cancel();
+        self.by_number.remove(&number);
+        true
     }
 }
 
-/// The permit of one connection, returned when it is dropped.
+/// Counts a connection against the limit until it is dropped.
 pub(super) struct ConnectionPermit {
     pub(super) traffic: Arc<Traffic>,
     pub(super) close: CancellationToken,

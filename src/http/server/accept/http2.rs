@@ -1,13 +1,12 @@
-//! The rules for one request on a connection of HTTP/2.
+//! Timeouts and cleanup for individual HTTP/2 streams.
 //!
-//! With HTTP/1, the guard of the connection enforces them. It cannot see a single stream of HTTP/2,
-//! and must not close a connection that other requests share.
-//! - A client that takes nothing of a streamed response loses it after the write timeout. The
-//!   response may hold something that others wait for, such as the right to make a backup.
-//! - The rest of an unread request body is read for a moment. Otherwise hyper resets the stream
-//!   directly after the response. RFC 9113, section 8.1, allows that, but curl 7.88 then drops the
-//!   response.
-//! - The response to `HEAD` has no body. hyper leaves it out only with HTTP/1.
+//! For HTTP/1, the connection's guard takes care of this. However, it cannot see individual HTTP/2
+//! streams, and must not close a connection that other requests share. The rules are:
+//! - If a client stops reading a streamed response, the stream fails after the write timeout. The
+//!   response may be holding something that others need, such as the backup lock.
+//! - An unread request body is drained for a short time. Otherwise, hyper resets the stream right
+//!   after the response. RFC 9113, section 8.1, allows that, but curl 7.88 then drops the response.
+//! - The response to `HEAD` has no body. hyper only strips it for HTTP/1.
 
 use std::io;
 use std::pin::Pin;
@@ -25,15 +24,15 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::ConnectionTasks;
-use crate::http::server::guard::{LINGER, LINGER_BYTES_MAX};
+use crate::http::server::guard::{LINGER_BYTES_MAX, LINGER_TIMEOUT};
 
-/// The part of a response that a client must take within the write timeout, in bytes.
+/// Streamed responses are sent in pieces of this size, each of which has its own write timeout.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
 
-/// A piece of a response, or the error that ends it. `None` is its normal end.
+/// A piece of a response or an error. `None` marks the successful end of the response.
 type ResponsePiece = Option<Result<Bytes, axum::Error>>;
 
-/// The parts that all streams of a server share.
+/// The state that is shared by all of a server's HTTP/2 streams.
 #[derive(Clone, Debug)]
 pub(super) struct StreamRules {
     pub(super) tasks: ConnectionTasks,
@@ -41,25 +40,29 @@ pub(super) struct StreamRules {
     pub(super) timed_out: Counter,
 }
 
-/// A request that waits for its response.
+/// What must be remembered about an HTTP/2 request until its response is ready.
 pub(super) struct GuardedRequest {
     rules: StreamRules,
     is_head: bool,
-    unread: oneshot::Receiver<Body>,
+    unread_body: oneshot::Receiver<Body>,
 }
 
 impl StreamRules {
     pub(super) fn guard(&self, request: &mut Request<Body>) -> GuardedRequest {
-        let (sender, unread) = oneshot::channel();
+        let (sender, unread_body) = oneshot::channel();
         let body = std::mem::take(request.body_mut());
-        *request.body_mut() = Body::new(ReturningBody { body, return_to: Some(sender) });
-        GuardedRequest { rules: self.clone(), is_head: request.method() == Method::HEAD, unread }
+        *request.body_mut() = Body::new(ReclaimableBody { body, return_to: Some(sender) });
+        GuardedRequest {
+            rules: self.clone(),
+            is_head: request.method() == Method::HEAD,
+            unread_body,
+        }
     }
 
-    /// Returns a body with the same bytes, which a task produces. The body itself could not notice
-    /// a timeout, because hyper does not poll it while the client's window is used up.
+    /// Pumps the body through a separate task that enforces the write timeout. The body cannot do
+    /// this itself, because hyper stops polling it while the client's flow-control window is full.
     fn with_write_timeout(self, body: Body) -> Body {
-        let (pieces, mut received) = mpsc::channel(1);
+        let (pieces, mut receiver) = mpsc::channel(1);
         self.tasks.clone().execute(async move {
             tokio::select! {
                 biased;
@@ -67,13 +70,15 @@ impl StreamRules {
                 _ = self.send_all(body, &pieces) => {}
             }
         });
+
+        // If the channel closes without an end marker, the task has given up.
         let timed_out = || Some(Err(axum::Error::new(io::Error::from(io::ErrorKind::TimedOut))));
         Body::from_stream(stream::poll_fn(move |cx| {
-            received.poll_recv(cx).map(|piece| piece.unwrap_or_else(timed_out))
+            receiver.poll_recv(cx).map(|piece| piece.unwrap_or_else(timed_out))
         }))
     }
 
-    /// Returns `None` if the client did not take all of the body.
+    /// Returns `None` if the client stopped reading before the end of the body.
     async fn send_all(&self, body: Body, pieces: &mpsc::Sender<ResponsePiece>) -> Option<()> {
         let mut chunks = body.into_data_stream();
         loop {
@@ -82,25 +87,30 @@ impl StreamRules {
                 end => return self.send(end, pieces).await,
             };
             for piece in chunk.chunks(PIECE_BYTES_MAX) {
-                // A stream that timed out keeps its last pieces. A slice would keep a whole page.
+                // Copy, because a timed-out stream retains its last pieces, and a slice would keep
+                // the whole chunk in memory.
                 self.send(Some(Ok(Bytes::copy_from_slice(piece))), pieces).await?;
             }
         }
     }
 
     async fn send(&self, piece: ResponsePiece, pieces: &mpsc::Sender<ResponsePiece>) -> Option<()> {
-        let sent = timeout(self.write_timeout, pieces.send(piece)).await;
-        sent.inspect_err(|_| self.timed_out.increment(1)).ok()?.ok()
+        let Ok(result) = timeout(self.write_timeout, pieces.send(piece)).await else {
+            self.timed_out.increment(1);
+            return None;
+        };
+        result.ok()
     }
 }
 
 impl GuardedRequest {
     pub(super) fn finish(mut self, response: Response<Body>) -> Response<Body> {
-        if let Ok(unread) = self.unread.try_recv() {
-            self.rules
-                .tasks
-                .execute(async { timeout(LINGER, discard(unread)).await.unwrap_or(()) });
+        if let Ok(unread_body) = self.unread_body.try_recv() {
+            self.rules.tasks.execute(async {
+                timeout(LINGER_TIMEOUT, discard(unread_body)).await.unwrap_or(())
+            });
         }
+
         response.map(|body| match body.size_hint().exact() {
             _ if self.is_head => Body::empty(),
             Some(_) => body,
@@ -110,23 +120,24 @@ impl GuardedRequest {
 }
 
 async fn discard(body: Body) {
-    let (mut chunks, mut bytes) = (body.into_data_stream(), 0);
+    let mut chunks = body.into_data_stream();
+    let mut bytes = 0;
     while let Some(Ok(chunk)) = chunks.next().await {
         bytes += chunk.len();
         if bytes > LINGER_BYTES_MAX {
-            // The stream stays open, and its window stops the client.
+            // Stop reading but keep the stream open, so that flow control holds the client back.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// A request body that returns its unread rest when a handler drops it.
-struct ReturningBody {
+/// A request body that hands its unread remainder back to the server when the handler drops it.
+struct ReclaimableBody {
     body: Body,
     return_to: Option<oneshot::Sender<Body>>,
 }
 
-impl HttpBody for ReturningBody {
+impl HttpBody for ReclaimableBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -146,10 +157,13 @@ impl HttpBody for ReturningBody {
     }
 }
 
-impl Drop for ReturningBody {
+impl Drop for ReclaimableBody {
     fn drop(&mut self) {
-        if let Some(return_to) = self.return_to.take().filter(|_| !self.body.is_end_stream()) {
-            // This fails once the response has begun. hyper then resets the stream at its end.
+        if let Some(return_to) = self.return_to.take()
+            && !self.body.is_end_stream()
+        {
+            // This fails if the response has already started, in which case hyper resets the stream
+            // after sending it.
             let _ = return_to.send(std::mem::take(&mut self.body));
         }
     }

@@ -1,9 +1,9 @@
-//! The accept loop: connections, their limits and the graceful stop.
+//! Accepts and serves connections, and shuts them down gracefully.
 //!
-//! A request is lost if its connection closes while the client sends it. A stop therefore has these
-//! steps:
-//! 1. For a while, the node answers every request with `Connection: close`. Busy clients thus move
-//!    to other nodes by themselves.
+//! A request is lost if its connection closes while the client is sending it, so shutdown takes
+//! three steps:
+//! 1. For a while, the node adds `Connection: close` to every response, which makes active clients
+//!    move to other nodes on their own.
 //! 2. The listener closes.
 //! 3. Idle connections close. HTTP/2 reports which requests it has accepted (GOAWAY).
 //!
@@ -39,44 +39,49 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::guard::{ConnectionDeadlines, GuardedStream, Traffic};
-use super::middleware::{ConflictingLengths, HadToken, MissingTls, is_health};
+use super::guard::{ActiveRequest, ConnectionDeadlines, GuardedStream, Traffic};
+use super::middleware::{ConflictingLengths, HadToken, MissingTls, is_health_check};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::request::sender::ConnectionAddresses;
 use crate::security::{RestTls, TlsStream, begins_with_tls};
 use admission::{Admission, ConnectionPermit};
 use http2::{GuardedRequest, StreamRules};
 
-/// The size of hyper's buffer for a whole head. It exceeds the limits of this crate, so that most
-/// heads over these limits get a problem as their response.
+/// The size of hyper's buffer for the request line and headers. It is larger than our own limits, so
+/// that most oversized requests get a problem document rather than hyper's bare error.
 const HEAD_BUFFER_BYTES: usize = 4 * (HEADERS_BYTES_MAX + URI_BYTES_MAX);
 /// Maximum number of concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
-/// HTTP/2's flow-control windows, in bytes. A value of the usual size travels without waiting for
-/// window updates.
+/// HTTP/2 flow-control windows, large enough to send a typical value without a window update.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// The windows of a node that is short of memory. A body that waits for memory fills its window.
+/// The stream and connection windows for a node with little memory. They must be small because a
+/// body that is waiting for memory fills its window.
 const SMALL_WINDOWS_BYTES: (u32, u32) = (64 * 1024, 1024 * 1024);
-/// The bytes of a response that may wait in the system for a slow client. By default they are
-/// megabytes, which count as memory of the control group.
+/// How much unsent data the kernel may buffer for a slow client. The default is several megabytes,
+/// all of which count against the cgroup's memory limit.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 32 * 1024;
 /// How often an HTTP/2 peer is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
-/// The pause after a failed accept. Usually no file descriptor is left.
+/// The pause after a failed accept, which usually means that we are out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Minimum time between two warnings about failed accepts.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of connections that are accepted when the listener closes. This covers the
-/// system's backlog and some that arrive meanwhile.
+/// Maximum number of connections to accept just before the listener closes. This covers the kernel's
+/// backlog, plus some that arrive in the meantime.
 const LAST_CONNECTIONS_MAX: usize = 2_048;
 /// How long the last accepted connections may take to send a request before they count as idle.
-const LAST_REQUEST_WAIT: Duration = Duration::from_millis(100);
+const LAST_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
 
-const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/problem+json\r\nretry-after: 1\r\n\
-connection: close\r\ncontent-length: 143\r\n\r\n{\"type\":\"/problems/overloaded\",\"title\":\"Too many requests\",\
-\"status\":503,\"detail\":\"too many connections\",\"code\":\"overloaded\",\"retryable\":true}\n\n";
+const OVERLOADED_RESPONSE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\n\
+    content-type: application/problem+json\r\n\
+    retry-after: 1\r\n\
+    connection: close\r\n\
+    content-length: 143\r\n\
+    \r\n\
+    {\"type\":\"/problems/overloaded\",\"title\":\"Too many requests\",\"status\":503,\
+    \"detail\":\"too many connections\",\"code\":\"overloaded\",\"retryable\":true}\n\n";
 
 metrics::table! {
     HTTP_CONNECTIONS: Gauge = "a3_http_connections", "Open HTTP connections.";
@@ -86,23 +91,24 @@ metrics::table! {
         "Remote requests served without TLS because `HTTP_INSECURE` is set.";
 }
 
-/// The connection of a client, without or with TLS.
+/// A client connection, either in plaintext or over TLS.
 type ClientStream = Either<TcpStream, TlsStream>;
 
 /// Marks a response that is not sent. Its connection is closed, or its HTTP/2 stream is reset.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("a3 dev drop has lost the response")]
+#[error("the response was discarded by `a3 dev drop`")]
 pub(in crate::http) struct LostResponse;
 
-/// Answers requests.
+/// The application that the server passes each request to.
 pub trait Handler: Clone + Send + Sync + 'static {
     fn handle(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + Send;
 }
 
-/// Serves until `shutdown` resolves, then answers with `Connection: close` for
-/// [`Options::farewell`]. After that it takes no new connection or request. It returns when the
-/// remaining requests are done, or cuts them after [`Options::grace`]. Dropping the future cuts
-/// them at once.
+/// Serves requests until `shutdown` resolves, and then shuts down gracefully.
+///
+/// For [`Options::farewell`], it keeps serving but adds `Connection: close` to every response. It then
+/// stops accepting requests, and gives those in progress [`Options::grace`] to finish. Dropping the
+/// future aborts them immediately.
 pub async fn serve(
     listener: TcpListener,
     handler: impl Handler,
@@ -110,12 +116,13 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) {
     let server = Arc::new(Server::new(handler, options));
-    let _guard = server.tasks.end.clone().drop_guard();
+    let _guard = server.tasks.abort.clone().drop_guard();
     server.accept(&listener, shutdown).await;
-    server.leaving.store(true, Ordering::Relaxed);
+
+    server.is_shutting_down.store(true, Ordering::Relaxed);
     server.accept(&listener, tokio::time::sleep(options.farewell)).await;
     server.accept_remaining(listener);
-    tokio::time::sleep(LAST_REQUEST_WAIT).await;
+    tokio::time::sleep(LAST_REQUEST_TIMEOUT).await;
     server.stop(options.grace).await;
 }
 
@@ -124,7 +131,8 @@ struct Server<H> {
     http: Builder<ConnectionTasks>,
     tasks: ConnectionTasks,
     /// Whether each response is the last one on its connection.
-    leaving: Arc<AtomicBool>,
+    is_shutting_down: Arc<AtomicBool>,
+    /// Tells every connection to close once it has finished its current requests.
     draining: CancellationToken,
     admission: Arc<Admission>,
     deadlines: ConnectionDeadlines,
@@ -132,8 +140,8 @@ struct Server<H> {
     tls: Option<Arc<RestTls>>,
     /// Whether other machines may send requests without TLS.
     allows_plain: bool,
-    without_tls: Counter,
-    disconnected: Counter,
+    plaintext_requests: Counter,
+    cut_connections: Counter,
 }
 
 impl<H: Handler> Server<H> {
@@ -144,18 +152,19 @@ impl<H: Handler> Server<H> {
             idle: options.idle_timeout,
             write: options.write_timeout,
         };
-        let disconnected = metrics::counter(HTTP_CUT, &[]);
+        let cut_connections = metrics::counter(HTTP_CUT, &[]);
         let stream_rules = StreamRules {
             tasks: tasks.clone(),
             write_timeout: options.write_timeout,
-            timed_out: disconnected.clone(),
+            timed_out: cut_connections.clone(),
         };
+
         Self {
             handler,
             stream_rules,
             http: builder(tasks.clone(), options),
             tasks,
-            leaving: Arc::default(),
+            is_shutting_down: Arc::default(),
             draining: CancellationToken::new(),
             admission: Admission::new(
                 options.connections_max,
@@ -164,18 +173,18 @@ impl<H: Handler> Server<H> {
             deadlines,
             tls: options.tls.clone(),
             allows_plain: options.allows_plain,
-            without_tls: metrics::counter(WITHOUT_TLS, &[]),
-            disconnected,
+            plaintext_requests: metrics::counter(WITHOUT_TLS, &[]),
+            cut_connections,
         }
     }
 
-    async fn accept(self: &Arc<Self>, listener: &TcpListener, until: impl Future<Output = ()>) {
-        let mut until = pin!(until);
+    async fn accept(self: &Arc<Self>, listener: &TcpListener, stop: impl Future<Output = ()>) {
+        let mut stop = pin!(stop);
         let mut last_warning: Option<Instant> = None;
         loop {
             tokio::select! {
                 biased;
-                () = &mut until => break,
+                () = &mut stop => break,
                 accepted = listener.accept() => match accepted {
                     Ok((stream, peer)) => self.spawn_connection(stream, peer),
                     Err(error) => {
@@ -192,21 +201,22 @@ impl<H: Handler> Server<H> {
 
     fn spawn_connection(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
         let Some(permit) = self.admission.admit(peer.ip(), self.draining.child_token()) else {
-            self.disconnected.increment(1);
-            // A client with TLS would conclude from plain text that this node has no TLS.
+            self.cut_connections.increment(1);
+            // A plaintext reply would make a TLS client think that this node does not support TLS.
             if self.tls.is_none() {
-                // Best effort: the refusal is sent only if the new socket takes it at once.
-                let _ = stream.try_write(REFUSAL);
+                // Best effort: never wait for a client that is being turned away.
+                let _ = stream.try_write(OVERLOADED_RESPONSE);
             }
             return;
         };
+
         let server = Arc::clone(self);
-        self.tasks.execute(async move { server.connection(stream, peer, &permit).await });
+        self.tasks.execute(async move { server.serve_connection(stream, peer, &permit).await });
     }
 
-    /// Accepts the connections in the system's backlog, and closes the listener. Their clients are
-    /// already connected and would get a reset otherwise. This calls the system directly, because
-    /// the runtime of a busy node reports new connections late.
+    /// Accepts the connections in the kernel's backlog and closes the listener. Their clients are
+    /// already connected, and would otherwise see a reset. This bypasses tokio, which can be slow to
+    /// report new connections on a busy node.
     fn accept_remaining(self: &Arc<Self>, listener: TcpListener) {
         let Ok(listener) = listener.into_std() else { return };
         for (stream, peer) in (0..LAST_CONNECTIONS_MAX).map_while(|_| listener.accept().ok()) {
@@ -218,18 +228,21 @@ impl<H: Handler> Server<H> {
         }
     }
 
-    async fn connection(&self, stream: TcpStream, peer: SocketAddr, permit: &ConnectionPermit) {
+    async fn serve_connection(
+        &self,
+        stream: TcpStream,
+        peer: SocketAddr,
+        permit: &ConnectionPermit,
+    ) {
         // This fails only if the connection is already closed.
         let Ok(local) = stream.local_addr() else { return };
         let addresses = ConnectionAddresses { local, client: peer.ip() };
-        // Without `nodelay`, a response may wait for the acknowledgement of the previous one. If it
-        // cannot be set, responses are only slower.
-        let _ = stream.set_nodelay(true);
-        #[cfg(target_os = "linux")]
-        let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+
+        tune_socket(&stream);
+
         let stream = match &self.tls {
             None => Either::Left(stream),
-            Some(tls) => match self.greet(stream, tls, &permit.close).await {
+            Some(tls) => match self.negotiate_tls(stream, tls, &permit.close).await {
                 Some(stream) => stream,
                 None => return,
             },
@@ -237,65 +250,80 @@ impl<H: Handler> Server<H> {
         let is_missing_tls = self.tls.is_some()
             && matches!(stream, Either::Left(_))
             && !is_on_this_machine(peer.ip(), local.ip());
+
         let traffic = &permit.traffic;
         let io = TokioIo::new(GuardedStream::new(stream, Arc::clone(traffic), self.deadlines));
-        let leaving = &self.leaving;
+        let is_shutting_down = &self.is_shutting_down;
         let service = service_fn(|mut request: Request<Incoming>| {
             request.extensions_mut().insert(addresses);
-            if is_missing_tls && !self.allows_plain {
-                request.extensions_mut().insert(MissingTls);
-            } else if is_missing_tls && !is_health(request.uri().path()) {
-                self.without_tls.increment(1);
+            if is_missing_tls {
+                self.on_missing_tls(&mut request);
             }
             let mut request = request.map(Body::new);
             let is_http2 = request.version() == Version::HTTP_2;
             let http2 = is_http2.then(|| self.stream_rules.guard(&mut request));
-            respond(self.handler.clone(), Arc::clone(traffic), Arc::clone(leaving), request, http2)
+            respond(
+                self.handler.clone(),
+                Arc::clone(traffic),
+                Arc::clone(is_shutting_down),
+                request,
+                http2,
+            )
         });
+
+        // Serve until the connection closes. If we want it closed, let it finish its requests first.
         let mut connection = pin!(self.http.serve_connection(io, service));
-        let mut draining = pin!(permit.close.cancelled());
-        let mut stopping = false;
-        let served = loop {
-            tokio::select! {
-                biased;
-                served = &mut connection => break served,
-                () = &mut draining, if !stopping => {
-                    stopping = true;
-                    connection.as_mut().graceful_shutdown();
-                }
+        let result = tokio::select! {
+            biased;
+            result = &mut connection => result,
+            () = permit.close.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
             }
         };
-        if let Err(error) = served {
+
+        if let Err(error) = result {
             if is_timeout(&*error) {
-                self.disconnected.increment(1);
+                self.cut_connections.increment(1);
             }
-            tracing::debug!(error, "a client connection ended early");
+            tracing::debug!(error, "client connection closed with an error");
         }
     }
 
-    /// Waits for the first byte of a client, which shows whether it uses TLS. Then accepts it.
-    /// Returns `None` if the client does not finish the handshake.
-    async fn greet(
+    /// Marks a plaintext request from another machine for rejection, or counts it if HTTP_INSECURE
+    /// allows it.
+    fn on_missing_tls(&self, request: &mut Request<Incoming>) {
+        if !self.allows_plain {
+            request.extensions_mut().insert(MissingTls);
+        } else if !is_health_check(request.uri().path()) {
+            self.plaintext_requests.increment(1);
+        }
+    }
+
+    /// Peeks at the client's first byte to see whether it speaks TLS, and if so performs the
+    /// handshake. Returns `None` if the handshake fails or times out.
+    async fn negotiate_tls(
         &self,
         stream: TcpStream,
         tls: &RestTls,
         close: &CancellationToken,
     ) -> Option<ClientStream> {
-        let accepting = async {
+        let handshake = async {
             if !begins_with_tls(&stream).await? {
                 return Ok(Either::Left(stream));
             }
             tls.accept(stream).await.map(Either::Right)
         };
-        let accepted = tokio::time::timeout(self.deadlines.header, accepting);
-        match close.run_until_cancelled(accepted).await? {
+
+        let handshake = tokio::time::timeout(self.deadlines.header, handshake);
+        match close.run_until_cancelled(handshake).await? {
             Ok(Ok(stream)) => Some(stream),
             Ok(Err(error)) => {
-                tracing::debug!(%error, "the TLS handshake of a client failed");
+                tracing::debug!(%error, "TLS handshake with a client failed");
                 None
             }
             Err(_) => {
-                self.disconnected.increment(1);
+                self.cut_connections.increment(1);
                 None
             }
         }
@@ -309,23 +337,33 @@ impl<H: Handler> Server<H> {
                 connections = self.tasks.tracker.len(),
                 "closed the remaining client connections while stopping"
             );
-            self.tasks.end.cancel();
+            self.tasks.abort.cancel();
             self.tasks.tracker.wait().await;
         }
     }
 }
 
+/// Sets socket options. Errors are ignored, because the options only affect performance.
+fn tune_socket(stream: &TcpStream) {
+    // With Nagle's algorithm, a response may have to wait until the previous one is acknowledged.
+    let _ = stream.set_nodelay(true);
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+}
+
+/// Runs the handler, and keeps the connection's [`Traffic`] up to date.
 async fn respond(
     handler: impl Handler,
     traffic: Arc<Traffic>,
-    leaving: Arc<AtomicBool>,
+    is_shutting_down: Arc<AtomicBool>,
     mut request: Request<Body>,
     http2: Option<GuardedRequest>,
 ) -> Result<Response<Body>, LostResponse> {
-    let under_way = traffic.begin(http2.is_some());
-    if request.headers().contains_key(TRANSFER_ENCODING) && traffic.announced_length() {
+    let active_request = traffic.begin(http2.is_some());
+    if request.headers().contains_key(TRANSFER_ENCODING) && traffic.has_content_length() {
         request.extensions_mut().insert(ConflictingLengths);
     }
+
     let mut response = handler.handle(request).await;
     if let Some(lost) = response.extensions().get::<LostResponse>() {
         return Err(*lost);
@@ -334,31 +372,36 @@ async fn respond(
     if response.extensions().get::<HadToken>().is_some() {
         traffic.on_token();
     }
+
     if let Some(request) = http2 {
         return Ok(request.finish(response));
     }
-    if leaving.load(Ordering::Relaxed) {
+    if is_shutting_down.load(Ordering::Relaxed) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    if response.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "text/event-stream") {
-        return Ok(response);
+    if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream") {
+        response = response.map(|body| keep_active_during(body, active_request));
     }
-    // A request for events lasts as long as its stream, so its connection is not idle.
-    let mut under_way = Some(under_way);
-    let end = stream::poll_fn(move |_| {
-        under_way.take();
-        Poll::Ready(None)
-    });
-    Ok(response.map(|body| Body::new(StreamBody::new(BodyStream::new(body).chain(end)))))
+    Ok(response)
 }
 
-/// Whether a client is on the machine of this node. It then calls an address of the machine from
-/// the same address, unless it uses loopback.
+/// Keeps a request active until `body` ends, so that a quiet event stream does not count as idle.
+fn keep_active_during(body: Body, request: ActiveRequest) -> Body {
+    let mut request = Some(request);
+    let finish_request = stream::poll_fn(move |_| {
+        request.take();
+        Poll::Ready(None)
+    });
+    Body::new(StreamBody::new(BodyStream::new(body).chain(finish_request)))
+}
+
+/// Whether a client runs on this machine. A local client connects either over loopback, or from the
+/// very address that it is connecting to.
 fn is_on_this_machine(peer: IpAddr, local: IpAddr) -> bool {
     peer == local || peer.to_canonical().is_loopback()
 }
 
-/// Whether a connection ended because of a deadline of this node.
+/// Whether a connection error was caused by one of our timeouts.
 fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(error) = cause {
@@ -371,18 +414,23 @@ fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 fn builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks> {
-    // Bodies pass through the same buffer, and each connection keeps it.
-    let is_ample = options.memory.connections == MemoryPlan::AMPLE.connections;
-    let buffer_bytes = if is_ample { HEAD_BUFFER_BYTES } else { HEAD_BUFFER_BYTES / 3 };
-    let (stream_window, connection_window) =
-        if is_ample { (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES) } else { SMALL_WINDOWS_BYTES };
+    // Bodies pass through the same buffer, so it can reach its full size on every connection.
+    let has_ample_memory = options.memory.connections == MemoryPlan::AMPLE.connections;
+    let buffer_bytes = if has_ample_memory { HEAD_BUFFER_BYTES } else { HEAD_BUFFER_BYTES / 3 };
+    let (stream_window, connection_window) = if has_ample_memory {
+        (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)
+    } else {
+        SMALL_WINDOWS_BYTES
+    };
+
     let mut builder = Builder::new(tasks);
     builder
         .http1()
         .timer(TokioTimer::new())
-        // The guard has its own deadlines for heads and idle connections.
+        // `GuardedStream` enforces the header and idle timeouts instead.
         .header_read_timeout(None)
         .max_buf_size(buffer_bytes);
+
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -391,23 +439,23 @@ fn builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks
         .initial_connection_window_size(connection_window)
         .max_header_list_size(HEAD_BUFFER_BYTES as u32)
         .keep_alive_interval(PING_INTERVAL)
-        // A ping waits behind the megabytes of a response that a slow client has yet to read.
+        // Be generous, because a ping can be stuck behind megabytes of data for a slow client.
         .keep_alive_timeout(options.idle_timeout);
     builder
 }
 
-/// The tasks of all connections and of their HTTP/2 streams. A stop waits for them or cancels them.
+/// Tracks the tasks of all connections and HTTP/2 streams, so that shutdown can await or abort them.
 #[derive(Clone, Debug, Default)]
 struct ConnectionTasks {
     tracker: TaskTracker,
-    end: CancellationToken,
+    abort: CancellationToken,
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionTasks {
     fn execute(&self, task: F) {
-        let end = self.end.clone();
+        let abort = self.abort.clone();
         self.tracker.spawn(async move {
-            end.run_until_cancelled(task).await;
+            abort.run_until_cancelled(task).await;
         });
     }
 }

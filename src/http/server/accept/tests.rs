@@ -1,4 +1,4 @@
-//! Tests of connections over real sockets: deadlines, limits and the graceful stop.
+//! Tests timeouts, limits and graceful shutdown over real sockets.
 
 use super::*;
 use axum::response::Sse;
@@ -10,7 +10,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tower::ServiceExt;
 
-use crate::http::server::guard::LINGER;
+use crate::http::server::guard::LINGER_TIMEOUT;
 use crate::security::ClusterCa;
 use crate::system::SystemClock;
 
@@ -21,27 +21,26 @@ impl Handler for Router {
     }
 }
 
-struct Served {
+struct TestServer {
     address: SocketAddr,
     stop: oneshot::Sender<()>,
     /// Notified when a request for `/slow` or `/never` has begun.
     started: Arc<Notify>,
-    server: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
-/// More bytes than the system's buffers can take.
-const BIG: usize = 64 * 1024 * 1024;
+/// More data than the kernel's socket buffers can hold.
+const BIG_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 const STREAM_BYTES: usize = 1024 * 1024;
 
 /// Serves these paths over real sockets:
-/// - `/` answers at once, `/slow` after 300 ms, and `/never` never.
-/// - `/big` returns [`BIG`] bytes.
+/// - `/` responds immediately, `/slow` after 300 ms, and `/never` not at all.
+/// - `/big` returns [`BIG_RESPONSE_BYTES`] bytes.
 /// - `/stream` returns 1 MiB as a stream. Only one such response exists at a time.
 /// - `/events` returns ten events within three seconds.
-async fn served(options: Options) -> Served {
-    let started = Arc::new(Notify::new());
+fn test_router(started: &Arc<Notify>) -> Router {
     let slow = {
-        let started = Arc::clone(&started);
+        let started = Arc::clone(started);
         async move || {
             started.notify_one();
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -49,12 +48,13 @@ async fn served(options: Options) -> Served {
         }
     };
     let never = {
-        let started = Arc::clone(&started);
+        let started = Arc::clone(started);
         async move || {
             started.notify_one();
             std::future::pending::<&'static str>().await
         }
     };
+
     let events = || async {
         let ticks = tokio::time::interval(Duration::from_millis(300));
         let numbered = stream::unfold((ticks, 0), |(mut ticks, count)| async move {
@@ -65,35 +65,43 @@ async fn served(options: Options) -> Served {
         });
         Sse::new(numbered)
     };
-    let turn = Arc::new(tokio::sync::Mutex::new(()));
-    let in_turn = async move || {
-        let turn = turn.lock_owned().await;
+
+    let lock = Arc::new(tokio::sync::Mutex::new(()));
+    let exclusive_stream = async move || {
+        let lock = lock.lock_owned().await;
         let chunk = Ok::<_, Infallible>(vec![7; STREAM_BYTES]);
-        Body::from_stream(stream::iter([chunk]).inspect(move |_| _ = &turn))
+        Body::from_stream(stream::iter([chunk]).inspect(move |_| _ = &lock))
     };
-    let router = Router::new()
-        .route("/stream", routing::get(in_turn))
+
+    Router::new()
+        .route("/stream", routing::get(exclusive_stream))
         .route("/", routing::get(|| async { "hi" }))
         .route("/events", routing::get(events))
         .route("/refuse", routing::put(|| async { http::StatusCode::PAYLOAD_TOO_LARGE }))
         .route("/slow", routing::get(slow))
         .route("/never", routing::get(never))
-        .route("/big", routing::get(|| async { vec![0u8; BIG] }));
+        .route("/big", routing::get(|| async { vec![0u8; BIG_RESPONSE_BYTES] }))
+}
+
+async fn start_server(options: Options) -> TestServer {
+    let started = Arc::new(Notify::new());
+    let router = test_router(&started);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
+
     let (stop, stopped) = oneshot::channel::<()>();
-    let mut server = JoinSet::new();
-    server.spawn(async move {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
         let stopped = async {
             let _ = stopped.await;
         };
         serve(listener, router, &options, stopped).await;
     });
-    Served { address, stop, started, server }
+    TestServer { address, stop, started, tasks }
 }
 
-/// Returns timeouts that no busy machine reaches. A test shortens only the one that it is about.
-fn patient() -> Options {
+/// Returns timeouts that even a busy machine will not hit. Each test shortens only the one it needs.
+fn long_timeouts() -> Options {
     Options {
         header_timeout: Duration::from_secs(60),
         idle_timeout: Duration::from_secs(600),
@@ -106,7 +114,7 @@ fn patient() -> Options {
 
 /// The first check for an idle connection comes at the header timeout, so that one is short, too.
 fn idle_after(idle_timeout: Duration) -> Options {
-    Options { header_timeout: idle_timeout, idle_timeout, ..patient() }
+    Options { header_timeout: idle_timeout, idle_timeout, ..long_timeouts() }
 }
 
 /// Waits for a future that should complete soon.
@@ -116,23 +124,25 @@ async fn soon<T>(future: impl Future<Output = T>) -> T {
         .expect("the future completes in time")
 }
 
-async fn open(served: &Served, bytes: &[u8]) -> TcpStream {
-    let mut stream = soon(TcpStream::connect(served.address)).await.unwrap();
+async fn open(server: &TestServer, bytes: &[u8]) -> TcpStream {
+    let mut stream = soon(TcpStream::connect(server.address)).await.unwrap();
     soon(stream.write_all(bytes)).await.unwrap();
     stream
 }
 
 /// Reads until the server closes the connection.
-async fn rest(stream: &mut TcpStream) -> String {
+async fn read_to_end(stream: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
     let _ = soon(stream.read_to_end(&mut bytes)).await;
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Waits until the server accepts a connection again.
-async fn wait_until_accepting(served: &Served) {
-    soon(async { while !rest(&mut open(served, GET_AND_CLOSE).await).await.ends_with("hi") {} })
-        .await;
+async fn wait_until_accepting(server: &TestServer) {
+    soon(async {
+        while !read_to_end(&mut open(server, GET_AND_CLOSE).await).await.ends_with("hi") {}
+    })
+    .await;
 }
 
 const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -150,55 +160,60 @@ fn with_tls(options: Options) -> Options {
 #[tokio::test]
 async fn unfinished_heads_are_closed_while_others_are_served() {
     let heads: [&[u8]; 4] = [b"", b"P", b"PRI * HT", b"GET / HTTP/1.1\r\nHost: a\r\nX: "];
-    unfinished_are_closed(served(patient()).await, &heads).await;
+    assert_unfinished_are_closed(start_server(long_timeouts()).await, &heads).await;
 }
 
 #[tokio::test]
 async fn unfinished_handshakes_are_closed_while_others_are_served() {
     let beginnings: [&[u8]; 4] = [b"", b"P", &[22], &[22, 3, 1, 1]];
-    unfinished_are_closed(served(with_tls(patient())).await, &beginnings).await;
+    assert_unfinished_are_closed(start_server(with_tls(long_timeouts())).await, &beginnings).await;
 }
 
-async fn unfinished_are_closed(served: Served, beginnings: &[&[u8]]) {
+async fn assert_unfinished_are_closed(server: TestServer, beginnings: &[&[u8]]) {
     let mut slow = Vec::new();
     for i in 0..100 {
-        slow.push(open(&served, beginnings[i % beginnings.len()]).await);
+        slow.push(open(&server, beginnings[i % beginnings.len()]).await);
     }
-    assert!(rest(&mut open(&served, GET_AND_CLOSE).await).await.ends_with("hi"));
-    skip(patient().header_timeout).await;
+    assert!(read_to_end(&mut open(&server, GET_AND_CLOSE).await).await.ends_with("hi"));
+
+    advance_clock(long_timeouts().header_timeout).await;
     for stream in &mut slow {
-        assert_eq!(rest(stream).await, "");
+        assert_eq!(read_to_end(stream).await, "");
     }
 }
 
 #[tokio::test]
 async fn idle_connection_outlives_header_timeout() {
-    let served = served(patient()).await;
-    let mut stream = open(&served, GET).await;
+    let server = start_server(long_timeouts()).await;
+    let mut stream = open(&server, GET).await;
     let mut answer = [0; 512];
     assert!(soon(stream.read(&mut answer)).await.unwrap() > 0);
-    skip(2 * patient().header_timeout).await;
+
+    advance_clock(2 * long_timeouts().header_timeout).await;
     soon(stream.write_all(GET_AND_CLOSE)).await.unwrap();
-    assert!(rest(&mut stream).await.ends_with("hi"));
+    assert!(read_to_end(&mut stream).await.ends_with("hi"));
 }
 
 #[tokio::test]
 async fn connection_is_not_idle_while_events_arrive() {
     let idle_timeout = Duration::from_secs(2);
-    let served = served(idle_after(idle_timeout)).await;
-    let mut stream = open(&served, b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    let response = rest(&mut stream).await;
-    assert!(
-        response.contains("data: 9\n") && response.ends_with("\r\n0\r\n\r\n"),
-        "all events arrive, then the connection is idle: {response}"
-    );
+    let server = start_server(idle_after(idle_timeout)).await;
+    let mut stream = open(&server, b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    let response = read_to_end(&mut stream).await;
+
+    // All events arrive before the connection becomes idle and is closed.
+    assert!(response.contains("data: 9\n"), "{response}");
+    assert!(response.ends_with("\r\n0\r\n\r\n"), "{response}");
 }
 
 #[tokio::test]
 async fn connection_is_not_idle_while_response_is_sent() {
-    let served = served(idle_after(Duration::from_millis(200))).await;
-    let mut stream = open(&served, b"GET /big HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    let (began, mut bytes, mut piece) = (Instant::now(), 0, vec![0; 4 * 1024 * 1024]);
+    let server = start_server(idle_after(Duration::from_millis(200))).await;
+    let mut stream = open(&server, b"GET /big HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    let started_at = Instant::now();
+    let mut bytes = 0;
+    let mut piece = vec![0; 4 * 1024 * 1024];
+
     // The client reads its response for longer than the idle timeout, and then is idle.
     loop {
         let read = soon(stream.read(&mut piece)).await.unwrap();
@@ -206,27 +221,28 @@ async fn connection_is_not_idle_while_response_is_sent() {
         if read == 0 {
             break;
         }
-        if began.elapsed() < Duration::from_millis(600) {
+        if started_at.elapsed() < Duration::from_millis(600) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    assert!(bytes > BIG, "{bytes}");
+
+    assert!(bytes > BIG_RESPONSE_BYTES, "{bytes}");
 }
 
 #[tokio::test]
 async fn idle_connection_is_closed_after_slow_response() {
-    let served = served(idle_after(Duration::from_millis(200))).await;
-    let mut stream = open(&served, b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    assert!(rest(&mut stream).await.ends_with("slow"));
+    let server = start_server(idle_after(Duration::from_millis(200))).await;
+    let mut stream = open(&server, b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    assert!(read_to_end(&mut stream).await.ends_with("slow"));
 }
 
-/// Returns a client of HTTP/2. Each stream has a window of 64 KiB, and the connection a larger one.
-async fn http2_client(served: &mut Served) -> h2::client::SendRequest<bytes::Bytes> {
+/// Returns an HTTP/2 client with a 64 KiB window per stream and a larger one for the connection.
+async fn http2_client(server: &mut TestServer) -> h2::client::SendRequest<bytes::Bytes> {
     let mut builder = h2::client::Builder::new();
     let handshake =
-        builder.initial_connection_window_size(1 << 24).handshake(open(served, b"").await);
+        builder.initial_connection_window_size(1 << 24).handshake(open(server, b"").await);
     let (client, connection) = soon(handshake).await.unwrap();
-    served.server.spawn(async { drop(connection.await) });
+    server.tasks.spawn(async { drop(connection.await) });
     client
 }
 
@@ -235,7 +251,8 @@ fn http2_request(method: &str, path: &str) -> Request<()> {
 }
 
 async fn http2_body(response: Response<h2::RecvStream>) -> Result<Vec<u8>, h2::Error> {
-    let (mut body, mut bytes) = (response.into_body(), Vec::new());
+    let mut body = response.into_body();
+    let mut bytes = Vec::new();
     while let Some(chunk) = soon(body.data()).await.transpose()? {
         body.flow_control().release_capacity(chunk.len())?;
         bytes.extend(chunk);
@@ -246,46 +263,52 @@ async fn http2_body(response: Response<h2::RecvStream>) -> Result<Vec<u8>, h2::E
 #[tokio::test]
 async fn unread_http2_stream_ends_and_its_connection_stays() {
     let options = Options::default();
-    let (write_timeout, mut served) = (options.write_timeout, served(options).await);
-    let mut client = http2_client(&mut served).await;
+    let write_timeout = options.write_timeout;
+    let mut server = start_server(options).await;
+    let mut client = http2_client(&mut server).await;
     let mut get = |path| client.send_request(http2_request("GET", path), true).unwrap().0;
+
     let unread = soon(get("/stream")).await.unwrap();
     let mut next = get("/stream");
     for attempt in 0.. {
-        assert!(attempt < 20, "the unread response keeps its turn");
+        assert!(attempt < 20, "the unread response never released the lock");
         assert_eq!(http2_body(soon(get("/")).await.unwrap()).await.unwrap(), b"hi");
         if let Poll::Ready(response) = futures_util::poll!(&mut next) {
             assert_eq!(http2_body(response.unwrap()).await.unwrap(), vec![7; STREAM_BYTES]);
             break;
         }
-        skip(write_timeout / 3).await;
+        advance_clock(write_timeout / 3).await;
     }
-    assert!(http2_body(unread).await.is_err(), "the client must not take it for complete");
+
+    assert!(http2_body(unread).await.is_err(), "the response must not look complete");
 }
 
 #[tokio::test]
 async fn http2_client_can_finish_a_rejected_body() {
-    let mut served = served(Options::default()).await;
-    let mut client = http2_client(&mut served).await;
-    let began = Instant::now();
+    let mut server = start_server(Options::default()).await;
+    let mut client = http2_client(&mut server).await;
+
+    let started_at = Instant::now();
     let (response, mut body) = client.send_request(http2_request("PUT", "/refuse"), false).unwrap();
     assert_eq!(soon(response).await.unwrap().status(), 413);
+
     // A reset of the first stream would arrive before this response.
     soon(client.send_request(http2_request("GET", "/"), true).unwrap().0).await.unwrap();
     let sent = body.send_data(vec![0; 100].into(), false);
     // A busy machine may have used up the time.
-    assert!(sent.is_ok() || began.elapsed() >= LINGER, "{sent:?}");
-    skip(LINGER).await;
+    assert!(sent.is_ok() || started_at.elapsed() >= LINGER_TIMEOUT, "{sent:?}");
+
+    advance_clock(LINGER_TIMEOUT).await;
     let reset = soon(std::future::poll_fn(|cx| body.poll_reset(cx))).await;
     assert_eq!(reset.unwrap(), h2::Reason::NO_ERROR);
 }
 
-/// Returns the frame of HTTP/2 with `GET /` (RFC 9113, section 6.2, and RFC 7541).
+/// Returns an HTTP/2 HEADERS frame for `GET /` (RFC 9113, section 6.2, and RFC 7541).
 fn http2_get(stream: u8) -> [u8; 15] {
     [0, 0, 6, 1, 5, 0, 0, 0, stream, 0x82, 0x86, 0x84, 1, 1, b'a']
 }
 
-/// Reads frames of HTTP/2 up to the next one of this type, and returns its payload.
+/// Skips ahead to the next HTTP/2 frame of this type, and returns its payload.
 async fn http2_payload(stream: &mut TcpStream, frame_type: u8) -> Vec<u8> {
     loop {
         let mut head = [0; 9];
@@ -298,8 +321,8 @@ async fn http2_payload(stream: &mut TcpStream, frame_type: u8) -> Vec<u8> {
     }
 }
 
-/// Moves the clock. It runs otherwise, because real sockets take real time.
-async fn skip(time: Duration) {
+/// Advances the clock. It cannot stay paused, because real sockets take real time.
+async fn advance_clock(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
@@ -310,65 +333,73 @@ async fn http2_client_has_the_idle_timeout_to_answer_a_ping() {
     const DATA: u8 = 0;
     const PING: u8 = 6;
     const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
     let options = Options::default();
-    let (idle_timeout, served) = (options.idle_timeout, served(options).await);
-    let mut stream = open(&served, &[PREFACE_AND_SETTINGS, &http2_get(1)].concat()).await;
+    let idle_timeout = options.idle_timeout;
+    let server = start_server(options).await;
+    let mut stream = open(&server, &[PREFACE_AND_SETTINGS, &http2_get(1)].concat()).await;
     assert_eq!(http2_payload(&mut stream, DATA).await, b"hi");
-    skip(PING_INTERVAL).await;
+
+    advance_clock(PING_INTERVAL).await;
     http2_payload(&mut stream, PING).await;
-    skip(idle_timeout / 2).await;
+    advance_clock(idle_timeout / 2).await;
     for next in [3, 5] {
         soon(stream.write_all(&http2_get(next))).await.unwrap();
         assert_eq!(http2_payload(&mut stream, DATA).await, b"hi");
     }
-    skip(idle_timeout).await;
-    rest(&mut stream).await;
+
+    advance_clock(idle_timeout).await;
+    read_to_end(&mut stream).await;
 }
 
 #[tokio::test]
 async fn client_that_does_not_read_is_disconnected() {
     let write_timeout = Duration::from_millis(200);
-    let served = served(Options { connections_max: 1, write_timeout, ..patient() }).await;
-    let mut stream = open(&served, b"GET /big HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    wait_until_accepting(&served).await;
-    assert!(rest(&mut stream).await.len() < BIG);
+    let server =
+        start_server(Options { connections_max: 1, write_timeout, ..long_timeouts() }).await;
+    let mut stream = open(&server, b"GET /big HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    wait_until_accepting(&server).await;
+    assert!(read_to_end(&mut stream).await.len() < BIG_RESPONSE_BYTES);
 }
 
 #[tokio::test]
 async fn response_arrives_after_rejected_body() {
-    let served = served(patient()).await;
+    let server = start_server(long_timeouts()).await;
     let head = b"PUT /refuse HTTP/1.1\r\nHost: a\r\nContent-Length: 2000000\r\n\r\n";
-    let mut stream = open(&served, head).await;
+    let mut stream = open(&server, head).await;
     soon(stream.write_all(&vec![0; 2_000_000])).await.unwrap();
-    assert!(rest(&mut stream).await.starts_with("HTTP/1.1 413"));
+    assert!(read_to_end(&mut stream).await.starts_with("HTTP/1.1 413"));
 }
 
 #[tokio::test]
 async fn idle_connection_makes_way_at_the_limit_but_a_busy_one_does_not() {
     let long = Duration::from_secs(60);
-    let served = served(Options { connections_max: 2, idle_timeout: long, ..patient() }).await;
-    let mut busy = open(&served, b"GET /never HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    served.started.notified().await;
-    let mut idle = open(&served, GET).await;
+    let server =
+        start_server(Options { connections_max: 2, idle_timeout: long, ..long_timeouts() }).await;
+    let mut busy = open(&server, b"GET /never HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    server.started.notified().await;
+    let mut idle = open(&server, GET).await;
     assert!(soon(idle.read(&mut [0; 512])).await.unwrap() > 0);
-    let refused = rest(&mut open(&served, b"").await).await;
+
+    let refused = read_to_end(&mut open(&server, b"").await).await;
     assert!(refused.starts_with("HTTP/1.1 503"), "{refused}");
-    wait_until_accepting(&served).await;
-    assert_eq!(rest(&mut idle).await, "");
+
+    wait_until_accepting(&server).await;
+    assert_eq!(read_to_end(&mut idle).await, "");
     assert!(futures_util::FutureExt::now_or_never(busy.read(&mut [0; 1])).is_none());
 }
 
 #[tokio::test]
 async fn secured_node_sends_no_plain_text_at_the_connection_limit() {
-    let served = served(with_tls(Options { connections_max: 1, ..patient() })).await;
-    let mut first = open(&served, GET).await;
+    let server = start_server(with_tls(Options { connections_max: 1, ..long_timeouts() })).await;
+    let mut first = open(&server, GET).await;
     assert!(soon(first.read(&mut [0; 512])).await.unwrap() > 0);
-    assert_eq!(rest(&mut open(&served, b"").await).await, "");
+    assert_eq!(read_to_end(&mut open(&server, b"").await).await, "");
 }
 
 #[test]
 fn overload_rejection_is_a_complete_response() {
-    let text = std::str::from_utf8(REFUSAL).unwrap();
+    let text = std::str::from_utf8(OVERLOADED_RESPONSE).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     assert!(head.contains(&format!("content-length: {}", body.len())));
     assert!(serde_json::from_str::<serde_json::Value>(body).is_ok());
@@ -376,49 +407,51 @@ fn overload_rejection_is_a_complete_response() {
 
 #[tokio::test]
 async fn stop_finishes_requests_and_closes_idle_connections() {
-    let mut served = served(patient()).await;
-    let mut idle = open(&served, GET).await;
+    let mut server = start_server(long_timeouts()).await;
+    let mut idle = open(&server, GET).await;
     assert!(soon(idle.read(&mut [0; 512])).await.unwrap() > 0);
-    let mut busy = open(&served, b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    soon(served.started.notified()).await;
-    served.stop.send(()).unwrap();
-    assert_eq!(rest(&mut idle).await, "");
-    assert!(rest(&mut busy).await.ends_with("slow"));
-    soon(served.server.join_next()).await.unwrap().unwrap();
-    assert!(soon(TcpStream::connect(served.address)).await.is_err());
+    let mut busy = open(&server, b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    soon(server.started.notified()).await;
+
+    server.stop.send(()).unwrap();
+
+    assert_eq!(read_to_end(&mut idle).await, "");
+    assert!(read_to_end(&mut busy).await.ends_with("slow"));
+    soon(server.tasks.join_next()).await.unwrap().unwrap();
+    assert!(soon(TcpStream::connect(server.address)).await.is_err());
 }
 
 #[tokio::test]
 async fn stopping_server_answers_each_request_that_it_accepts() {
-    let mut served = served(Options { farewell: Duration::from_secs(2), ..patient() }).await;
-    let mut idle = open(&served, GET).await;
+    let mut server =
+        start_server(Options { farewell: Duration::from_secs(2), ..long_timeouts() }).await;
+    let mut idle = open(&server, GET).await;
     assert!(soon(idle.read(&mut [0; 512])).await.unwrap() > 0);
-    served.stop.send(()).unwrap();
-    let (mut answered, mut refused) = (0, false);
-    while !refused {
-        // At any moment of the stop, either no connection is possible, or the response is complete.
-        match soon(TcpStream::connect(served.address)).await {
-            Ok(mut stream) => {
-                soon(stream.write_all(GET)).await.unwrap();
-                let response = rest(&mut stream).await;
-                assert!(response.ends_with("hi"), "after {answered} responses: {response:?}");
-                assert!(answered == 0 || response.contains("connection: close"), "{response}");
-                answered += 1;
-            }
-            Err(_) => refused = true,
-        }
+
+    server.stop.send(()).unwrap();
+    let mut responses = 0;
+    // Throughout the shutdown, every connection that succeeds must get a complete response.
+    while let Ok(mut stream) = soon(TcpStream::connect(server.address)).await {
+        soon(stream.write_all(GET)).await.unwrap();
+        let response = read_to_end(&mut stream).await;
+        assert!(response.ends_with("hi"), "after {responses} responses: {response:?}");
+        assert!(responses == 0 || response.contains("connection: close"), "{response}");
+        responses += 1;
     }
-    assert!(answered > 1);
-    assert_eq!(rest(&mut idle).await, "", "the idle connection is closed, too");
-    soon(served.server.join_next()).await.unwrap().unwrap();
+
+    assert!(responses > 1);
+    assert_eq!(read_to_end(&mut idle).await, "", "the idle connection is closed, too");
+    soon(server.tasks.join_next()).await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn stop_closes_busy_connections_after_grace() {
-    let mut served = served(Options { grace: Duration::from_millis(50), ..patient() }).await;
-    let mut busy = open(&served, b"GET /never HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    soon(served.started.notified()).await;
-    served.stop.send(()).unwrap();
-    soon(served.server.join_next()).await.unwrap().unwrap();
-    assert_eq!(rest(&mut busy).await, "");
+    let mut server =
+        start_server(Options { grace: Duration::from_millis(50), ..long_timeouts() }).await;
+    let mut busy = open(&server, b"GET /never HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    soon(server.started.notified()).await;
+
+    server.stop.send(()).unwrap();
+    soon(server.tasks.join_next()).await.unwrap().unwrap();
+    assert_eq!(read_to_end(&mut busy).await, "");
 }

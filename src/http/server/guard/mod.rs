@@ -1,24 +1,23 @@
-//! Deadlines of a connection below HTTP.
+//! Enforces connection timeouts on the byte stream, underneath HTTP.
 //!
-//! hyper's own header timeout cannot be used. It also runs while a kept-alive connection is idle,
-//! so five seconds for a head would also be five seconds of keep-alive. And it does not run before
-//! the HTTP version is known. It is therefore off, and this stream fails a read that has waited too
-//! long:
-//! - The header timeout limits the time from connecting to the first request, and from the first
-//!   byte of a head to its end.
-//! - Between requests, a connection may be idle for longer.
+//! We cannot use hyper's header timeout. It keeps running while a connection is idle, so allowing
+//! five seconds for the headers would also limit keep-alive to five seconds. Nor does it run before
+//! the HTTP version is known. Instead, [`GuardedStream`] fails any I/O that has waited too long:
+//! - The header timeout limits the time from connecting to the first request, and the time that each
+//!   *head* (the request line and headers) takes to arrive.
+//! - Between requests, the longer idle timeout applies.
 //! - During a request there is no read deadline, because the body has its own (`request::body`).
-//!   After its first request, an HTTP/2 connection has none at all: pings find a dead peer.
-//! - The write timeout limits how long a client may take nothing of its response. The connection is
-//!   not idle meanwhile.
+//!   After its first request, an HTTP/2 connection has none at all, because pings detect dead peers.
+//! - The write timeout limits how long a client may go without reading its response. During that
+//!   time, the connection does not count as idle.
 //!
-//! The stream also keeps the raw head. hyper drops a Content-Length next to a Transfer-Encoding
-//! before any other code can see it. Such a request must be rejected, because two readers would see
-//! two different bodies. Only the first of several pipelined requests is checked, but hyper closes
-//! the connection after such a request in any case.
+//! The stream also keeps a copy of the raw head. A request with both Content-Length and
+//! Transfer-Encoding could be used for request smuggling and must be rejected, but hyper removes the
+//! Content-Length before we can see it. Only the first of several pipelined requests is checked, but
+//! hyper closes the connection after such a request in any case.
 //!
-//! If a response may have left a request body unread, the stream closes in two steps. Otherwise the
-//! system would reset the connection, and the client might lose the response.
+//! If a request body may still be unread, the stream drains it before closing. Otherwise, the kernel
+//! would reset the connection, and the client might lose the response.
 
 use std::io;
 use std::pin::Pin;
@@ -33,14 +32,15 @@ use tokio::time::{Instant, Sleep};
 
 use crate::http::options::{HEADERS_BYTES_MAX, URI_BYTES_MAX};
 
-/// How long, and how many bytes, a closing connection is still read, so that the client can read
-/// its response.
-pub(super) const LINGER: Duration = Duration::from_secs(2);
+/// Limits on how long, and how much, a closing connection keeps reading. Lingering gives the client
+/// time to receive its response.
+pub(super) const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const LINGER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// How much of a head is checked, and how much of its buffer a connection keeps, in bytes.
+/// How much of a request head is recorded.
 const HEAD_BYTES_MAX: usize = URI_BYTES_MAX + HEADERS_BYTES_MAX;
-const HEAD_BYTES_KEPT: usize = 1024;
+/// Between requests, the buffer for the head shrinks back to this capacity.
+const HEAD_BUFFER_CAPACITY: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionDeadlines {
@@ -49,43 +49,44 @@ pub(super) struct ConnectionDeadlines {
     pub(super) write: Duration,
 }
 
-/// The requests of one connection, as far as the stream must know them.
+/// The request activity on one connection, shared between the HTTP layer and the guarded stream.
 #[derive(Debug)]
 pub(super) struct Traffic {
-    opened: Instant,
-    /// When the last request ended, in milliseconds since `opened`.
-    ended_ms: AtomicU64,
+    opened_at: Instant,
+    /// When the last request ended, in milliseconds since `opened_at`.
+    last_finished_ms: AtomicU64,
     had_token: AtomicBool,
-    started: AtomicU64,
-    ended: AtomicU64,
-    multiplexed: AtomicBool,
+    requests_started: AtomicU64,
+    requests_finished: AtomicU64,
+    /// Whether the connection uses HTTP/2.
+    is_multiplexed: AtomicBool,
     /// The last response may have left a request body unread.
-    unread: AtomicBool,
+    may_have_unread_body: AtomicBool,
     /// The bytes read since the last request ended: a head, and maybe more.
     head: Mutex<Vec<u8>>,
 }
 
 impl Default for Traffic {
     fn default() -> Self {
-        let (ended_ms, had_token, started, ended, multiplexed, unread, head) = Default::default();
         Self {
-            opened: Instant::now(),
-            ended_ms,
-            had_token,
-            started,
-            ended,
-            multiplexed,
-            unread,
-            head,
+            opened_at: Instant::now(),
+            last_finished_ms: AtomicU64::new(0),
+            had_token: AtomicBool::new(false),
+            requests_started: AtomicU64::new(0),
+            requests_finished: AtomicU64::new(0),
+            is_multiplexed: AtomicBool::new(false),
+            may_have_unread_body: AtomicBool::new(false),
+            head: Mutex::default(),
         }
     }
 }
 
 impl Traffic {
-    /// Returns for how long no request was in progress.
+    /// Returns how long the connection has been without an active request.
     pub(super) fn idle_time(&self, now: Instant) -> Duration {
-        let ended = self.opened + Duration::from_millis(self.ended_ms.load(Ordering::Relaxed));
-        if self.is_busy() { Duration::ZERO } else { now.saturating_duration_since(ended) }
+        let idle_since =
+            self.opened_at + Duration::from_millis(self.last_finished_ms.load(Ordering::Relaxed));
+        if self.is_busy() { Duration::ZERO } else { now.saturating_duration_since(idle_since) }
     }
 
     pub(super) fn on_token(&self) {
@@ -97,21 +98,22 @@ impl Traffic {
         self.had_token.load(Ordering::Relaxed)
     }
 
-    pub(super) fn begin(self: &Arc<Self>, multiplexed: bool) -> UnderWay {
-        if multiplexed {
-            self.multiplexed.store(true, Ordering::Relaxed);
+    pub(super) fn begin(self: &Arc<Self>, is_multiplexed: bool) -> ActiveRequest {
+        if is_multiplexed {
+            self.is_multiplexed.store(true, Ordering::Relaxed);
         }
-        self.started.fetch_add(1, Ordering::Relaxed);
-        UnderWay(Arc::clone(self))
+        self.requests_started.fetch_add(1, Ordering::Relaxed);
+        ActiveRequest(Arc::clone(self))
     }
 
     /// Whether a request is in progress.
     fn is_busy(&self) -> bool {
-        self.started.load(Ordering::Relaxed) != self.ended.load(Ordering::Relaxed)
+        self.requests_started.load(Ordering::Relaxed)
+            != self.requests_finished.load(Ordering::Relaxed)
     }
 
-    /// Whether the last head has a Content-Length.
-    pub(super) fn announced_length(&self) -> bool {
+    /// Whether the most recent request contained a Content-Length header on the wire.
+    pub(super) fn has_content_length(&self) -> bool {
         let head = self.head.lock();
         let mut lines = head
             .split(|b| *b == b'\n')
@@ -125,52 +127,56 @@ impl Traffic {
     }
 
     pub(super) fn on_response(&self, success: bool) {
-        self.unread.store(!success, Ordering::Relaxed);
+        self.may_have_unread_body.store(!success, Ordering::Relaxed);
     }
 }
 
-/// One request in progress. Dropping it ends the request.
+/// Marks the connection as busy until it is dropped.
 #[derive(Debug)]
-pub(super) struct UnderWay(Arc<Traffic>);
+pub(super) struct ActiveRequest(Arc<Traffic>);
 
-impl Drop for UnderWay {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.0.ended_ms.store(self.0.opened.elapsed().as_millis() as u64, Ordering::Relaxed);
-        self.0.ended.fetch_add(1, Ordering::Relaxed);
+        self.0
+            .last_finished_ms
+            .store(self.0.opened_at.elapsed().as_millis() as u64, Ordering::Relaxed);
+        self.0.requests_finished.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExpectedInput {
-    /// The first head, or the rest of one.
+    /// The connection is new, or a request head has started to arrive.
     Head,
-    /// The next request.
-    Idle,
+    /// The connection is idle.
+    NextRequest,
 }
 
-/// The guarded stream. `S` is a TCP stream outside tests.
+/// Wraps a TCP or TLS stream, and fails reads and writes that exceed the connection's timeouts.
 #[derive(Debug)]
 pub(super) struct GuardedStream<S> {
     stream: S,
     traffic: Arc<Traffic>,
     deadlines: ConnectionDeadlines,
-    waiting: ExpectedInput,
-    /// The deadline of the expected input.
+    expected_input: ExpectedInput,
+    /// When the expected input must have arrived.
     read_deadline: Instant,
     /// Fires at `read_deadline` or earlier. It is reset only after it has fired, so that requests
     /// do not pay for timers.
-    timer: Pin<Box<Sleep>>,
+    read_timer: Pin<Box<Sleep>>,
+    /// The value of `Traffic::requests_started` when the read deadline was last chosen.
     seen_requests: u64,
-    stalled: Option<Pin<Box<Sleep>>>,
+    /// Runs while a write is blocked because the client is not reading.
+    write_timer: Option<Pin<Box<Sleep>>>,
     /// Whether the last flush waited for the client.
     is_flushing: bool,
-    closing: Option<Closing>,
+    linger: Option<Linger>,
 }
 
 #[derive(Debug)]
-struct Closing {
-    until: Pin<Box<Sleep>>,
-    bytes: usize,
+struct Linger {
+    timeout: Pin<Box<Sleep>>,
+    bytes_read: usize,
 }
 
 impl<S> GuardedStream<S> {
@@ -180,99 +186,130 @@ impl<S> GuardedStream<S> {
             stream,
             traffic,
             deadlines,
-            waiting: ExpectedInput::Head,
+            expected_input: ExpectedInput::Head,
             read_deadline,
-            timer: Box::pin(tokio::time::sleep_until(read_deadline)),
+            read_timer: Box::pin(tokio::time::sleep_until(read_deadline)),
             seen_requests: 0,
-            stalled: None,
+            write_timer: None,
             is_flushing: false,
-            closing: None,
+            linger: None,
         }
     }
 
     /// Handles received bytes. They belong to a head, unless a request is in progress.
     fn on_bytes_read(&mut self, bytes: &[u8]) {
-        if self.traffic.is_busy() || self.traffic.multiplexed.load(Ordering::Relaxed) {
+        if self.traffic.is_busy() || self.traffic.is_multiplexed.load(Ordering::Relaxed) {
             return;
         }
-        let started = self.traffic.started.load(Ordering::Relaxed);
-        let first = self.waiting == ExpectedInput::Idle || started != self.seen_requests;
-        if first {
-            self.seen_requests = started;
+
+        let requests_started = self.traffic.requests_started.load(Ordering::Relaxed);
+        let is_new_head = self.expected_input == ExpectedInput::NextRequest
+            || requests_started != self.seen_requests;
+        if is_new_head {
+            self.seen_requests = requests_started;
             self.wait_for(ExpectedInput::Head, self.deadlines.header);
         }
+
         let mut head = self.traffic.head.lock();
-        if first {
+        if is_new_head {
             head.clear();
-            head.shrink_to(HEAD_BYTES_KEPT);
+            head.shrink_to(HEAD_BUFFER_CAPACITY);
         }
         let space = HEAD_BYTES_MAX.saturating_sub(head.len());
         head.extend_from_slice(bytes.get(..space).unwrap_or(bytes));
     }
 
     fn wait_for(&mut self, input: ExpectedInput, timeout: Duration) {
-        self.waiting = input;
+        self.expected_input = input;
         self.read_deadline = Instant::now() + timeout;
     }
 
-    /// Checks the deadline of a read that has no input. Fails if it has passed.
+    /// Called when a read would block. Arms the read timer, or fails if the deadline has passed.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if self.traffic.multiplexed.load(Ordering::Relaxed) {
+        if self.traffic.is_multiplexed.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         // While a response waits for its client, only the write timeout applies.
-        if self.traffic.is_busy() || self.stalled.is_some() {
-            // After a response hyper may not read again. Without this timer, nothing would notice
-            // an idle connection. It is closed after at most twice its idle timeout.
-            while self.timer.as_mut().poll(cx).is_ready() {
-                self.timer.as_mut().reset(Instant::now() + self.deadlines.idle);
+        if self.traffic.is_busy() || self.write_timer.is_some() {
+            // Keep the timer armed, because hyper may not read again after the response, and nothing
+            // else would notice an idle connection. It then closes within twice the idle timeout.
+            while self.read_timer.as_mut().poll(cx).is_ready() {
+                self.read_timer.as_mut().reset(Instant::now() + self.deadlines.idle);
             }
             return Ok(());
         }
-        let started = self.traffic.started.load(Ordering::Relaxed);
-        if started != self.seen_requests {
-            self.seen_requests = started;
-            self.wait_for(ExpectedInput::Idle, self.deadlines.idle);
+
+        let requests_started = self.traffic.requests_started.load(Ordering::Relaxed);
+        if requests_started != self.seen_requests {
+            self.seen_requests = requests_started;
+            self.wait_for(ExpectedInput::NextRequest, self.deadlines.idle);
         }
+
         // The timer may be too late, if a head began on an idle connection. Or it may be too early,
         // because it is reset lazily.
-        if self.timer.deadline() > self.read_deadline {
-            self.timer.as_mut().reset(self.read_deadline);
+        if self.read_timer.deadline() > self.read_deadline {
+            self.read_timer.as_mut().reset(self.read_deadline);
         }
-        while self.timer.as_mut().poll(cx).is_ready() {
+        while self.read_timer.as_mut().poll(cx).is_ready() {
             if Instant::now() >= self.read_deadline {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    "the client sent nothing until the timeout",
+                    "timed out waiting for the client to send a request",
                 ));
             }
-            self.timer.as_mut().reset(self.read_deadline);
+            self.read_timer.as_mut().reset(self.read_deadline);
         }
         Ok(())
     }
 
-    /// Returns the result of a write, or fails if the client has taken nothing for too long.
+    /// Passes on the result of a write, or fails if the client has not read anything for too long.
     fn poll_progress<T>(
         &mut self,
         cx: &mut Context<'_>,
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if result.is_ready() {
-            self.stalled = None;
-            if self.waiting == ExpectedInput::Idle {
+            self.write_timer = None;
+            if self.expected_input == ExpectedInput::NextRequest {
                 // The response is still being sent, even if its request is done. The connection is
                 // not idle yet.
                 self.read_deadline = Instant::now() + self.deadlines.idle;
             }
             return result;
         }
-        let write = self.deadlines.write;
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(tokio::time::sleep(write)));
-        ready!(stalled.as_mut().poll(cx));
+
+        let timeout = self.deadlines.write;
+        let write_timer =
+            self.write_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
+        ready!(write_timer.as_mut().poll(cx));
         Poll::Ready(Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            "the client received nothing until the timeout",
+            "timed out waiting for the client to read the response",
         )))
+    }
+}
+
+impl<S: AsyncRead + Unpin> GuardedStream<S> {
+    /// Discards input until the client closes its side or one of the linger limits is reached.
+    fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let linger = self.linger.get_or_insert_with(|| Linger {
+            timeout: Box::pin(tokio::time::sleep(LINGER_TIMEOUT)),
+            bytes_read: 0,
+        });
+
+        let mut scratch = [0u8; 16 * 1024];
+        while linger.bytes_read < LINGER_BYTES_MAX {
+            let mut buf = ReadBuf::new(&mut scratch);
+            match Pin::new(&mut self.stream).poll_read(cx, &mut buf) {
+                Poll::Ready(Ok(())) if !buf.filled().is_empty() => {
+                    linger.bytes_read += buf.filled().len()
+                }
+                Poll::Ready(_) => break,
+                Poll::Pending => return linger.timeout.as_mut().poll(cx),
+            }
+        }
+        Poll::Ready(())
     }
 }
 
@@ -328,39 +365,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.stream).poll_flush(cx);
-        // Only TLS keeps bytes that a flush must wait for. Any other flush is no progress: hyper
-        // also flushes when the timer of an idle connection wakes it, and the timer would postpone
-        // itself for ever.
+
+        // A flush counts as progress only if it had to wait, which only happens with TLS. hyper also
+        // flushes whenever the idle timer wakes it, and counting that would postpone the timeout
+        // forever.
         let has_waited = std::mem::replace(&mut this.is_flushing, result.is_pending());
         if has_waited || this.is_flushing { this.poll_progress(cx, result) } else { result }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.closing.is_none() {
+        if this.linger.is_none() {
             let result = Pin::new(&mut this.stream).poll_shutdown(cx);
             ready!(this.poll_progress(cx, result))?;
-            if !this.traffic.unread.load(Ordering::Relaxed) {
+            if !this.traffic.may_have_unread_body.load(Ordering::Relaxed) {
                 return Poll::Ready(Ok(()));
             }
         }
-        let until = || Closing { until: Box::pin(tokio::time::sleep(LINGER)), bytes: 0 };
-        let closing = this.closing.get_or_insert_with(until);
-        let mut scratch = [0u8; 16 * 1024];
-        while closing.bytes < LINGER_BYTES_MAX {
-            let mut buf = ReadBuf::new(&mut scratch);
-            match Pin::new(&mut this.stream).poll_read(cx, &mut buf) {
-                Poll::Ready(Ok(())) if !buf.filled().is_empty() => {
-                    closing.bytes += buf.filled().len()
-                }
-                Poll::Ready(_) => return Poll::Ready(Ok(())),
-                Poll::Pending => {
-                    ready!(closing.until.as_mut().poll(cx));
-                    return Poll::Ready(Ok(()));
-                }
-            }
-        }
-        Poll::Ready(Ok(()))
+
+        this.poll_linger(cx).map(Ok)
     }
 }
 

@@ -1,5 +1,4 @@
-//! Tests of connections over an in-memory pipe, in virtual time. A client that sends or takes
-//! nothing is disconnected.
+//! Tests connection timeouts over an in-memory pipe, in virtual time.
 
 use super::*;
 use std::future::poll_fn;
@@ -35,27 +34,28 @@ fn read_available(
     }
 }
 
-/// Reads until an error and returns after how many seconds it came. Like hyper, it flushes whenever
-/// it wakes.
-async fn cut_after(stream: &mut GuardedStream<DuplexStream>) -> u64 {
-    let started = Instant::now();
-    let cut = poll_fn(|cx| {
+/// Reads until the stream times out, and returns how many seconds that took. Like hyper, it flushes
+/// whenever it wakes up.
+async fn seconds_until_timeout(stream: &mut GuardedStream<DuplexStream>) -> u64 {
+    let started_at = Instant::now();
+    let read = poll_fn(|cx| {
         let result = read_available(stream, cx);
         assert!(Pin::new(&mut *stream).poll_flush(cx).is_ready());
         result
     });
-    let error = tokio::time::timeout(Duration::from_secs(1000), cut)
+
+    let error = tokio::time::timeout(Duration::from_secs(1000), read)
         .await
         .expect("the connection times out")
         .unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-    started.elapsed().as_secs()
+    started_at.elapsed().as_secs()
 }
 
 #[tokio::test(start_paused = true)]
 async fn connection_without_request_is_closed() {
     let (_client, mut stream, _) = guarded();
-    assert_eq!(cut_after(&mut stream).await, 5);
+    assert_eq!(seconds_until_timeout(&mut stream).await, 5);
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,9 +67,10 @@ async fn trickling_head_is_closed_at_header_deadline() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     };
+
     tokio::select! {
         biased;
-        seconds = cut_after(&mut stream) => assert_eq!(seconds, 5),
+        seconds = seconds_until_timeout(&mut stream) => assert_eq!(seconds, 5),
         () = trickle => unreachable!(),
     }
 }
@@ -80,6 +81,7 @@ async fn next_head_has_its_own_deadline_after_idle_time() {
     client.write_all(b"first").await.unwrap();
     stream.read_exact(&mut [0; 5]).await.unwrap();
     drop(traffic.begin(false));
+
     let second = async {
         tokio::time::sleep(Duration::from_secs(50)).await;
         client.write_all(b"begun").await.unwrap();
@@ -87,7 +89,7 @@ async fn next_head_has_its_own_deadline_after_idle_time() {
     };
     tokio::select! {
         biased;
-        seconds = cut_after(&mut stream) => assert_eq!(seconds, 55),
+        seconds = seconds_until_timeout(&mut stream) => assert_eq!(seconds, 55),
         () = second => unreachable!(),
     }
 }
@@ -98,20 +100,24 @@ async fn idle_connection_is_closed_after_idle_timeout() {
     client.write_all(b"first").await.unwrap();
     stream.read_exact(&mut [0; 5]).await.unwrap();
     drop(traffic.begin(false));
-    assert_eq!(cut_after(&mut stream).await, 60);
+
+    assert_eq!(seconds_until_timeout(&mut stream).await, 60);
 }
 
 #[tokio::test(start_paused = true)]
 async fn connection_is_not_idle_between_parts_of_response() {
     let (mut client, mut stream, traffic) = guarded();
     drop(traffic.begin(false));
+
     for _ in 0..5 {
         stream.write_all(&[0; 8]).await.unwrap();
-        let cut = tokio::time::timeout(Duration::from_secs(50), cut_after(&mut stream)).await;
-        assert!(cut.is_err(), "{cut:?}");
+        let read =
+            tokio::time::timeout(Duration::from_secs(50), seconds_until_timeout(&mut stream)).await;
+        assert!(read.is_err(), "{read:?}");
         client.read_exact(&mut [0; 8]).await.unwrap();
     }
-    assert_eq!(cut_after(&mut stream).await, 10, "60 s after the last part");
+
+    assert_eq!(seconds_until_timeout(&mut stream).await, 10, "60 s after the last part");
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,33 +126,35 @@ async fn connection_is_not_idle_while_client_reads_slowly() {
         guarded_with(ConnectionDeadlines { write: Duration::from_secs(300), ..DEADLINES });
     drop(traffic.begin(false));
     stream.write_all(&[0; 64]).await.unwrap();
-    let late = async {
+
+    let slow_client = async {
         tokio::time::sleep(Duration::from_secs(200)).await;
         client.read_exact(&mut [0; 64]).await.unwrap();
         std::future::pending::<()>().await
     };
     let sent = poll_fn(|cx| {
-        if let Poll::Ready(cut) = read_available(&mut stream, cx) {
-            return Poll::Ready(cut.map(|()| 0));
+        if let Poll::Ready(read) = read_available(&mut stream, cx) {
+            return Poll::Ready(read.map(|()| 0));
         }
         Pin::new(&mut stream).poll_write(cx, &[0; 8])
     });
+
     tokio::select! {
         biased;
         sent = sent => assert_eq!(sent.unwrap(), 8),
-        () = late => unreachable!(),
+        () = slow_client => unreachable!(),
     }
-    assert_eq!(cut_after(&mut stream).await, 60);
+    assert_eq!(seconds_until_timeout(&mut stream).await, 60);
 }
 
 #[tokio::test(start_paused = true)]
 async fn running_requests_and_http_2_have_no_read_deadline() {
     let (_client, mut stream, traffic) = guarded();
-    let under_way = traffic.begin(false);
+    let active_request = traffic.begin(false);
     let read = tokio::time::timeout(Duration::from_secs(1000), stream.read(&mut [0; 8])).await;
     assert!(read.is_err(), "{read:?}");
-    drop(under_way);
-    assert_eq!(cut_after(&mut stream).await, 60);
+    drop(active_request);
+    assert_eq!(seconds_until_timeout(&mut stream).await, 60);
 
     let (_client, mut stream, traffic) = guarded();
     drop(traffic.begin(true));
@@ -159,7 +167,8 @@ async fn running_requests_and_http_2_have_no_read_deadline() {
 async fn unread_response_closes_connection_after_write_timeout() {
     let (mut client, mut stream, _) = guarded();
     stream.write_all(&[0; 64]).await.unwrap();
-    let started = Instant::now();
+
+    let started_at = Instant::now();
     let slow = async {
         tokio::time::sleep(Duration::from_secs(20)).await;
         client.read_exact(&mut [0; 32]).await.unwrap();
@@ -171,13 +180,14 @@ async fn unread_response_closes_connection_after_write_timeout() {
             assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);
         }
         () = slow => unreachable!(),
-        () = tokio::time::sleep(Duration::from_secs(1000)) => panic!("the connection does not time out"),
+        () = tokio::time::sleep(Duration::from_secs(1000)) => panic!("the write never timed out"),
     }
-    assert_eq!(started.elapsed().as_secs(), 50, "progress restarts the timeout");
+
+    assert_eq!(started_at.elapsed().as_secs(), 50, "progress restarts the timeout");
 }
 
-/// Returns a stream that keeps written bytes, as TLS does, and has more than its client has taken.
-async fn buffering() -> (DuplexStream, GuardedStream<BufWriter<DuplexStream>>) {
+/// Returns a stream that buffers writes, as TLS does, and holds more than the client has read.
+async fn stream_with_unsent_bytes() -> (DuplexStream, GuardedStream<BufWriter<DuplexStream>>) {
     let (client, server) = duplex(64);
     let mut stream = GuardedStream::new(BufWriter::new(server), Arc::default(), DEADLINES);
     stream.write_all(&[0; 100]).await.unwrap();
@@ -187,56 +197,61 @@ async fn buffering() -> (DuplexStream, GuardedStream<BufWriter<DuplexStream>>) {
 #[tokio::test(start_paused = true)]
 async fn unread_bytes_in_a_buffer_have_the_write_timeout() {
     for closes in [false, true] {
-        let ((_client, mut stream), started) = (buffering().await, Instant::now());
+        let (_client, mut stream) = stream_with_unsent_bytes().await;
+        let started_at = Instant::now();
+
         let sent = async { if closes { stream.shutdown().await } else { stream.flush().await } };
         let sent = tokio::time::timeout(Duration::from_secs(1000), sent).await;
+
         assert_eq!(sent.expect("it times out").unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(started.elapsed(), DEADLINES.write);
+        assert_eq!(started_at.elapsed(), DEADLINES.write);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn finished_flush_ends_the_write_timeout() {
-    let (mut client, mut stream) = buffering().await;
-    let late = async {
+    let (mut client, mut stream) = stream_with_unsent_bytes().await;
+    let slow_client = async {
         tokio::time::sleep(Duration::from_secs(20)).await;
         client.read_exact(&mut [0; 100]).await.unwrap();
     };
-    tokio::join!(stream.flush(), late).0.unwrap();
-    let started = Instant::now();
+    tokio::join!(stream.flush(), slow_client).0.unwrap();
+
+    let started_at = Instant::now();
     stream.write_all(&[0; 100]).await.unwrap();
     stream.flush().await.unwrap_err();
-    assert_eq!(started.elapsed(), DEADLINES.write, "the next wait has its own timeout");
+    assert_eq!(started_at.elapsed(), DEADLINES.write, "the next wait has its own timeout");
 }
 
 #[tokio::test(start_paused = true)]
 async fn closing_stream_is_drained_only_after_unread_body() {
     let (mut client, mut stream, traffic) = guarded();
     traffic.on_response(true);
-    let started = Instant::now();
+    let started_at = Instant::now();
     stream.shutdown().await.unwrap();
-    assert_eq!(started.elapsed(), Duration::ZERO);
+    assert_eq!(started_at.elapsed(), Duration::ZERO);
 
-    let (mut refused, mut stream, traffic) = guarded();
+    let (mut rejected_client, mut stream, traffic) = guarded();
     traffic.on_response(false);
     let sent = async {
-        refused.write_all(&[0; 1000]).await.unwrap();
-        drop(refused);
+        rejected_client.write_all(&[0; 1000]).await.unwrap();
+        drop(rejected_client);
     };
     let both = async { tokio::join!(sent, stream.shutdown()) };
     tokio::time::timeout(Duration::from_secs(60), both).await.expect("the rest is read").1.unwrap();
-    assert_eq!(started.elapsed(), Duration::ZERO);
-    let (_stays, mut stream, traffic) = guarded();
+    assert_eq!(started_at.elapsed(), Duration::ZERO);
+
+    let (_open_client, mut stream, traffic) = guarded();
     traffic.on_response(false);
     stream.shutdown().await.unwrap();
-    assert_eq!(started.elapsed(), LINGER);
+    assert_eq!(started_at.elapsed(), LINGER_TIMEOUT);
     client.shutdown().await.unwrap();
 }
 
 #[tokio::test]
 async fn content_length_is_read_from_newest_head_only() {
     let (mut client, mut stream, traffic) = guarded();
-    for (head, has) in [
+    for (head, expected) in [
         (&b"PUT / HTTP/1.1\r\ncontent-LENGTH: 3\r\n\r\nabc"[..], true),
         (b"PUT / HTTP/1.1\r\nHost: a\r\n\r\nContent-Length: 3\r\n", false),
         (b"PUT / HTTP/1.1\nContent-Length:3\n\n", true),
@@ -244,7 +259,7 @@ async fn content_length_is_read_from_newest_head_only() {
     ] {
         client.write_all(head).await.unwrap();
         stream.read_exact(&mut vec![0; head.len()]).await.unwrap();
-        assert_eq!(traffic.announced_length(), has, "{}", head.escape_ascii());
+        assert_eq!(traffic.has_content_length(), expected, "{}", head.escape_ascii());
         drop(traffic.begin(false));
     }
 }
