@@ -42,13 +42,27 @@ pub(super) struct BackupBytes(Vec<u8>);
 ///
 /// Check `Content-Length` and `Repr-Digest` (`sha-256`) to detect an incomplete download. The file
 /// contains only this node's share of the keys, so back up every node.
-#[utoipa::path(post, path = "/backup", operation_id = "createBackup", tag = "cluster",
-    responses((status = 200, description = "The database file.", body = BackupBytes, content_type = "application/vnd.sqlite3",
-        headers(
-            ("Content-Disposition" = String, description = "A file name that identifies the node, cluster and time."),
-            ("Repr-Digest" = String, description = "The checksum of the whole file: `sha-256=:...:`."),
-            ("Content-Length" = u64, description = "The length of the file in bytes."),
-        ))))]
+#[utoipa::path(
+    post, path = "/backup", operation_id = "createBackup", tag = "cluster",
+    responses(
+        (
+            status = 200,
+            description = "The database file.",
+            body = BackupBytes, content_type = "application/vnd.sqlite3",
+            headers(
+                (
+                    "Content-Disposition" = String,
+                    description = "A file name that identifies the node, cluster and time."
+                ),
+                (
+                    "Repr-Digest" = String,
+                    description = "The checksum of the whole file: `sha-256=:...:`."
+                ),
+                ("Content-Length" = u64, description = "The length of the file in bytes."),
+            ),
+        ),
+    ),
+)]
 async fn backup(State(api): Api, _: NoParameters) -> Result<Response, Problem> {
     let Backup { about, bytes, sha256, chunks } = api.node.backup().await.map_err(problem_of)?;
     let chunks = stream::unfold(chunks, |mut chunks| async {

@@ -1,7 +1,7 @@
 //! Serves the web console, which is embedded in the binary.
 //!
-//! The files come from `console/` at the root of the repository, and are plain HTML, CSS, SVG and ES
-//! modules. Nothing is rendered on the server, so the HTML never contains user input. The page
+//! The files come from `console/` at the root of the repository, and are plain HTML, CSS, SVG and
+//! ES modules. Nothing is rendered on the server, so the HTML never contains user input. The page
 //! fetches its data through the API.
 //!
 //! Invariants:

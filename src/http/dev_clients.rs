@@ -1,5 +1,5 @@
-//! Extra request handling for nodes that `a3 dev` started. These nodes log requests for keys, discard
-//! responses for `a3 dev drop`, and explain why a web page was blocked.
+//! Extra request handling for nodes that `a3 dev` started. These nodes log requests for keys,
+//! discard responses for `a3 dev drop`, and explain why a web page was blocked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 8;
 /// Maximum length of an origin in a warning, in bytes.
 const ORIGIN_BYTES_MAX: usize = 300;
-/// Request logging is rate-limited so that a benchmark cannot fill the disk. On average, one request
-/// is logged per interval.
+/// Request logging is rate-limited so that a benchmark cannot fill the disk. On average, one
+/// request is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_millis(100);
 /// How far logging may run ahead of that rate. This allows a burst of 10,000 requests.
 const LOG_BURST: Duration = Duration::from_secs(1000);

@@ -112,7 +112,8 @@ type Api = State<Arc<ApiState>>;
 pub struct Service {
     middleware: Arc<Middleware>,
     api: Arc<ApiState>,
-    /// Whether CORS is enabled. If so, GET and PUT need the router too, because it adds the headers.
+    /// Whether CORS is enabled. If so, GET and PUT need the router too, because it adds the
+    /// headers.
     has_cors: bool,
     router: Router,
     dev: Option<Arc<DevClients>>,

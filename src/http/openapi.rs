@@ -37,8 +37,16 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 /// Get the OpenAPI document
 ///
 /// Returns the OpenAPI 3.1 description of this API.
-#[utoipa::path(get, path = "/openapi.json", operation_id = "getOpenApi", tag = "docs",
-    responses((status = 200, description = "The description.", body = Object, content_type = "application/json")))]
+#[utoipa::path(
+    get, path = "/openapi.json", operation_id = "getOpenApi", tag = "docs",
+    responses(
+        (
+            status = 200,
+            description = "The description.",
+            body = Object, content_type = "application/json",
+        ),
+    ),
+)]
 async fn openapi(_: NoParameters) -> Result<impl IntoResponse, Problem> {
     static TEXT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(openapi_json()));
     Ok(([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-cache")], TEXT.clone()))
@@ -47,9 +55,17 @@ async fn openapi(_: NoParameters) -> Result<impl IntoResponse, Problem> {
 /// Explain an error code
 ///
 /// Returns the help page that an error's `type` field links to.
-#[utoipa::path(get, path = "/problems/{code}", operation_id = "getProblemPage", tag = "docs",
-    params(("code" = String, Path, description = "The `code` of the problem.", example = "unavailable")),
-    responses((status = 200, description = "The page.", body = String, content_type = "text/html")))]
+#[utoipa::path(
+    get, path = "/problems/{code}", operation_id = "getProblemPage", tag = "docs",
+    params(
+        (
+            "code" = String, Path,
+            description = "The `code` of the problem.",
+            example = "unavailable",
+        ),
+    ),
+    responses((status = 200, description = "The page.", body = String, content_type = "text/html")),
+)]
 async fn problem_page(_: NoParameters, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let code = uri
         .path()
@@ -111,18 +127,21 @@ const COMMON_ERRORS: &[(u16, &str)] = &[
     (401, "The cluster is secured, and the access token is missing or invalid."),
     (
         403,
-        "The access token does not permit this request, or a browser sent it from an origin that is not listed in CORS_ORIGINS.",
+        "The access token does not permit this request, or a browser sent it from an origin that \
+         is not listed in CORS_ORIGINS.",
     ),
     (414, "The key, or the path with its query, is too long."),
     (
         421,
-        "The node does not recognize the host name in the URL. To allow the name, add it to HTTP_HOSTS.",
+        "The node does not recognize the host name in the URL. To allow the name, add it to \
+         HTTP_HOSTS.",
     ),
     (431, "The headers are too large."),
     (500, "An internal error occurred."),
     (
         503,
-        "The node is overloaded or not ready, or too few replicas are reachable. `Retry-After` says when to try again.",
+        "The node is overloaded or not ready, or too few replicas are reachable. `Retry-After` \
+         says when to try again.",
     ),
 ];
 const NOT_FOUND: (u16, &str) = (404, "The API has no such path.");
@@ -132,42 +151,54 @@ const NO_TOKEN: (u16, &str) = (404, "The token was not found, so nothing was rev
 const NO_MEMBER: (u16, &str) = (404, "There is no such member.");
 const NO_CA: (u16, &str) = (
     409,
-    "`no-cluster-ca`: the cluster has no CA, so clients need no access tokens. `too-many-tokens`: revoke some first.",
+    "`no-cluster-ca`: the cluster has no CA, so clients need no access tokens. `too-many-tokens`: \
+     revoke some first.",
 );
 const NO_CHANGE: (u16, &str) = (404, "No topology change is in progress.");
 const CHANGE_REJECTED: (u16, &str) = (
     409,
-    "Nothing was started. `change-under-way`: another change is in progress. `change-unfit`: the change is not possible, and `detail` explains why.",
+    "Nothing was started. `change-under-way`: another change is in progress. `change-unfit`: the \
+     change is not possible, and `detail` explains why.",
 );
 const CHANGE_UNDECIDED: (u16, &str) = (
     504,
-    "The request timed out before a majority of the members replied. The change may still have been committed.",
+    "The request timed out before a majority of the members replied. The change may still have \
+     been committed.",
 );
 const WATCH_GONE: (u16, &str) = (
     410,
-    "Some changes since the cursor are no longer available. Start a new watch and then list the keys.",
+    "Some changes since the cursor are no longer available. Start a new watch and then list the \
+     keys.",
 );
 const NO_VALUE: (u16, &str) = (
     404,
-    "The key has no value. If the value was deleted or has expired, a read also returns `A3-Deleted: true` and `A3-Version`.",
+    "The key has no value. If the value was deleted or has expired, a read also returns \
+     `A3-Deleted: true` and `A3-Version`.",
 );
 const TIMED_OUT: (u16, &str) = (
     504,
-    "Too few replicas replied before the timeout. For a write, `outcome` says whether it was applied. If the outcome is `unknown`, the write may still take effect later, even if a read does not see it now. Retry an update or conditional write only with its original Idempotency-Key or If-Match header.",
+    "Too few replicas replied before the timeout. For a write, `outcome` says whether it was \
+     applied. If the outcome is `unknown`, the write may still take effect later, even if a read \
+     does not see it now. Retry an update or conditional write only with its original \
+     Idempotency-Key or If-Match header.",
 );
 const READ_CONDITION_FAILED: (u16, &str) =
     (412, "The If-Match or If-Unmodified-Since condition was not met.");
 const WRITE_CONDITION_FAILED: (u16, &str) = (
     412,
-    "The condition was not met, and nothing was written. The body contains problem details, or the current value if you sent `Prefer: return=representation`.",
+    "The condition was not met, and nothing was written. The body contains problem details, or the \
+     current value if you sent `Prefer: return=representation`.",
 );
 const CONFLICT: (u16, &str) = (
     409,
-    "Nothing was written. `conflict`: the request kept losing to concurrent conditional writes, so retry it. `condition-count-exhausted`: PUT the key once without a condition.",
+    "Nothing was written. `conflict`: the request kept losing to concurrent conditional writes, so \
+     retry it. `condition-count-exhausted`: PUT the key once without a condition.",
 );
 const UPDATE_REJECTED: (u16, &str) = (
     409,
-    "Nothing was written. `out-of-range`: the result would be out of bounds. `not-a-number`, `not-json`: the current value has the wrong format. `conflict`: the request kept losing to concurrent writes, so retry it.",
+    "Nothing was written. `out-of-range`: the result would be out of bounds. `not-a-number`, \
+     `not-json`: the current value has the wrong format. `conflict`: the request kept losing to \
+     concurrent writes, so retry it.",
 );
 const BAD_RANGE: (u16, &str) = (416, "The range is malformed or lies outside the value.");
 const LOCK_LOST: (u16, &str) = (409, "`lock-lost`: the run with this ID does not hold the lock.");
@@ -184,7 +215,8 @@ const DEADLINE_MISSED: (u16, &str) =
     (408, "The body did not arrive in time, or the request missed its A3-Deadline.");
 const IMPORT_STALLED: (u16, &str) = (
     408,
-    "No data arrived for 30 s. `import` contains the counts so far. You can import the same file again.",
+    "No data arrived for 30 s. `import` contains the counts so far. You can import the same file \
+     again.",
 );
 const UNSUPPORTED_ENCODING: (u16, &str) =
     (415, "The body has a Content-Encoding, which is not supported.");
@@ -259,8 +291,8 @@ fn errors_of(operation: &str) -> Vec<(u16, &'static str)> {
     [COMMON_ERRORS, specific_errors].concat()
 }
 
-/// Returns the OpenAPI 3.1 document as JSON with a trailing newline. It is served at `/openapi.json`
-/// and checked in as `openapi/openapi.json`.
+/// Returns the OpenAPI 3.1 document as JSON with a trailing newline. It is served at
+/// `/openapi.json` and checked in as `openapi/openapi.json`.
 pub fn openapi_json() -> String {
     let mut api = all_routes().into_openapi();
     add_problem_schemas(&mut api);
@@ -327,8 +359,8 @@ const OPERATIONS_WITH_REQUIRED_BODY: &[&str] = &[
     "recoverCluster",
 ];
 
-/// Adds everything that the `utoipa::path` attributes leave out. `has_body` is false for HEAD, whose
-/// responses are empty.
+/// Adds everything that the `utoipa::path` attributes leave out. `has_body` is false for HEAD,
+/// whose responses are empty.
 fn complete_operation(path: &str, operation: &mut Operation, has_body: bool) {
     let id = operation.operation_id.clone().unwrap_or_default();
     mark_optional_inputs(operation, &id);
@@ -403,7 +435,8 @@ fn describe_deadline(operation: &mut Operation) {
     let headers = [
         (
             "A3-Deadline",
-            "The Unix time in milliseconds after which the write is rejected. It is compared with the cluster's clock, which is reported in the A3-Time response header.",
+            "The Unix time in milliseconds after which the write is rejected. It is compared with \
+             the cluster's clock, which is reported in the A3-Time response header.",
         ),
         ("A3-Not-Before", "The time before which the write is rejected. Used with A3-Deadline."),
     ];

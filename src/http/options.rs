@@ -34,8 +34,8 @@ pub struct Options {
     pub batch_bytes_max: usize,
     /// The timeout of an operation, unless the request has its own (`?timeout=`).
     pub request_timeout: Duration,
-    /// How long a client may take to send its request headers, measured from their first byte or, on a
-    /// new connection, from connecting.
+    /// How long a client may take to send its request headers, measured from their first byte or,
+    /// on a new connection, from connecting.
     pub header_timeout: Duration,
     /// How long a request body may stall, or lag behind the minimum upload rate.
     pub body_timeout: Duration,
@@ -63,7 +63,8 @@ pub struct Options {
     /// Whether to accept requests without TLS or a token even though both are configured.
     pub allows_plain: bool,
     /// How long a stopping node keeps serving requests, with `Connection: close` on every response.
-    /// This lets active clients move elsewhere, and readiness probes notice, before anything closes.
+    /// This lets active clients move elsewhere, and readiness probes notice, before anything
+    /// closes.
     pub farewell: Duration,
     /// How long requests in progress may take to finish after `farewell`. The whole shutdown takes
     /// less than 10 s.

@@ -101,8 +101,16 @@ const LINKS: Links = Links {
 ///
 /// Returns the name of the node and the most important paths. Browsers (`Accept: text/html`) get
 /// the console.
-#[utoipa::path(get, path = "/", operation_id = "getIndex", tag = "observe",
-    responses((status = 200, description = "The index.", content((IndexBody = "application/json"), (String = "text/html")))))]
+#[utoipa::path(
+    get, path = "/", operation_id = "getIndex", tag = "observe",
+    responses(
+        (
+            status = 200,
+            description = "The index.",
+            content((IndexBody = "application/json"), (String = "text/html")),
+        ),
+    ),
+)]
 async fn index(State(api): Api, headers: HeaderMap, _: NoParameters) -> Result<Response, Problem> {
     if console::wants_page(&headers) {
         return Ok(console::page(&headers));
@@ -132,16 +140,21 @@ struct LiveBody {
 /// Check liveness
 ///
 /// Returns 200 if the process is alive, regardless of the state of its disk or of other nodes.
-#[utoipa::path(get, path = "/livez", operation_id = "getLiveness", tag = "observe",
-    responses((status = 200, description = "Alive.", body = LiveBody)))]
+#[utoipa::path(
+    get, path = "/livez", operation_id = "getLiveness", tag = "observe",
+    responses((status = 200, description = "Alive.", body = LiveBody)),
+)]
 async fn livez(_: NoParameters) -> Result<impl IntoResponse, Problem> {
     Ok((NO_STORE, Json(LiveBody { live: true })))
 }
 
 parameters! {
     ReadinessParameters {
-        verbose: bool = FLAG, "Includes the result of each check. `?verbose` is short for `?verbose=true`.";
-        majority: bool = FLAG, "Also fails if the node is cut off: more than half of the members do not reply within a second.";
+        verbose: bool = FLAG,
+            "Includes the result of each check. `?verbose` is short for `?verbose=true`.";
+        majority: bool = FLAG,
+            "Also fails if the node is cut off: more than half of the members do not reply within \
+             a second.";
     }
 }
 
@@ -153,10 +166,19 @@ parameters! {
 /// each check.
 ///
 /// Load balancers should set `majority` so that they avoid nodes that are cut off.
-#[utoipa::path(get, path = "/readyz", operation_id = "getReadiness", tag = "observe",
-    params(ReadinessParameters,
-        ("A3-Majority" = String, Header, description = "Setting this header to `true` is equivalent to the `majority` parameter. Use it if any node is older than 0.4.0, because those nodes reject the parameter but ignore the header.")),
-    responses((status = 200, description = "Ready.", body = ReadyBody)))]
+#[utoipa::path(
+    get, path = "/readyz", operation_id = "getReadiness", tag = "observe",
+    params(
+        ReadinessParameters,
+        (
+            "A3-Majority" = String, Header,
+            description = "Setting this header to `true` is equivalent to the `majority` \
+                parameter. Use it if any node is older than 0.4.0, because those nodes reject the \
+                parameter but ignore the header."
+        ),
+    ),
+    responses((status = 200, description = "Ready.", body = ReadyBody)),
+)]
 async fn readyz(
     State(api): Api,
     uri: Uri,
@@ -191,8 +213,12 @@ async fn readyz(
 /// Get metrics
 ///
 /// Returns the node's metrics in the Prometheus text format.
-#[utoipa::path(get, path = "/metrics", operation_id = "getMetrics", tag = "observe",
-    responses((status = 200, description = "The metrics.", body = String, content_type = "text/plain")))]
+#[utoipa::path(
+    get, path = "/metrics", operation_id = "getMetrics", tag = "observe",
+    responses(
+        (status = 200, description = "The metrics.", body = String, content_type = "text/plain"),
+    ),
+)]
 async fn metrics(State(api): Api, _: NoParameters) -> Result<impl IntoResponse, Problem> {
     Ok((
         [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],

@@ -1,5 +1,5 @@
-//! Serves Swagger UI, which `utoipa-swagger-ui` embeds in the binary, so nothing is loaded from other
-//! hosts. Our start page for it is in `console/swagger-ui/`.
+//! Serves Swagger UI, which `utoipa-swagger-ui` embeds in the binary, so nothing is loaded from
+//! other hosts. Our start page for it is in `console/swagger-ui/`.
 
 use std::sync::Arc;
 

@@ -35,9 +35,11 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 ///
 /// Returns a token for use in the `Authorization: Bearer` header. It is valid immediately on every
 /// node. Access tokens are available only in clusters that set `CLUSTER_CA`.
-#[utoipa::path(post, path = "/tokens", operation_id = "createToken", tag = "tokens",
+#[utoipa::path(
+    post, path = "/tokens", operation_id = "createToken", tag = "tokens",
     request_body(content = WantedToken, description = "The name and the permissions."),
-    responses((status = 201, description = "The token.", body = NewTokenBody)))]
+    responses((status = 201, description = "The token.", body = NewTokenBody)),
+)]
 async fn create(
     State(api): Api,
     _: NoParameters,
@@ -71,8 +73,10 @@ fn signer_for(api: &ApiState, request: &Request) -> Option<TokenSigner> {
 ///
 /// Returns all of the cluster's tokens, without their secrets. Revoked tokens remain listed until
 /// they expire.
-#[utoipa::path(get, path = "/tokens", operation_id = "listTokens", tag = "tokens",
-    responses((status = 200, description = "The tokens.", body = TokensBody)))]
+#[utoipa::path(
+    get, path = "/tokens", operation_id = "listTokens", tag = "tokens",
+    responses((status = 200, description = "The tokens.", body = TokensBody)),
+)]
 async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
     let tokens = api.node.access().list_of_all().await.0.into_iter();
     // Hide bogus entries from version 0.2.0, which accepted any text as the ID to revoke.
@@ -85,9 +89,17 @@ async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
 ///
 /// Imports up to 100 tokens from another cluster with the same CA, as `a3 restore` does. The tokens
 /// become valid in this cluster unless either cluster has revoked them.
-#[utoipa::path(patch, path = "/tokens", operation_id = "restoreTokens", tag = "tokens",
+#[utoipa::path(
+    patch, path = "/tokens", operation_id = "restoreTokens", tag = "tokens",
     request_body(content = TokensBody, description = "A part of the response to `GET /tokens`."),
-    responses((status = 200, description = "The tokens, as stored by a majority of the members.", body = TokensBody)))]
+    responses(
+        (
+            status = 200,
+            description = "The tokens, as stored by a majority of the members.",
+            body = TokensBody,
+        ),
+    ),
+)]
 async fn restore(
     State(api): Api,
     _: NoParameters,
@@ -115,9 +127,17 @@ async fn restore(
 /// Succeeds once a majority of the members have stored the revocation. Members listed in `informed`
 /// reject the token immediately and close any streams opened with it. Members listed in `missing`
 /// start rejecting it as soon as they reach another member or restart.
-#[utoipa::path(delete, path = "/tokens/{id}", operation_id = "revokeToken", tag = "tokens",
-    params(("id" = String, Path, description = "The `id` of the token, or the whole token.", min_length = 1)),
-    responses((status = 200, description = "The token is revoked.", body = RevocationBody)))]
+#[utoipa::path(
+    delete, path = "/tokens/{id}", operation_id = "revokeToken", tag = "tokens",
+    params(
+        (
+            "id" = String, Path,
+            description = "The `id` of the token, or the whole token.",
+            min_length = 1,
+        ),
+    ),
+    responses((status = 200, description = "The token is revoked.", body = RevocationBody)),
+)]
 async fn revoke(
     State(api): Api,
     Path(text): Path<String>,

@@ -33,7 +33,9 @@ use super::{Api, ApiState};
 use crate::rest::traces::{TraceBody, TraceStepBody, TracesBody};
 use crate::rest::{key_texts, names};
 
-pub(super) const TRACE_HELP: &str = "Records a trace of this request without changing the response. To retrieve the trace, call `GET /traces/{id}` on the same node with the response's `X-Request-Id`.";
+pub(super) const TRACE_HELP: &str = "Records a trace of this request without changing the \
+    response. To retrieve the trace, call `GET /traces/{id}` on the same node with the response's \
+    `X-Request-Id`.";
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(trace))
@@ -46,7 +48,9 @@ parameters! {
     }
 
     TracesParameters {
-        prefix: Bytes = PREFIX, "Returns only traces for keys with this percent-encoded prefix. The access token must permit reading all such keys.";
+        prefix: Bytes = PREFIX,
+            "Returns only traces for keys with this percent-encoded prefix. The access token must \
+             permit reading all such keys.";
     }
 }
 
@@ -135,9 +139,11 @@ pub(super) fn record_response(recorder: &Recorder, response: &Response) {
 /// List recent traces
 ///
 /// Returns the traces of the last 64 requests with `trace=true` that this node coordinated.
-#[utoipa::path(get, path = "/traces", operation_id = "listTraces", tag = "observe",
+#[utoipa::path(
+    get, path = "/traces", operation_id = "listTraces", tag = "observe",
     params(TracesParameters),
-    responses((status = 200, description = "The traces, with their steps.", body = TracesBody)))]
+    responses((status = 200, description = "The traces, with their steps.", body = TracesBody)),
+)]
 async fn list(State(api): Api, uri: Uri) -> Result<Json<TracesBody>, Problem> {
     let (params, query) = TracesParameters::read(uri.query());
     query.finish()?;
@@ -152,9 +158,13 @@ async fn list(State(api): Api, uri: Uri) -> Result<Json<TracesBody>, Problem> {
 /// Returns the steps that the coordinator recorded for a request sent with `trace=true`, including
 /// messages, replies and quorum counts. Some steps happen after the client receives its response,
 /// so poll until `complete` is true. The access token must permit reading the key.
-#[utoipa::path(get, path = "/traces/{id}", operation_id = "getTrace", tag = "observe",
-    params(("id" = String, Path, description = "The `X-Request-Id` of the request, percent-encoded.")),
-    responses((status = 200, description = "The trace.", body = TraceBody)))]
+#[utoipa::path(
+    get, path = "/traces/{id}", operation_id = "getTrace", tag = "observe",
+    params(
+        ("id" = String, Path, description = "The `X-Request-Id` of the request, percent-encoded."),
+    ),
+    responses((status = 200, description = "The trace.", body = TraceBody)),
+)]
 async fn trace(
     State(api): Api,
     _: NoParameters,
@@ -166,8 +176,8 @@ async fn trace(
     let sender = Requester::of(&request.extensions).name();
     let check_access = |key| holder.as_ref().map_or(Ok(()), |holder| holder.check(key, false));
 
-    // Several clients may have used this ID. Prefer the client's own trace, and otherwise the newest
-    // one that it may read.
+    // Several clients may have used this ID. Prefer the client's own trace, and otherwise the
+    // newest one that it may read.
     let candidates = api.traces.matching(|traced| *traced.id.as_bytes() == *id);
     let traced = candidates
         .iter()

@@ -83,8 +83,8 @@ impl AdmissionControl {
         self.admit_small(client, timeout, self.default_timeout(Some(key))).await
     }
 
-    /// Waits for a write permit. Small writes are limited by their number, and large writes by their
-    /// total size.
+    /// Waits for a write permit. Small writes are limited by their number, and large writes by
+    /// their total size.
     pub(super) async fn admit_write(
         &self,
         client: &Requester,

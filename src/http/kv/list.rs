@@ -40,13 +40,24 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 parameters! {
     ListParameters {
         prefix: Bytes = PREFIX, "Lists only keys with this percent-encoded prefix.";
-        after: Key = AFTER, "Starts the listing after this percent-encoded key, which does not have to exist. Cannot be combined with `cursor`.";
+        after: Key = AFTER,
+            "Starts the listing after this percent-encoded key, which does not have to exist. \
+             Cannot be combined with `cursor`.";
         cursor: Bytes = CURSOR, "The previous page's `next` value, valid on any node.";
-        limit: usize = LIMIT, "The maximum number of keys and common prefixes on the page, from 1 to 1000. The default is 100. Not supported when streaming.";
-        delimiter: Bytes = DELIMITER, "A separator of 1 to 64 bytes that groups keys, like `/` in a file system. Keys that contain the delimiter after the prefix are rolled up into a common prefix, which extends through the first such delimiter and is listed once.";
+        limit: usize = LIMIT,
+            "The maximum number of keys and common prefixes on the page, from 1 to 1000. The \
+             default is 100. Not supported when streaming.";
+        delimiter: Bytes = DELIMITER,
+            "A separator of 1 to 64 bytes that groups keys, like `/` in a file system. Keys that \
+             contain the delimiter after the prefix are rolled up into a common prefix, which \
+             extends through the first such delimiter and is listed once.";
         values: bool = FLAG, "Includes the values.";
-        partial: bool = FLAG, "Skips slots that lack a quorum and lists them in `unreachable_slots` instead of returning 503.";
-        timeout: Duration = TIMEOUT, "The timeout for each page, from 50ms to 60s. The default is the node's REQUEST_TIMEOUT. When it expires, the keys found so far are returned.";
+        partial: bool = FLAG,
+            "Skips slots that lack a quorum and lists them in `unreachable_slots` instead of \
+             returning 503.";
+        timeout: Duration = TIMEOUT,
+            "The timeout for each page, from 50ms to 60s. The default is the node's \
+             REQUEST_TIMEOUT. When it expires, the keys found so far are returned.";
     }
 }
 
@@ -99,9 +110,20 @@ const DELIMITER: ParameterKind<Bytes> = ParameterKind::new(
 #[utoipa::path(
     get, path = "/kv", operation_id = "listKeys", tag = "kv",
     params(ListParameters),
-    responses((status = 200, description = "One page, or all keys as a stream of lines.",
-        content((PageBody = "application/json"), (ListingLineBody = "application/x-ndjson")),
-        headers(("Link" = String, description = "The address of the next page, with `rel=\"next\"`. Absent on the last page and for a stream.")))),
+    responses(
+        (
+            status = 200,
+            description = "One page, or all keys as a stream of lines.",
+            content((PageBody = "application/json"), (ListingLineBody = "application/x-ndjson")),
+            headers(
+                (
+                    "Link" = String,
+                    description = "The address of the next page, with `rel=\"next\"`. Absent on \
+                        the last page and for a stream."
+                ),
+            ),
+        ),
+    ),
 )]
 async fn list(
     State(api): Api,

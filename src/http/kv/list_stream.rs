@@ -116,8 +116,8 @@ pub(in crate::http) async fn stream_pages(
         Some((has_more.map(|_| memory.attach(lines.into())), next_state))
     });
 
-    // The compression layer holds on to a chunk until it receives the next one, which may be waiting
-    // for the same memory. An empty chunk in between makes it let go.
+    // The compression layer holds on to a chunk until it receives the next one, which may be
+    // waiting for the same memory. An empty chunk in between makes it let go.
     let chunks = chunks.flat_map(|chunk| stream::iter([chunk, Ok(Bytes::new())]));
 
     let headers = [(CONTENT_TYPE, content_type), (VARY, "accept")];

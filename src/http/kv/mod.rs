@@ -72,17 +72,35 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
         .route("/kv/", empty_key)
 }
 
-const TIMEOUT_HELP: &str = "The timeout for the operation, from 50ms to 60s. The default is the node's REQUEST_TIMEOUT, which is extended for large values.";
-const WRITE_LEVEL_HELP: &str = "Which nodes must store the write on disk before it is acknowledged. `one`: any one node. `quorum` (default): a majority of the home replicas, with fallbacks standing in for unreachable ones. `all`: every home replica, without fallbacks. `linearizable`: a majority of the home replicas, without fallbacks; the write is ordered with respect to conditional writes and linearizable reads. A write with a condition or an `Idempotency-Key` is always linearizable, so requesting `one` or `all` for it returns 400.";
+const TIMEOUT_HELP: &str = "The timeout for the operation, from 50ms to 60s. The default is the \
+    node's REQUEST_TIMEOUT, which is extended for large values.";
+const WRITE_LEVEL_HELP: &str = "Which nodes must store the write on disk before it is \
+    acknowledged. `one`: any one node. `quorum` (default): a majority of the home replicas, with \
+    fallbacks standing in for unreachable ones. `all`: every home replica, without fallbacks. \
+    `linearizable`: a majority of the home replicas, without fallbacks; the write is ordered with \
+    respect to conditional writes and linearizable reads. A write with a condition or an \
+    `Idempotency-Key` is always linearizable, so requesting `one` or `all` for it returns 400.";
 
 parameters! {
     /// The parameters of GET and HEAD.
     #[expect(dead_code, reason = "the middleware reads `trace`")]
     GetParameters {
-        consistency: Level = LEVEL, "Which replicas the read waits for. `one`: the first home replica that replies, so the read may miss writes. `quorum` (default): a majority of the home replicas, with fallbacks standing in for unreachable ones. If copies differ, the newest one is written to a majority before the read returns it. `all`: every home replica, without fallbacks. `linearizable`: a majority of the home replicas, without fallbacks. A linearizable read sees every previously acknowledged write that was linearizable, was conditional or returned `strict: true`.";
+        consistency: Level = LEVEL,
+            "Which replicas the read waits for. `one`: the first home replica that replies, so the \
+             read may miss writes. `quorum` (default): a majority of the home replicas, with \
+             fallbacks standing in for unreachable ones. If copies differ, the newest one is \
+             written to a majority before the read returns it. `all`: every home replica, without \
+             fallbacks. `linearizable`: a majority of the home replicas, without fallbacks. A \
+             linearizable read sees every previously acknowledged write that was linearizable, was \
+             conditional or returned `strict: true`.";
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
         view: () = VIEW, "`record` returns the record and its copies as JSON.";
-        wait: Duration = TIMEOUT, "How long to wait for the key to change, from 50ms to 60s (long polling). With If-None-Match, the request waits instead of returning 304; without that header, it waits instead of returning 404. If you send If-None-Match for a deleted key, the request returns 404 immediately unless the header lists the tombstone's A3-Version. A node serves up to 512 long polls at a time.";
+        wait: Duration = TIMEOUT,
+            "How long to wait for the key to change, from 50ms to 60s (long polling). With \
+             If-None-Match, the request waits instead of returning 304; without that header, it \
+             waits instead of returning 404. If you send If-None-Match for a deleted key, the \
+             request returns 404 immediately unless the header lists the tombstone's A3-Version. A \
+             node serves up to 512 long polls at a time.";
         trace: bool = FLAG, TRACE_HELP;
     }
 
@@ -90,7 +108,12 @@ parameters! {
     PutParameters {
         consistency: Level = LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
-        ttl: PutTtl = PUT_TTL, "The value's time to live, from 1ms to 9999d, such as 60s, 15m, 12h or 30d. It is measured by the cluster's median clock. An expired value is treated as absent on every node and at every consistency level. `none` stores a value that never expires, and is the default unless a DEFAULT_TTL rule matches the key. `keep` preserves the current expiration time and makes the write linearizable.";
+        ttl: PutTtl = PUT_TTL,
+            "The value's time to live, from 1ms to 9999d, such as 60s, 15m, 12h or 30d. It is \
+             measured by the cluster's median clock. An expired value is treated as absent on \
+             every node and at every consistency level. `none` stores a value that never expires, \
+             and is the default unless a DEFAULT_TTL rule matches the key. `keep` preserves the \
+             current expiration time and makes the write linearizable.";
         trace: bool = FLAG, TRACE_HELP;
     }
 
@@ -103,7 +126,8 @@ parameters! {
 }
 
 /// A read ignores unknown parameters unless they resemble one of these. The names from `ttl` onward
-/// are not valid for a read, so a client that sends them has probably used the wrong method or path.
+/// are not valid for a read, so a client that sends them has probably used the wrong method or
+/// path.
 const RESERVED_PARAMETERS: &[&str] = &[
     "consistency",
     "timeout",
@@ -129,16 +153,48 @@ const VIEW: ParameterKind<()> =
     get, path = "/kv/{*key}", operation_id = "getValue", tag = "kv",
     params(KeyInPath, GetParameters, ReadConditions),
     responses(
-        (status = 200, description = "The value.",
-            content((ValueBytes = "application/octet-stream"), (ValueBytes = "*/*"),
-                (RecordBody = "application/json")),
-            headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
-                ("A3-Strict" = bool, description = "False if the quorum relied on a fallback, in which case the result may be stale."),
+        (
+            status = 200,
+            description = "The value.",
+            content(
+                (ValueBytes = "application/octet-stream"),
+                (ValueBytes = "*/*"),
+                (RecordBody = "application/json"),
+            ),
+            headers(
+                ("ETag" = String, description = "The version in quotes."),
+                ("A3-Version" = String, description = "The version."),
+                (
+                    "A3-Strict" = bool,
+                    description = "False if the quorum relied on a fallback, in which case the \
+                        result may be stale."
+                ),
                 ("Last-Modified" = String, description = "The time when the value was written."),
-                ("A3-Expires-At" = String, description = "The expiry time (RFC 3339). Absent if the value does not expire."))),
-        (status = 304, description = "The value has not changed: its version is in If-None-Match, or it was not written since If-Modified-Since.", headers(("ETag" = String, description = "The version in quotes."))),
-        (status = 206, description = "The requested byte range.", content((ValueBytes = "application/octet-stream"), (ValueBytes = "*/*")),
-            headers(("Content-Range" = String, description = "The first and last byte positions and the total length of the value."))),
+                (
+                    "A3-Expires-At" = String,
+                    description = "The expiry time (RFC 3339). Absent if the value does not \
+                        expire."
+                ),
+            ),
+        ),
+        (
+            status = 304,
+            description = "The value has not changed: its version is in If-None-Match, or it was \
+                not written since If-Modified-Since.",
+            headers(("ETag" = String, description = "The version in quotes.")),
+        ),
+        (
+            status = 206,
+            description = "The requested byte range.",
+            content((ValueBytes = "application/octet-stream"), (ValueBytes = "*/*")),
+            headers(
+                (
+                    "Content-Range" = String,
+                    description = "The first and last byte positions and the total length of the \
+                        value."
+                ),
+            ),
+        ),
     ),
 )]
 pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, Problem> {
@@ -337,13 +393,32 @@ async fn include_current_value(
     head, path = "/kv/{*key}", operation_id = "headValue", tag = "kv",
     params(KeyInPath, GetParameters, ReadConditions),
     responses(
-        (status = 200, description = "The key has a value.",
-            headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
-                ("A3-Strict" = bool, description = "False if the quorum relied on a fallback, in which case the result may be stale."),
+        (
+            status = 200,
+            description = "The key has a value.",
+            headers(
+                ("ETag" = String, description = "The version in quotes."),
+                ("A3-Version" = String, description = "The version."),
+                (
+                    "A3-Strict" = bool,
+                    description = "False if the quorum relied on a fallback, in which case the \
+                        result may be stale."
+                ),
                 ("Content-Length" = u64, description = "The length of the value in bytes."),
                 ("Last-Modified" = String, description = "The time when the value was written."),
-                ("A3-Expires-At" = String, description = "The expiry time (RFC 3339). Absent if the value does not expire."))),
-        (status = 304, description = "The value has not changed: its version is in If-None-Match, or it was not written since If-Modified-Since.", headers(("ETag" = String, description = "The version in quotes."))),
+                (
+                    "A3-Expires-At" = String,
+                    description = "The expiry time (RFC 3339). Absent if the value does not \
+                        expire."
+                ),
+            ),
+        ),
+        (
+            status = 304,
+            description = "The value has not changed: its version is in If-None-Match, or it was \
+                not written since If-Modified-Since.",
+            headers(("ETag" = String, description = "The version in quotes.")),
+        ),
     ),
 )]
 pub(super) async fn head(state: Api, request: Request) -> Result<Response, Problem> {
@@ -370,14 +445,40 @@ pub(super) async fn head(state: Api, request: Request) -> Result<Response, Probl
 #[utoipa::path(
     put, path = "/kv/{*key}", operation_id = "putValue", tag = "kv",
     params(KeyInPath, PutParameters, WriteConditions),
-    request_body(content = ValueBytes, description = "The value, with any content type. Without a body, the value is empty.", content_type = "application/octet-stream"),
+    request_body(
+        content = ValueBytes,
+        description = "The value, with any content type. Without a body, the value is empty.",
+        content_type = "application/octet-stream",
+    ),
     responses(
-        (status = 200, description = "The existing value was replaced.", body = ReceiptBody,
-            headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
-                ("A3-Expires-At" = String, description = "The expiry time (RFC 3339). Absent if the value does not expire."))),
-        (status = 201, description = "The key was created.", body = ReceiptBody,
-            headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
-                ("A3-Expires-At" = String, description = "The expiry time (RFC 3339). Absent if the value does not expire."))),
+        (
+            status = 200,
+            description = "The existing value was replaced.",
+            body = ReceiptBody,
+            headers(
+                ("ETag" = String, description = "The version in quotes."),
+                ("A3-Version" = String, description = "The version."),
+                (
+                    "A3-Expires-At" = String,
+                    description = "The expiry time (RFC 3339). Absent if the value does not \
+                        expire."
+                ),
+            ),
+        ),
+        (
+            status = 201,
+            description = "The key was created.",
+            body = ReceiptBody,
+            headers(
+                ("ETag" = String, description = "The version in quotes."),
+                ("A3-Version" = String, description = "The version."),
+                (
+                    "A3-Expires-At" = String,
+                    description = "The expiry time (RFC 3339). Absent if the value does not \
+                        expire."
+                ),
+            ),
+        ),
     ),
 )]
 pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, Problem> {
@@ -419,8 +520,15 @@ fn put_edit(bytes: Bytes, content_type: Option<ContentType>, ttl: Option<PutTtl>
     delete, path = "/kv/{*key}", operation_id = "deleteValue", tag = "kv",
     params(KeyInPath, DeleteParameters, WriteConditions),
     responses(
-        (status = 200, description = "The key was deleted or did not exist.", body = ReceiptBody,
-            headers(("ETag" = String, description = "The version of the tombstone in quotes."), ("A3-Version" = String, description = "The version of the tombstone."))),
+        (
+            status = 200,
+            description = "The key was deleted or did not exist.",
+            body = ReceiptBody,
+            headers(
+                ("ETag" = String, description = "The version of the tombstone in quotes."),
+                ("A3-Version" = String, description = "The version of the tombstone."),
+            ),
+        ),
     ),
 )]
 pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response, Problem> {

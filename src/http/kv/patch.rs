@@ -26,10 +26,19 @@ use crate::rest::records::{MERGE_PATCH, ReceiptBody};
 parameters! {
     #[expect(dead_code, reason = "the middleware reads `trace`")]
     PatchParameters {
-        add: i64 = INTEGER, "The amount to add to the counter, which is a signed 64-bit integer stored as decimal text. A missing key is treated as 0.";
-        min: i64 = INTEGER, "The lower bound for `add`. If the result would fall below it, the request returns 409 and nothing is written.";
-        max: i64 = INTEGER, "The upper bound for `add`. If the result would exceed it, the request returns 409 and nothing is written.";
-        ttl: Option<Ttl> = NEW_TTL, "On its own, sets a new time to live starting now, in the same format as for PUT; `none` removes the expiration time. When combined with `add` or a merge patch, it applies only if the request creates the key.";
+        add: i64 = INTEGER,
+            "The amount to add to the counter, which is a signed 64-bit integer stored as decimal \
+             text. A missing key is treated as 0.";
+        min: i64 = INTEGER,
+            "The lower bound for `add`. If the result would fall below it, the request returns 409 \
+             and nothing is written.";
+        max: i64 = INTEGER,
+            "The upper bound for `add`. If the result would exceed it, the request returns 409 and \
+             nothing is written.";
+        ttl: Option<Ttl> = NEW_TTL,
+            "On its own, sets a new time to live starting now, in the same format as for PUT; \
+             `none` removes the expiration time. When combined with `add` or a merge patch, it \
+             applies only if the request creates the key.";
         consistency: Level = REGISTER_LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
         trace: bool = FLAG, TRACE_HELP;
@@ -53,14 +62,41 @@ parameters! {
 #[utoipa::path(
     patch, path = "/kv/{*key}", operation_id = "touchValue", tag = "kv",
     params(KeyInPath, PatchParameters, WriteConditions),
-    request_body(content = serde_json::Value, description = "The merge patch, usually an object. Any other JSON replaces the value. Omit the body and this content type when you use `add` or change only the TTL.", content_type = "application/merge-patch+json", example = json!({})),
+    request_body(
+        content = serde_json::Value,
+        description = "The merge patch, usually an object. Any other JSON replaces the value. Omit \
+            the body and this content type when you use `add` or change only the TTL.",
+        content_type = "application/merge-patch+json", example = json!({}),
+    ),
     responses(
-        (status = 200, description = "The value or its expiry time was changed.", body = ReceiptBody,
-            headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
-                ("A3-Expires-At" = String, description = "The expiry time (RFC 3339). Absent if the value does not expire."))),
-        (status = 201, description = "The increment or merge created the key.", body = ReceiptBody,
-            headers(("ETag" = String, description = "The version in quotes."), ("A3-Version" = String, description = "The version."),
-                ("A3-Expires-At" = String, description = "The expiry time (RFC 3339). Absent if the value does not expire."))),
+        (
+            status = 200,
+            description = "The value or its expiry time was changed.",
+            body = ReceiptBody,
+            headers(
+                ("ETag" = String, description = "The version in quotes."),
+                ("A3-Version" = String, description = "The version."),
+                (
+                    "A3-Expires-At" = String,
+                    description = "The expiry time (RFC 3339). Absent if the value does not \
+                        expire."
+                ),
+            ),
+        ),
+        (
+            status = 201,
+            description = "The increment or merge created the key.",
+            body = ReceiptBody,
+            headers(
+                ("ETag" = String, description = "The version in quotes."),
+                ("A3-Version" = String, description = "The version."),
+                (
+                    "A3-Expires-At" = String,
+                    description = "The expiry time (RFC 3339). Absent if the value does not \
+                        expire."
+                ),
+            ),
+        ),
     ),
 )]
 pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response, Problem> {

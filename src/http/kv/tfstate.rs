@@ -57,7 +57,8 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 parameters! {
     #[expect(non_snake_case, reason = "Terraform's protocol spells it this way")]
     StateParameters {
-        ID: String = LOCK_ID, "The ID of the lock that the run holds. Without it, the state must not be locked.";
+        ID: String = LOCK_ID,
+            "The ID of the lock that the run holds. Without it, the state must not be locked.";
     }
 }
 
@@ -71,7 +72,17 @@ const LOCK_ID: ParameterKind<String> =
 #[utoipa::path(
     get, path = "/tfstate/{*key}", operation_id = "getState", tag = "tfstate",
     params(KeyInPath),
-    responses((status = 200, description = "The state.", content((Object = "application/json"), (ValueBytes = "application/octet-stream"), (ValueBytes = "*/*")))),
+    responses(
+        (
+            status = 200,
+            description = "The state.",
+            content(
+                (Object = "application/json"),
+                (ValueBytes = "application/octet-stream"),
+                (ValueBytes = "*/*"),
+            ),
+        ),
+    ),
 )]
 async fn get_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
     Query::new(parts.uri.query(), &[]).finish()?;
@@ -89,7 +100,11 @@ async fn get_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
 #[utoipa::path(
     post, path = "/tfstate/{*key}", operation_id = "storeState", tag = "tfstate",
     params(KeyInPath, StateParameters),
-    request_body(content = Object, description = "The state, which is a JSON object even when encrypted.", content_type = "application/json"),
+    request_body(
+        content = Object,
+        description = "The state, which is a JSON object even when encrypted.",
+        content_type = "application/json",
+    ),
     responses((status = 200, description = "The state was stored.", body = ReceiptBody)),
 )]
 async fn store_state(State(api): Api, request: Request) -> Result<Response, Problem> {
@@ -122,7 +137,9 @@ fn check_state(body: &[u8]) -> Result<(), Problem> {
 #[utoipa::path(
     delete, path = "/tfstate/{*key}", operation_id = "deleteState", tag = "tfstate",
     params(KeyInPath, StateParameters),
-    responses((status = 200, description = "The state was deleted or did not exist.", body = ReceiptBody)),
+    responses(
+        (status = 200, description = "The state was deleted or did not exist.", body = ReceiptBody),
+    ),
 )]
 async fn delete_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
     TerraformState::of(&api, &parts)?.write(NewContent::Tombstone, "deleted").await
@@ -130,8 +147,8 @@ async fn delete_state(State(api): Api, parts: Parts) -> Result<Response, Problem
 
 /// Handles `LOCK` and `UNLOCK`, both of which the holder may safely retry.
 ///
-/// Terraform's `force-unlock` sends no body, regardless of the ID that the user typed. In that case,
-/// we remove the first lock that we see, but never one that was acquired after it.
+/// Terraform's `force-unlock` sends no body, regardless of the ID that the user typed. In that
+/// case, we remove the first lock that we see, but never one that was acquired after it.
 pub(in crate::http) async fn lock(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let state = TerraformState::of(&api, &parts)?;

@@ -62,8 +62,12 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 parameters! {
     WatchParameters {
         prefix: Bytes = PREFIX, "Watches only keys with this percent-encoded prefix.";
-        cursor: Cursor = CURSOR, "The `id` of the last event that you received, from any node. The header `Last-Event-ID` overrides it.";
-        timeout: Duration = TIMEOUT, "How long to wait for the watch to start, from 50ms to 60s. The default is the node's REQUEST_TIMEOUT.";
+        cursor: Cursor = CURSOR,
+            "The `id` of the last event that you received, from any node. The header \
+             `Last-Event-ID` overrides it.";
+        timeout: Duration = TIMEOUT,
+            "How long to wait for the watch to start, from 50ms to 60s. The default is the node's \
+             REQUEST_TIMEOUT.";
     }
 }
 
@@ -101,9 +105,18 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
     get, path = "/watch", operation_id = "watchKeys", tag = "kv",
     params(
         WatchParameters,
-        ("Last-Event-ID" = inline(String), Header, description = "Like `cursor`. Browsers send this header when they reconnect."),
+        (
+            "Last-Event-ID" = inline(String), Header,
+            description = "Like `cursor`. Browsers send this header when they reconnect."
+        ),
     ),
-    responses((status = 200, description = "The changes, as they happen.", content((KeyChangeBody = "text/event-stream")))),
+    responses(
+        (
+            status = 200,
+            description = "The changes, as they happen.",
+            content((KeyChangeBody = "text/event-stream")),
+        ),
+    ),
 )]
 async fn watch(
     State(api): Api,

@@ -1,9 +1,10 @@
-//! Reads request bodies, enforcing a maximum size, a minimum upload rate and a shared memory budget.
+//! Reads request bodies, enforcing a maximum size, a minimum upload rate and a shared memory
+//! budget.
 //!
-//! A body is charged for the bytes that have arrived, regardless of its Content-Length. Small bodies
-//! are free, because the limit on concurrent requests already bounds them. When the budget runs out,
-//! large bodies wait, but one of them may overdraw it. Otherwise, they could all be half read and
-//! deadlock.
+//! A body is charged for the bytes that have arrived, regardless of its Content-Length. Small
+//! bodies are free, because the limit on concurrent requests already bounds them. When the budget
+//! runs out, large bodies wait, but one of them may overdraw it. Otherwise, they could all be half
+//! read and deadlock.
 
 use std::error::Error;
 use std::iter::successors;
@@ -193,8 +194,8 @@ impl BodyBudget {
                 return Err(too_large(max));
             }
 
-            // Reserve memory ahead, so that tiny chunks do not each need a share. Time spent waiting
-            // for it does not count against the client.
+            // Reserve memory ahead, so that tiny chunks do not each need a share. Time spent
+            // waiting for it does not count against the client.
             if length > allowed_bytes {
                 let extra_bytes = length + SMALL_VALUE_BYTES_MAX - allowed_bytes;
                 let started_at = Instant::now();
@@ -269,7 +270,8 @@ fn value_too_large(max: usize, setting: &str) -> Problem {
     Problem::new(Code::ValueTooLarge, format!("a value can be at most {max} bytes long {setting}"))
 }
 
-/// Rejects any Content-Encoding other than `identity`. The header may be a list, and may be repeated.
+/// Rejects any Content-Encoding other than `identity`. The header may be a list, and may be
+/// repeated.
 ///
 /// # Errors
 /// An `unsupported-encoding` problem.
@@ -406,7 +408,8 @@ mod tests {
 
     const MIB: usize = 1024 * 1024;
 
-    /// Returns a body of `count` chunks, each of which is `bytes` long and takes `seconds` to arrive.
+    /// Returns a body of `count` chunks, each of which is `bytes` long and takes `seconds` to
+    /// arrive.
     fn slow_body(count: usize, bytes: usize, seconds: u64) -> Body {
         Body::from_stream(stream::iter(0..count).then(move |_| async move {
             tokio::time::sleep(Duration::from_secs(seconds)).await;

@@ -50,15 +50,28 @@ pub(in crate::http) fn idempotency_schema() -> ObjectBuilder {
     pattern("^[!-~]{1,255}$")
 }
 
-const UNMODIFIED_HELP: &str = "Returns 412 if the value has been written since this HTTP date. Dates have one-second resolution, so ETags are more precise. Ignored if If-Match is present or the date is invalid.";
+const UNMODIFIED_HELP: &str = "Returns 412 if the value has been written since this HTTP date. \
+    Dates have one-second resolution, so ETags are more precise. Ignored if If-Match is present or \
+    the date is invalid.";
 
 headers! {
     WriteConditions<'_> {
-        "If-Match": tags_schema(), "Applies the write only if the current value matches one of these ETags, and returns 412 otherwise. `*` matches any value. Weak ETags (`W/`) are treated as strong.";
-        "If-None-Match": tags_schema(), "Applies the write only if the current value matches none of these ETags, and returns 412 otherwise. Use `*` to create a key only if it does not exist. A PATCH that sets only `ttl` always fails with `*`.";
+        "If-Match": tags_schema(),
+            "Applies the write only if the current value matches one of these ETags, and returns \
+             412 otherwise. `*` matches any value. Weak ETags (`W/`) are treated as strong.";
+        "If-None-Match": tags_schema(),
+            "Applies the write only if the current value matches none of these ETags, and returns \
+             412 otherwise. Use `*` to create a key only if it does not exist. A PATCH that sets \
+             only `ttl` always fails with `*`.";
         "If-Unmodified-Since": text(), UNMODIFIED_HELP;
-        "Idempotency-Key": idempotency_schema(), "A unique ID that makes this request safe to retry on any node. The write is applied only once, and retries return the original result, which is kept for ten minutes. Reusing the ID for a different request returns 422.";
-        "Prefer": text(), "With `return=representation`, a 412 response contains the current value instead of problem details and includes the `Preference-Applied` header. A 412 that is replayed for an Idempotency-Key always contains problem details.";
+        "Idempotency-Key": idempotency_schema(),
+            "A unique ID that makes this request safe to retry on any node. The write is applied \
+             only once, and retries return the original result, which is kept for ten minutes. \
+             Reusing the ID for a different request returns 422.";
+        "Prefer": text(),
+            "With `return=representation`, a 412 response contains the current value instead of \
+             problem details and includes the `Preference-Applied` header. A 412 that is replayed \
+             for an Idempotency-Key always contains problem details.";
     }
 }
 
@@ -168,8 +181,8 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<&[u8]>, Problem> {
     Ok(Some(key))
 }
 
-/// Encodes a list of tags for the fingerprint. The encoding is unambiguous, because versions contain
-/// neither spaces nor asterisks.
+/// Encodes a list of tags for the fingerprint. The encoding is unambiguous, because versions
+/// contain neither spaces nor asterisks.
 fn tags_text(tags: Option<&EntityTags>) -> String {
     match tags {
         None => "-".to_owned(),
@@ -202,11 +215,17 @@ pub(in crate::http) struct ReadConditions {
 
 headers! {
     ReadConditions {
-        "If-Match": tags_schema(), "Returns 412 unless the value matches one of these ETags. `*` matches any value. Weak ETags (`W/`) are treated as strong.";
+        "If-Match": tags_schema(),
+            "Returns 412 unless the value matches one of these ETags. `*` matches any value. Weak \
+             ETags (`W/`) are treated as strong.";
         "If-None-Match": tags_schema(), "Returns 304 if the value matches one of these ETags.";
-        "Range": text(), "One range of bytes: `bytes=0-99`, `bytes=100-` or `bytes=-100`. The response is 206 with that part of the value. Ignored by HEAD.";
+        "Range": text(),
+            "One range of bytes: `bytes=0-99`, `bytes=100-` or `bytes=-100`. The response is 206 \
+             with that part of the value. Ignored by HEAD.";
         "If-Range": text(), "Range is ignored unless the value matches this ETag.";
-        "If-Modified-Since": text(), "Returns 304 if the value has not been written since this HTTP date. Ignored if If-None-Match is present or the date is invalid.";
+        "If-Modified-Since": text(),
+            "Returns 304 if the value has not been written since this HTTP date. Ignored if \
+             If-None-Match is present or the date is invalid.";
         "If-Unmodified-Since": text(), UNMODIFIED_HELP;
     }
 }

@@ -34,7 +34,8 @@ impl JsonFields {
     pub(in crate::http) fn of_body(body: &[u8]) -> Result<Self, Problem> {
         if has_too_many_values(body) {
             let detail = format!(
-                "the body has more than {VALUES_MAX} JSON values; a batch is limited to 1000 operations"
+                "the body has more than {VALUES_MAX} JSON values; a batch is limited to 1000 \
+                 operations"
             );
             return Err(Problem::new(Code::BadBody, detail));
         }
@@ -49,8 +50,8 @@ impl JsonFields {
         self.fields.contains_key(name)
     }
 
-    /// Removes a field and converts it with `parse`. The field is required unless it has a `default`.
-    /// `expected` describes a valid value for the error message.
+    /// Removes a field and converts it with `parse`. The field is required unless it has a
+    /// `default`. `expected` describes a valid value for the error message.
     pub(in crate::http) fn take<T>(
         &mut self,
         name: &'static str,

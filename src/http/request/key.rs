@@ -19,8 +19,8 @@ pub(in crate::http) fn raw_key(path: &str) -> Option<&str> {
     path.strip_prefix("/kv/").or_else(|| path.strip_prefix("/tfstate/"))
 }
 
-/// A key as a query parameter. It is validated later by [`key`], because invalid keys have their own
-/// problem codes.
+/// A key as a query parameter. It is validated later by [`key`], because invalid keys have their
+/// own problem codes.
 pub(in crate::http) const KEY: ParameterKind<Bytes> = ParameterKind::new(
     "a key",
     |bytes| Some(Bytes::copy_from_slice(bytes)),
@@ -33,7 +33,12 @@ pub(in crate::http) struct KeyInPath;
 
 impl IntoParams for KeyInPath {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-        let help = "The key: 1 to 1024 arbitrary bytes, percent-encoded.\n\nEverything after `/kv/` is part of the key, so a slash can be sent as either `/` or `%2F`. The node decodes the key once and does not normalize it. However, many HTTP clients remove `.` and `..` path segments, even when the dots are encoded as `%2E`. To prevent this, encode the adjacent slashes as `%2F`. If the entire key is `.` or `..`, use `POST /batch`.";
+        let help = "The key: 1 to 1024 arbitrary bytes, percent-encoded.\n\nEverything after \
+            `/kv/` is part of the key, so a slash can be sent as either `/` or `%2F`. The node \
+            decodes the key once and does not normalize it. However, many HTTP clients remove `.` \
+            and `..` path segments, even when the dots are encoded as `%2E`. To prevent this, \
+            encode the adjacent slashes as `%2F`. If the entire key is `.` or `..`, use `POST \
+            /batch`.";
         vec![describe(ParameterIn::Path, "key", true, (KEY.schema)(), help)]
     }
 }
@@ -55,7 +60,8 @@ pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
     if raw.is_empty() {
         return Err(Problem::new(
             Code::BadKey,
-            "the key is empty; if it was . or .., the client removed it from the URL: use POST /batch",
+            "the key is empty; if it was . or .., the client removed it from the URL: use POST \
+             /batch",
         ));
     }
 

@@ -1,5 +1,5 @@
-//! The types that a parameter can have. Each [`ParameterKind`] pairs a parser with an OpenAPI schema,
-//! and the two must accept the same input.
+//! The types that a parameter can have. Each [`ParameterKind`] pairs a parser with an OpenAPI
+//! schema, and the two must accept the same input.
 
 use std::time::Duration;
 
@@ -74,7 +74,8 @@ pub(in crate::http) const LEVEL: ParameterKind<Level> = ParameterKind::new(
 
 /// The consistency levels that are valid for a write that goes through the key's register.
 pub(in crate::http) const REGISTER_LEVEL: ParameterKind<Level> = ParameterKind::new(
-    "quorum or linearizable; a conditional write, a write with an Idempotency-Key or ttl=keep, and a PATCH are always linearizable",
+    "quorum or linearizable; a conditional write, a write with an Idempotency-Key or ttl=keep, and \
+     a PATCH are always linearizable",
     |text| (LEVEL.parse)(text).filter(|level| level.suits_register()),
     || words(["quorum", "linearizable"]),
 );

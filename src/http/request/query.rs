@@ -22,8 +22,8 @@ macro_rules! parameters {
         struct $Parameters { $($name: Option<$type>,)* }
 
         impl $Parameters {
-            /// Returns the valid parameters, and a query that holds the errors for the invalid ones.
-            /// The caller may add more errors, and must then call `finish`.
+            /// Returns the valid parameters, and a query that holds the errors for the invalid
+            /// ones. The caller may add more errors, and must then call `finish`.
             fn read(query: Option<&str>) -> (Self, $crate::http::request::query::Query<'_>) {
                 let known = [$(stringify!($name)),*];
                 let mut query = $crate::http::request::query::Query::new(query, &known);

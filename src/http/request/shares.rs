@@ -204,8 +204,8 @@ impl SharedLimit {
             queue_guard
         };
 
-        // A slow bulk transfer may keep usage above the limit for minutes. In that case, an ordinary
-        // request may skip the queue as soon as it fits into the headroom.
+        // A slow bulk transfer may keep usage above the limit for minutes. In that case, an
+        // ordinary request may skip the queue as soon as it fits into the headroom.
         let is_behind_bulk =
             self.excess.load(Ordering::SeqCst) > 0 && !(client.is_bulk || self.is_bulk(amount));
         let wait_for_headroom = async {

@@ -62,9 +62,9 @@ impl ResponseBudget {
         true
     }
 
-    /// Reserves memory for sending `found`, the result of a read. If none is available, it drops the
-    /// result, waits, and reads again, because holding on to the values would use the very memory
-    /// that is scarce.
+    /// Reserves memory for sending `found`, the result of a read. If none is available, it drops
+    /// the result, waits, and reads again, because holding on to the values would use the very
+    /// memory that is scarce.
     pub(in crate::http) async fn reserve_or_reread<T, F: Future<Output = Result<T, Problem>>>(
         &self,
         client: &Requester,

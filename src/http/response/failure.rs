@@ -75,7 +75,8 @@ fn needs_third_copy(failure: &Failure) -> bool {
         && sets.any(|set| set.len() == 2 && set.iter().any(has_failed))
 }
 
-/// Returns the problem for a failed condition. `version` is the current one, if the key has a value.
+/// Returns the problem for a failed condition. `version` is the current one, if the key has a
+/// value.
 pub(in crate::http) fn condition_failed(version: Option<&Version>) -> Problem {
     let detail = match version {
         Some(version) => format!("the condition is false: the current version is {version}"),
@@ -254,8 +255,8 @@ mod tests {
         }
     }
 
-    /// Returns the detail for a failure with these write sets. `reasons` contains the replies of n1,
-    /// n2 and so on, where an empty string stands for an acknowledgement.
+    /// Returns the detail for a failure with these write sets. `reasons` contains the replies of
+    /// n1, n2 and so on, where an empty string stands for an acknowledgement.
     fn detail(kind: FailureKind, level: Level, sets: &[&[u16]], reasons: &[&str]) -> String {
         let write_sets = sets.iter().map(|set| set.iter().copied().map(NodeNum).collect());
         let placement = Placement { write_sets: write_sets.collect(), ..Placement::default() };
@@ -319,7 +320,8 @@ mod tests {
         // While a slot moves, the total would hide that one write set lacks replicas.
         assert_eq!(
             detail(Unavailable, Level::Quorum, &[&[1, 2], &[2, 3]], &["", "", "unreachable"]),
-            "1 of 2 new replicas can be reached, quorum needs 2 (a topology change is moving the key)"
+            "1 of 2 new replicas can be reached, quorum needs 2 (a topology change is moving the \
+             key)"
         );
     }
 

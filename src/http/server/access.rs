@@ -161,8 +161,8 @@ impl AccessCheck {
         Some(token)
     }
 
-    /// Authorizes a request. If the token's signature is valid, `holder` is set even when the request
-    /// is rejected, so that the audit log can identify the client.
+    /// Authorizes a request. If the token's signature is valid, `holder` is set even when the
+    /// request is rejected, so that the audit log can identify the client.
     pub(super) fn check(
         &self,
         request: &mut Request<Body>,
@@ -245,7 +245,8 @@ impl AccessCheck {
         response.map(|body| Body::new(body.map_frame(count)))
     }
 
-    /// Makes a long poll or a stream fail if the client's token expires or is revoked in the meantime.
+    /// Makes a long poll or a stream fail if the client's token expires or is revoked in the
+    /// meantime.
     pub(super) fn enforce_validity(&self, holder: TokenHolder, response: Response) -> Response {
         let is_long_poll = response.extensions().get::<LongPolled>().is_some();
         if is_long_poll && let Err(reason) = self.node.access().check(&holder.0) {

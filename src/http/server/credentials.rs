@@ -34,11 +34,13 @@ pub(in crate::http) fn token_of<B>(request: &Request<B>) -> Result<Option<Cow<'_
     let token = if is_basic { password(text.trim()) } else { None };
     match token {
         Some(_) if is_from_other_site(request) => Err(unauthorized(
-            "Basic authentication is not allowed in a cross-site request (see Origin, Referer or Sec-Fetch-Site); use Bearer",
+            "Basic authentication is not allowed in a cross-site request (see Origin, Referer or \
+             Sec-Fetch-Site); use Bearer",
         )),
         Some(token) => Ok(Some(token.into())),
         None => Err(unauthorized(
-            "the Authorization header must be `Bearer` and an access token, or `Basic` with the token as the password",
+            "the Authorization header must be `Bearer` and an access token, or `Basic` with the \
+             token as the password",
         )),
     }
 }

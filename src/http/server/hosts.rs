@@ -24,8 +24,8 @@ impl ConnectionAddresses {
     }
 }
 
-/// Returns the host and port that a request was sent to. An absolute URI, which HTTP/2 normally uses,
-/// takes precedence over the `Host` header (RFC 9112, section 3.2.2).
+/// Returns the host and port that a request was sent to. An absolute URI, which HTTP/2 normally
+/// uses, takes precedence over the `Host` header (RFC 9112, section 3.2.2).
 pub(super) fn authority_of<B>(request: &Request<B>) -> Option<&str> {
     let host = || request.headers().get(HOST).map(HeaderValue::to_str).and_then(Result::ok);
     request.uri().authority().map(|authority| authority.as_str()).or_else(host)

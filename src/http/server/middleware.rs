@@ -3,7 +3,8 @@
 //! A single layer does all of the following, so that a request pays for one boxed future instead of
 //! ten:
 //! - It assigns a request ID, limits the size of the URI and headers, and sheds load.
-//! - It checks the host name ([`super::hosts`]), the origin ([`super::sites`]) and the access token.
+//! - It checks the host name ([`super::hosts`]), the origin ([`super::sites`]) and the access
+//!   token.
 //! - It records metrics, renders problems, and turns a panic in a handler into a 500.
 
 use std::panic::AssertUnwindSafe;
@@ -109,7 +110,8 @@ impl Middleware {
         Self { traces: Some(Arc::clone(traces)), ..self }
     }
 
-    /// Waits until the client may start another request. Probes have no `client` and need no permit.
+    /// Waits until the client may start another request. Probes have no `client` and need no
+    /// permit.
     async fn acquire_permit(
         &self,
         client: Option<Requester>,
@@ -169,8 +171,8 @@ fn check_head_size(request: &Request) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Whether the path is exempt from load shedding. Health checks must not depend on load, and metrics
-/// matter most when a node is overloaded.
+/// Whether the path is exempt from load shedding. Health checks must not depend on load, and
+/// metrics matter most when a node is overloaded.
 fn is_probe(path: &str) -> bool {
     is_health_check(path) || path == "/metrics"
 }

@@ -13,7 +13,8 @@ const OVERFLOW_LABEL: &str = "(other)";
 
 metrics::table! {
     REQUESTS: Counter = "a3_token_requests_total",
-        "Authenticated requests, by token name. The first 64 names get their own series, and the rest are grouped under `(other)`.",
+        "Authenticated requests, by token name. The first 64 names get their own series, and the \
+         rest are grouped under `(other)`.",
         token: &[OVERFLOW_LABEL];
     BYTES: Counter = "a3_token_bytes_total",
         "Size of request and response bodies in bytes, by token name.",
@@ -28,7 +29,8 @@ pub(super) struct TokenCounters {
 
 impl TokenCounters {
     fn new(name: &str) -> Arc<Self> {
-        // The exporter treats a backslash as an escape, so two names could produce duplicate series.
+        // The exporter treats a backslash as an escape, so two names could produce duplicate
+        // series.
         let label = name.replace(|c: char| c == '\\' || c.is_control(), "_");
         let token = ("token", label.as_str());
 

@@ -1,8 +1,8 @@
 //! `POST /batch`: several reads and writes in one request. A batch is not a transaction: see
 //! [`a3_node::kv::batch`].
 //!
-//! An invalid operation fails on its own without affecting the others. The whole request is rejected
-//! only if its body is not a batch at all.
+//! An invalid operation fails on its own without affecting the others. The whole request is
+//! rejected only if its body is not a batch at all.
 
 mod operation;
 mod results;
@@ -54,8 +54,13 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 
 parameters! {
     BatchParameters {
-        consistency: Level = LEVEL, "The consistency level for operations that do not specify their own. The default is `quorum`.";
-        timeout: Duration = TIMEOUT, "The timeout for the whole batch, from 50ms to 60s. The default is ten times the node's REQUEST_TIMEOUT. An operation that has not started by then fails with 504 and the outcome `not_applied`.";
+        consistency: Level = LEVEL,
+            "The consistency level for operations that do not specify their own. The default is \
+             `quorum`.";
+        timeout: Duration = TIMEOUT,
+            "The timeout for the whole batch, from 50ms to 60s. The default is ten times the \
+             node's REQUEST_TIMEOUT. An operation that has not started by then fails with 504 and \
+             the outcome `not_applied`.";
     }
 }
 
@@ -74,7 +79,13 @@ parameters! {
     post, path = "/batch", operation_id = "batch", tag = "kv",
     params(BatchParameters),
     request_body(content = BatchRequest, description = "The operations."),
-    responses((status = 200, description = "The result of each operation. Some may have failed.", body = BatchBody)),
+    responses(
+        (
+            status = 200,
+            description = "The result of each operation. Some may have failed.",
+            body = BatchBody,
+        ),
+    ),
 )]
 async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();

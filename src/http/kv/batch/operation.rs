@@ -151,8 +151,8 @@ fn update(
     })
 }
 
-/// Parses the fields that all writes have in common. If every field is valid, it calls `edit`, which
-/// returns the edit and whether the operation specifies a TTL.
+/// Parses the fields that all writes have in common. If every field is valid, it calls `edit`,
+/// which returns the edit and whether the operation specifies a TTL.
 fn write(
     mut fields: JsonFields,
     key: Option<Result<Key, Problem>>,
@@ -298,7 +298,8 @@ fn ttl_schema() -> Schema {
 }
 
 fn value_schema() -> Schema {
-    let help = "The value of a put as text. A put requires exactly one of `value` and `value_base64`. For a merge it is the patch, as an object or as text.";
+    let help = "The value of a put as text. A put requires exactly one of `value` and \
+        `value_base64`. For a merge it is the patch, as an object or as text.";
     let kinds = SchemaType::from_iter([Type::String, Type::Object]);
     ObjectBuilder::new().schema_type(kinds).description(Some(help)).into()
 }

@@ -37,8 +37,8 @@ impl Admission {
         Arc::new(Self { limit: SharedLimit::new(connections_max), open: Mutex::default(), gauge })
     }
 
-    /// Returns a permit for a new connection, or `None` if it must be rejected. If the connection is
-    /// evicted later, `close` is canceled.
+    /// Returns a permit for a new connection, or `None` if it must be rejected. If the connection
+    /// is evicted later, `close` is canceled.
     pub(super) fn admit(
         self: &Arc<Self>,
         address: IpAddr,

@@ -47,8 +47,8 @@ use crate::security::{RestTls, TlsStream, begins_with_tls};
 use admission::{Admission, ConnectionPermit};
 use http2::{GuardedRequest, StreamRules};
 
-/// The size of hyper's buffer for the request line and headers. It is larger than our own limits, so
-/// that most oversized requests get a problem document rather than hyper's bare error.
+/// The size of hyper's buffer for the request line and headers. It is larger than our own limits,
+/// so that most oversized requests get a problem document rather than hyper's bare error.
 const HEAD_BUFFER_BYTES: usize = 4 * (HEADERS_BYTES_MAX + URI_BYTES_MAX);
 /// Maximum number of concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
@@ -68,8 +68,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(20);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Minimum time between two warnings about failed accepts.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of connections to accept just before the listener closes. This covers the kernel's
-/// backlog, plus some that arrive in the meantime.
+/// Maximum number of connections to accept just before the listener closes. This covers the
+/// kernel's backlog, plus some that arrive in the meantime.
 const LAST_CONNECTIONS_MAX: usize = 2_048;
 /// How long the last accepted connections may take to send a request before they count as idle.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
@@ -86,7 +86,8 @@ const OVERLOADED_RESPONSE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\n\
 metrics::table! {
     HTTP_CONNECTIONS: Gauge = "a3_http_connections", "Open HTTP connections.";
     HTTP_CUT: Counter = "a3_http_connections_cut_total",
-        "HTTP connections and streams that were closed after a timeout or rejected because a limit was reached.";
+        "HTTP connections and streams that were closed after a timeout or rejected because a limit \
+         was reached.";
     WITHOUT_TLS: Counter = "a3_http_requests_without_tls_total",
         "Remote requests served without TLS because `HTTP_INSECURE` is set.";
 }
@@ -106,9 +107,9 @@ pub trait Handler: Clone + Send + Sync + 'static {
 
 /// Serves requests until `shutdown` resolves, and then shuts down gracefully.
 ///
-/// For [`Options::farewell`], it keeps serving but adds `Connection: close` to every response. It then
-/// stops accepting requests, and gives those in progress [`Options::grace`] to finish. Dropping the
-/// future aborts them immediately.
+/// For [`Options::farewell`], it keeps serving but adds `Connection: close` to every response. It
+/// then stops accepting requests, and gives those in progress [`Options::grace`] to finish.
+/// Dropping the future aborts them immediately.
 pub async fn serve(
     listener: TcpListener,
     handler: impl Handler,
@@ -215,8 +216,8 @@ impl<H: Handler> Server<H> {
     }
 
     /// Accepts the connections in the kernel's backlog and closes the listener. Their clients are
-    /// already connected, and would otherwise see a reset. This bypasses tokio, which can be slow to
-    /// report new connections on a busy node.
+    /// already connected, and would otherwise see a reset. This bypasses tokio, which can be slow
+    /// to report new connections on a busy node.
     fn accept_remaining(self: &Arc<Self>, listener: TcpListener) {
         let Ok(listener) = listener.into_std() else { return };
         for (stream, peer) in (0..LAST_CONNECTIONS_MAX).map_while(|_| listener.accept().ok()) {
@@ -271,7 +272,8 @@ impl<H: Handler> Server<H> {
             )
         });
 
-        // Serve until the connection closes. If we want it closed, let it finish its requests first.
+        // Serve until the connection closes. If we want it closed, let it finish its requests
+        // first.
         let mut connection = pin!(self.http.serve_connection(io, service));
         let result = tokio::select! {
             biased;
@@ -444,7 +446,8 @@ fn builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks
     builder
 }
 
-/// Tracks the tasks of all connections and HTTP/2 streams, so that shutdown can await or abort them.
+/// Tracks the tasks of all connections and HTTP/2 streams, so that shutdown can await or abort
+/// them.
 #[derive(Clone, Debug, Default)]
 struct ConnectionTasks {
     tracker: TaskTracker,

@@ -100,7 +100,8 @@ async fn start_server(options: Options) -> TestServer {
     TestServer { address, stop, started, tasks }
 }
 
-/// Returns timeouts that even a busy machine will not hit. Each test shortens only the one it needs.
+/// Returns timeouts that even a busy machine will not hit. Each test shortens only the one it
+/// needs.
 fn long_timeouts() -> Options {
     Options {
         header_timeout: Duration::from_secs(60),

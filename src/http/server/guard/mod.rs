@@ -3,21 +3,22 @@
 //! We cannot use hyper's header timeout. It keeps running while a connection is idle, so allowing
 //! five seconds for the headers would also limit keep-alive to five seconds. Nor does it run before
 //! the HTTP version is known. Instead, [`GuardedStream`] fails any I/O that has waited too long:
-//! - The header timeout limits the time from connecting to the first request, and the time that each
-//!   *head* (the request line and headers) takes to arrive.
+//! - The header timeout limits the time from connecting to the first request, and the time that
+//!   each *head* (the request line and headers) takes to arrive.
 //! - Between requests, the longer idle timeout applies.
 //! - During a request there is no read deadline, because the body has its own (`request::body`).
-//!   After its first request, an HTTP/2 connection has none at all, because pings detect dead peers.
+//!   After its first request, an HTTP/2 connection has none at all, because pings detect dead
+//!   peers.
 //! - The write timeout limits how long a client may go without reading its response. During that
 //!   time, the connection does not count as idle.
 //!
 //! The stream also keeps a copy of the raw head. A request with both Content-Length and
-//! Transfer-Encoding could be used for request smuggling and must be rejected, but hyper removes the
-//! Content-Length before we can see it. Only the first of several pipelined requests is checked, but
-//! hyper closes the connection after such a request in any case.
+//! Transfer-Encoding could be used for request smuggling and must be rejected, but hyper removes
+//! the Content-Length before we can see it. Only the first of several pipelined requests is
+//! checked, but hyper closes the connection after such a request in any case.
 //!
-//! If a request body may still be unread, the stream drains it before closing. Otherwise, the kernel
-//! would reset the connection, and the client might lose the response.
+//! If a request body may still be unread, the stream drains it before closing. Otherwise, the
+//! kernel would reset the connection, and the client might lose the response.
 
 use std::io;
 use std::pin::Pin;
@@ -232,8 +233,9 @@ impl<S> GuardedStream<S> {
 
         // While a response waits for its client, only the write timeout applies.
         if self.traffic.is_busy() || self.write_timer.is_some() {
-            // Keep the timer armed, because hyper may not read again after the response, and nothing
-            // else would notice an idle connection. It then closes within twice the idle timeout.
+            // Keep the timer armed, because hyper may not read again after the response, and
+            // nothing else would notice an idle connection. It then closes within twice the idle
+            // timeout.
             while self.read_timer.as_mut().poll(cx).is_ready() {
                 self.read_timer.as_mut().reset(Instant::now() + self.deadlines.idle);
             }
@@ -366,9 +368,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.stream).poll_flush(cx);
 
-        // A flush counts as progress only if it had to wait, which only happens with TLS. hyper also
-        // flushes whenever the idle timer wakes it, and counting that would postpone the timeout
-        // forever.
+        // A flush counts as progress only if it had to wait, which only happens with TLS. hyper
+        // also flushes whenever the idle timer wakes it, and counting that would postpone the
+        // timeout forever.
         let has_waited = std::mem::replace(&mut this.is_flushing, result.is_pending());
         if has_waited || this.is_flushing { this.poll_progress(cx, result) } else { result }
     }
