@@ -40,7 +40,7 @@ impl PageReader {
             .reserve_or_reread(&self.client, page, read, |page| self.page_bytes(page), deadline)
             .await?;
 
-        // Now that there is memory for them, fetch the values that the listing left out.
+        // Now that there is memory for it, fetch the huge value that the page may end with.
         if self.request.values {
             let deadline =
                 deadline.max(Instant::now() + self.timeout + transfer_time(memory.bytes));

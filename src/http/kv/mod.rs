@@ -1,8 +1,6 @@
-//! `/kv/{key}`: PUT, GET, HEAD, PATCH, DELETE.
+//! `/kv/{key}`: reads, writes and deletes a single key.
 //!
-//! A write goes through the key's Paxos register ([`Write::Conditional`]) if it has a condition or
-//! an `Idempotency-Key`, or if it depends on the current value. All other writes go directly to the
-//! replicas ([`Write::Plain`]).
+//! The handlers in this file parse the request, and then pass it on to `read.rs` or `write.rs`.
 
 pub(super) mod admission;
 pub(super) mod batch;
@@ -11,54 +9,44 @@ pub(super) mod list_documents;
 mod list_pages;
 pub(super) mod list_stream;
 mod patch;
+mod read;
 mod recording;
 pub(super) mod route;
 pub(super) mod tfstate;
 pub(super) mod watch;
 pub(super) mod webdav;
+mod write;
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::kv::request::{
-    ConditionalPut, Edit, Failure, Get, NewContent, Put, ReadPurpose, ReadResult, Receipt, Write,
-};
-use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{ContentType, Key, Level, PrefixRules, Record, Ttl, Update};
-use axum::body::HttpBody as _;
+use a3_node::kv::request::{Edit, NewContent};
+use a3_types::{ContentType, Level, Update};
 use axum::extract::{Request, State};
-use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE, RANGE};
+use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE};
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use axum::routing;
 use bytes::Bytes;
-use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::problem::{Code, Problem};
 use super::request::body::check_unencoded;
-use super::request::conditions::{ReadConditions, WriteConditions, prefers_representation};
-use super::request::deadline::attempt_deadline;
+use super::request::conditions::{ReadConditions, WriteConditions};
 use super::request::digest::check_digests;
 use super::request::key::{KeyInPath, key_of_path};
 use super::request::parameter::{
     FLAG, LEVEL, PUT_TTL, ParameterKind, PutTtl, REGISTER_LEVEL, TIMEOUT, VALUE_TYPE, words,
 };
 use super::request::query::parameters;
-use super::response::budget::{ResponseMemory, document_bytes};
+use super::request::shares::Requester;
 use super::response::documents::ValueBytes;
-use super::response::failure::{FailedOperation, problem_of};
-use super::server::access::LongPolled;
 use super::traces::TRACE_HELP;
-use super::{Api, ApiState, response};
-use crate::http::request::shares::Requester;
+use super::{Api, ApiState};
 use crate::rest::records::{ReceiptBody, RecordBody};
-use admission::LARGE_PERMIT_TIMEOUT;
-use recording::RecordedOperation;
-use watch::WatchPermit;
+use read::read_value;
+use write::WriteRequest;
 
 /// Maximum number of concurrent long polls. Any more are rejected with 503.
 pub(super) const LONG_POLLS_MAX: usize = 512;
@@ -204,186 +192,6 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
     query.finish()?;
 
     read_value(&api, &parts, params).await
-}
-
-async fn read_value(
-    api: &ApiState,
-    parts: &Parts,
-    params: GetParameters,
-) -> Result<Response, Problem> {
-    let key = key_of_path(parts.uri.path())?;
-    let mut conditions = ReadConditions::of(&parts.headers)?;
-    conditions.translate_dates(|second| api.node.timestamp_at(second));
-    let client = Requester::of(&parts.extensions);
-    let level = params.consistency.unwrap_or_default();
-    let form = ReadForm::of(parts, &params);
-
-    // Read the key, either right away or once it has changed.
-    let wait = params.wait.unwrap_or_default();
-    let deadline = Instant::now() + wait + params.timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
-    let get = || Get { key: key.clone(), level, deadline, purpose: form.purpose() };
-    let read = || read_with_permit(api, &client, get(), params.timeout);
-    let found = match params.wait {
-        None => read().await?,
-        Some(wait) => long_poll(api, &client, get(), &conditions, wait, params.timeout).await?,
-    };
-
-    // Reserve memory for the response before building it. If that means waiting, the key is read
-    // again afterward.
-    let response_bytes = |found: &ReadResult| form.response_bytes(found);
-    let (found, mut memory) =
-        api.responses.reserve_or_reread(&client, found, read, response_bytes, deadline).await?;
-    let record_view = form == ReadForm::Record;
-    let mut response =
-        response::for_read(&key, &found, &conditions, record_view, api.node.present_ms());
-
-    // A range only needs memory for the part that is sent.
-    if form == ReadForm::Range
-        && response.status() == StatusCode::OK
-        && let Some(record) = &found.record
-    {
-        response = response::apply_range(response, record, &parts.headers);
-        memory = api.responses.force_reserve(&client, response.body().size_hint().lower() as usize);
-    }
-
-    response = memory.attach_to(response).await;
-    if params.wait.is_some() {
-        response.extensions_mut().insert(LongPolled);
-    }
-    Ok(response)
-}
-
-/// What a GET or HEAD request wants in its response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ReadForm {
-    Value,
-    /// The part of the value that the `Range` header selects.
-    Range,
-    HeadersOnly,
-    /// A JSON document that also describes each replica's copy (`view=record`).
-    Record,
-}
-
-impl ReadForm {
-    fn of(parts: &Parts, params: &GetParameters) -> Self {
-        if params.view.is_some() {
-            Self::Record
-        } else if parts.method == Method::HEAD {
-            Self::HeadersOnly
-        } else if parts.headers.contains_key(RANGE) {
-            Self::Range
-        } else {
-            Self::Value
-        }
-    }
-
-    fn purpose(self) -> ReadPurpose {
-        match self {
-            Self::Value => ReadPurpose::Value,
-            Self::Range | Self::HeadersOnly => ReadPurpose::Part,
-            Self::Record => ReadPurpose::Copies,
-        }
-    }
-
-    /// Estimates how much memory the response will need.
-    fn response_bytes(self, found: &ReadResult) -> usize {
-        match self {
-            Self::Value | Self::Range => found.value().len(),
-            Self::HeadersOnly => 0,
-            Self::Record => document_bytes(found.value()),
-        }
-    }
-}
-
-/// Waits up to `wait` for the key to differ from what the client already has, and returns the last
-/// read. Each read is limited by `timeout` rather than by `get.deadline`.
-async fn long_poll(
-    api: &ApiState,
-    client: &Requester,
-    get: Get,
-    conditions: &ReadConditions,
-    wait: Duration,
-    timeout: Option<Duration>,
-) -> Result<ReadResult, Problem> {
-    let Some(share) = api.long_polls.try_take(client, 1) else {
-        return Err(Problem::new(Code::Overloaded, "too many long polls are open"));
-    };
-    let _permit = WatchPermit::new("long_poll", share);
-
-    let now = Instant::now();
-    let timeout = timeout.unwrap_or(api.admission.default_timeout(Some(&get.key)));
-    let get = Get { deadline: now + timeout, ..get };
-    let is_change = |found: &ReadResult| conditions.is_change(found);
-
-    let recording = RecordedOperation::read(api, &get);
-    // Boxed to keep the futures of ordinary reads small.
-    let found = Box::pin(api.node.get_new(get, timeout, is_change, now + wait)).await;
-    recording.end_read(found.as_ref());
-    found.map_err(|failure| problem_of(FailedOperation::Read, failure))
-}
-
-/// Reads a key for a handler's own use, without reserving memory for a response.
-async fn look_up(
-    api: &ApiState,
-    client: &Requester,
-    key: &Key,
-    level: Level,
-    timeout: Option<Duration>,
-) -> Result<ReadResult, Problem> {
-    let deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
-    let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Part };
-    Box::pin(read_with_permit(api, client, get, timeout)).await
-}
-
-/// Acquires a permit and reads the key before the permit's deadline. If the replicas are short of
-/// memory for the value, the read releases its permit and may wait until `get.deadline` instead.
-async fn read_with_permit(
-    api: &ApiState,
-    client: &Requester,
-    get: Get,
-    timeout: Option<Duration>,
-) -> Result<ReadResult, Problem> {
-    let permit = api.admission.admit_read(client, &get.key, timeout).await?;
-    let extended_deadline = get.deadline;
-    let get = Get { deadline: permit.deadline, ..get };
-    let begin_wait = || {
-        drop(permit);
-        extended_deadline
-    };
-
-    let recording = RecordedOperation::read(api, &get);
-    let found = api.node.get_waiting(get, begin_wait).await;
-    recording.end_read(found.as_ref());
-    found.map_err(|failure| problem_of(FailedOperation::Read, failure))
-}
-
-/// Prepares a failed condition for `Prefer: return=representation`. Afterward, `failure` contains
-/// the current value only if memory could be reserved for sending it.
-async fn include_current_value(
-    api: &ApiState,
-    client: &Requester,
-    key: &Key,
-    failure: &mut Failure,
-) -> ResponseMemory {
-    let mut memory = ResponseMemory::default();
-    let Some(current) = &mut failure.failed_condition else { return memory };
-
-    // A proposer on another node omits large values from its reply, so fetch the value separately.
-    if let (None, Some(version)) = (&current.record, current.version) {
-        let timeout = api.admission.default_timeout(Some(key));
-        let found = look_up(api, client, key, Level::Quorum, Some(timeout)).await;
-        let was_omitted = |record: &Record| {
-            record.version == version && record.content_bytes() > SMALL_VALUE_BYTES_MAX
-        };
-        current.record = found.ok().and_then(|found| found.record).filter(was_omitted);
-    }
-
-    if let Some(record) = &current.record
-        && !api.responses.try_grow(client, &mut memory, record.content_bytes())
-    {
-        current.record = None;
-    }
-    memory
 }
 
 /// Read the headers of a value
@@ -546,136 +354,6 @@ pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response
     let edit = Edit::Write(NewContent::Tombstone);
     let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl: false };
     write.respond(&api, &parts, params.consistency, params.timeout).await
-}
-
-async fn execute_write(api: &ApiState, write: Write) -> Result<Receipt, Failure> {
-    let recording = RecordedOperation::write(api, &write);
-    let result = api.node.write(write).await;
-    recording.end_write(result.as_ref());
-    result
-}
-
-/// A write as its client sent it, alone or in a batch.
-struct WriteRequest<'a> {
-    key: Key,
-    conditions: WriteConditions<'a>,
-    method: &'a Method,
-    edit: Edit,
-    /// Whether the request specifies a TTL (even `none`), which overrides DEFAULT_TTL.
-    has_ttl: bool,
-}
-
-impl WriteRequest<'_> {
-    /// Waits for a permit, runs the write and builds the response.
-    async fn respond(
-        self,
-        api: &ApiState,
-        parts: &Parts,
-        level: Option<Level>,
-        timeout: Option<Duration>,
-    ) -> Result<Response, Problem> {
-        let key = self.key.clone();
-        let kind = WriteKind::of(&self.edit);
-        let level = level.unwrap_or_default();
-        let client = Requester::of(&parts.extensions);
-
-        let permit =
-            api.admission.admit_write(&client, &key, self.edit.size(), level, timeout).await?;
-        let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
-
-        let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
-        // Only a plain write stops at the client's deadline. A conditional write is allowed to
-        // finish, because a retry can reuse its result.
-        if let Write::Plain(put) = &mut write {
-            put.deadline = deadline;
-        }
-
-        // Pinned here, so that `run` does not hold a second copy of this large future.
-        let execution = pin!(execute_write(api, write));
-        match permit.run(execution).await {
-            Ok(receipt) => {
-                Ok(response::receipt(kind.status(&receipt), &key, &receipt, kind.message()))
-            }
-            Err(failure) if kind.lacks_value(&failure) => Err(response::no_value(&key, None)),
-            Err(mut failure) if prefers_representation(&parts.headers) => {
-                let memory =
-                    Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
-                let response =
-                    response::for_failed_write(&parts.headers, failure, api.node.present_ms());
-                Ok(memory.attach_to(response).await)
-            }
-            Err(failure) => {
-                Ok(response::for_failed_write(&parts.headers, failure, api.node.present_ms()))
-            }
-        }
-    }
-
-    /// Applies the default TTL, and decides whether the write has to go through the key's register.
-    fn into_write(
-        self,
-        default_ttls: &PrefixRules<Option<Ttl>>,
-        level: Level,
-        deadline: Instant,
-    ) -> Write {
-        let Self { key, conditions, method, edit, has_ttl } = self;
-
-        // Fingerprint the request before applying the default TTL, so that a retry is recognized
-        // even by a node with different DEFAULT_TTL rules.
-        let idempotency = conditions.idempotency(method, &edit);
-        let default_ttl = if has_ttl { None } else { default_ttls.of(&key).flatten() };
-
-        match edit.or_ttl(default_ttl) {
-            Edit::Write(content) if conditions.is_empty() => {
-                Write::Plain(Put { key, content, level, deadline })
-            }
-            edit => {
-                let condition = conditions.condition;
-                Write::Conditional(ConditionalPut { key, condition, edit, idempotency, deadline })
-            }
-        }
-    }
-}
-
-/// What a write does, which determines the status and message of its response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WriteKind {
-    Put,
-    Delete,
-    Touch,
-    Add,
-    Merge,
-}
-
-impl WriteKind {
-    fn of(edit: &Edit) -> Self {
-        match edit {
-            Edit::Write(NewContent::Tombstone) => Self::Delete,
-            Edit::Write(_) | Edit::Update { update: Update::Replace { .. }, .. } => Self::Put,
-            Edit::Touch { .. } => Self::Touch,
-            Edit::Update { update: Update::Add(_), .. } => Self::Add,
-            Edit::Update { update: Update::Merge { .. }, .. } => Self::Merge,
-        }
-    }
-
-    fn message(self) -> &'static str {
-        match self {
-            Self::Put => "stored",
-            Self::Delete => "deleted",
-            Self::Touch => "touched",
-            Self::Add => "added",
-            Self::Merge => "merged",
-        }
-    }
-
-    fn status(self, receipt: &Receipt) -> StatusCode {
-        if receipt.created && self != Self::Delete { StatusCode::CREATED } else { StatusCode::OK }
-    }
-
-    /// Whether a touch has failed because the key has no value.
-    fn lacks_value(self, failure: &Failure) -> bool {
-        self == Self::Touch
-            && failure.failed_condition.as_ref().is_some_and(|current| current.version.is_none())
-    }
 }
 
 /// Returns the content type to store with a value. `None` means `application/octet-stream`.

@@ -10,7 +10,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use bytes::Bytes;
 
-use super::{TIMEOUT_HELP, WRITE_LEVEL_HELP, WriteRequest};
+use super::write::WriteRequest;
+use super::{TIMEOUT_HELP, WRITE_LEVEL_HELP};
 use crate::http::Api;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{BodyBudget, check_unencoded};

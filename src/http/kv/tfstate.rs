@@ -30,7 +30,9 @@ use serde_json::value::RawValue;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::{GetParameters, look_up, read_value};
+use super::GetParameters;
+use super::read::{look_up, read_value};
+use super::write::execute_write;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::check_unencoded;
 use crate::http::request::conditions::WriteConditions;
@@ -278,7 +280,7 @@ impl<'a> TerraformState<'a> {
         let condition = version_condition(expected);
         let put =
             ConditionalPut { key, condition, edit, idempotency: None, deadline: permit.deadline };
-        match Box::pin(permit.run(super::execute_write(self.api, Write::Conditional(put)))).await {
+        match Box::pin(permit.run(execute_write(self.api, Write::Conditional(put)))).await {
             Ok(receipt) => Ok(Some(receipt)),
             Err(Failure { kind: FailureKind::ConditionFailed, .. }) => Ok(None),
             Err(failure) => Err(problem_of(FailedOperation::Write, failure)),

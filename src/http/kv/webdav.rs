@@ -8,7 +8,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use super::look_up;
+use super::read::look_up;
 use crate::http::Api;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::key::key_of_path;

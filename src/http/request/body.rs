@@ -27,7 +27,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::digest::check_digests;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
-/// The minimum upload rate. Every time this many bytes arrive, the deadline moves back one second.
+/// The minimum upload rate. Every time this many bytes arrive, the deadline is extended by 1 s.
 const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
 
 /// The size, time and memory limits for request bodies.

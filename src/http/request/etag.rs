@@ -77,7 +77,8 @@ pub(super) fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Enti
 
 /// Returns the schema of what [`tags`] accepts, except for the maximum number of tags.
 pub(super) fn tags_schema() -> ObjectBuilder {
-    let tags = "^(\\*|[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\"([ \\t]*,[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\")*[ \\t,]*)$";
+    let tags = "^(\\*|[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\"\
+        ([ \\t]*,[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\")*[ \\t,]*)$";
     custom_format("entity-tags", tags)
 }
 

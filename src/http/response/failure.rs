@@ -7,17 +7,17 @@ use a3_types::{Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Vers
 use crate::http::problem::{Code, Problem};
 
 /// Advice for a request that needs a majority of two replicas while one of them is down.
-const THIRD_COPY_ADVICE: &str = "Conditions, linearizable requests and requests with an Idempotency-Key \
-    need three copies on three nodes to survive a dead node. When all nodes are up again, run: \
-    a3 replication-factor 3";
+const THIRD_COPY_ADVICE: &str = "Conditions, linearizable requests and requests with an \
+    Idempotency-Key need three copies on three nodes to survive a dead node. When all nodes are up \
+    again, run: a3 replication-factor 3";
 
 /// Advice for a write that was rejected because of its prefix's disk limit.
-const PREFIX_FULL_ADVICE: &str = "Disk usage has reached the PREFIX_DISK_MAX limit for this key. Delete \
-    keys or raise the limit. To see what is using the space, run: a3 du";
+const PREFIX_FULL_ADVICE: &str = "Disk usage has reached the PREFIX_DISK_MAX limit for this key. \
+    Delete keys or raise the limit. To see what is using the space, run: a3 du";
 
 /// Explains how a write's outcome can be unknown even though no replica has failed.
-const CONCURRENT_WRITE_DETAIL: &str = "another node wrote this key at the same moment, so it is unknown whether \
-    this write was applied. A write with an Idempotency-Key can be retried safely";
+const CONCURRENT_WRITE_DETAIL: &str = "another node wrote this key at the same moment, so it is \
+    unknown whether this write was applied. A write with an Idempotency-Key can be retried safely";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum FailedOperation {

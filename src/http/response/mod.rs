@@ -131,11 +131,8 @@ pub(super) fn apply_range(
     record: &Record,
     request: &HeaderMap,
 ) -> Response {
-    let (Content::Value { bytes, .. }, Some(etag)) =
-        (&record.content, response.headers().get(ETAG))
-    else {
-        return response;
-    };
+    let Content::Value { bytes, .. } = &record.content else { return response };
+    let Some(etag) = response.headers().get(ETAG) else { return response };
 
     let range = match requested_part(request, etag, bytes.len()) {
         Ok(None) => return response,
@@ -218,7 +215,8 @@ pub(super) fn no_value(key: &Key, record: Option<&Record>) -> Problem {
 /// because the router adds the `Allow` header only after the middleware has run.
 pub(super) fn suggest_allowed_methods(method: &Method, response: &mut Response) {
     let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
-    let (Some(allowed), Some(id)) = (header("allow"), header("x-request-id")) else { return };
+    let Some(id) = header("x-request-id") else { return };
+    let Some(allowed) = header("allow") else { return };
     let allowed: Vec<&str> = allowed.split(',').filter(|name| *name != "HEAD").collect();
 
     // `curl -d` sends a POST by default, so the user probably meant PUT.

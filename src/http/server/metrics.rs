@@ -11,7 +11,8 @@ const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
 
 metrics::table! {
     HTTP_REQUESTS: Counter = "a3_http_requests_total",
-        "HTTP responses, by request method and status class.", method: &METHODS, status: &STATUS_CLASSES;
+        "HTTP responses, by request method and status class.",
+        method: &METHODS, status: &STATUS_CLASSES;
     HTTP_SECONDS: Histogram = "a3_http_request_duration_seconds",
         "Time from receiving a request's headers to responding, in seconds.";
     HTTP_IN_FLIGHT: Gauge = "a3_http_requests_in_flight", "HTTP requests in progress.";

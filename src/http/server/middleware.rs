@@ -276,7 +276,9 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     };
 
     // Complete the response, whether it is the handler's or a rejection.
-    if let (Some(access), Some(holder)) = (&middleware.access, holder) {
+    if let Some(access) = &middleware.access
+        && let Some(holder) = holder
+    {
         response = access.record_usage(&holder, &method, response);
         response = access.enforce_validity(holder, response);
     }
@@ -426,7 +428,11 @@ mod tests {
 
     fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request {
         let request = http::Request::builder().method(method).uri(path);
-        headers.iter().fold(request, |r, (n, v)| r.header(*n, *v)).body(Body::empty()).unwrap()
+        headers
+            .iter()
+            .fold(request, |request, (name, value)| request.header(*name, *value))
+            .body(Body::empty())
+            .unwrap()
     }
 
     fn rejection(

@@ -207,7 +207,9 @@ fn raw_field<'a>(object: &'a [u8], name: &str) -> Option<&'a str> {
 /// Several operations.
 #[derive(Debug, serde::Deserialize, utoipa::ToSchema)]
 #[schema(as = Batch, example = json!({"ops": [
-    {"op": "put", "key": "city", "value": "Fes"}, {"op": "put", "key": "river", "value": "Sebou"}]}))]
+    {"op": "put", "key": "city", "value": "Fes"},
+    {"op": "put", "key": "river", "value": "Sebou"}
+]}))]
 #[serde(deny_unknown_fields)]
 #[expect(
     dead_code,

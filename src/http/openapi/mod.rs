@@ -1,5 +1,7 @@
 //! Generates the OpenAPI document from the routes, and serves a help page for each problem code.
 
+mod errors;
+
 use std::sync::{Arc, LazyLock};
 
 use axum::http::Uri;
@@ -23,6 +25,7 @@ use super::request::query::NoParameters;
 use super::{ApiState, routes as all_routes};
 use crate::rest::NodeName;
 use crate::rest::problem::{BadParameter, CheckBody, FailedReplica, ProblemBody};
+use errors::{DEADLINE_MISSED, LOCKED, errors_of};
 
 /// The `id` of an operation.
 #[derive(Debug, ToSchema)]
@@ -120,176 +123,6 @@ const INTRODUCTION: &str = "A distributed key-value store. Any node can serve an
 1. Open **PUT /kv/{key}** and press *Execute*. The receipt lists the nodes that stored your value.
 2. Read it with **GET /kv/{key}**, from this node or any other.
 3. Stop a node (`a3 dev kill 2`), and store the value again.";
-
-/// Problems that any request may return.
-const COMMON_ERRORS: &[(u16, &str)] = &[
-    (400, "The request is malformed, or its key or a parameter is invalid."),
-    (401, "The cluster is secured, and the access token is missing or invalid."),
-    (
-        403,
-        "The access token does not permit this request, or a browser sent it from an origin that \
-         is not listed in CORS_ORIGINS.",
-    ),
-    (414, "The key, or the path with its query, is too long."),
-    (
-        421,
-        "The node does not recognize the host name in the URL. To allow the name, add it to \
-         HTTP_HOSTS.",
-    ),
-    (431, "The headers are too large."),
-    (500, "An internal error occurred."),
-    (
-        503,
-        "The node is overloaded or not ready, or too few replicas are reachable. `Retry-After` \
-         says when to try again.",
-    ),
-];
-const NOT_FOUND: (u16, &str) = (404, "The API has no such path.");
-const NO_OPERATION: (u16, &str) = (404, "The node has no such operation.");
-const NO_TRACE: (u16, &str) = (404, "The node has no trace with this id.");
-const NO_TOKEN: (u16, &str) = (404, "The token was not found, so nothing was revoked.");
-const NO_MEMBER: (u16, &str) = (404, "There is no such member.");
-const NO_CA: (u16, &str) = (
-    409,
-    "`no-cluster-ca`: the cluster has no CA, so clients need no access tokens. `too-many-tokens`: \
-     revoke some first.",
-);
-const NO_CHANGE: (u16, &str) = (404, "No topology change is in progress.");
-const CHANGE_REJECTED: (u16, &str) = (
-    409,
-    "Nothing was started. `change-under-way`: another change is in progress. `change-unfit`: the \
-     change is not possible, and `detail` explains why.",
-);
-const CHANGE_UNDECIDED: (u16, &str) = (
-    504,
-    "The request timed out before a majority of the members replied. The change may still have \
-     been committed.",
-);
-const WATCH_GONE: (u16, &str) = (
-    410,
-    "Some changes since the cursor are no longer available. Start a new watch and then list the \
-     keys.",
-);
-const NO_VALUE: (u16, &str) = (
-    404,
-    "The key has no value. If the value was deleted or has expired, a read also returns \
-     `A3-Deleted: true` and `A3-Version`.",
-);
-const TIMED_OUT: (u16, &str) = (
-    504,
-    "Too few replicas replied before the timeout. For a write, `outcome` says whether it was \
-     applied. If the outcome is `unknown`, the write may still take effect later, even if a read \
-     does not see it now. Retry an update or conditional write only with its original \
-     Idempotency-Key or If-Match header.",
-);
-const READ_CONDITION_FAILED: (u16, &str) =
-    (412, "The If-Match or If-Unmodified-Since condition was not met.");
-const WRITE_CONDITION_FAILED: (u16, &str) = (
-    412,
-    "The condition was not met, and nothing was written. The body contains problem details, or the \
-     current value if you sent `Prefer: return=representation`.",
-);
-const CONFLICT: (u16, &str) = (
-    409,
-    "Nothing was written. `conflict`: the request kept losing to concurrent conditional writes, so \
-     retry it. `condition-count-exhausted`: PUT the key once without a condition.",
-);
-const UPDATE_REJECTED: (u16, &str) = (
-    409,
-    "Nothing was written. `out-of-range`: the result would be out of bounds. `not-a-number`, \
-     `not-json`: the current value has the wrong format. `conflict`: the request kept losing to \
-     concurrent writes, so retry it.",
-);
-const BAD_RANGE: (u16, &str) = (416, "The range is malformed or lies outside the value.");
-const LOCK_LOST: (u16, &str) = (409, "`lock-lost`: the run with this ID does not hold the lock.");
-const LOCKED: (u16, &str) = (423, "Another run holds the lock. The body describes the lock.");
-const KEY_REUSED: (u16, &str) =
-    (422, "The Idempotency-Key was already used for a different request. Nothing was written.");
-const DISK_FULL: (u16, &str) = (507, "The replicas are out of disk space.");
-const NO_DISK_SPACE: (u16, &str) =
-    (507, "The node does not have enough disk space for a copy of the database.");
-const TOO_LARGE: (u16, &str) = (413, "The value is too large. `detail` gives the limit.");
-const BATCH_TOO_LARGE: (u16, &str) = (413, "The batch exceeds 16 MiB. No operation was started.");
-const BODY_TIMEOUT: (u16, &str) = (408, "The body did not arrive before the timeout.");
-const DEADLINE_MISSED: (u16, &str) =
-    (408, "The body did not arrive in time, or the request missed its A3-Deadline.");
-const IMPORT_STALLED: (u16, &str) = (
-    408,
-    "No data arrived for 30 s. `import` contains the counts so far. You can import the same file \
-     again.",
-);
-const UNSUPPORTED_ENCODING: (u16, &str) =
-    (415, "The body has a Content-Encoding, which is not supported.");
-const UNSUPPORTED_PATCH: (u16, &str) =
-    (415, "The body is not of the type `application/merge-patch+json`, or has a Content-Encoding.");
-const STATE_CONDITION_FAILED: (u16, &str) =
-    (412, "A condition, such as If-Match, is false. Nothing was written.");
-
-/// Returns the status and description of each error that an operation can return.
-fn errors_of(operation: &str) -> Vec<(u16, &'static str)> {
-    let specific_errors: &[(u16, &str)] = match operation {
-        "getValue" => &[NO_VALUE, READ_CONDITION_FAILED, BAD_RANGE, TIMED_OUT],
-        "headValue" => &[NO_VALUE, READ_CONDITION_FAILED, TIMED_OUT],
-        "getState" => &[NO_VALUE, TIMED_OUT],
-        "storeState" => &[
-            BODY_TIMEOUT,
-            LOCK_LOST,
-            STATE_CONDITION_FAILED,
-            TOO_LARGE,
-            UNSUPPORTED_ENCODING,
-            LOCKED,
-            TIMED_OUT,
-            DISK_FULL,
-        ],
-        "deleteState" => &[LOCK_LOST, STATE_CONDITION_FAILED, LOCKED, TIMED_OUT, DISK_FULL],
-        "putValue" => &[
-            DEADLINE_MISSED,
-            CONFLICT,
-            WRITE_CONDITION_FAILED,
-            TOO_LARGE,
-            UNSUPPORTED_ENCODING,
-            KEY_REUSED,
-            TIMED_OUT,
-            DISK_FULL,
-        ],
-        "touchValue" => &[
-            NO_VALUE,
-            DEADLINE_MISSED,
-            UPDATE_REJECTED,
-            WRITE_CONDITION_FAILED,
-            TOO_LARGE,
-            UNSUPPORTED_PATCH,
-            KEY_REUSED,
-            TIMED_OUT,
-            DISK_FULL,
-        ],
-        "deleteValue" => {
-            &[DEADLINE_MISSED, CONFLICT, WRITE_CONDITION_FAILED, KEY_REUSED, TIMED_OUT, DISK_FULL]
-        }
-        "batch" => &[DEADLINE_MISSED, BATCH_TOO_LARGE],
-        "importRecords" => &[IMPORT_STALLED, UNSUPPORTED_ENCODING, TIMED_OUT, DISK_FULL],
-        "createToken" | "restoreTokens" => &[BODY_TIMEOUT, TOO_LARGE, NO_CA],
-        "revokeToken" => &[NO_TOKEN, NO_CA],
-        "createBackup" => &[NO_DISK_SPACE],
-        "repair" => &[BODY_TIMEOUT, TOO_LARGE],
-        "planChange" => &[NO_MEMBER, BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE],
-        "leaveCluster" => &[NO_MEMBER, CHANGE_REJECTED, CHANGE_UNDECIDED],
-        "changeMember" => &[NO_MEMBER, BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE, CHANGE_UNDECIDED],
-        "changeReplicationFactor" => &[BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE, CHANGE_UNDECIDED],
-        "checkOkToStop" => &[NO_MEMBER],
-        "getChange" => &[NO_CHANGE],
-        "abortChange" => &[NO_CHANGE, CHANGE_REJECTED, CHANGE_UNDECIDED],
-        "recoverCluster" => &[BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE],
-        "getOperation" | "getOperationEvents" => &[NO_OPERATION],
-        "abortOperation" => &[NO_OPERATION],
-        "listKeys" | "exportRecords" => &[TIMED_OUT],
-        "watchKeys" => &[WATCH_GONE],
-        "getTrace" => &[NO_TRACE],
-        "getProblemPage" => &[NOT_FOUND],
-        _ => &[],
-    };
-    [COMMON_ERRORS, specific_errors].concat()
-}
 
 /// Returns the OpenAPI 3.1 document as JSON with a trailing newline. It is served at
 /// `/openapi.json` and checked in as `openapi/openapi.json`.
@@ -512,7 +345,7 @@ mod tests {
 
     #[test]
     fn checked_in_description_is_current() {
-        let current = openapi_json() == include_str!("../../openapi/openapi.json");
+        let current = openapi_json() == include_str!("../../../openapi/openapi.json");
         assert!(current, "run `a3 openapi > openapi/openapi.json`");
     }
 

@@ -1,0 +1,177 @@
+//! Runs a read once its parameters are parsed: waits for a permit or a change, reads the key, and
+//! reserves memory for the response.
+
+use std::time::Duration;
+
+use a3_node::kv::request::{Get, ReadPurpose, ReadResult};
+use a3_types::{Key, Level};
+use axum::body::HttpBody as _;
+use axum::http::header::RANGE;
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use tokio::time::Instant;
+
+use super::GetParameters;
+use super::admission::LARGE_PERMIT_TIMEOUT;
+use super::recording::RecordedOperation;
+use super::watch::WatchPermit;
+use crate::http::problem::{Code, Problem};
+use crate::http::request::conditions::ReadConditions;
+use crate::http::request::key::key_of_path;
+use crate::http::request::shares::Requester;
+use crate::http::response::budget::document_bytes;
+use crate::http::response::failure::{FailedOperation, problem_of};
+use crate::http::server::access::LongPolled;
+use crate::http::{ApiState, response};
+
+pub(super) async fn read_value(
+    api: &ApiState,
+    parts: &Parts,
+    params: GetParameters,
+) -> Result<Response, Problem> {
+    let key = key_of_path(parts.uri.path())?;
+    let mut conditions = ReadConditions::of(&parts.headers)?;
+    conditions.translate_dates(|second| api.node.timestamp_at(second));
+    let client = Requester::of(&parts.extensions);
+    let level = params.consistency.unwrap_or_default();
+    let form = ReadForm::of(parts, &params);
+
+    // Read the key, either right away or once it has changed.
+    let wait = params.wait.unwrap_or_default();
+    let deadline = Instant::now() + wait + params.timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
+    let get = || Get { key: key.clone(), level, deadline, purpose: form.purpose() };
+    let read = || read_with_permit(api, &client, get(), params.timeout);
+    let found = match params.wait {
+        None => read().await?,
+        Some(wait) => long_poll(api, &client, get(), &conditions, wait, params.timeout).await?,
+    };
+
+    // Reserve memory for the response before building it. If that means waiting, the key is read
+    // again afterward.
+    let response_bytes = |found: &ReadResult| form.response_bytes(found);
+    let (found, mut memory) =
+        api.responses.reserve_or_reread(&client, found, read, response_bytes, deadline).await?;
+    let record_view = form == ReadForm::Record;
+    let mut response =
+        response::for_read(&key, &found, &conditions, record_view, api.node.present_ms());
+
+    // A range only needs memory for the part that is sent.
+    if form == ReadForm::Range
+        && response.status() == StatusCode::OK
+        && let Some(record) = &found.record
+    {
+        response = response::apply_range(response, record, &parts.headers);
+        memory = api.responses.force_reserve(&client, response.body().size_hint().lower() as usize);
+    }
+
+    response = memory.attach_to(response).await;
+    if params.wait.is_some() {
+        response.extensions_mut().insert(LongPolled);
+    }
+    Ok(response)
+}
+
+/// What a GET or HEAD request wants in its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReadForm {
+    Value,
+    /// The part of the value that the `Range` header selects.
+    Range,
+    HeadersOnly,
+    /// A JSON document that also describes each replica's copy (`view=record`).
+    Record,
+}
+
+impl ReadForm {
+    fn of(parts: &Parts, params: &GetParameters) -> Self {
+        if params.view.is_some() {
+            Self::Record
+        } else if parts.method == Method::HEAD {
+            Self::HeadersOnly
+        } else if parts.headers.contains_key(RANGE) {
+            Self::Range
+        } else {
+            Self::Value
+        }
+    }
+
+    fn purpose(self) -> ReadPurpose {
+        match self {
+            Self::Value => ReadPurpose::Value,
+            Self::Range | Self::HeadersOnly => ReadPurpose::Part,
+            Self::Record => ReadPurpose::Copies,
+        }
+    }
+
+    /// Estimates how much memory the response will need.
+    fn response_bytes(self, found: &ReadResult) -> usize {
+        match self {
+            Self::Value | Self::Range => found.value().len(),
+            Self::HeadersOnly => 0,
+            Self::Record => document_bytes(found.value()),
+        }
+    }
+}
+
+/// Waits up to `wait` for the key to differ from what the client already has, and returns the last
+/// read. Each read is limited by `timeout` rather than by `get.deadline`.
+async fn long_poll(
+    api: &ApiState,
+    client: &Requester,
+    get: Get,
+    conditions: &ReadConditions,
+    wait: Duration,
+    timeout: Option<Duration>,
+) -> Result<ReadResult, Problem> {
+    let Some(share) = api.long_polls.try_take(client, 1) else {
+        return Err(Problem::new(Code::Overloaded, "too many long polls are open"));
+    };
+    let _permit = WatchPermit::new("long_poll", share);
+
+    let now = Instant::now();
+    let timeout = timeout.unwrap_or(api.admission.default_timeout(Some(&get.key)));
+    let get = Get { deadline: now + timeout, ..get };
+    let is_change = |found: &ReadResult| conditions.is_change(found);
+
+    let recording = RecordedOperation::read(api, &get);
+    // Boxed to keep the futures of ordinary reads small.
+    let found = Box::pin(api.node.get_new(get, timeout, is_change, now + wait)).await;
+    recording.end_read(found.as_ref());
+    found.map_err(|failure| problem_of(FailedOperation::Read, failure))
+}
+
+/// Reads a key for a handler's own use, without reserving memory for a response.
+pub(super) async fn look_up(
+    api: &ApiState,
+    client: &Requester,
+    key: &Key,
+    level: Level,
+    timeout: Option<Duration>,
+) -> Result<ReadResult, Problem> {
+    let deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
+    let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Part };
+    Box::pin(read_with_permit(api, client, get, timeout)).await
+}
+
+/// Acquires a permit and reads the key before the permit's deadline. If the replicas are short of
+/// memory for the value, the read releases its permit and may wait until `get.deadline` instead.
+async fn read_with_permit(
+    api: &ApiState,
+    client: &Requester,
+    get: Get,
+    timeout: Option<Duration>,
+) -> Result<ReadResult, Problem> {
+    let permit = api.admission.admit_read(client, &get.key, timeout).await?;
+    let extended_deadline = get.deadline;
+    let get = Get { deadline: permit.deadline, ..get };
+    let begin_wait = || {
+        drop(permit);
+        extended_deadline
+    };
+
+    let recording = RecordedOperation::read(api, &get);
+    let found = api.node.get_waiting(get, begin_wait).await;
+    recording.end_read(found.as_ref());
+    found.map_err(|failure| problem_of(FailedOperation::Read, failure))
+}

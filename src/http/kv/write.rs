@@ -1,0 +1,186 @@
+//! Runs a write once its request is parsed.
+//!
+//! A write goes through the key's Paxos register ([`Write::Conditional`]) if it has a condition or
+//! an `Idempotency-Key`, or if it depends on the current value. All other writes go directly to the
+//! replicas ([`Write::Plain`]).
+
+use std::pin::pin;
+use std::time::Duration;
+
+use a3_node::kv::request::{ConditionalPut, Edit, Failure, NewContent, Put, Receipt, Write};
+use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::{Key, Level, PrefixRules, Record, Ttl, Update};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use tokio::time::Instant;
+
+use super::read::look_up;
+use super::recording::RecordedOperation;
+use crate::http::problem::Problem;
+use crate::http::request::conditions::{WriteConditions, prefers_representation};
+use crate::http::request::deadline::attempt_deadline;
+use crate::http::request::shares::Requester;
+use crate::http::response::budget::ResponseMemory;
+use crate::http::{ApiState, response};
+
+/// A write as its client sent it, alone or in a batch.
+pub(super) struct WriteRequest<'a> {
+    pub(super) key: Key,
+    pub(super) conditions: WriteConditions<'a>,
+    pub(super) method: &'a Method,
+    pub(super) edit: Edit,
+    /// Whether the request specifies a TTL (even `none`), which overrides DEFAULT_TTL.
+    pub(super) has_ttl: bool,
+}
+
+impl WriteRequest<'_> {
+    /// Waits for a permit, runs the write and builds the response.
+    pub(super) async fn respond(
+        self,
+        api: &ApiState,
+        parts: &Parts,
+        level: Option<Level>,
+        timeout: Option<Duration>,
+    ) -> Result<Response, Problem> {
+        let key = self.key.clone();
+        let kind = WriteKind::of(&self.edit);
+        let level = level.unwrap_or_default();
+        let client = Requester::of(&parts.extensions);
+
+        let permit =
+            api.admission.admit_write(&client, &key, self.edit.size(), level, timeout).await?;
+        let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
+
+        let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
+        // Only a plain write stops at the client's deadline. A conditional write is allowed to
+        // finish, because a retry can reuse its result.
+        if let Write::Plain(put) = &mut write {
+            put.deadline = deadline;
+        }
+
+        // Pinned here, so that `run` does not hold a second copy of this large future.
+        let execution = pin!(execute_write(api, write));
+        match permit.run(execution).await {
+            Ok(receipt) => {
+                Ok(response::receipt(kind.status(&receipt), &key, &receipt, kind.message()))
+            }
+            Err(failure) if kind.lacks_value(&failure) => Err(response::no_value(&key, None)),
+            Err(mut failure) if prefers_representation(&parts.headers) => {
+                let memory =
+                    Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
+                let response =
+                    response::for_failed_write(&parts.headers, failure, api.node.present_ms());
+                Ok(memory.attach_to(response).await)
+            }
+            Err(failure) => {
+                Ok(response::for_failed_write(&parts.headers, failure, api.node.present_ms()))
+            }
+        }
+    }
+
+    /// Applies the default TTL, and decides whether the write has to go through the key's register.
+    pub(super) fn into_write(
+        self,
+        default_ttls: &PrefixRules<Option<Ttl>>,
+        level: Level,
+        deadline: Instant,
+    ) -> Write {
+        let Self { key, conditions, method, edit, has_ttl } = self;
+
+        // Fingerprint the request before applying the default TTL, so that a retry is recognized
+        // even by a node with different DEFAULT_TTL rules.
+        let idempotency = conditions.idempotency(method, &edit);
+        let default_ttl = if has_ttl { None } else { default_ttls.of(&key).flatten() };
+
+        match edit.or_ttl(default_ttl) {
+            Edit::Write(content) if conditions.is_empty() => {
+                Write::Plain(Put { key, content, level, deadline })
+            }
+            edit => {
+                let condition = conditions.condition;
+                Write::Conditional(ConditionalPut { key, condition, edit, idempotency, deadline })
+            }
+        }
+    }
+}
+
+pub(super) async fn execute_write(api: &ApiState, write: Write) -> Result<Receipt, Failure> {
+    let recording = RecordedOperation::write(api, &write);
+    let result = api.node.write(write).await;
+    recording.end_write(result.as_ref());
+    result
+}
+
+/// Prepares a failed condition for `Prefer: return=representation`. Afterward, `failure` contains
+/// the current value only if memory could be reserved for sending it.
+async fn include_current_value(
+    api: &ApiState,
+    client: &Requester,
+    key: &Key,
+    failure: &mut Failure,
+) -> ResponseMemory {
+    let mut memory = ResponseMemory::default();
+    let Some(current) = &mut failure.failed_condition else { return memory };
+
+    // A proposer on another node omits large values from its reply, so fetch the value separately.
+    if current.record.is_none()
+        && let Some(version) = current.version
+    {
+        let timeout = api.admission.default_timeout(Some(key));
+        let found = look_up(api, client, key, Level::Quorum, Some(timeout)).await;
+        let was_omitted = |record: &Record| {
+            record.version == version && record.content_bytes() > SMALL_VALUE_BYTES_MAX
+        };
+        current.record = found.ok().and_then(|found| found.record).filter(was_omitted);
+    }
+
+    if let Some(record) = &current.record
+        && !api.responses.try_grow(client, &mut memory, record.content_bytes())
+    {
+        current.record = None;
+    }
+    memory
+}
+
+/// What a write does, which determines the status and message of its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteKind {
+    Put,
+    Delete,
+    Touch,
+    Add,
+    Merge,
+}
+
+impl WriteKind {
+    pub(super) fn of(edit: &Edit) -> Self {
+        match edit {
+            Edit::Write(NewContent::Tombstone) => Self::Delete,
+            Edit::Write(_) | Edit::Update { update: Update::Replace { .. }, .. } => Self::Put,
+            Edit::Touch { .. } => Self::Touch,
+            Edit::Update { update: Update::Add(_), .. } => Self::Add,
+            Edit::Update { update: Update::Merge { .. }, .. } => Self::Merge,
+        }
+    }
+
+    pub(super) fn message(self) -> &'static str {
+        match self {
+            Self::Put => "stored",
+            Self::Delete => "deleted",
+            Self::Touch => "touched",
+            Self::Add => "added",
+            Self::Merge => "merged",
+        }
+    }
+
+    pub(super) fn status(self, receipt: &Receipt) -> StatusCode {
+        if receipt.created && self != Self::Delete { StatusCode::CREATED } else { StatusCode::OK }
+    }
+
+    /// Whether a touch has failed because the key has no value.
+    pub(super) fn lacks_value(self, failure: &Failure) -> bool {
+        self == Self::Touch
+            && failure.failed_condition.as_ref().is_some_and(|current| current.version.is_none())
+    }
+}
