@@ -1,13 +1,14 @@
-//! Checkpoints: a thread of its own copies the write-ahead log into the database in steps,
-//! so that no commit has to. It also measures the disk, and gives free space back.
+//! The checkpointer: a dedicated thread that copies the write-ahead log into the database in steps,
+//! so that commits never have to. It also measures disk usage and reclaims free space.
 //!
 //! Invariants:
-//! - The log stays below its limit. Past half of it, the checkpointer blocks commits (by the gate
-//!   of the counters), copies the rest and restarts the log. A writer that reaches the limit before
-//!   that waits. The checkpointer waits for readers, too, whose snapshots are short.
-//! - Up to that limit the log's file keeps its length: a sync after overwriting has less metadata
-//!   than after growing. It is never empty, which the next start would take for a lost log.
-//! - A failed sync stops the store here, too. A full disk only delays the checkpoint.
+//! - The log stays below its size limit. Once it is half full, the checkpointer blocks commits by
+//!   holding the commit gate, copies the rest and restarts the log. If the writer reaches the limit
+//!   first, it waits. The checkpointer in turn waits for readers, whose snapshots are short-lived.
+//! - The log file is not truncated while it is within the limit, because syncing an overwrite takes
+//!   fewer metadata updates than syncing an append. The file is never empty, since the next startup
+//!   would mistake that for a lost log.
+//! - A failed sync stops the store, just as in a commit. A full disk only delays the checkpoint.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -19,41 +20,42 @@ use rusqlite::{Connection, ErrorCode};
 
 use super::database::batch_error::{BatchError, is_damage};
 use super::database::connection;
-use super::database::files::lacks_quota;
-use super::database::migrations::KNOWN;
+use super::database::files::is_quota_exhausted;
+use super::database::migrations::SCHEMA_VERSION;
 use super::database::wal::{CheckpointMode, WalStatus, checkpoint};
-use super::disk_space::free_pages::Reclaim;
+use super::disk_space::free_pages::Reclaimer;
 use super::disk_space::{Disk, DiskUsage};
 use super::index::counters::Counters;
 use super::status::StoreStatus;
 use super::threads;
 
-/// Bytes of the log that one step copies. Many, so that a page that changes often is copied once.
+/// How much the log grows between steps. It is large, so that a hot page is copied only once.
 const STEP_BYTES: u64 = 16 * 1024 * 1024;
-/// How long a writer at the limit waits for the log to restart, before it exceeds the limit. Only a
-/// long snapshot, or a disk that is too slow for the writes, takes that long.
-const LIMIT_WAIT: Duration = Duration::from_secs(2);
-/// After this long without a step the rest of the log is copied, too.
-const IDLE: Duration = Duration::from_secs(1);
-/// The pause between two steps that give space back.
-const RECLAIM_PAUSE: Duration = Duration::from_millis(250);
-/// A file that is almost empty is written again, which also reduces its length. Its pages in use
-/// must be at most this many bytes, and the free ones at least twice as many.
-const REWRITE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// How often a backup tries to complete a checkpoint. Each attempt may wait for readers.
+/// How long the writer waits for a full log to restart before it exceeds the limit. A restart only
+/// takes this long if a reader holds an old snapshot or the disk cannot keep up.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
+/// If no step is due for this long, the checkpointer copies whatever is left in the log.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between steps while free space is being reclaimed.
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(250);
+/// An almost empty database is vacuumed to shrink its file. To qualify, it must have at most this
+/// many bytes in use, and at least twice this many free.
+const VACUUM_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// How many times a backup tries to complete a checkpoint. Each attempt may wait for readers.
 const SNAPSHOT_ATTEMPTS: usize = 50;
 
 #[derive(Default)]
 struct CheckpointSignal {
-    due: bool,
-    wrote: bool,
-    /// The bytes that the last step could not copy. While a snapshot is held, more attempts only
-    /// take time, so the next step counts from here.
-    left_bytes: u64,
-    /// How often the log restarted.
+    is_due: bool,
+    has_new_commits: bool,
+    /// The bytes that the last step could not copy. Retrying is pointless while a reader holds its
+    /// snapshot, so they do not count toward the next step.
+    uncopied_bytes: u64,
+    /// How many times the log has restarted.
     restarts: u64,
-    /// The log could not restart in time, as a snapshot of it is held. Then no writer waits again.
-    pinned: bool,
+    /// Whether a reader's snapshot kept the log from restarting in time. While this is set, the
+    /// writer does not wait.
+    is_pinned: bool,
     closing: bool,
 }
 
@@ -81,42 +83,44 @@ impl Checkpointer {
         checkpointer
     }
 
-    /// Called after a commit. Wakes the checkpointer if a step is due, and waits for
-    /// it at the limit.
-    pub(crate) fn wrote(&self, conn: &Connection) {
-        self.status.wrote();
+    /// Wakes the checkpointer if a step is due. If the log has reached its limit, blocks the writer
+    /// until the log restarts.
+    pub(crate) fn on_commit(&self, conn: &Connection) {
+        self.status.on_write_success();
         let Ok((_, log)) = checkpoint(conn, &CheckpointMode::Noop) else { return };
+
         let mut signal = self.signal.lock();
         let limit = self.disk.log_limit();
-        let at_limit = log.bytes() >= limit && !signal.pinned;
-        signal.wrote = true;
-        signal.due |=
-            at_limit || log.waiting_bytes() >= signal.left_bytes + STEP_BYTES.min(limit / 4);
-        if signal.due {
+        let at_limit = log.bytes() >= limit && !signal.is_pinned;
+        let step_bytes = STEP_BYTES.min(limit / 4);
+        signal.has_new_commits = true;
+        signal.is_due |= at_limit || log.uncopied_bytes() >= signal.uncopied_bytes + step_bytes;
+        if signal.is_due {
             self.wake.notify_one();
         }
+
         if at_limit {
-            let before = signal.restarts;
-            let waited = self.restarted.wait_while_for(
+            let restarts_before = signal.restarts;
+            let wait = self.restarted.wait_while_for(
                 &mut signal,
-                |signal| signal.restarts == before && !signal.pinned,
-                LIMIT_WAIT,
+                |signal| signal.restarts == restarts_before && !signal.is_pinned,
+                RESTART_TIMEOUT,
             );
-            if waited.timed_out() {
+            if wait.timed_out() {
                 drop(signal);
                 self.mark_pinned(log);
             }
         }
     }
 
-    /// Lets the writer go on, although the log cannot restart.
+    /// Lets the writer continue even though the log cannot restart.
     fn mark_pinned(&self, log: WalStatus) {
-        let was_pinned = std::mem::replace(&mut self.signal.lock().pinned, true);
+        let was_pinned = std::mem::replace(&mut self.signal.lock().is_pinned, true);
         self.restarted.notify_one();
         if !was_pinned {
             log::warn!(
                 bytes = log.bytes(),
-                "the write-ahead log may exceed its limit, because a reader uses an old snapshot"
+                "the write-ahead log may exceed its limit because a reader holds an old snapshot"
             );
         }
     }
@@ -126,135 +130,164 @@ impl Checkpointer {
         self.wake.notify_one();
     }
 
-    /// Runs until [`Self::close`]; the writer has stopped by then. Returns whether the database has
-    /// everything that is in the log. SQLite deletes the log when the last connection closes.
+    /// Runs until [`Self::close`], which is called after the writer has stopped. Returns whether
+    /// the whole log was copied into the database. SQLite deletes the log when the last connection
+    /// closes.
     pub(crate) fn run(&self, conn: &Connection, file: &File) -> bool {
-        let (mut reclaim, mut pause, mut may_rewrite) = (Reclaim::default(), IDLE, true);
-        while let Some(has_written) = self.wait(pause) {
+        let mut reclaimer = Reclaimer::default();
+        let mut interval = IDLE_INTERVAL;
+        let mut may_vacuum = true;
+
+        while let Some(has_written) = self.wait(interval) {
             if !self.status.writable() {
                 continue;
             }
+
             let usage = self.disk.measure(conn, &self.status);
-            self.disk.keep_spare(&usage);
+            self.disk.ensure_spare_file(&usage);
             let is_too_long = usage.log > self.disk.log_limit() / 4 * 5;
             if has_written || is_too_long {
                 self.step(conn, is_too_long);
             }
-            pause = IDLE;
-            if may_rewrite && !has_written && is_worth_rewriting(&usage) {
-                may_rewrite = self.between_commits(conn, || self.rewrite(conn)).unwrap_or(true);
-            } else if reclaim.is_due(&usage) {
-                self.between_commits(conn, || reclaim.step(file, &usage));
-                pause = RECLAIM_PAUSE;
+
+            interval = IDLE_INTERVAL;
+            if may_vacuum && !has_written && is_worth_vacuuming(&usage) {
+                may_vacuum = self.between_commits(conn, || self.vacuum(conn)).unwrap_or(true);
+            } else if reclaimer.is_due(&usage) {
+                self.between_commits(conn, || reclaimer.step(file, &usage));
+                interval = RECLAIM_INTERVAL;
             }
             self.publish_sizes();
         }
 
+        self.final_checkpoint(conn)
+    }
+
+    /// Returns whether the whole log was copied into the database.
+    fn final_checkpoint(&self, conn: &Connection) -> bool {
         // A checkpoint into a database that was just replaced must not count as a clean stop.
         self.disk.check_files(&self.status);
-        let last = self.attempt(conn, &CheckpointMode::Passive);
-        let checkpointed = last.is_some_and(|(blocked, log)| !blocked && log.waiting_bytes() == 0);
+
+        let last = self.try_checkpoint(conn, &CheckpointMode::Passive);
+        let checkpointed = last.is_some_and(|(blocked, log)| !blocked && log.uncopied_bytes() == 0);
         if !self.status.may_checkpoint() {
-            connection::leave_log(conn);
+            connection::keep_log_on_close(conn);
         }
         checkpointed
     }
 
-    /// Waits until a step is due, or for a pause. Returns whether anything was written, or `None`
-    /// when closing.
-    fn wait(&self, pause: Duration) -> Option<bool> {
+    /// Waits until a step is due or the timeout expires. Returns whether anything was written in
+    /// the meantime, or `None` if the store is closing.
+    fn wait(&self, timeout: Duration) -> Option<bool> {
         let mut signal = self.signal.lock();
-        self.wake.wait_while_for(&mut signal, |signal| !signal.closing && !signal.due, pause);
-        // A step that was due leaves the last commits in the log.
-        let has_written = std::mem::take(&mut signal.due) || std::mem::take(&mut signal.wrote);
+        self.wake.wait_while_for(&mut signal, |signal| !signal.closing && !signal.is_due, timeout);
+
+        // A due step can miss the latest commits, so it leaves `has_new_commits` set for the next
+        // call.
+        let has_written =
+            std::mem::take(&mut signal.is_due) || std::mem::take(&mut signal.has_new_commits);
         (!signal.closing).then_some(has_written)
     }
 
     fn step(&self, conn: &Connection, is_too_long: bool) {
-        let Some((_, log)) = self.attempt(conn, &CheckpointMode::Passive) else { return };
-        self.signal.lock().left_bytes = log.waiting_bytes();
+        let Some((_, log)) = self.try_checkpoint(conn, &CheckpointMode::Passive) else { return };
+        self.signal.lock().uncopied_bytes = log.uncopied_bytes();
+
         if is_too_long {
-            self.between_commits(conn, || self.shorten_log(conn));
+            self.between_commits(conn, || self.truncate_log(conn));
         } else if log.bytes() >= self.disk.log_limit() / 2 {
             self.between_commits(conn, || ());
         }
     }
 
-    /// Restarts the log, and runs `then` before the next commit. The database file then has all
-    /// commits, and no reader has an older snapshot. Returns `None` if a reader prevents this.
-    fn between_commits<T>(&self, conn: &Connection, then: impl FnOnce() -> T) -> Option<T> {
-        // Another pass, so that little is left to copy while the writer waits.
-        let (_, log) = self.attempt(conn, &CheckpointMode::Passive)?;
-        if log.waiting_bytes() > 0 && self.signal.lock().pinned {
+    /// Restarts the log and runs `action` before the next commit. At that point, the database file
+    /// contains every commit and no reader holds an older snapshot. Returns `None` if a reader
+    /// prevents the restart.
+    fn between_commits<T>(&self, conn: &Connection, action: impl FnOnce() -> T) -> Option<T> {
+        // Make another pass first, so that little is left to copy while the writer is blocked.
+        let (_, log) = self.try_checkpoint(conn, &CheckpointMode::Passive)?;
+        if log.uncopied_bytes() > 0 && self.signal.lock().is_pinned {
             return None;
         }
-        let _gate = self.counters.gate();
-        let (is_blocked, log) = self.attempt(conn, &CheckpointMode::Restart)?;
+
+        let _gate = self.counters.commit_gate();
+        let (is_blocked, log) = self.try_checkpoint(conn, &CheckpointMode::Restart)?;
         if is_blocked {
-            // Otherwise each further attempt would make commits wait for the same reader.
-            if log.waiting_bytes() > self.disk.log_limit() / 4 {
+            // Mark the log as pinned, or every retry would block commits on the same reader.
+            if log.uncopied_bytes() > self.disk.log_limit() / 4 {
                 self.mark_pinned(log);
             }
             return None;
         }
+
         let mut signal = self.signal.lock();
-        (signal.restarts, signal.pinned, signal.left_bytes) = (signal.restarts + 1, false, 0);
+        signal.restarts += 1;
+        signal.is_pinned = false;
+        signal.uncopied_bytes = 0;
         self.restarted.notify_one();
         drop(signal);
-        Some(then())
+
+        Some(action())
     }
 
-    /// SQLite cuts the log's file with the first commit after a restart, so this makes one.
-    fn shorten_log(&self, conn: &Connection) {
-        let cut = conn
+    /// Makes a no-op commit, because SQLite truncates the log on the first commit after a restart.
+    fn truncate_log(&self, conn: &Connection) {
+        let result = conn
             .pragma_update(None, "journal_size_limit", (self.disk.log_limit() / 2) as i64)
-            .and_then(|()| conn.pragma_update(None, "user_version", KNOWN));
-        self.after_commit(cut);
+            .and_then(|()| conn.pragma_update(None, "user_version", SCHEMA_VERSION));
+        self.on_own_commit(result);
     }
 
-    /// Returns `false` for a database with a damaged page, which cannot be written again.
-    fn rewrite(&self, conn: &Connection) -> bool {
+    /// Returns `false` if the database cannot be vacuumed because a page is damaged.
+    fn vacuum(&self, conn: &Connection) -> bool {
         let result = conn.execute_batch("PRAGMA temp_store = MEMORY; VACUUM");
         let is_damaged = result.as_ref().is_err_and(|error| {
             is_damage(error) || error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
         });
         if !is_damaged {
-            self.after_commit(result);
+            self.on_own_commit(result);
         }
         !is_damaged
     }
 
-    fn after_commit(&self, result: rusqlite::Result<()>) {
+    fn on_own_commit(&self, result: rusqlite::Result<()>) {
         match result {
-            Ok(()) => self.signal.lock().wrote = true,
+            Ok(()) => self.signal.lock().has_new_commits = true,
             Err(error) => self.on_error(&error),
         }
     }
 
-    /// Opens a snapshot on a connection that may write. Until it ends, the database file has
-    /// exactly this snapshot. Returns `None` if other readers prevent this.
-    pub(crate) fn hold_file(&self, conn: &Connection) -> Option<rusqlite::Result<()>> {
+    /// Opens a snapshot on a read-write connection. As long as the snapshot is open, the database
+    /// file matches it exactly. Returns `None` if other readers prevent a full checkpoint.
+    pub(crate) fn freeze_file(&self, conn: &Connection) -> Option<rusqlite::Result<()>> {
         let begin = || conn.execute_batch("BEGIN; SELECT count(*) FROM sqlite_schema");
-        (0..SNAPSHOT_ATTEMPTS).find_map(|_| {
-            self.between_commits(conn, begin).or_else(|| {
-                // The checkpointer may have the lock, and SQLite does not wait for that one.
-                threads::pause(RECLAIM_PAUSE / 4);
-                None
-            })
-        })
+        for _ in 0..SNAPSHOT_ATTEMPTS {
+            if let Some(result) = self.between_commits(conn, begin) {
+                return Some(result);
+            }
+
+            // The checkpointer thread may hold the checkpoint lock, which SQLite never waits for.
+            threads::pause(RECLAIM_INTERVAL / 4);
+        }
+        None
     }
 
     /// Returns whether another connection kept the checkpoint from completing, and the state of the
     /// log. Returns `None` after an error; the next step tries again.
-    fn attempt(&self, conn: &Connection, mode: &CheckpointMode) -> Option<(bool, WalStatus)> {
+    fn try_checkpoint(
+        &self,
+        conn: &Connection,
+        mode: &CheckpointMode,
+    ) -> Option<(bool, WalStatus)> {
         // After a failed sync, the next one may succeed although the pages are lost.
         if !self.status.may_checkpoint() {
             return None;
         }
+
         match checkpoint(conn, mode) {
-            Ok(done) => {
+            Ok(outcome) => {
                 self.status.metrics.checkpoints.increment(1);
-                Some(done)
+                Some(outcome)
             }
             Err(error) => {
                 self.on_error(&error);
@@ -266,20 +299,20 @@ impl Checkpointer {
     fn on_error(&self, error: &rusqlite::Error) {
         match BatchError::of(error) {
             BatchError::Busy => {}
-            BatchError::Full => self.status.disk_full(),
-            _ if lacks_quota(error, &self.disk.database) => self.status.disk_full(),
-            _ => drop(self.status.fail(format!("checkpoint: {error}"))),
+            BatchError::Full => self.status.on_disk_full(),
+            _ if is_quota_exhausted(error, &self.disk.database) => self.status.on_disk_full(),
+            _ => drop(self.status.fail(format!("checkpoint failed: {error}"))),
         }
     }
 
     fn publish_sizes(&self) {
         let DiskUsage { length, allocated, log, .. } = self.disk.files();
-        self.counters.measured(length.min(allocated), log);
+        self.counters.set_file_sizes(length.min(allocated), log);
     }
 }
 
-fn is_worth_rewriting(usage: &DiskUsage) -> bool {
-    usage.live <= REWRITE_BYTES_MAX
-        && usage.length >= usage.live + 2 * REWRITE_BYTES_MAX
+fn is_worth_vacuuming(usage: &DiskUsage) -> bool {
+    usage.live <= VACUUM_BYTES_MAX
+        && usage.length >= usage.live + 2 * VACUUM_BYTES_MAX
         && usage.free > 2 * usage.live
 }

@@ -1,14 +1,14 @@
-//! One SQLite database per node: one writer thread, several readers. It is the production `Store`,
-//! in the node's data directory.
+//! The production `Store`: one SQLite database in the node's data directory, with one writer thread
+//! and several readers.
 //!
 //! ```text
 //! submit ---> write queue ---> writer thread: one transaction per batch ---> replies
-//!        \--> cache of records -------------------------------------------> replies
+//!        \--> record cache -----------------------------------------------> replies
 //!         \-> read queue ----> reader threads: one snapshot per batch -----> replies
 //! scans ----> pool's queue --> connections of `deadpool-sqlite` -----------> pages
 //!                              checkpointer thread: copies the log into the database, frees space
 //!                              counter thread: recounts slots after an unclean stop or damage
-//!                              walker thread: checks the pages of a large database after its start
+//!                              walker thread: checks the pages of a large database after startup
 //! ```
 //!
 //! Begin with `tables::row`, then `engine` and `writer`. `store` implements the ports.
@@ -19,16 +19,16 @@
 //! - Registers are verified, too. A damaged one is never treated as missing: its promises are
 //!   unknown, so all requests for it are rejected.
 //! - A failed write or sync stops all writing until the next start. A disk that is almost full
-//!   rejects values, and keeps a reserve for all else (`disk_space`).
+//!   rejects values and keeps a reserve for everything else (`disk_space`).
 //! - Only one process uses the directory.
 //! - A database that is damaged outside of its rows is set aside if other members have its records.
 //!   The directory then belongs to a new instance (`startup`).
 //!
 //! Caveats:
-//! - The pages have no checksums. Damage outside of rows shows as `SQLITE_CORRUPT`, as rows out of
-//!   order, or as an unreadable row (`tables::slot_walk`). Copies on other nodes repair it.
-//! - SQLite reads mapped pages without a system call. If the disk fails under such a page, a signal
-//!   kills the process, and the read returns no error.
+//! - Pages have no checksums. Damage outside of rows shows up as `SQLITE_CORRUPT`, as rows out of
+//!   order, or as an unreadable row (`tables::slot_walk`). It is repaired from other replicas.
+//! - SQLite reads memory-mapped pages without a system call. If the disk fails during such a read,
+//!   the process is killed by a signal instead of receiving an error.
 
 mod backup;
 mod checkpoint;
@@ -64,6 +64,6 @@ pub use startup::Options;
 pub use startup::data_dir::{forget_cluster, identity_of};
 pub use store::SqliteStore;
 
-/// The tables of all files of this layer that record metrics.
+/// Every metric that this crate records, grouped by the module that defines it.
 pub const METRIC_TABLES: &[&[Metric]] =
     &[metrics::METRICS, backup::create::METRICS, startup::data_dir::METRICS];

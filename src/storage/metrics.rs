@@ -11,7 +11,8 @@ use rusqlite::ErrorCode;
 metrics::table! {
     STORE_COMMIT_SECONDS: Histogram = "a3_store_commit_duration_seconds",
         "Duration of a group commit, in seconds.";
-    STORE_COMMIT_BATCH: Histogram = "a3_store_commit_batch_requests", "Number of requests in each group commit.";
+    STORE_COMMIT_BATCH: Histogram = "a3_store_commit_batch_requests",
+        "Number of requests in each group commit.";
     STORE_CHECKPOINTS: Counter = "a3_store_checkpoints_total",
         "Checkpoints of the write-ahead log.";
     STORE_CACHE_HITS: Counter = "a3_store_cache_hits_total",
@@ -19,10 +20,12 @@ metrics::table! {
     STORE_CACHE_MISSES: Counter = "a3_store_cache_misses_total",
         "Reads that missed the record cache and went to the database.";
     STORE_WRITABLE: Gauge = "a3_store_writable",
-        "Whether the store accepts writes (1) or not (0). It rejects writes if its disk is full or it has stopped.";
+        "Whether the store accepts writes (1) or not (0). It rejects writes if its disk is full or \
+         it has stopped.";
     STORE_REJECTED_REPAIRS: Counter = "a3_store_prefix_rejected_repairs_total",
         "Repair writes rejected because of PREFIX_DISK_MAX.";
-    pub(crate) STORE_DAMAGED: Counter = "a3_store_damaged_rows_total", "Rows that failed their checksum.";
+    pub(crate) STORE_DAMAGED: Counter = "a3_store_damaged_rows_total",
+        "Rows that failed their checksum.";
     STORE_CONFLICTS: Counter = "a3_store_version_conflicts_total",
         "Records found to have the same version but different contents. This should always be 0.";
     HINTS_STORED: Counter = "a3_hints_stored_total",
@@ -41,10 +44,10 @@ pub(crate) struct Metrics {
     pub(crate) rejected_repairs: Counter,
     pub(crate) hints_stored: Counter,
     pub(crate) hints_dropped: Counter,
-    damaged: Counter,
+    damaged_rows: Counter,
     conflicts: Counter,
     /// SQLite's error message for the first damaged page.
-    page: Arc<OnceLock<String>>,
+    page_error: Arc<OnceLock<String>>,
 }
 
 impl Metrics {
@@ -59,42 +62,46 @@ impl Metrics {
             rejected_repairs: metrics::counter(STORE_REJECTED_REPAIRS, &[]),
             hints_stored: metrics::counter(HINTS_STORED, &[]),
             hints_dropped: metrics::counter(HINTS_DROPPED, &[]),
-            damaged: metrics::counter(STORE_DAMAGED, &[]),
+            damaged_rows: metrics::counter(STORE_DAMAGED, &[]),
             conflicts: metrics::counter(STORE_CONFLICTS, &[]),
-            page: Arc::default(),
+            page_error: Arc::default(),
         }
     }
 
     /// Counts and logs a damaged row.
-    pub(crate) fn damaged(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
-        self.damaged.increment(1);
-        log::error!(%slot, %key, %what, "a stored row is damaged and is not used");
+    pub(crate) fn report_damaged_row(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
+        self.damaged_rows.increment(1);
+        log::error!(%slot, %key, %what, "a stored row is damaged and will not be used");
     }
 
     /// Remembers the error if it means that the file is damaged outside of its rows.
-    pub(crate) fn record_damage(&self, error: &rusqlite::Error) {
+    pub(crate) fn note_page_error(&self, error: &rusqlite::Error) {
         if matches!(
             error.sqlite_error_code(),
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase)
         ) {
-            self.page.get_or_init(|| error.to_string());
+            self.page_error.get_or_init(|| error.to_string());
         }
     }
 
     /// Returns the error message for the first damaged page.
-    pub(crate) fn page(&self) -> Option<&str> {
-        self.page.get().map(String::as_str)
+    pub(crate) fn page_error(&self) -> Option<&str> {
+        self.page_error.get().map(String::as_str)
     }
 
     /// Counts and logs two different records with the same version.
-    pub(crate) fn conflict(&self, slot: Slot, key: &Key, version: &Version) {
+    pub(crate) fn report_conflict(&self, slot: Slot, key: &Key, version: &Version) {
         self.conflicts.increment(1);
-        log::error!(%slot, %key, %version, "two records of one version differ; was a file restored?");
+        log::error!(
+            %slot, %key, %version,
+            "two different records have the same version; was an old database file restored?"
+        );
     }
 }
 
-/// Returns a failed read as damage, which does not stop the store. Remembers a damaged page.
-pub(crate) fn damaged(metrics: &Metrics, error: rusqlite::Error) -> StoreError {
-    metrics.record_damage(&error);
+/// Converts a failed read to [`StoreError::Damaged`], which does not by itself stop the store. Also
+/// remembers the error if it points to a damaged page.
+pub(crate) fn read_error(metrics: &Metrics, error: rusqlite::Error) -> StoreError {
+    metrics.note_page_error(&error);
     StoreError::Damaged(error.to_string())
 }

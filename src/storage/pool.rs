@@ -1,12 +1,12 @@
-//! The pool of connections for all but point reads: scans, exports, scrubs and backups.
+//! The connection pool for every read except point reads: scans, exports, scrubs and backups.
 //!
 //! One thread takes connections from `deadpool-sqlite` and starts the reads in the order of their
 //! arrival. They run on the blocking threads of a runtime that this thread owns. See
 //! docs/internals/09-storage.md.
 //!
 //! Invariants:
-//! - A read opens its snapshot after it was submitted. So it sees every write that was
-//!   acknowledged before.
+//! - A read opens its snapshot only after it is submitted, so it sees every write that had been
+//!   acknowledged by then.
 //! - All connections are read-only. None of them can copy the log into the database.
 //! - All connections are closed when [`PoolThread::run`] returns. SQLite deletes the log only when
 //!   the last connection closes.
@@ -26,7 +26,7 @@ use tokio_util::task::TaskTracker;
 use super::database::batch_error::is_damage;
 use super::database::connection::{self, Role};
 use super::database::migrations::MigrationError;
-use super::metrics::{Metrics, damaged};
+use super::metrics::{Metrics, read_error};
 use super::query::chunks::ChunkedScan;
 use super::status::StoreStatus;
 
@@ -47,15 +47,16 @@ struct PooledRead {
     lease: Lease,
 }
 
-/// Gets a connection or the reason why there is none, and sends its own result.
+/// Receives a connection, or the error from opening one, and sends its result to the caller.
 type ReadTask = Box<dyn FnOnce(Result<&Connection, StoreError>, &Metrics) + Send>;
 
-/// Whether a read gives its connection back.
+/// How a read uses its connection.
 #[derive(Clone, Copy)]
 enum Lease {
-    /// It returns to the pool.
-    Returned,
-    /// It leaves the pool at once, and is closed after the read. The pool opens another one.
+    /// The connection returns to the pool after the read.
+    Borrowed,
+    /// The connection leaves the pool immediately and is closed after the read. The pool opens a
+    /// replacement.
     Detached,
 }
 
@@ -67,8 +68,9 @@ impl ReadPool {
         size: usize,
         status: Arc<StoreStatus>,
     ) -> io::Result<(Self, PoolThread)> {
-        // `deadpool-sqlite` opens a path for writing, and creates a missing file. So it opens an
-        // empty database in memory, and this hook replaces that connection.
+        // `deadpool-sqlite` always opens its path for writing and creates the file if it is
+        // missing. To avoid that, give it an in-memory database and swap the connection in this
+        // hook.
         let open = Hook::sync_fn(move |pooled, _| {
             let conn = connection::open(&database, role).map_err(|error| match error {
                 MigrationError::Sqlite(error) => HookError::Backend(error),
@@ -77,6 +79,7 @@ impl ReadPool {
             *pooled.lock().map_err(|poisoned| HookError::message(poisoned.to_string()))? = conn;
             Ok(())
         });
+
         let Ok(builder) = Config::new(":memory:").builder(Runtime::Tokio1);
         let pool = builder.max_size(size).post_create(open).build().map_err(io::Error::other)?;
         let (sender, queue) = mpsc::unbounded_channel();
@@ -88,7 +91,7 @@ impl ReadPool {
         &self,
         read: impl FnOnce(&Connection, &Metrics) -> Result<T, StoreError> + Send + 'static,
     ) -> StoreFuture<T> {
-        let result = self.submit(Lease::Returned, read);
+        let result = self.submit(Lease::Borrowed, read);
         result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
     }
 
@@ -102,7 +105,7 @@ impl ReadPool {
         result.blocking_recv().unwrap_or(Err(StoreError::Closing))
     }
 
-    /// After closing, the read is dropped, and with it the sender of its result.
+    /// If the pool is closed, the read is dropped and the receiver sees a closed channel.
     fn submit<T: Send + 'static>(
         &self,
         lease: Lease,
@@ -113,25 +116,27 @@ impl ReadPool {
             // The caller may have stopped waiting.
             let _ = caller.send(conn.and_then(|conn| read(conn, metrics)));
         });
+
         if let Some(queue) = &*self.queue.lock() {
             let _ = queue.send(PooledRead { run, lease });
         }
         result
     }
 
-    /// Rejects later reads. The thread ends after those that are queued.
+    /// Rejects further reads. The thread exits once the queued ones have finished.
     pub(crate) fn close(&self) {
         self.queue.lock().take();
     }
 
-    /// Reads the next chunk of a scan. Returns `false` after the last one.
+    /// Reads the next chunk of a scan. Returns the scan, and whether it has more chunks.
     pub(crate) async fn next_chunk<S: ChunkedScan + Send + 'static>(
         &self,
         mut scan: S,
     ) -> Result<(S, bool), StoreError> {
         self.read(move |conn, metrics| {
-            let more = scan.read_chunk(conn, metrics).map_err(|error| damaged(metrics, error))?;
-            Ok((scan, more))
+            let has_more =
+                scan.read_chunk(conn, metrics).map_err(|error| read_error(metrics, error))?;
+            Ok((scan, has_more))
         })
         .await
     }
@@ -141,9 +146,9 @@ impl ReadPool {
         &self,
         mut scan: S,
     ) -> Result<S, StoreError> {
-        let mut more = true;
-        while more {
-            (scan, more) = self.next_chunk(scan).await?;
+        let mut has_more = true;
+        while has_more {
+            (scan, has_more) = self.next_chunk(scan).await?;
         }
         Ok(scan)
     }
@@ -159,54 +164,63 @@ impl PoolThread {
             .build();
         let runtime = match runtime {
             Ok(runtime) => runtime,
-            Err(error) => return drop(status.fail(format!("cannot start the pool: {error}"))),
+            Err(error) => {
+                status.fail(format!("cannot start the connection pool: {error}"));
+                return;
+            }
         };
+
         // The pool is dropped inside the runtime: `deadpool-sqlite` closes each connection on a
         // blocking thread, and panics without a runtime.
         runtime.block_on(async move {
             let reads = TaskTracker::new();
             loop {
-                // `get` tests the connection on a blocking thread. It runs before the next read
-                // arrives, so that the read does not wait for the test.
-                let prepared = pool.get().await;
+                // `get` health-checks the connection on a blocking thread. Call it before the next
+                // read arrives, so that the read does not have to wait for the check.
+                let prefetched = pool.get().await;
                 let Some(read) = queue.recv().await else { break };
-                let conn = if prepared.is_ok() { prepared } else { pool.get().await };
+                let conn = if prefetched.is_ok() { prefetched } else { pool.get().await };
                 match conn {
                     Ok(conn) => drop(reads.spawn(run_read(read, conn, status.clone()))),
                     Err(error) => reject(read, error, &status),
                 }
             }
+
             reads.close();
             reads.wait().await;
         });
-        // This waits for the blocking threads.
+
+        // Dropping the runtime waits for its blocking threads.
         drop(runtime);
     }
 }
 
 async fn run_read(read: PooledRead, conn: Object, status: Arc<StoreStatus>) {
-    let shared = status.clone();
+    let task_status = status.clone();
     let run = move |conn: &mut Connection| {
-        (read.run)(Ok(conn), &shared.metrics);
-        shared.stop_if_damaged(&shared.metrics);
+        (read.run)(Ok(conn), &task_status.metrics);
+        task_status.stop_if_damaged(&task_status.metrics);
     };
-    let ran = match read.lease {
-        Lease::Returned => conn.interact(run).await,
+
+    let result = match read.lease {
+        Lease::Borrowed => conn.interact(run).await,
         Lease::Detached => Object::take(conn).interact(run).await,
     };
-    if ran.is_err() {
-        status.fail("a read of the pool panicked".into());
+    if result.is_err() {
+        status.fail("a read in the connection pool panicked".into());
     }
 }
 
-/// Ends a read that got no connection. A new connection reads the schema, so it may find damage.
+/// Fails a read because no connection could be opened. Opening one reads the schema, so the cause
+/// may be a damaged database.
 fn reject(read: PooledRead, error: PoolError, status: &StoreStatus) {
     let error = match error {
         PoolError::PostCreateHook(HookError::Backend(error)) if is_damage(&error) => {
-            damaged(&status.metrics, error)
+            read_error(&status.metrics, error)
         }
         other => StoreError::NoConnection(other.to_string()),
     };
+
     (read.run)(Err(error), &status.metrics);
     status.stop_if_damaged(&status.metrics);
 }

@@ -1,13 +1,13 @@
-//! The readers: threads that take point reads from one queue. Each batch has one snapshot.
+//! The reader threads, which take point reads from a shared queue and serve each batch from one
+//! snapshot.
 //!
 //! Invariants:
-//! - A reader opens its snapshot after it took a batch. So each read sees every write that was
-//!   acknowledged before the read was submitted. No read joins an open snapshot.
-//! - A snapshot lasts for one batch, and batches are limited. So a snapshot does not delay
-//!   checkpoints for long.
-//! - A row with a wrong checksum is never served. It may only confirm an intact copy. A key is not
-//!   reported as absent if a damaged row beside its place may be its own (`tables::slot_walk`).
-//!   Both reads are rejected as damaged.
+//! - A reader takes its batch first and then opens the snapshot, so each read sees every write that
+//!   was acknowledged before the read was submitted. No read joins an open snapshot.
+//! - A snapshot lasts for one batch of limited size, so it never delays a checkpoint for long.
+//! - A row with a bad checksum is never served, although it may confirm an intact copy. A key is
+//!   not reported as absent if a damaged neighboring row could belong to it (`tables::slot_walk`).
+//!   In both cases, the read is rejected as damaged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,20 +24,21 @@ use tokio::time::Instant;
 
 use super::index::cache::{CommitNumber, RecordCache};
 use super::index::counters::Counters;
-use super::metrics::{Metrics, damaged};
+use super::metrics::{Metrics, read_error};
 use super::query::chunks::{PAGE_BYTES_MAX, PageBuilder};
 use super::status::StoreStatus;
 use super::tables::floors::FloorTable;
 use super::tables::record::{self, FoundRow};
-use super::tables::row::{self, AFTER_RECORD, LoadedHint, LoadedRow, key_of};
+use super::tables::row::{self, AFTER_RECORD, LoadedHint, key_of};
 use super::tables::slot_walk;
 
-/// Limit of point reads in one snapshot. It is small, so that all readers share a burst.
-const DRAIN_MAX: usize = 128;
+/// The maximum number of reads per snapshot. It is small, so that a burst is spread over all
+/// readers.
+const BATCH_READS_MAX: usize = 128;
 
-/// After this time, a batch rejects the reads of values that are larger than a page. Otherwise a
-/// crowd of them would keep all other reads waiting.
-const DRAIN_TIME: Duration = Duration::from_millis(100);
+/// Once a batch has run for this long, it rejects reads of values larger than [`PAGE_BYTES_MAX`].
+/// Otherwise, a burst of large reads would keep all other reads waiting.
+const BATCH_TIME_BUDGET: Duration = Duration::from_millis(100);
 
 pub(crate) struct PointRead {
     pub(crate) slot: Slot,
@@ -53,7 +54,7 @@ struct ReadBacklog {
     closing: bool,
 }
 
-/// The reads that wait for a reader.
+/// The reads that are waiting for a reader thread.
 #[derive(Default)]
 pub(crate) struct ReadQueue {
     backlog: Mutex<ReadBacklog>,
@@ -61,34 +62,35 @@ pub(crate) struct ReadQueue {
 }
 
 impl ReadQueue {
-    /// Queues reads. Returns the rejected ones: those after closing, and those over the limit.
+    /// Queues reads, and returns those that were rejected because the queue is closed or full.
     pub(crate) fn push(
         &self,
         reads: impl Iterator<Item = PointRead>,
         limit: usize,
     ) -> Vec<(PointRead, Refusal)> {
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let mut backlog = self.backlog.lock();
-        let before = backlog.reads.len();
+        let len_before = backlog.reads.len();
         for read in reads {
             if backlog.closing {
-                refused.push((read, Refusal::NotReady));
+                rejected.push((read, Refusal::NotReady));
             } else if backlog.reads.len() >= limit {
-                refused.push((read, Refusal::Overloaded));
+                rejected.push((read, Refusal::Overloaded));
             } else {
                 backlog.reads.push_back(read);
             }
         }
-        let more = backlog.reads.len() - before;
+        let added = backlog.reads.len() - len_before;
         drop(backlog);
-        if more > 0 {
+
+        if added > 0 {
             self.wake.notify_one();
         }
-        // Two readers share the reads of one message.
-        if more > 1 {
+        // Wake a second reader to share the work.
+        if added > 1 {
             self.wake.notify_one();
         }
-        refused
+        rejected
     }
 
     pub(crate) fn close(&self) {
@@ -100,7 +102,7 @@ impl ReadQueue {
     fn take(&self, reads: &mut Vec<PointRead>) -> bool {
         let mut backlog = self.backlog.lock();
         loop {
-            let count = backlog.reads.len().min(DRAIN_MAX);
+            let count = backlog.reads.len().min(BATCH_READS_MAX);
             reads.extend(backlog.reads.drain(..count));
             if !reads.is_empty() || backlog.closing {
                 return !reads.is_empty();
@@ -124,59 +126,65 @@ pub(crate) struct ReaderThread {
 pub(crate) struct ReadSource<'a> {
     pub(crate) conn: &'a Connection,
     pub(crate) metrics: &'a Metrics,
-    /// The seed of the tokens, if it is known.
+    /// The token seed, or `None` until the node belongs to a cluster.
     pub(crate) seed: Option<TokenSeed>,
     pub(crate) cache: &'a RecordCache,
     pub(crate) values: &'a Arc<ReadValues>,
     /// The last commit before the snapshot began.
-    pub(crate) seen: CommitNumber,
+    pub(crate) last_commit: CommitNumber,
 }
 
 impl ReaderThread {
     pub(crate) fn run(self) {
-        let mut reads = Vec::with_capacity(DRAIN_MAX);
+        let mut reads = Vec::with_capacity(BATCH_READS_MAX);
         while self.queue.take(&mut reads) {
-            self.drain(&mut reads);
+            self.serve_batch(&mut reads);
             self.status.stop_if_damaged(&self.status.metrics);
         }
     }
 
-    fn drain(&self, reads: &mut Vec<PointRead>) {
+    fn serve_batch(&self, reads: &mut Vec<PointRead>) {
         let now = self.status.hlc();
-        // Looked up after the batch was taken: hints acknowledged before it are in
-        // the counters by now.
+        // The batch has already been taken, so the counters include every hint that was
+        // acknowledged before any of its reads.
         let targets = self.counters.hint_targets();
         let seed = self.identity.lock().cluster.map(TokenSeed::of);
-        let (conn, metrics, cache) = (&self.conn, &self.status.metrics, &*self.cache);
+        let conn = &self.conn;
         let source = ReadSource {
             conn,
-            metrics,
+            metrics: &self.status.metrics,
             seed,
-            cache,
+            cache: &self.cache,
             values: &self.values,
-            seen: cache.last_commit(),
+            last_commit: self.cache.last_commit(),
         };
-        // The first statement in the transaction opens the snapshot. Without a transaction, each
-        // read has a snapshot of its own.
-        let open =
-            self.conn.prepare_cached("BEGIN").and_then(|mut begin| begin.execute([])).is_ok();
-        let began = Instant::now();
+
+        // The first statement in the transaction opens the snapshot. If `BEGIN` fails, each read
+        // simply gets its own snapshot.
+        let in_transaction = self.execute("BEGIN").is_ok();
+        let started_at = Instant::now();
         for PointRead { slot, key, part, hints, reply_to } in reads.drain(..) {
-            if began.elapsed() > DRAIN_TIME && row::large_bytes(conn, slot, &key) > PAGE_BYTES_MAX {
+            if started_at.elapsed() > BATCH_TIME_BUDGET
+                && row::large_bytes(conn, slot, &key) > PAGE_BYTES_MAX
+            {
                 reply_to.send(Ok(ReplicaReply::Refused(Refusal::Overloaded)));
                 continue;
             }
+
             let targets = if hints { &targets[..] } else { &[] };
-            let reply = reply_to_read(&source, &self.floors, now, (slot, &key), part, targets);
+            let reply = reply_to_read(&source, &self.floors, now, slot, &key, part, targets);
             reply_to.send(Ok(self.values.hold(reply)));
         }
-        if open
-            && self.conn.prepare_cached("COMMIT").and_then(|mut commit| commit.execute([])).is_err()
-        {
-            // SQLite does not commit a transaction that met a damaged page. If it stayed open,
-            // later reads would see its old snapshot.
+
+        if in_transaction && self.execute("COMMIT").is_err() {
+            // SQLite refuses to commit a transaction that hit a damaged page. If the transaction
+            // stayed open, later reads would see its old snapshot.
             let _ = self.conn.execute_batch("ROLLBACK");
         }
+    }
+
+    fn execute(&self, sql: &str) -> rusqlite::Result<usize> {
+        self.conn.prepare_cached(sql)?.execute([])
     }
 }
 
@@ -185,7 +193,8 @@ pub(crate) fn reply_to_read(
     source: &ReadSource<'_>,
     floors: &FloorTable,
     now: Hlc,
-    (slot, key): (Slot, &Key),
+    slot: Slot,
+    key: &Key,
     part: ReadPart,
     targets: &[NodeNum],
 ) -> ReplicaReply {
@@ -195,11 +204,12 @@ pub(crate) fn reply_to_read(
     {
         return ReplicaReply::Version { seen: Some(seen), floor: floors.get(slot).floor };
     }
-    match newest(source, slot, key, targets) {
+
+    match load_newest(source, slot, key, targets) {
         Ok(record) => reply_with(record, floors, now, slot, part),
         Err(ReadError::NoMemory) => ReplicaReply::Refused(Refusal::Overloaded),
         Err(ReadError::Damaged(damage)) => {
-            source.metrics.damaged(slot, key, &damage);
+            source.metrics.report_damaged_row(slot, key, &damage);
             ReplicaReply::Refused(Refusal::Damaged)
         }
     }
@@ -210,7 +220,8 @@ pub(crate) fn reply_from_cache(
     cache: &RecordCache,
     floors: &FloorTable,
     now: Hlc,
-    (slot, key): (Slot, &Key),
+    slot: Slot,
+    key: &Key,
     part: ReadPart,
     hints: bool,
 ) -> Option<ReplicaReply> {
@@ -220,7 +231,7 @@ pub(crate) fn reply_from_cache(
     Some(reply_with(cache.get(key)?, floors, now, slot, part))
 }
 
-/// Returns the reply to a read that has found this record.
+/// Builds the reply from the record that a read found, if any.
 fn reply_with(
     record: Option<Record>,
     floors: &FloorTable,
@@ -228,7 +239,7 @@ fn reply_with(
     slot: Slot,
     part: ReadPart,
 ) -> ReplicaReply {
-    // Looked up after the row: if a tombstone was purged, this floor covers it.
+    // Read the floor after the row, so that it covers any tombstone that was just purged.
     let floor = floors.get(slot).floor;
     match part {
         ReadPart::Record => ReplicaReply::Record { record, floor },
@@ -243,56 +254,60 @@ enum ReadError {
     NoMemory,
 }
 
-impl From<&str> for ReadError {
-    fn from(damage: &str) -> Self {
-        Self::Damaged(damage.to_owned())
+impl ReadError {
+    fn damaged(reason: &str) -> Self {
+        Self::Damaged(reason.to_owned())
+    }
+
+    fn sqlite(metrics: &Metrics, error: &rusqlite::Error) -> Self {
+        metrics.note_page_error(error);
+        Self::Damaged(error.to_string())
     }
 }
 
-/// Returns the newest record of the key in `records` and in the hints.
-fn newest(
-    &ReadSource { conn, metrics, seed, cache, values, seen }: &ReadSource<'_>,
+/// Returns the newest record for the key, considering both its row and the hints for `targets`.
+fn load_newest(
+    source: &ReadSource<'_>,
     slot: Slot,
     key: &Key,
     targets: &[NodeNum],
 ) -> Result<Option<Record>, ReadError> {
-    let record_error = |e: rusqlite::Error| {
-        metrics.record_damage(&e);
-        ReadError::Damaged(e.to_string())
+    let conn = source.conn;
+    let sqlite_error = |error| ReadError::sqlite(source.metrics, &error);
+
+    // Reserve memory for a large value before reading it.
+    let found = record::find(conn, slot, key).map_err(sqlite_error)?;
+    let _reservation = match found.as_ref().and_then(FoundRow::unread_bytes) {
+        Some(bytes) => Some(source.values.reserve(bytes).ok_or(ReadError::NoMemory)?),
+        None => None,
     };
-    let found = record::find(conn, slot, key).map_err(record_error)?;
-    let unread = found.as_ref().and_then(FoundRow::unread_bytes);
-    let _memory =
-        unread.map(|bytes| values.reserve(bytes).ok_or(ReadError::NoMemory)).transpose()?;
-    let found = found.map(|found| found.load(conn, key)).transpose().map_err(record_error)?;
-    let mut newest = match found {
-        None => match seed
-            .map(|seed| slot_walk::is_absent(conn, seed, slot, key))
-            .transpose()
-            .map_err(record_error)?
-        {
-            Some(false) => return Err("a neighboring row that may belong to the key".into()),
-            _ => None,
-        },
-        Some(LoadedRow { stored: Some(stored), .. }) => Some(stored.record),
-        Some(LoadedRow { stored: None, .. }) => return Err("checksum".into()),
-    };
-    cache.add(seen, key, newest.as_ref());
+
+    let mut newest = None;
+    if let Some(found) = found {
+        let row = found.load(conn, key).map_err(sqlite_error)?;
+        let intact = row.intact.ok_or_else(|| ReadError::damaged("checksum mismatch"))?;
+        newest = Some(intact.record);
+    } else if let Some(seed) = source.seed
+        && !slot_walk::is_absent(conn, seed, slot, key).map_err(sqlite_error)?
+    {
+        return Err(ReadError::damaged("a damaged neighboring row may belong to this key"));
+    }
+    source.cache.add(source.last_commit, key, newest.as_ref());
+
     for target in targets {
-        let mut select = conn.prepare_cached(row::SELECT_HINT).map_err(record_error)?;
-        let Some(hint) = row::load_hint(&mut select, *target, slot, key).map_err(record_error)?
-        else {
-            continue;
-        };
-        let record = hint.row.stored.ok_or("checksum of a hint")?.record;
-        if newest.as_ref().is_none_or(|n| record.supersedes(n)) {
-            newest = Some(record);
+        let mut select = conn.prepare_cached(row::SELECT_HINT).map_err(sqlite_error)?;
+        let hint = row::load_hint(&mut select, *target, slot, key).map_err(sqlite_error)?;
+        let Some(hint) = hint else { continue };
+
+        let intact = hint.row.intact.ok_or_else(|| ReadError::damaged("hint checksum mismatch"))?;
+        if newest.as_ref().is_none_or(|newest| intact.record.supersedes(newest)) {
+            newest = Some(intact.record);
         }
     }
     Ok(newest)
 }
 
-/// A page of hints, and the damaged hints among them, which cannot be delivered.
+/// A page of intact hints, and the keys of the damaged hints that were skipped.
 pub(crate) type HintPage = (Vec<Hint>, SmallVec<[(Slot, Key); 1]>);
 
 pub(crate) fn scan_hints(
@@ -302,28 +317,31 @@ pub(crate) fn scan_hints(
     after: Option<&(Slot, Key)>,
     limit: usize,
 ) -> Result<HintPage, StoreError> {
-    let damaged = |error| damaged(metrics, error);
+    let damaged = |error| read_error(metrics, error);
     let mut page = PageBuilder::new(limit);
     let mut damaged_hints = SmallVec::new();
+
     let mut select: CachedStatement<'_> = conn.prepare_cached(row::SCAN_HINTS).map_err(damaged)?;
     let (slot, key) =
         after.map_or((-1, &[][..]), |(slot, key)| (i64::from(slot.0), key.as_bytes()));
     let mut rows = select.query(rusqlite::params![target.0, slot, key]).map_err(damaged)?;
-    while !page.full() {
+
+    while !page.is_full() {
         let Some(row) = rows.next().map_err(damaged)? else { break };
         let slot = row.get(AFTER_RECORD + 2).map(Slot).ok();
-        let (Some(slot), Some(key)) = (slot, key_of(row, AFTER_RECORD + 3)) else {
-            metrics.damaged(slot.unwrap_or(Slot(0)), &"unreadable", &"key of a hint");
+        let Some((slot, key)) = slot.zip(key_of(row, AFTER_RECORD + 3)) else {
+            metrics.report_damaged_row(slot.unwrap_or(Slot(0)), &"unreadable", &"invalid hint key");
             continue;
         };
+
         let LoadedHint { row, counted, kept_at_ms } = LoadedHint::of(row, &key).map_err(damaged)?;
-        match row.stored {
+        match row.intact {
             Some(stored) => {
                 let hint = Hint { target, slot, key, record: stored.record, counted, kept_at_ms };
-                page.add(hint, row.weight.bytes);
+                page.add(hint, row.size.bytes);
             }
             None => {
-                metrics.damaged(slot, &key, &"checksum of a hint");
+                metrics.report_damaged_row(slot, &key, &"hint checksum mismatch");
                 damaged_hints.push((slot, key));
             }
         }

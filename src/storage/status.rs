@@ -1,4 +1,5 @@
-//! The status that all threads of a store share: whether it writes, and the node's time.
+//! State shared by all of the store's threads, such as the node's time and whether the store is
+//! writable.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -14,27 +15,27 @@ use tokio::time::Instant;
 use super::engine::BatchTime;
 use super::metrics::Metrics;
 
-/// The places in [`StoreStatus::full`].
-const FAILED_WRITE: usize = 0;
-const WATERMARK: usize = 1;
-
 pub(crate) struct StoreStatus {
     pub(crate) metrics: Metrics,
     clock: Arc<dyn Clock>,
-    /// The node's hybrid time, as of the last `set_time`.
+    /// The node's hybrid logical clock, as of the last `set_time`.
     time: AtomicU64,
-    /// The number of marks on disk; see `protocol::repair::rollback`.
+    /// The latest mark on disk, which peers use to detect a rollback
+    /// (`protocol::repair::rollback`).
     mark: AtomicU64,
     failure: watch::Sender<Option<StoreError>>,
     /// Whether the log may still be copied into the database.
     may_checkpoint: AtomicBool,
-    /// Whether a write has failed for lack of space, and whether the watermark is reached.
-    full: [AtomicBool; 2],
+    /// Whether a write has failed for lack of space.
+    is_out_of_space: AtomicBool,
+    /// Whether disk usage has reached the level at which values are rejected.
+    is_at_watermark: AtomicBool,
     fault: Mutex<Option<DiskFault>>,
     fault_changed: Condvar,
-    /// When the running commit should have ended, by its size.
-    commit_due: Mutex<Option<Instant>>,
-    /// Whether other members have these records. Then a damaged database is rebuilt, not served.
+    /// When the running commit is expected to finish, judging by its size.
+    commit_due_at: Mutex<Option<Instant>>,
+    /// Whether other members also store these records, in which case a damaged database is rebuilt
+    /// instead of served.
     replaceable: AtomicBool,
     damage: OnceLock<String>,
 }
@@ -43,22 +44,22 @@ impl StoreStatus {
     pub(crate) fn new(clock: Arc<dyn Clock>, mark: u64) -> Self {
         let metrics = Metrics::new();
         metrics.writable.set(1.0);
+
         let time = AtomicU64::new(Hlc::from_ms(clock.wall_ms()).0);
-        let (failure, replaceable, damage) =
-            (watch::Sender::new(None), AtomicBool::new(false), OnceLock::new());
         Self {
             metrics,
             clock,
             time,
             mark: AtomicU64::new(mark),
-            failure,
+            failure: watch::Sender::new(None),
             may_checkpoint: AtomicBool::new(true),
-            full: Default::default(),
+            is_out_of_space: AtomicBool::new(false),
+            is_at_watermark: AtomicBool::new(false),
             fault: Mutex::new(None),
             fault_changed: Condvar::new(),
-            commit_due: Mutex::new(None),
-            replaceable,
-            damage,
+            commit_due_at: Mutex::new(None),
+            replaceable: AtomicBool::new(false),
+            damage: OnceLock::new(),
         }
     }
 
@@ -70,8 +71,8 @@ impl StoreStatus {
         self.mark.load(Ordering::Acquire)
     }
 
-    /// Notes that this mark is on disk.
-    pub(crate) fn marked(&self, mark: u64) {
+    /// Publishes a mark that has been committed.
+    pub(crate) fn set_mark(&self, mark: u64) {
         self.mark.store(mark, Ordering::Release);
     }
 
@@ -83,14 +84,14 @@ impl StoreStatus {
         BatchTime { hlc: self.hlc(), wall_ms: self.clock.wall_ms() }
     }
 
-    /// Stops commits and checkpoints until the next start. Returns the error of the first
-    /// failure, which all callers get.
+    /// Stops commits and checkpoints until the node restarts. If the store has already failed,
+    /// returns the original error.
     pub(crate) fn fail(&self, reason: String) -> StoreError {
         self.may_checkpoint.store(false, Ordering::Release);
         self.stop_writing(reason)
     }
 
-    /// Like [`Self::fail`], but does not forbid the checkpoint at shutdown.
+    /// Like [`Self::fail`], but still allows the checkpoint at shutdown.
     pub(crate) fn stop_writing(&self, reason: String) -> StoreError {
         let mut error = StoreError::Failed(reason);
         self.failure.send_if_modified(|failure| match failure {
@@ -99,11 +100,12 @@ impl StoreStatus {
                 false
             }
             None => {
-                log::error!(%error, "the store stops writing");
+                log::error!(%error, "the store has stopped accepting writes");
                 *failure = Some(error.clone());
                 true
             }
         });
+
         self.metrics.writable.set(0.0);
         error
     }
@@ -113,22 +115,25 @@ impl StoreStatus {
     }
 
     /// Stops the store if one of its threads found a damaged page and other members have the
-    /// records. The next start sets the database aside. Without other members, the readable rows
-    /// stay served.
+    /// records. The database is set aside at the next startup. A node without peers keeps serving
+    /// whatever rows it can read.
     pub(crate) fn stop_if_damaged(&self, metrics: &Metrics) {
-        if let Some(page) = metrics.page() {
-            self.stop_for_damage(page);
+        if let Some(error) = metrics.page_error() {
+            self.stop_for_damage(error);
         }
     }
 
     /// Stops the store because of this `damage`, if other members have the records.
     pub(crate) fn stop_for_damage(&self, damage: &str) {
         if self.replaceable.load(Ordering::Relaxed) && self.damage.set(damage.to_owned()).is_ok() {
-            self.fail(format!("the database is damaged ({damage}); at the next start it is moved aside and rebuilt"));
+            self.fail(format!(
+                "the database is damaged ({damage}); it will be moved aside and rebuilt when the \
+                 node restarts"
+            ));
         }
     }
 
-    /// Returns the damage because of which the database must not be opened again.
+    /// Returns the damage that stopped the store, if any. Such a database must not be reopened.
     pub(crate) fn damage(&self) -> Option<String> {
         self.damage.get().cloned()
     }
@@ -149,14 +154,17 @@ impl StoreStatus {
         self.failure.subscribe()
     }
 
-    /// Notes that a commit of this many bytes begins now, or with `None` that it has ended.
-    pub(crate) fn set_commit(&self, bytes: Option<usize>) {
-        let due = |bytes| Instant::now() + transfer_time(bytes);
-        *self.commit_due.lock() = bytes.map(due);
+    pub(crate) fn on_commit_start(&self, bytes: usize) {
+        *self.commit_due_at.lock() = Some(Instant::now() + transfer_time(bytes));
     }
 
+    pub(crate) fn on_commit_end(&self) {
+        *self.commit_due_at.lock() = None;
+    }
+
+    /// Returns how long the running commit is overdue.
     pub(crate) fn commit_delay(&self) -> Duration {
-        self.commit_due.lock().map_or(Duration::ZERO, |due| due.elapsed())
+        self.commit_due_at.lock().map_or(Duration::ZERO, |due| due.elapsed())
     }
 
     pub(crate) fn fault(&self) -> Option<DiskFault> {
@@ -177,31 +185,34 @@ impl StoreStatus {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.full.iter().any(|flag| flag.load(Ordering::Relaxed))
+        self.is_out_of_space.load(Ordering::Relaxed) || self.is_at_watermark.load(Ordering::Relaxed)
     }
 
-    /// Notes that a write has failed for lack of space.
-    pub(crate) fn disk_full(&self) {
-        self.set_full(FAILED_WRITE, true);
+    /// Records that a write has failed for lack of space.
+    pub(crate) fn on_disk_full(&self) {
+        self.set_full(&self.is_out_of_space, true);
     }
 
-    pub(crate) fn wrote(&self) {
-        self.set_full(FAILED_WRITE, false);
+    pub(crate) fn on_write_success(&self) {
+        self.set_full(&self.is_out_of_space, false);
     }
 
     pub(crate) fn set_watermark(&self, is_reached: bool) {
-        if self.set_full(WATERMARK, is_reached) && !is_reached {
-            // There may be no write that could show the new space.
-            self.set_full(FAILED_WRITE, false);
+        let has_changed = self.set_full(&self.is_at_watermark, is_reached);
+        if has_changed && !is_reached {
+            // Do not wait for a successful write to clear this flag, because none may arrive.
+            self.set_full(&self.is_out_of_space, false);
         }
     }
 
-    /// Sets one of the two flags, and reports a change of the state. Returns whether it changed.
-    fn set_full(&self, flag: usize, to: bool) -> bool {
+    /// Sets one of the two flags behind [`Self::is_full`], and logs when the disk fills up or
+    /// recovers. Returns whether the flag changed.
+    fn set_full(&self, flag: &AtomicBool, value: bool) -> bool {
         let was_full = self.is_full();
-        if self.full[flag].swap(to, Ordering::Relaxed) == to {
+        if flag.swap(value, Ordering::Relaxed) == value {
             return false;
         }
+
         self.metrics.writable.set(f64::from(self.writable() && !self.is_full()));
         match (was_full, self.is_full()) {
             (false, true) => {

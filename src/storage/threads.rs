@@ -11,19 +11,19 @@ use super::status::StoreStatus;
     clippy::disallowed_methods,
     reason = "storage owns its threads, and this is the one place that starts them"
 )]
-pub(crate) fn thread<T: Send + 'static>(
+pub(crate) fn spawn<T: Send + 'static>(
     name: &'static str,
     status: &Arc<StoreStatus>,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    let watch = ThreadGuard { name, status: status.clone() };
+    let guard = ThreadGuard { name, status: status.clone() };
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        let _watch = watch;
+        let _guard = guard;
         run()
     })
 }
 
-/// Fails the store when its thread panics. Otherwise callers would wait for its results for ever.
+/// Fails the store if its thread panics, so that callers do not wait forever for a result.
 struct ThreadGuard {
     name: &'static str,
     status: Arc<StoreStatus>,
@@ -32,21 +32,24 @@ struct ThreadGuard {
 impl Drop for ThreadGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.status.fail(format!("the thread {} panicked", self.name));
+            self.status.fail(format!("thread {} panicked", self.name));
         }
     }
 }
 
+/// Returns `None` if the thread panicked, which [`ThreadGuard`] has already reported.
 pub(crate) fn join<T>(thread: JoinHandle<T>) -> Option<T> {
-    // The store may be dropped by one of its own threads, which cannot join itself. A panic was
-    // reported by `ThreadGuard`.
-    if thread.thread().id() == std::thread::current().id() { None } else { thread.join().ok() }
+    // The store may be dropped by one of its own threads, which cannot join itself.
+    if thread.thread().id() == std::thread::current().id() {
+        return None;
+    }
+    thread.join().ok()
 }
 
 /// Pauses one of the store's threads.
 #[expect(
     clippy::disallowed_methods,
-    reason = "SQLite and an async channel signal no condition variable"
+    reason = "neither SQLite nor an async channel offers a condition variable to wait on"
 )]
 pub(crate) fn pause(time: Duration) {
     std::thread::sleep(time);

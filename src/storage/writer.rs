@@ -1,16 +1,16 @@
 //! The writer: one thread that commits all queued mutations together, then sends the replies.
 //!
 //! Invariants:
-//! - The writer never waits for a batch to fill. A batch has what was queued during
-//!   the last commit.
-//! - Mutations are applied and answered in the order of submission. Those of low priority have an
-//!   order of their own. A new topology is applied after everything submitted before it.
-//! - While other mutations arrive, a batch has few low-priority ones, so that clients do not wait
-//!   long. It always has some, so that repair makes progress under any load.
-//! - A reply is sent after the commit of its mutation.
-//! - The last transaction saves the counters and hash sums for the next start.
-//! - After a failed write or sync nothing is written again. The failed batch may be on disk, so its
-//!   mutations are answered as *lost*. All later mutations are rejected.
+//! - The writer never waits for a batch to fill. A batch consists of whatever was queued during the
+//!   previous commit.
+//! - Mutations are applied and answered in submission order, except that low-priority ones are only
+//!   ordered among themselves. A new topology is applied after everything submitted before it.
+//! - While foreground mutations are arriving, a batch takes only a few low-priority ones, so that
+//!   clients do not wait long. It always takes some, so that repair makes progress under any load.
+//! - A reply is sent only after its mutation is committed.
+//! - The last transaction saves the counters and hash sums for the next startup.
+//! - After a failed write or sync, nothing more is written. The failed batch may be on disk, so its
+//!   mutations are reported as *lost*. All later mutations are rejected.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,31 +35,33 @@ use super::engine::{Engine, Mutation, MutationOutcome};
 use super::status::StoreStatus;
 use super::tables::row;
 
-/// Limit of mutations in one transaction. It limits how long the next ones wait.
+/// The maximum number of mutations per transaction, which bounds how long later ones wait.
 const BATCH_MAX: usize = 1024;
-/// Limit of the contents in one transaction, in bytes. A single mutation may be larger.
+/// The maximum content size of a transaction. A single mutation may exceed it.
 const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Limit of low-priority mutations in one transaction while others arrive (see [`OTHERS_WITHIN`]).
-/// Together they take a few milliseconds.
-const BEHIND_MAX: usize = 128;
-/// Limit of the contents of these mutations, in bytes. A single mutation may be larger.
-const BEHIND_BYTES_MAX: usize = 256 * 1024;
-/// The low-priority limits apply until this long after the last other mutation.
-const OTHERS_WITHIN: Duration = Duration::from_millis(50);
+/// The maximum number of low-priority mutations per transaction while foreground mutations are
+/// arriving. Applying this many takes a few milliseconds.
+const LOW_PRIORITY_BATCH_MAX: usize = 128;
+/// Like [`LOW_PRIORITY_BATCH_MAX`], but for content size. A single mutation may exceed it.
+const LOW_PRIORITY_BYTES_MAX: usize = 256 * 1024;
+/// How long the low-priority limits stay in effect after the last foreground mutation.
+const THROTTLE_WINDOW: Duration = Duration::from_millis(50);
 
-/// The interval between two marks; the next commit includes the new one.
-const MARK_EVERY: Duration = Duration::from_secs(1);
+/// How often the rollback mark is incremented. The new mark is written with the next commit.
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The receiver of a mutation's result.
+type OutcomeReceiver = oneshot::Receiver<Result<MutationOutcome, StoreError>>;
+
+/// Where to send a mutation's result.
 pub(crate) enum MutationReplyTo {
     Replica(ReplyTo),
     Caller(oneshot::Sender<Result<MutationOutcome, StoreError>>),
 }
 
 pub(crate) struct MutationJob {
-    pub(crate) change: Mutation,
-    pub(crate) answer: MutationReplyTo,
+    pub(crate) mutation: Mutation,
+    pub(crate) reply_to: MutationReplyTo,
     pub(crate) kind: CallKind,
 }
 
@@ -70,53 +72,58 @@ pub(crate) type WriterTask = Box<dyn FnOnce() + Send>;
 struct WriteBacklog {
     jobs: VecDeque<MutationJob>,
     low_priority: VecDeque<MutationJob>,
-    /// Bytes of contents: those of `jobs`, and those of `low_priority`.
-    bytes: [usize; 2],
-    /// Bytes of the mutation that found no contents waiting. It may exceed the limit alone.
-    first_bytes: usize,
+    /// The total content size of `jobs`.
+    foreground_bytes: usize,
+    /// The total content size of `low_priority`.
+    low_priority_bytes: usize,
+    /// The size of the mutation that arrived while no content was queued. It may exceed the queue's
+    /// limit by itself.
+    first_job_bytes: usize,
     tasks: Vec<WriterTask>,
     closing: bool,
 }
 
-/// The mutations that wait for the writer.
+/// The mutations that are waiting for the writer thread.
 pub(crate) struct WriteQueue {
-    /// Limit of the contents that wait, besides those that the writer has taken. It keeps a stalled
-    /// disk from filling the memory: clients time out after a second and send the next request.
+    /// The maximum size of the queued content, excluding what the writer has already taken. Without
+    /// it, a stalled disk would exhaust memory, because clients time out after a second and send
+    /// more requests.
     bytes_max: usize,
-    waiting: Mutex<WriteBacklog>,
+    backlog: Mutex<WriteBacklog>,
     wake: Condvar,
 }
 
 impl WriteQueue {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, waiting: Mutex::default(), wake: Condvar::new() }
+        Self { bytes_max, backlog: Mutex::default(), wake: Condvar::new() }
     }
 
-    /// Queues mutations. Rejects those after closing, and those over a limit of the queue.
+    /// Queues mutations, or rejects them if the queue is closed or full.
     pub(crate) fn push(&self, jobs: impl Iterator<Item = MutationJob>, limit: usize) {
-        let mut refused = Vec::new();
-        let mut backlog = self.waiting.lock();
+        let mut rejected = Vec::new();
+        let mut backlog = self.backlog.lock();
         for job in jobs {
             if backlog.closing {
-                refused.push((job, Refusal::NotReady));
+                rejected.push((job, Refusal::NotReady));
             } else if backlog.jobs.len() + backlog.low_priority.len() >= limit
                 || backlog.is_full_for(&job, self.bytes_max)
             {
-                refused.push((job, Refusal::Overloaded));
+                rejected.push((job, Refusal::Overloaded));
             } else {
                 backlog.add(job);
             }
         }
         drop(backlog);
+
         self.wake.notify_one();
-        for (job, refusal) in refused {
-            job.answer.refuse(refusal, &StoreError::Closing);
+        for (job, refusal) in rejected {
+            job.reply_to.reject(refusal, &StoreError::Closing);
         }
     }
 
-    /// Queues a task. After closing, the task is dropped, and with it the sender of its result.
+    /// Queues a task. If the queue is closed, the task is dropped, which closes its result channel.
     pub(crate) fn push_task(&self, task: WriterTask) {
-        let mut backlog = self.waiting.lock();
+        let mut backlog = self.backlog.lock();
         if !backlog.closing {
             backlog.tasks.push(task);
             drop(backlog);
@@ -125,17 +132,17 @@ impl WriteQueue {
     }
 
     pub(crate) fn close(&self) {
-        self.waiting.lock().closing = true;
+        self.backlog.lock().closing = true;
         self.wake.notify_one();
     }
 
-    /// Returns everything queued, but only one batch of low-priority mutations. Returns `None` once
-    /// the queue is closed and empty.
+    /// Waits for work and takes all of it, except that low-priority mutations are limited to one
+    /// batch. Returns `None` once the queue is closed and empty.
     fn take(
         &self,
-        others_wrote: &mut Option<Instant>,
+        last_foreground_at: &mut Option<Instant>,
     ) -> Option<(Vec<WriterTask>, VecDeque<MutationJob>)> {
-        let mut backlog = self.waiting.lock();
+        let mut backlog = self.backlog.lock();
         while backlog.jobs.is_empty() && backlog.low_priority.is_empty() && backlog.tasks.is_empty()
         {
             if backlog.closing {
@@ -143,77 +150,95 @@ impl WriteQueue {
             }
             self.wake.wait(&mut backlog);
         }
+
         let mut jobs = std::mem::take(&mut backlog.jobs);
-        backlog.bytes[0] = 0;
+        backlog.foreground_bytes = 0;
         if !jobs.is_empty() {
-            *others_wrote = Some(Instant::now());
+            *last_foreground_at = Some(Instant::now());
         }
+
         if !backlog.low_priority.is_empty() {
-            let others_write =
-                !jobs.is_empty() || others_wrote.is_some_and(|at| at.elapsed() < OTHERS_WITHIN);
-            let low_priority = backlog.take_low_priority(others_write);
-            // Low-priority mutations go in front, into the first transaction, which
-            // is committed soonest.
-            low_priority.into_iter().rev().for_each(|job| jobs.push_front(job));
+            let is_throttled = !jobs.is_empty()
+                || last_foreground_at.is_some_and(|at| at.elapsed() < THROTTLE_WINDOW);
+            let low_priority = backlog.take_low_priority(is_throttled);
+            // Put the low-priority mutations in front, so that they join the first transaction.
+            for job in low_priority.into_iter().rev() {
+                jobs.push_front(job);
+            }
         }
+
         Some((std::mem::take(&mut backlog.tasks), jobs))
     }
 }
 
-/// Queues a mutation, and waits until it is on disk.
-pub(crate) fn change_through(
+/// Queues a mutation immediately. The returned future resolves once it is on disk.
+pub(crate) fn submit_mutation(
     writes: &WriteQueue,
-    change: Mutation,
+    mutation: Mutation,
 ) -> StoreFuture<MutationOutcome> {
     let (caller, result) = oneshot::channel();
     let job =
-        MutationJob { change, answer: MutationReplyTo::Caller(caller), kind: CallKind::Client };
+        MutationJob { mutation, reply_to: MutationReplyTo::Caller(caller), kind: CallKind::Client };
     writes.push([job].into_iter(), usize::MAX);
     result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
 }
 
 impl WriteBacklog {
+    fn bytes(&self) -> usize {
+        self.foreground_bytes + self.low_priority_bytes
+    }
+
     fn add(&mut self, job: MutationJob) {
-        if self.bytes == [0, 0] {
-            self.first_bytes = job.change.content_bytes();
+        let bytes = job.mutation.content_bytes();
+        if self.bytes() == 0 {
+            self.first_job_bytes = bytes;
         }
-        self.bytes[usize::from(job.kind.is_background())] += job.change.content_bytes();
+
         if job.kind.is_background() {
+            self.low_priority_bytes += bytes;
             self.low_priority.push_back(job);
             return;
         }
-        if matches!(job.change, Mutation::Topology(_)) {
-            // The caller relies on this: everything accepted before the topology is
-            // on disk with it.
+
+        if matches!(job.mutation, Mutation::Topology(_)) {
+            // The caller relies on all earlier mutations being on disk by the time the topology is.
             self.jobs.append(&mut self.low_priority);
-            self.bytes = [self.bytes.iter().sum(), 0];
+            self.foreground_bytes += std::mem::take(&mut self.low_priority_bytes);
         }
+        self.foreground_bytes += bytes;
         self.jobs.push_back(job);
     }
 
-    fn take_low_priority(&mut self, others_write: bool) -> Vec<MutationJob> {
-        let (count_max, bytes_max) = if others_write {
-            (BEHIND_MAX, BEHIND_BYTES_MAX)
+    fn take_low_priority(&mut self, is_throttled: bool) -> Vec<MutationJob> {
+        let (count_max, bytes_max) = if is_throttled {
+            (LOW_PRIORITY_BATCH_MAX, LOW_PRIORITY_BYTES_MAX)
         } else {
             (BATCH_MAX, BATCH_BYTES_MAX)
         };
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while taken.len() < count_max && (taken.is_empty() || bytes < bytes_max) {
             let Some(job) = self.low_priority.pop_front() else { break };
-            bytes += job.change.content_bytes();
+            bytes += job.mutation.content_bytes();
             taken.push(job);
         }
-        self.bytes[1] -= bytes;
+
+        self.low_priority_bytes -= bytes;
         taken
     }
 
-    /// Whether the job exceeds the byte limit. A job without contents never does,
-    /// nor does a single one. That one does not keep small jobs out.
+    /// Whether queuing the job would exceed the byte limit.
     fn is_full_for(&self, job: &MutationJob, bytes_max: usize) -> bool {
-        let bytes = job.change.content_bytes();
-        let queued: usize = self.bytes.iter().sum();
-        let extra = if bytes <= SMALL_VALUE_BYTES_MAX { self.first_bytes } else { 0 };
-        bytes > 0 && queued > 0 && queued + bytes > bytes_max.saturating_add(extra)
+        let bytes = job.mutation.content_bytes();
+        let queued = self.bytes();
+        if bytes == 0 || queued == 0 {
+            return false;
+        }
+
+        // The first job is admitted whatever its size, so it must not lock out small jobs.
+        let extra = if bytes <= SMALL_VALUE_BYTES_MAX { self.first_job_bytes } else { 0 };
+        queued + bytes > bytes_max.saturating_add(extra)
     }
 }
 
@@ -229,7 +254,7 @@ impl MutationReplyTo {
             // The caller may have stopped waiting.
             (MutationReplyTo::Caller(caller), MutationOutcome::Damaged) => {
                 let _ = caller.send(Err(StoreError::Damaged(
-                    "the database, where the change belongs".into(),
+                    "the part of the database that this write would change".into(),
                 )));
             }
             (MutationReplyTo::Caller(caller), outcome) => {
@@ -238,7 +263,7 @@ impl MutationReplyTo {
         }
     }
 
-    fn refuse(self, refusal: Refusal, error: &StoreError) {
+    fn reject(self, refusal: Refusal, error: &StoreError) {
         match self {
             MutationReplyTo::Replica(reply_to) => reply_to.send(Ok(ReplicaReply::Refused(refusal))),
             MutationReplyTo::Caller(caller) => {
@@ -247,8 +272,8 @@ impl MutationReplyTo {
         }
     }
 
-    /// Reports that the mutation may have been applied. A dropped `ReplyTo` replies
-    /// `Lost` by itself.
+    /// Reports that the mutation may have been applied. For a replica request, dropping the
+    /// `ReplyTo` sends `Lost`.
     fn send_lost(self, error: &StoreError) {
         if let MutationReplyTo::Caller(caller) = self {
             let _ = caller.send(Err(error.clone()));
@@ -267,173 +292,223 @@ pub(crate) struct WriterThread {
 
 impl WriterThread {
     pub(crate) fn run(mut self) {
-        let (mut changes, mut receivers, mut others_wrote) = (Vec::new(), Vec::new(), None);
-        let (mut marked, mut allowance) = (None::<Instant>, Allowance::default());
-        let mut old_copies = self.drop_old_copies();
-        while let Some((tasks, mut jobs)) = self.queue.take(&mut others_wrote) {
-            tasks.into_iter().for_each(|task| task());
-            self.reject_without_space(&mut jobs, &mut allowance);
+        let mut mutations = Vec::new();
+        let mut receivers = Vec::new();
+        let mut last_foreground_at = None;
+        let mut last_mark_at: Option<Instant> = None;
+        let mut allowance = Allowance::default();
+        let mut cleanup_step = self.queue_cleanup_step();
+
+        while let Some((tasks, mut jobs)) = self.queue.take(&mut last_foreground_at) {
+            for task in tasks {
+                task();
+            }
+
+            self.enforce_disk_limits(&mut jobs, &mut allowance);
             while !jobs.is_empty() {
+                let conn = &self.engine.conn;
                 let memory =
-                    fill(&self.engine.conn, &self.values, &mut jobs, &mut changes, &mut receivers);
-                if marked.is_none_or(|at| at.elapsed() >= MARK_EVERY) {
-                    marked = Some(Instant::now());
-                    changes.push(Mutation::Mark(self.status.mark() + 1));
+                    fill_batch(conn, &self.values, &mut jobs, &mut mutations, &mut receivers);
+                if last_mark_at.is_none_or(|at| at.elapsed() >= MARK_INTERVAL) {
+                    last_mark_at = Some(Instant::now());
+                    mutations.push(Mutation::Mark(self.status.mark() + 1));
                 }
-                self.commit(&changes, memory, receivers.drain(..));
-                changes.clear();
+
+                self.commit(&mutations, memory, receivers.drain(..));
+                mutations.clear();
             }
-            match old_copies.as_mut().map(oneshot::Receiver::try_recv) {
-                None | Some(Err(TryRecvError::Empty)) => {}
-                Some(Ok(Err(StoreError::Damaged(_)))) => old_copies = None,
-                // A step that failed is repeated after the next other work, which finds the channel
-                // closed. To repeat it at once would keep the thread busy.
-                Some(Ok(Err(_))) => {}
-                Some(Ok(Ok(_)) | Err(TryRecvError::Closed)) => old_copies = self.drop_old_copies(),
-            }
+
+            cleanup_step = cleanup_step.and_then(|step| self.advance_cleanup(step));
         }
+
         if !self.status.writable() {
-            connection::leave_log(&self.engine.conn);
+            connection::keep_log_on_close(&self.engine.conn);
         } else if let Err(error) = self.engine.save_sums() {
-            log::warn!(%error, "cannot save the sums; the next start counts the records again");
+            log::warn!(%error, "cannot save the hash sums; records will be recounted at startup");
         }
     }
 
-    /// Queues the next step through the registers of an older release, if there is one.
-    fn drop_old_copies(&self) -> Option<oneshot::Receiver<Result<MutationOutcome, StoreError>>> {
-        self.engine.has_old_copies().then(|| {
-            let (caller, result) = oneshot::channel();
-            let (change, answer) = (Mutation::DropOldCopies, MutationReplyTo::Caller(caller));
-            let job = MutationJob { change, answer, kind: CallKind::Background };
-            self.queue.push([job].into_iter(), usize::MAX);
-            result
-        })
+    /// Queues one step of removing the redundant values that an older release left in registers.
+    /// Returns `None` if there is nothing left to clean up.
+    fn queue_cleanup_step(&self) -> Option<OutcomeReceiver> {
+        if !self.engine.has_old_copies() {
+            return None;
+        }
+
+        let (caller, result) = oneshot::channel();
+        let job = MutationJob {
+            mutation: Mutation::DropOldCopies,
+            reply_to: MutationReplyTo::Caller(caller),
+            kind: CallKind::Background,
+        };
+        self.queue.push([job].into_iter(), usize::MAX);
+        Some(result)
     }
 
-    fn reject_without_space(&self, jobs: &mut VecDeque<MutationJob>, allowance: &mut Allowance) {
+    /// Queues the next cleanup step if `step` has finished. Returns the step to check next time.
+    fn advance_cleanup(&self, mut step: OutcomeReceiver) -> Option<OutcomeReceiver> {
+        match step.try_recv() {
+            Ok(Ok(_)) | Err(TryRecvError::Closed) => self.queue_cleanup_step(),
+            Ok(Err(StoreError::Damaged(_))) => None,
+            // Retrying a failed step immediately would make the thread spin. It is retried after
+            // the next batch instead, when its channel is found closed.
+            Ok(Err(_)) | Err(TryRecvError::Empty) => Some(step),
+        }
+    }
+
+    /// Rejects the jobs for which there is not enough disk space, and keeps the rest in order.
+    fn enforce_disk_limits(&self, jobs: &mut VecDeque<MutationJob>, allowance: &mut Allowance) {
         if allowance.is_outdated() || self.status.is_full() {
             let disk = &self.checkpointer.disk;
             *allowance = Allowance::new(disk.measure(&self.engine.conn, &self.status));
         }
+
         for _ in 0..jobs.len() {
             let Some(job) = jobs.pop_front() else { break };
-            let is_stored = || self.engine.has_value_of(&job.change);
-            if allowance.is_prefix_full(&job.change, job.kind, &self.watermarks) && !is_stored() {
+            let is_stored = || self.engine.has_value_of(&job.mutation);
+            if allowance.is_prefix_full(&job.mutation, job.kind, &self.watermarks) && !is_stored() {
                 if job.kind != CallKind::Client {
                     self.status.metrics.rejected_repairs.increment(1);
                 }
-                job.answer.refuse(Refusal::PrefixFull, &StoreError::DiskFull);
-            } else if allowance.admits(&job.change, job.kind, is_stored) {
+                job.reply_to.reject(Refusal::PrefixFull, &StoreError::DiskFull);
+            } else if allowance.admits(&job.mutation, job.kind, is_stored) {
                 jobs.push_back(job);
             } else {
-                job.answer.refuse(Refusal::DiskFull, &StoreError::DiskFull);
+                job.reply_to.reject(Refusal::DiskFull, &StoreError::DiskFull);
             }
         }
     }
 
     fn commit(
         &mut self,
-        changes: &[Mutation],
+        mutations: &[Mutation],
         memory: Vec<Reservation>,
         receivers: impl ExactSizeIterator<Item = MutationReplyTo>,
     ) {
         if let Some(error) = self.status.failure() {
-            receivers.for_each(|receiver| receiver.refuse(Refusal::NotWriting, &error));
-            return;
+            return reject_all(receivers, Refusal::NotWriting, &error);
         }
+
         let now = self.status.now();
-        let started = Instant::now();
-        self.status.set_commit(Some(changes.iter().map(Mutation::content_bytes).sum()));
+        let started_at = Instant::now();
+        self.status.on_commit_start(mutations.iter().map(Mutation::content_bytes).sum());
         self.status.wait_while_frozen();
-        let applied = self.engine.apply(now, changes);
-        self.status.set_commit(None);
-        // The replies count their values themselves.
+        let result = self.engine.apply(now, mutations);
+        self.status.on_commit_end();
+        // From here on, each reply accounts for the memory of its own value.
         drop(memory);
-        match applied {
-            Ok(outcomes) => {
-                self.status.metrics.commit_seconds.record(started.elapsed());
-                self.status.metrics.commit_batch.record(receivers.len() as f64);
-                // Before the replies: the next message to another node then carries the mark.
-                if let (Some(Mutation::Mark(mark)), Some(MutationOutcome::Done)) =
-                    (changes.last(), outcomes.last())
-                {
-                    self.status.marked(*mark);
-                }
-                for (receiver, outcome) in receivers.zip(outcomes) {
-                    receiver.send(outcome, &self.values);
-                }
-                self.checkpointer.wrote(&self.engine.conn);
-                self.status.stop_if_damaged(&self.engine.metrics);
+
+        let outcomes = match result {
+            Ok(outcomes) => outcomes,
+            Err(error) => return self.fail_batch(error, receivers),
+        };
+        self.status.metrics.commit_seconds.record(started_at.elapsed());
+        self.status.metrics.commit_batch.record(receivers.len() as f64);
+
+        // Publish the mark before replying, so that the next message to a peer carries it.
+        if let Some(Mutation::Mark(mark)) = mutations.last()
+            && let Some(MutationOutcome::Done) = outcomes.last()
+        {
+            self.status.set_mark(*mark);
+        }
+        for (receiver, outcome) in receivers.zip(outcomes) {
+            receiver.send(outcome, &self.values);
+        }
+
+        self.checkpointer.on_commit(&self.engine.conn);
+        self.status.stop_if_damaged(&self.engine.metrics);
+    }
+
+    fn fail_batch(&self, error: BatchError, receivers: impl Iterator<Item = MutationReplyTo>) {
+        match error {
+            BatchError::Full => {
+                self.status.on_disk_full();
+                reject_all(receivers, Refusal::DiskFull, &StoreError::DiskFull);
             }
-            Err(BatchError::Full) => {
-                self.status.disk_full();
-                receivers
-                    .for_each(|receiver| receiver.refuse(Refusal::DiskFull, &StoreError::DiskFull));
+            BatchError::FullInCommit => {
+                self.status.on_disk_full();
+                report_all_lost(receivers, &StoreError::DiskFull);
             }
-            Err(BatchError::FullInCommit) => {
-                self.status.disk_full();
-                receivers.for_each(|receiver| receiver.send_lost(&StoreError::DiskFull));
-            }
-            Err(BatchError::Busy) => {
+            BatchError::Busy => {
                 log::warn!(
-                    "another program has locked the database; writes are rejected until it releases the lock"
+                    "another program has locked the database; writes are rejected until it \
+                     releases the lock"
                 );
-                receivers
-                    .for_each(|receiver| receiver.refuse(Refusal::Overloaded, &StoreError::Busy));
+                reject_all(receivers, Refusal::Overloaded, &StoreError::Busy);
             }
-            Err(BatchError::Failed(reason)) => {
+            BatchError::Failed(reason) => {
                 let error = self.status.fail(reason);
-                receivers.for_each(|receiver| receiver.send_lost(&error));
+                report_all_lost(receivers, &error);
             }
         }
     }
 }
 
-/// Moves the next batch out of `jobs`. Returns the memory for the replies to its prepares, and
-/// rejects those that get none.
-fn fill(
+fn reject_all(
+    receivers: impl Iterator<Item = MutationReplyTo>,
+    refusal: Refusal,
+    error: &StoreError,
+) {
+    for receiver in receivers {
+        receiver.reject(refusal, error);
+    }
+}
+
+fn report_all_lost(receivers: impl Iterator<Item = MutationReplyTo>, error: &StoreError) {
+    for receiver in receivers {
+        receiver.send_lost(error);
+    }
+}
+
+/// Moves the next batch out of `jobs`, and returns the memory reserved for the replies to its
+/// prepares. A prepare is rejected if that memory is not available.
+fn fill_batch(
     conn: &Connection,
     values: &Arc<ReadValues>,
     jobs: &mut VecDeque<MutationJob>,
-    changes: &mut Vec<Mutation>,
+    mutations: &mut Vec<Mutation>,
     receivers: &mut Vec<MutationReplyTo>,
 ) -> Vec<Reservation> {
-    let (mut bytes, mut memory) = (0, Vec::new());
-    while changes.len() < BATCH_MAX && (changes.is_empty() || bytes < BATCH_BYTES_MAX) {
-        let Some(MutationJob { change, answer: receiver, .. }) = jobs.pop_front() else { break };
-        bytes += match &change {
-            // Its reply has the record and the accepted state, and stays until the commit.
+    let mut bytes = 0;
+    let mut memory = Vec::new();
+
+    while mutations.len() < BATCH_MAX && (mutations.is_empty() || bytes < BATCH_BYTES_MAX) {
+        let Some(MutationJob { mutation, reply_to: receiver, .. }) = jobs.pop_front() else {
+            break;
+        };
+        bytes += match &mutation {
+            // The reply contains both the record and the accepted state, and stays in memory until
+            // the commit.
             Mutation::Prepare { slot, key, .. } => {
-                let read = row::large_bytes(conn, *slot, key);
-                if read > SMALL_VALUE_BYTES_MAX {
-                    let Some(reserved) = values.reserve(read) else {
-                        receiver.refuse(Refusal::Overloaded, &StoreError::Busy);
+                let value_bytes = row::large_bytes(conn, *slot, key);
+                if value_bytes > SMALL_VALUE_BYTES_MAX {
+                    let Some(reservation) = values.reserve(value_bytes) else {
+                        receiver.reject(Refusal::Overloaded, &StoreError::Busy);
                         continue;
                     };
-                    memory.push(reserved);
+                    memory.push(reservation);
                 }
-                2 * read
+                2 * value_bytes
             }
-            change => change.content_bytes(),
+            mutation => mutation.content_bytes(),
         };
-        changes.push(change);
+
+        mutations.push(mutation);
         receivers.push(receiver);
     }
     memory
 }
 
-pub(crate) fn done(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<()> {
+pub(crate) fn ignore_outcome(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<()> {
     outcome.map(|outcome| outcome.map(|_| ())).boxed()
 }
 
-/// Returns the number of dropped rows.
-pub(crate) fn dropped(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<u64> {
-    outcome
-        .map(|outcome| {
-            outcome
-                .map(|outcome| if let MutationOutcome::Dropped(rows) = outcome { rows } else { 0 })
-        })
-        .boxed()
+pub(crate) fn dropped_row_count(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<u64> {
+    let count = outcome.map(|outcome| match outcome? {
+        MutationOutcome::Dropped(rows) => Ok(rows),
+        _ => Ok(0),
+    });
+    count.boxed()
 }
 
 #[cfg(test)]
@@ -445,11 +520,14 @@ mod tests {
 
     const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-    fn job(
-        bytes: usize,
-        is_background: bool,
-    ) -> (MutationJob, oneshot::Receiver<Result<MutationOutcome, StoreError>>) {
-        let (caller, answer) = oneshot::channel();
+    /// Returns the foreground bytes and the low-priority bytes.
+    fn queued_bytes(queue: &WriteQueue) -> [usize; 2] {
+        let backlog = queue.backlog.lock();
+        [backlog.foreground_bytes, backlog.low_priority_bytes]
+    }
+
+    fn job(bytes: usize, is_background: bool) -> (MutationJob, OutcomeReceiver) {
+        let (caller, result) = oneshot::channel();
         let key = Key::new("k").unwrap();
         let record = Record::seal(
             &key,
@@ -459,11 +537,11 @@ mod tests {
         );
         (
             MutationJob {
-                change: Mutation::Write { token: Token(0), key, record },
-                answer: MutationReplyTo::Caller(caller),
+                mutation: Mutation::Write { token: Token(0), key, record },
+                reply_to: MutationReplyTo::Caller(caller),
                 kind: if is_background { CallKind::Background } else { CallKind::Client },
             },
-            answer,
+            result,
         )
     }
 
@@ -471,19 +549,19 @@ mod tests {
     fn write_queue_limits_bytes_but_accepts_one_large_write() {
         let queue = WriteQueue::new(WAITING_BYTES_MAX);
         let push = |bytes| {
-            let (job, mut answer) = job(bytes, false);
+            let (job, mut result) = job(bytes, false);
             queue.push([job].into_iter(), usize::MAX);
-            answer.try_recv().is_err()
+            result.try_recv().is_err()
         };
+
         assert!(push(WAITING_BYTES_MAX + 1));
         assert!(!push(SMALL_VALUE_BYTES_MAX + 1));
         assert!(push(1));
         assert_eq!(queue.take(&mut None).unwrap().1.len(), 2);
-        assert!(
-            push(WAITING_BYTES_MAX / 2)
-                && push(WAITING_BYTES_MAX / 2)
-                && !push(SMALL_VALUE_BYTES_MAX + 1)
-        );
+
+        assert!(push(WAITING_BYTES_MAX / 2));
+        assert!(push(WAITING_BYTES_MAX / 2));
+        assert!(!push(SMALL_VALUE_BYTES_MAX + 1));
     }
 
     #[test]
@@ -492,42 +570,45 @@ mod tests {
         let push = |is_background, count| {
             queue.push((0..count).map(|_| job(1, is_background).0), usize::MAX)
         };
-        let take = |mut others_wrote| {
-            let jobs = queue.take(&mut others_wrote).unwrap().1;
-            let is_background = jobs.iter().filter(|job| job.kind.is_background()).count();
+        let take = |mut last_foreground_at| {
+            let jobs = queue.take(&mut last_foreground_at).unwrap().1;
+            let low_priority = jobs.iter().filter(|job| job.kind.is_background()).count();
             assert!(
-                jobs.iter().skip(is_background).all(|job| !job.kind.is_background()),
+                jobs.iter().skip(low_priority).all(|job| !job.kind.is_background()),
                 "low-priority jobs come first"
             );
-            (jobs.len() - is_background, is_background)
+            (jobs.len() - low_priority, low_priority)
         };
-        // In the future, so that even on a slow machine it is never too long ago.
+        // Use a time in the future, so that it still counts as recent on a slow machine.
         let a_moment_ago = Some(Instant::now() + Duration::from_secs(3600));
+
         push(true, 2 * BATCH_MAX);
         assert_eq!(take(None), (0, BATCH_MAX), "there are no other writes");
+
         push(false, 3);
-        assert_eq!(take(None), (3, BEHIND_MAX));
-        assert_eq!(take(a_moment_ago), (0, BEHIND_MAX));
-        let large = job(BEHIND_BYTES_MAX, true).0;
+        assert_eq!(take(None), (3, LOW_PRIORITY_BATCH_MAX));
+        assert_eq!(take(a_moment_ago), (0, LOW_PRIORITY_BATCH_MAX));
+
+        let large = job(LOW_PRIORITY_BYTES_MAX, true).0;
         queue.push([large].into_iter(), usize::MAX);
         std::iter::repeat_with(|| take(a_moment_ago))
-            .find(|(_, behind)| *behind < BEHIND_MAX)
+            .find(|(_, low_priority)| *low_priority < LOW_PRIORITY_BATCH_MAX)
             .unwrap();
-        assert_eq!(queue.waiting.lock().bytes, [0, 0]);
+        assert_eq!(queued_bytes(&queue), [0, 0]);
     }
 
     #[test]
     fn new_topology_waits_for_all_earlier_writes() {
         let queue = WriteQueue::new(WAITING_BYTES_MAX);
-        let other = MutationJob { change: Mutation::ReserveClock(Hlc(1)), ..job(0, false).0 };
+        let other = MutationJob { mutation: Mutation::ReserveClock(Hlc(1)), ..job(0, false).0 };
         queue.push([job(5, true).0, other].into_iter(), usize::MAX);
-        assert_eq!(queue.waiting.lock().bytes, [0, 5]);
-        let newer = MutationJob { change: Mutation::Topology(topology(1)), ..job(0, false).0 };
+        assert_eq!(queued_bytes(&queue), [0, 5]);
+
+        let newer = MutationJob { mutation: Mutation::Topology(topology(1)), ..job(0, false).0 };
         queue.push([newer].into_iter(), usize::MAX);
+
         let jobs = queue.take(&mut None).unwrap().1;
-        assert!(
-            matches!(jobs.back(), Some(MutationJob { change: Mutation::Topology(_), .. }))
-                && jobs.len() == 3
-        );
+        assert_eq!(jobs.len(), 3);
+        assert!(matches!(jobs.back(), Some(MutationJob { mutation: Mutation::Topology(_), .. })));
     }
 }

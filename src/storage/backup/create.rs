@@ -1,18 +1,18 @@
 //! Creates a backup of a database that is in use.
 //!
-//! A connection of the pool copies the database (`VACUUM INTO`). A thread of the backup verifies
-//! and hashes the copy, and sends it in chunks. Without space for a copy, the thread does the same
-//! with the database itself (`in_place`).
+//! A pooled connection copies the database (`VACUUM INTO`). The backup's own thread then verifies
+//! and hashes the copy, and sends it in chunks. If there is no space for a copy, the thread reads
+//! the live database file instead (`in_place`).
 //!
 //! Invariants:
-//! - The copy's name is deleted before its first byte is sent, so nothing remains if this process
-//!   or the client dies. The next start deletes a copy that a crash left (`startup::data_dir`).
-//! - A backup is aborted if its client is gone, or if the store closes.
-//! - A copy never takes the last space for values.
-//! - Only one backup runs at a time, until its last chunk was read.
+//! - The copy is unlinked before its first byte is sent, so nothing remains if this process or the
+//!   client dies. A copy left by an earlier crash is deleted at startup (`startup::data_dir`).
+//! - A backup is aborted if its client disconnects or the store closes.
+//! - The copy never uses up the space that is left for values.
+//! - Only one backup runs at a time. It counts as running until its last chunk has been read.
 //!
-//! Caveat: one snapshot is held while pages are copied, and without a copy until they are sent. So
-//! the log exceeds its limit by what is written meanwhile, as during a page check.
+//! Caveat: a snapshot is held while the pages are copied or, for an in-place backup, until they are
+//! sent. As during a page check, the log may outgrow its limit in the meantime.
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
@@ -38,26 +38,25 @@ use super::verify::{self, InvalidBackup};
 use crate::checkpoint::Checkpointer;
 use crate::database::batch_error::is_damage;
 use crate::database::connection::{self, Role};
-use crate::database::files::lacks_quota;
-use crate::database::migrations::KNOWN;
+use crate::database::files::is_quota_exhausted;
+use crate::database::migrations::SCHEMA_VERSION;
 use crate::disk_space;
 use crate::pool::ReadPool;
-use crate::startup::data_dir::sweep;
+use crate::startup::data_dir::remove_temp_copy;
 use crate::startup::page_check;
 use crate::status::StoreStatus;
 use crate::tables::singletons;
-use crate::threads::{pause, thread};
+use crate::threads::{pause, spawn};
 
-/// Bytes that a copy leaves above the watermark, since clients' writes need them more.
+/// The headroom that a copy must leave for client writes, which take priority.
 const RESERVE_BYTES: u64 = 16 * 1024 * 1024;
-/// Instructions of SQLite's virtual machine between two checks whether to continue:
-/// a few thousand rows.
-const CHECK_INTERVAL: i32 = 10_000;
-/// Bytes of one chunk, and how many chunks wait for the client.
+/// How many SQLite VM instructions run between cancellation checks. This is a few thousand rows.
+const INSTRUCTIONS_PER_CHECK: i32 = 10_000;
 const CHUNK_BYTES: usize = 128 * 1024;
-const CHUNKS_MAX: usize = 8;
-/// How often a backup looks whether its client has taken a chunk, or the store closes.
-const SEND_INTERVAL: Duration = Duration::from_millis(2);
+/// How many chunks are buffered for the client.
+const BUFFERED_CHUNKS_MAX: usize = 8;
+/// How often a backup with a full buffer checks whether it can send again or the store is closing.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
 pub(crate) struct Backups {
@@ -68,37 +67,42 @@ pub(crate) struct Backups {
     finished: Condvar,
 }
 
-/// The connections, the files and the identity of a backup.
+/// The parts of the store that a backup needs.
 pub(crate) struct BackupSource {
     pub(crate) pool: Arc<ReadPool>,
     pub(crate) checkpointer: Arc<Checkpointer>,
-    /// The database.
+    /// The live database file.
     pub(crate) file: Arc<File>,
-    /// The copy, in the same directory. A start deletes it.
+    /// The path for the temporary copy, inside the data directory.
     pub(crate) copy: PathBuf,
     pub(crate) identity: Identity,
 }
 
 impl Backups {
-    pub(crate) fn take(
+    /// Starts a backup on its own thread. The future resolves once the backup is verified and ready
+    /// to stream, and dropping it before then cancels the backup.
+    pub(crate) fn start(
         self: &Arc<Self>,
         source: BackupSource,
         status: &Arc<StoreStatus>,
     ) -> BoxFuture<'static, Result<Backup, BackupError>> {
-        let failed = |error| std::future::ready(Err(error)).boxed();
+        let reject = |error| std::future::ready(Err(error)).boxed();
         if self.busy.swap(true, Ordering::SeqCst) {
-            return failed(BackupError::Busy);
+            return reject(BackupError::Busy);
         }
         *self.running.lock() = true;
+
         let (sender, receiver) = oneshot::channel();
         let cancellation = Arc::new(BackupCancellation {
             client_gone: AtomicBool::new(false),
             closing: Arc::clone(&self.closing),
         });
-        let (permit, waiter) =
-            (BackupPermit(Arc::clone(self)), BackupWaiter(Arc::clone(&cancellation)));
-        let (now_ms, is_full) = (status.now().wall_ms, status.is_full());
-        let started = thread("a3-backup", status, move || {
+        let permit = BackupPermit(Arc::clone(self));
+        let waiter = BackupWaiter(Arc::clone(&cancellation));
+
+        let now_ms = status.now().wall_ms;
+        let is_full = status.is_full();
+        let handle = spawn("a3-backup", status, move || {
             let job = BackupJob {
                 source,
                 cancellation,
@@ -107,32 +111,15 @@ impl Backups {
                 started_at: Instant::now(),
                 metrics: Metrics::new(),
             };
-            let result = job.make();
-            // The client may have stopped waiting. The permit is dropped first: a client that sees
-            // the end may start the next backup.
-            match result {
-                Ok((backup, contents, chunks)) => {
-                    let bytes = backup.bytes;
-                    if sender.send(Ok(backup)).is_ok() {
-                        send_chunks(permit, contents, bytes, &chunks);
-                    }
-                }
-                Err(error) => {
-                    drop(permit);
-                    drop(sender.send(Err(error)));
-                }
-            }
+            job.run(permit, sender);
         });
-        if let Err(error) = started {
-            return failed(BackupError::Failed(format!(
-                "cannot start a thread for the backup: {error}"
-            )));
+        if let Err(error) = handle {
+            return reject(backup_error(format!("cannot start a thread for the backup: {error}")));
         }
+
         async move {
             let _waiter = waiter;
-            receiver
-                .await
-                .unwrap_or_else(|_| Err(BackupError::Failed("the backup was cancelled".into())))
+            receiver.await.unwrap_or_else(|_| Err(backup_error("the backup was cancelled")))
         }
         .boxed()
     }
@@ -174,7 +161,7 @@ impl BackupCancellation {
     }
 }
 
-/// The client of a backup. Dropping it aborts the backup.
+/// Held on behalf of the waiting client. Dropping it cancels the backup.
 struct BackupWaiter(Arc<BackupCancellation>);
 
 impl Drop for BackupWaiter {
@@ -188,27 +175,32 @@ metrics::table! {
         "Backups of this node, by result. A backup counts as `done` once it has been verified.",
         result: &["done", "failed"];
     BACKUP_LAST: Gauge = "a3_backup_last_success_timestamp_seconds",
-        "Unix time at which the last verified backup began; 0 if there has been none since startup.";
+        "Unix time at which the last verified backup began; 0 if there has been none since \
+         startup.";
     BACKUP_SECONDS: Gauge = "a3_backup_duration_seconds",
-        "Time taken to prepare the last verified backup for sending, in seconds; 0 if there has been none since startup.";
+        "Time taken to prepare the last verified backup for sending, in seconds; 0 if there has \
+         been none since startup.";
     BACKUP_BYTES: Gauge = "a3_backup_bytes",
         "Size of the last verified backup, in bytes; 0 if there has been none since startup.";
 }
 
 struct Metrics {
-    done: Counter,
-    failed: Counter,
-    last: Gauge,
+    successes: Counter,
+    failures: Counter,
+    last_success: Gauge,
     seconds: Gauge,
     bytes: Gauge,
 }
 
 impl Metrics {
     fn new() -> Self {
-        let result = |result| metrics::counter(BACKUPS, &[("result", result)]);
-        let [last, seconds, bytes] =
-            [BACKUP_LAST, BACKUP_SECONDS, BACKUP_BYTES].map(|metric| metrics::gauge(metric, &[]));
-        Self { done: result("done"), failed: result("failed"), last, seconds, bytes }
+        Self {
+            last_success: metrics::gauge(BACKUP_LAST, &[]),
+            seconds: metrics::gauge(BACKUP_SECONDS, &[]),
+            bytes: metrics::gauge(BACKUP_BYTES, &[]),
+            successes: metrics::counter(BACKUPS, &[("result", "done")]),
+            failures: metrics::counter(BACKUPS, &[("result", "failed")]),
+        }
     }
 }
 
@@ -221,90 +213,120 @@ struct BackupJob {
     metrics: Metrics,
 }
 
-type Chunks = mpsc::Sender<io::Result<Bytes>>;
-/// The length of a backup, and its SHA-256.
-type Digest = (u64, Vec<u8>);
+type ChunkSender = mpsc::Sender<io::Result<Bytes>>;
+
+struct Digest {
+    bytes: u64,
+    sha256: Vec<u8>,
+}
+
+struct VerifiedBackup {
+    about: BackupAbout,
+    digest: Digest,
+    contents: Contents,
+}
 
 /// The bytes of a verified backup.
 enum Contents {
-    /// A file without a name. It is sent to its end even if the store closes.
+    /// An unlinked file, which is sent in full even if the store closes.
     Copy(File),
     InPlace(Box<SnapshotPages>),
 }
 
 impl BackupJob {
-    fn make(&self) -> Result<(Backup, Contents, Chunks), BackupError> {
-        sweep(&self.source.copy);
-        let result = match self.with_copy() {
-            Err(BackupError::DiskFull(why)) => {
-                log::info!("{why}; the backup reads the database itself");
-                sweep(&self.source.copy);
+    fn run(&self, permit: BackupPermit, client: oneshot::Sender<Result<Backup, BackupError>>) {
+        match self.prepare() {
+            Ok(VerifiedBackup { about, digest: Digest { bytes, sha256 }, contents }) => {
+                self.report_success(bytes);
+
+                let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+                // The client may have stopped waiting.
+                if client.send(Ok(Backup { about, bytes, sha256, chunks })).is_ok() {
+                    send_chunks(permit, contents, bytes, &sender);
+                }
+            }
+            Err(error) => {
+                self.metrics.failures.increment(1);
+                log::warn!(%error, "cannot create a backup");
+
+                // Release the permit first, because the client may retry immediately.
+                drop(permit);
+                let _ = client.send(Err(error));
+            }
+        }
+    }
+
+    /// Backs up through a temporary copy if there is space for one, and in place otherwise.
+    fn prepare(&self) -> Result<VerifiedBackup, BackupError> {
+        remove_temp_copy(&self.source.copy);
+        let result = match self.prepare_copy() {
+            Err(BackupError::DiskFull(reason)) => {
+                log::info!("{reason}; backing up directly from the database file");
+                remove_temp_copy(&self.source.copy);
                 self.in_place()
             }
             result => result,
         };
-        let result = result.map(|(about, (bytes, sha256), contents)| {
-            let (chunks, taken) = mpsc::channel(CHUNKS_MAX);
-            (Backup { about, bytes, sha256, chunks: taken }, contents, chunks)
-        });
-        // In any case the name is deleted; an open file keeps its contents.
-        sweep(&self.source.copy);
-        match &result {
-            Ok((backup, ..)) => {
-                self.metrics.done.increment(1);
-                self.metrics.last.set(self.now_ms as f64 / 1e3);
-                self.metrics.seconds.set(self.started_at.elapsed().as_secs_f64());
-                self.metrics.bytes.set(backup.bytes as f64);
-                log::info!(bytes = backup.bytes, took = ?self.started_at.elapsed(), "created and verified a backup");
-            }
-            Err(error) => {
-                self.metrics.failed.increment(1);
-                log::warn!(%error, "cannot create a backup");
-            }
-        }
+
+        // Unlink the copy even on success. The open file keeps its contents.
+        remove_temp_copy(&self.source.copy);
         result
     }
 
-    fn with_copy(&self) -> Result<(BackupAbout, Digest, Contents), BackupError> {
+    fn report_success(&self, bytes: u64) {
+        self.metrics.successes.increment(1);
+        self.metrics.last_success.set(self.now_ms as f64 / 1e3);
+        self.metrics.seconds.set(self.started_at.elapsed().as_secs_f64());
+        self.metrics.bytes.set(bytes as f64);
+        log::info!(bytes, took = ?self.started_at.elapsed(), "created and verified a backup");
+    }
+
+    fn prepare_copy(&self) -> Result<VerifiedBackup, BackupError> {
         self.check_capacity()?;
         self.copy()?;
+
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let conn = Connection::open_with_flags(&self.source.copy, flags).map_err(sqlite)?;
-        // No journal and no syncs: the next start deletes a copy that a crash left.
+        let conn = Connection::open_with_flags(&self.source.copy, flags).map_err(sqlite_error)?;
+        // The copy needs no journal or syncs, because it is deleted after a crash anyway.
         conn.execute_batch(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA trusted_schema = OFF",
         )
-        .map_err(sqlite)?;
+        .map_err(sqlite_error)?;
+
         let about = self.verify(&conn)?;
-        super::describe(&conn, &about).map_err(sqlite)?;
-        conn.close().map_err(|(_, error)| sqlite(error))?;
-        let mut file = File::open(&self.source.copy).map_err(failed)?;
+        super::write_description(&conn, &about).map_err(sqlite_error)?;
+        conn.close().map_err(|(_, error)| sqlite_error(error))?;
+
+        let mut file = File::open(&self.source.copy).map_err(backup_error)?;
         let digest = self.hash(&mut file)?;
-        file.rewind().map_err(failed)?;
-        Ok((about, digest, Contents::Copy(file)))
+        file.rewind().map_err(backup_error)?;
+        Ok(VerifiedBackup { about, digest, contents: Contents::Copy(file) })
     }
 
-    fn in_place(&self) -> Result<(BackupAbout, Digest, Contents), BackupError> {
-        let conn = connection::open(self.database(), Role::Checkpointer).map_err(failed)?;
-        let held = self.source.checkpointer.hold_file(&conn).ok_or_else(|| {
-            let why = "the disk has no room for a copy, and the log cannot be written into the \
-                       database; free some space, or end other programs that read the database";
-            BackupError::DiskFull(why.into())
-        });
-        held?.map_err(sqlite)?;
+    fn in_place(&self) -> Result<VerifiedBackup, BackupError> {
+        let conn = connection::open(self.database(), Role::Checkpointer).map_err(backup_error)?;
+        let Some(snapshot) = self.source.checkpointer.freeze_file(&conn) else {
+            let reason = "there is not enough disk space for a copy, and the write-ahead log \
+                          cannot be checkpointed; free some space, or stop other processes that \
+                          are reading the database";
+            return Err(BackupError::DiskFull(reason.into()));
+        };
+        snapshot.map_err(sqlite_error)?;
         let about = self.verify(&conn)?;
-        let (file, description) = (Arc::clone(&self.source.file), super::description_page(&about));
-        let mut pages = SnapshotPages::new(conn, file, description).map_err(failed)?;
+
+        let file = Arc::clone(&self.source.file);
+        let description = super::description_page(&about);
+        let mut pages = SnapshotPages::new(conn, file, description).map_err(backup_error)?;
         let digest = self.hash(&mut pages)?;
         pages.position = 0;
-        Ok((about, digest, Contents::InPlace(Box::new(pages))))
+        Ok(VerifiedBackup { about, digest, contents: Contents::InPlace(Box::new(pages)) })
     }
 
     fn database(&self) -> &Path {
         &self.source.checkpointer.disk.database
     }
 
-    /// Returns the free bytes that a copy must leave.
+    /// Returns how much disk space must remain free after the copy is made.
     fn free_bytes_min(&self) -> u64 {
         self.source.checkpointer.disk.files().reserve() + RESERVE_BYTES
     }
@@ -313,62 +335,72 @@ impl BackupJob {
         if self.is_full {
             return Err(BackupError::DiskFull("the disk is full".into()));
         }
-        let live = self.source.pool.read_detached(disk_space::live_bytes).map_err(of_store)?;
-        let needed = live.map_err(sqlite)? + self.free_bytes_min();
-        let (_, free) = disk_space::space(self.database()).map_err(failed)?;
-        if free < needed {
-            let reason = format!("a copy needs {needed} free bytes, but only {free} are free");
+
+        let live = self.source.pool.read_detached(disk_space::live_bytes).map_err(store_error)?;
+        let required_bytes = live.map_err(sqlite_error)? + self.free_bytes_min();
+        let (_, free) = disk_space::space(self.database()).map_err(backup_error)?;
+        if free < required_bytes {
+            let reason =
+                format!("a copy needs {required_bytes} free bytes, but only {free} are free");
             return Err(BackupError::DiskFull(reason));
         }
         Ok(())
     }
 
+    /// Copies the database, giving up if the backup is canceled or disk space runs low.
     fn copy(&self) -> Result<(), BackupError> {
-        let (cancellation, database) = (Arc::clone(&self.cancellation), self.database().to_owned());
+        let cancellation = Arc::clone(&self.cancellation);
+        let database = self.database().to_owned();
         let free_min = self.free_bytes_min();
-        let full = Arc::new(AtomicBool::new(false));
-        let found_full = Arc::clone(&full);
+        let is_out_of_space = Arc::new(AtomicBool::new(false));
+        let out_of_space_flag = Arc::clone(&is_out_of_space);
         let should_stop = move || {
             let lacks_space = disk_space::space(&database).is_ok_and(|(_, free)| free < free_min);
-            found_full.fetch_or(lacks_space, Ordering::Relaxed);
+            out_of_space_flag.fetch_or(lacks_space, Ordering::Relaxed);
             lacks_space || cancellation.is_cancelled()
         };
-        let copy = self.source.copy.to_str().ok_or_else(|| failed("DATA_DIR is not UTF-8"))?;
+
+        let copy =
+            self.source.copy.to_str().ok_or_else(|| backup_error("DATA_DIR is not UTF-8"))?;
         let copy = copy.to_owned();
-        let copied = self.source.pool.read_detached(move |conn| {
-            // Otherwise the whole file would count as memory of the process.
+        let result = self.source.pool.read_detached(move |conn| {
+            // With a memory map, the whole file would count toward the process's memory usage.
             conn.pragma_update(None, "mmap_size", 0)?;
-            conn.progress_handler(CHECK_INTERVAL, Some(should_stop))?;
+            conn.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_stop))?;
             conn.execute("VACUUM INTO ?1", [copy])
         });
-        copied.map_err(of_store)?.map(drop).map_err(|error| match error.sqlite_error_code() {
-            _ if lacks_quota(&error, self.database()) => {
-                BackupError::DiskFull("the quota was exhausted during the backup".into())
-            }
-            Some(ErrorCode::OperationInterrupted) if full.load(Ordering::Relaxed) => {
-                BackupError::DiskFull("the disk became full during the backup".into())
-            }
-            _ => sqlite(error),
-        })
+        let Err(error) = result.map_err(store_error)? else { return Ok(()) };
+
+        let was_interrupted = error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted);
+        if is_quota_exhausted(&error, self.database()) {
+            Err(BackupError::DiskFull("the quota was exhausted during the backup".into()))
+        } else if was_interrupted && is_out_of_space.load(Ordering::Relaxed) {
+            Err(BackupError::DiskFull("the disk became full during the backup".into()))
+        } else {
+            Err(sqlite_error(error))
+        }
     }
 
     /// Verifies every page and row, and returns the description.
     fn verify(&self, conn: &Connection) -> Result<BackupAbout, BackupError> {
         let cancellation = Arc::clone(&self.cancellation);
-        conn.progress_handler(CHECK_INTERVAL, Some(move || cancellation.is_cancelled()))
-            .map_err(sqlite)?;
-        let unready = || BackupError::NotReady("the node has not joined a cluster yet".into());
-        let Identity { node, instance, cluster, .. } = self.source.identity;
-        let cluster = cluster.ok_or_else(unready)?;
-        if let Some(what) = page_check::contents(conn, true).map_err(sqlite)? {
-            return Err(BackupError::Damaged(what));
+        conn.progress_handler(INSTRUCTIONS_PER_CHECK, Some(move || cancellation.is_cancelled()))
+            .map_err(sqlite_error)?;
+
+        let Identity { node, instance, cluster: Some(cluster), .. } = self.source.identity else {
+            return Err(BackupError::NotReady("the node has not joined a cluster yet".into()));
+        };
+
+        if let Some(reason) = page_check::check_contents(conn, true).map_err(sqlite_error)? {
+            return Err(BackupError::Damaged(reason));
         }
         let topology =
             singletons::topology(conn).map_err(|e| BackupError::Damaged(e.to_string()))?;
-        let rows = verify::rows(conn, TokenSeed::of(cluster)).map_err(|wrong| match wrong {
-            InvalidBackup::Damaged(what) => BackupError::Damaged(what),
-            InvalidBackup::Sqlite(error) => sqlite(error),
+        let rows = verify::rows(conn, TokenSeed::of(cluster)).map_err(|error| match error {
+            InvalidBackup::Damaged(reason) => BackupError::Damaged(reason),
+            InvalidBackup::Sqlite(error) => sqlite_error(error),
         })?;
+
         Ok(BackupAbout {
             node,
             instance,
@@ -376,80 +408,87 @@ impl BackupJob {
             epoch: topology.map_or(Epoch(0), |topology| topology.epoch),
             taken_ms: self.now_ms,
             program: env!("CARGO_PKG_VERSION").to_owned(),
-            schema: KNOWN,
+            schema: SCHEMA_VERSION,
             rows,
         })
     }
 
     fn hash(&self, file: &mut impl Read) -> Result<Digest, BackupError> {
-        let (mut sha256, mut bytes) = (Context::new(&SHA256), 0);
+        let mut sha256 = Context::new(&SHA256);
+        let mut bytes = 0;
         let mut buffer = vec![0; CHUNK_BYTES];
+
         loop {
-            let read = file.read(&mut buffer).map_err(failed)?;
+            let read = file.read(&mut buffer).map_err(backup_error)?;
             if read == 0 {
                 break;
             }
             if self.cancellation.is_cancelled() {
-                return Err(failed("the backup was cancelled"));
+                return Err(backup_error("the backup was cancelled"));
             }
             sha256.update(&buffer[..read]);
             bytes += read as u64;
         }
-        Ok((bytes, sha256.finish().as_ref().to_vec()))
+
+        Ok(Digest { bytes, sha256: sha256.finish().as_ref().to_vec() })
     }
 }
 
-/// Sends the `bytes` of the file in chunks, until their end or until the client is gone. The file
-/// is closed before the permit is dropped, since the next backup needs its space.
-fn send_chunks(permit: BackupPermit, contents: Contents, mut bytes: u64, chunks: &Chunks) {
-    let (mut file, needs_store): (Box<dyn Read>, _) = match contents {
-        Contents::Copy(file) => (Box::new(file), false),
-        Contents::InPlace(pages) => (pages, true),
+/// Streams the backup in chunks, until all `bytes` are sent or the client disconnects. The file is
+/// closed before the permit is released, since the next backup needs its space.
+fn send_chunks(permit: BackupPermit, contents: Contents, mut bytes: u64, chunks: &ChunkSender) {
+    let needs_store = matches!(contents, Contents::InPlace(_));
+    let mut file: Box<dyn Read> = match contents {
+        Contents::Copy(file) => Box::new(file),
+        Contents::InPlace(pages) => pages,
     };
     if !needs_store {
         permit.0.finish();
     }
-    let last = loop {
+
+    let last_chunk = loop {
         let mut buffer = vec![0; bytes.min(CHUNK_BYTES as u64) as usize];
         bytes -= buffer.len() as u64;
         let chunk = file.read_exact(&mut buffer).map(|()| Bytes::from(buffer));
         if bytes == 0 || chunk.is_err() {
             break chunk;
         }
+
         // A blocking send could keep the store from closing.
         let is_closing = || needs_store && permit.0.closing.load(Ordering::Relaxed);
         while chunks.capacity() == 0 && !chunks.is_closed() && !is_closing() {
-            pause(SEND_INTERVAL);
+            pause(POLL_INTERVAL);
         }
         if is_closing() || chunks.try_send(chunk).is_err() {
             break Err(io::Error::other("the store is closing"));
         }
     };
-    // A client knows the length, so it sees the end with the last chunk. Closing a large file that
-    // has no name takes a while.
+
+    // The client may start another backup as soon as it has the last chunk, and closing a large
+    // unlinked file takes a while. Clean up before sending that chunk.
     drop(file);
     drop(permit);
-    let _ = chunks.blocking_send(last);
+    let _ = chunks.blocking_send(last_chunk);
 }
 
-fn failed(error: impl std::fmt::Display) -> BackupError {
+fn backup_error(error: impl std::fmt::Display) -> BackupError {
     BackupError::Failed(error.to_string())
 }
 
-fn of_store(error: StoreError) -> BackupError {
+fn store_error(error: StoreError) -> BackupError {
     match error {
-        StoreError::Damaged(what) => BackupError::Damaged(what),
-        other => failed(other),
+        StoreError::Damaged(reason) => BackupError::Damaged(reason),
+        other => backup_error(other),
     }
 }
 
-fn sqlite(error: rusqlite::Error) -> BackupError {
+fn sqlite_error(error: rusqlite::Error) -> BackupError {
     match error.sqlite_error_code() {
-        Some(ErrorCode::OperationInterrupted) => failed("the backup was cancelled"),
+        Some(ErrorCode::OperationInterrupted) => backup_error("the backup was cancelled"),
         Some(ErrorCode::DiskFull) => {
             BackupError::DiskFull("the disk became full during the backup".into())
         }
         _ if is_damage(&error) => BackupError::Damaged(error.to_string()),
-        _ => failed(error),
+        _ => backup_error(error),
     }
 }

@@ -1,6 +1,5 @@
-//! Exports a backup as lines of JSON, without a cluster: for reading it if nothing else
-//! is left, or for importing it elsewhere. The lines are those of `GET /export`, and
-//! `POST /import` accepts them.
+//! Exports a backup as JSON lines without needing a cluster, either as a last resort for recovering
+//! data or to import it elsewhere. The format is that of `GET /export` and `POST /import`.
 //!
 //! Each line is one object:
 //! - `key`, or `key_base64` if the key is not UTF-8 or much longer as JSON
@@ -14,11 +13,10 @@
 //! - The backup is not changed, and no file is created beside it.
 //! - Each record is verified before it is printed. A damaged one stops the export,
 //!   which then has no `end`. The export of a [`stopped`] database first prints all intact rows.
-//! - Hints are exported, too, after the records. An acknowledged write that this node stored for
-//!   another one may be in no other backup. So a key may have several lines; the one with the
-//!   greatest version counts.
+//! - Hints are exported after the records, because a hint may be the only backed-up copy of an
+//!   acknowledged write. A key can therefore appear on several lines, and the highest version wins.
 //!
-//! Caveat: values that registers accepted, but that were not written yet, are not exported.
+//! Caveat: a value that a register has accepted is not exported until it is written as a record.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -30,28 +28,53 @@ use base64::prelude::BASE64_STANDARD;
 use rusqlite::{Connection, OpenFlags};
 use serde::Serialize;
 
-use super::described;
+use super::read_description;
 use super::stopped::{self, StoppedDatabase};
 use super::verify::{self, InvalidBackup};
-use crate::database::batch_error::is_unsound;
-use crate::database::migrations::KNOWN;
+use crate::database::batch_error::is_damage_or_bad_schema;
+use crate::database::migrations::{MigrationError, SCHEMA_VERSION};
 use crate::startup::page_check;
 
 /// Why an export stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     #[error("{}: this is not a valid backup: {reason}", path.display())]
-    Unsound { path: PathBuf, reason: String },
+    Invalid { path: PathBuf, reason: String },
     #[error("{} cannot be read: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    /// The backup may be intact.
+    /// SQLite failed for a reason other than damage, so the backup may be intact.
     #[error("{} cannot be read: {reason}", path.display())]
     Sqlite { path: PathBuf, reason: String },
-    #[error("{} is damaged ({reason}); only its readable records were exported: {records}", path.display())]
+    #[error(
+        "{} is damaged ({reason}); only its readable records were exported: {records}",
+        path.display()
+    )]
     Partial { path: PathBuf, reason: String, records: u64 },
     /// The lines could not be written.
     #[error("{0}")]
     Out(io::Error),
+}
+
+impl ExportError {
+    fn invalid(file: &Path, reason: impl Into<String>) -> Self {
+        Self::Invalid { path: file.to_owned(), reason: reason.into() }
+    }
+
+    fn sqlite(file: &Path, error: &rusqlite::Error) -> Self {
+        if is_damage_or_bad_schema(error) {
+            Self::invalid(file, error.to_string())
+        } else {
+            Self::Sqlite { path: file.to_owned(), reason: error.to_string() }
+        }
+    }
+
+    fn aborted(file: &Path, abort: ExportAbort) -> Self {
+        match abort {
+            ExportAbort::Invalid(InvalidBackup::Damaged(reason)) => Self::invalid(file, reason),
+            ExportAbort::Invalid(InvalidBackup::Sqlite(error)) => Self::sqlite(file, &error),
+            ExportAbort::Out(error) => Self::Out(error),
+        }
+    }
 }
 
 /// The result of a complete export.
@@ -61,7 +84,7 @@ pub struct Exported {
     pub node: ExportedNode,
 }
 
-/// The node of a backup. A database does not name its node.
+/// The node that a backup came from. It is unknown when exporting a plain database file.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct ExportedNode(Option<NodeNum>);
 
@@ -110,17 +133,17 @@ struct Totals<'a> {
 }
 
 enum ExportAbort {
-    Wrong(InvalidBackup),
+    Invalid(InvalidBackup),
     Out(io::Error),
 }
 
 impl From<InvalidBackup> for ExportAbort {
-    fn from(wrong: InvalidBackup) -> Self {
-        ExportAbort::Wrong(wrong)
+    fn from(error: InvalidBackup) -> Self {
+        ExportAbort::Invalid(error)
     }
 }
 
-/// Prints every record of a backup or of a database that no node uses, and then every hint.
+/// Prints every record and then every hint from a backup, or from a database that is not in use.
 ///
 /// # Errors
 /// See [`ExportError`]. The lines printed by then are correct, but not complete.
@@ -128,6 +151,7 @@ pub fn export(file: &Path, out: &mut dyn Write) -> Result<Exported, ExportError>
     if stopped::is_database(file) {
         return Ok(Exported { rows: export_database(file, out)?, node: ExportedNode(None) });
     }
+
     let BackupAbout { rows, node, .. } = export_backup(file, out)?;
     Ok(Exported { rows, node: ExportedNode(Some(node)) })
 }
@@ -135,80 +159,91 @@ pub fn export(file: &Path, out: &mut dyn Write) -> Result<Exported, ExportError>
 fn export_database(file: &Path, out: &mut dyn Write) -> Result<BackupRows, ExportError> {
     let mut database = StoppedDatabase::open(file)
         .map_err(|source| ExportError::Io { path: file.to_owned(), source })?;
-    let (mut records, mut tombstones, mut hints) = (0, 0, 0);
-    let mut print_all = || {
-        database.each_record(&mut |key, record| {
-            records += 1;
-            tombstones += u64::from(record.is_tombstone());
-            print(out, &line(key, record))
-        })?;
-        database.each_hint(&mut |key, record| {
-            hints += 1;
-            print(out, &line(key, record))
-        })?;
-        if database.damage.is_none() {
-            print(
-                out,
-                &BackupEndLine { end: Totals { records, tombstones, hints, backup: None } },
-            )?;
-        }
-        out.flush()
-    };
-    print_all().map_err(ExportError::Out)?;
+    let rows = print_database(&mut database, out).map_err(ExportError::Out)?;
+
     match database.damage {
-        Some(reason) => Err(ExportError::Partial { path: file.to_owned(), reason, records }),
-        None => Ok(BackupRows { records, hints, registers: 0 }),
+        None => Ok(rows),
+        Some(reason) => {
+            Err(ExportError::Partial { path: file.to_owned(), reason, records: rows.records })
+        }
     }
 }
 
-fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupAbout, ExportError> {
-    let unsound = |reason: String| ExportError::Unsound { path: file.to_owned(), reason };
-    let sqlite = |error: rusqlite::Error| match error.to_string() {
-        reason if is_unsound(&error) => unsound(reason),
-        reason => ExportError::Sqlite { path: file.to_owned(), reason },
-    };
-    let export_error = |abort| match abort {
-        ExportAbort::Wrong(InvalidBackup::Damaged(what)) => unsound(what),
-        ExportAbort::Wrong(InvalidBackup::Sqlite(error)) => sqlite(error),
-        ExportAbort::Out(error) => ExportError::Out(error),
-    };
-    let failed = |source| ExportError::Io { path: file.to_owned(), source };
-    if let Some(what) = page_check::header(file).map_err(failed)? {
-        return Err(unsound(what.to_owned()));
-    }
-    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let conn = Connection::open_with_flags(file, flags).map_err(sqlite)?;
-    conn.pragma_update(None, "trusted_schema", false).map_err(sqlite)?;
-    let about = described(&conn, file).map_err(|wrong| export_error(ExportAbort::Wrong(wrong)))?;
-    if about.schema > KNOWN {
-        return Err(unsound(format!(
-            "it has schema {}, but this program supports schemas up to {KNOWN}",
-            about.schema
-        )));
-    }
-    if let Some(what) = page_check::walk_pages(&conn).map_err(sqlite)? {
-        return Err(unsound(what));
-    }
-    let seed = TokenSeed::of(about.cluster);
+/// Prints all intact rows. The end line is omitted if any damage was found.
+fn print_database(database: &mut StoppedDatabase, out: &mut dyn Write) -> io::Result<BackupRows> {
+    let mut records = 0;
     let mut tombstones = 0;
-    let visit = |key: &Key, record: Record| {
+    database.each_record(&mut |key, record| {
+        records += 1;
+        tombstones += u64::from(record.is_tombstone());
+        print(out, &line(key, record))
+    })?;
+
+    let mut hints = 0;
+    database.each_hint(&mut |key, record| {
+        hints += 1;
+        print(out, &line(key, record))
+    })?;
+
+    if database.damage.is_none() {
+        print(out, &BackupEndLine { end: Totals { records, tombstones, hints, backup: None } })?;
+    }
+    out.flush()?;
+    Ok(BackupRows { records, hints, registers: 0 })
+}
+
+fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupAbout, ExportError> {
+    let (conn, about) = open_backup(file)?;
+    let seed = TokenSeed::of(about.cluster);
+    let export_error = |abort| ExportError::aborted(file, abort);
+
+    let mut tombstones = 0;
+    let print_record = |key: &Key, record: Record| {
         tombstones += u64::from(record.is_tombstone());
         print(out, &line(key, &record)).map_err(ExportAbort::Out)
     };
-    let records = verify::each_record(&conn, seed, visit).map_err(export_error)?;
-    let visit =
+    let records = verify::each_record(&conn, seed, print_record).map_err(export_error)?;
+
+    let print_hint =
         |key: &Key, record: Record| print(out, &line(key, &record)).map_err(ExportAbort::Out);
-    let hints = verify::each_hint(&conn, seed, visit).map_err(export_error)?;
-    let expected = (about.rows.records, about.rows.hints);
-    if (records, hints) != expected {
-        let (record_count, hint_count) = expected;
-        return Err(unsound(format!(
-            "it should have {record_count} records and {hint_count} hints, but has {records} and {hints}"
-        )));
+    let hints = verify::each_hint(&conn, seed, print_hint).map_err(export_error)?;
+
+    if records != about.rows.records || hints != about.rows.hints {
+        let reason = format!(
+            "it should have {} records and {} hints, but has {records} and {hints}",
+            about.rows.records, about.rows.hints
+        );
+        return Err(ExportError::invalid(file, reason));
     }
+
     let end = BackupEndLine { end: Totals { records, tombstones, hints, backup: Some(&about) } };
     print(out, &end).and_then(|()| out.flush()).map_err(ExportError::Out)?;
     Ok(about)
+}
+
+/// Opens a backup read-only, and checks its header, description and pages.
+fn open_backup(file: &Path) -> Result<(Connection, BackupAbout), ExportError> {
+    let io_error = |source| ExportError::Io { path: file.to_owned(), source };
+    let sqlite_error = |error| ExportError::sqlite(file, &error);
+    if let Some(reason) = page_check::check_header(file).map_err(io_error)? {
+        return Err(ExportError::invalid(file, reason));
+    }
+
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let conn = Connection::open_with_flags(file, flags).map_err(sqlite_error)?;
+    conn.pragma_update(None, "trusted_schema", false).map_err(sqlite_error)?;
+
+    let about =
+        read_description(&conn, file).map_err(|error| ExportError::aborted(file, error.into()))?;
+    if about.schema > SCHEMA_VERSION {
+        let newer = MigrationError::Newer { found: about.schema };
+        return Err(ExportError::invalid(file, newer.to_string()));
+    }
+
+    if let Some(reason) = page_check::check_integrity(&conn).map_err(sqlite_error)? {
+        return Err(ExportError::invalid(file, reason));
+    }
+    Ok((conn, about))
 }
 
 fn print(out: &mut dyn Write, line: &impl Serialize) -> io::Result<()> {
@@ -216,10 +251,8 @@ fn print(out: &mut dyn Write, line: &impl Serialize) -> io::Result<()> {
     out.write_all(b"\n")
 }
 
-/// Bytes as text, or as base64.
-type Either<'a> = (Option<&'a str>, Option<String>);
-
-fn text_of(bytes: &[u8]) -> Either<'_> {
+/// Returns the values for a pair of fields such as `key` and `key_base64`. Exactly one is set.
+fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
     match text::as_text(bytes, text::json_cost) {
         Some(text) => (Some(text), None),
         None => (None, Some(BASE64_STANDARD.encode(bytes))),
@@ -227,26 +260,26 @@ fn text_of(bytes: &[u8]) -> Either<'_> {
 }
 
 fn line<'a>(key: &'a Key, record: &'a Record) -> BackupLine<'a> {
-    let (name, key_base64) = text_of(key.as_bytes());
-    let (version, written) = (record.version.to_string(), format!("{:016x}", record.written.0));
-    let bare = BackupLine {
-        key: name,
+    let (key_text, key_base64) = text_or_base64(key.as_bytes());
+    let without_value = BackupLine {
+        key: key_text,
         key_base64,
-        version,
-        written,
+        version: record.version.to_string(),
+        written: format!("{:016x}", record.written.0),
         value: None,
         value_base64: None,
         content_type: None,
         expires_at_ms: record.expires_at_ms(),
         deleted: record.is_tombstone(),
     };
+
     match &record.content {
-        Content::Tombstone => bare,
+        Content::Tombstone => without_value,
         Content::Value { bytes, content_type, .. } => {
-            let (value, value_base64) = text_of(bytes);
+            let (value, value_base64) = text_or_base64(bytes);
             let content_type =
                 content_type.as_ref().and_then(|t| std::str::from_utf8(t.bytes()).ok());
-            BackupLine { value, value_base64, content_type, ..bare }
+            BackupLine { value, value_base64, content_type, ..without_value }
         }
     }
 }
@@ -267,21 +300,24 @@ mod tests {
             b"short\n".to_vec(),
         ];
         contents.push([&[b'x'; 900_000][..], &[1; 100_000]].concat());
+
         for value in contents {
             let bytes = value.len();
             let version = Version::plain(Hlc(5), Writer(1));
             let record = Record::seal(&key, version, version.hlc, Content::value(value.clone()));
             let mut out = Vec::new();
             print(&mut out, &line(&key, &record)).unwrap();
-            // The limit of `POST /import`: the length in base64, and 16 KiB.
+
+            // `POST /import` allows the value's base64 length plus 16 KiB.
             assert!(out.len() <= bytes.div_ceil(3) * 4 + 16 * 1024, "{} for {bytes}", out.len());
+
             let parsed: serde_json::Value = serde_json::from_slice(&out).unwrap();
-            let back = match (parsed["value"].as_str(), parsed["value_base64"].as_str()) {
+            let decoded = match (parsed["value"].as_str(), parsed["value_base64"].as_str()) {
                 (Some(text), None) => text.as_bytes().to_vec(),
                 (None, Some(encoded)) => BASE64_STANDARD.decode(encoded).unwrap(),
                 both => panic!("{both:?}"),
             };
-            assert!(back == value);
+            assert!(decoded == value);
         }
     }
 }

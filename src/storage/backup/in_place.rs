@@ -1,7 +1,8 @@
-//! A backup without a copy, for a disk that has no space for one: the database file itself.
+//! Backs up the live database file directly, for when the disk has no space for a copy.
 //!
-//! The file does not change while a snapshot is open that began after a complete checkpoint. New
-//! writes stay in the log meanwhile. The description cannot be a table, so it is one more page.
+//! The file does not change as long as a snapshot that was opened after a full checkpoint stays
+//! open, because new writes remain in the log. The backup's description cannot be added as a table,
+//! so it is appended as an extra page.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,9 +14,9 @@ use rusqlite::Connection;
 use crate::database::connection::PAGE_BYTES;
 use crate::disk_space::free_pages::FreePages;
 
-/// The bytes of the header that say whether a database has a write-ahead log, and their value
-/// without one. A reader then needs no files beside the backup.
+/// The header bytes that say whether a database uses a write-ahead log.
 pub(super) const JOURNAL_MODE: std::ops::Range<usize> = 18..20;
+/// Backups are marked as having no log, so that reading one creates no files next to it.
 const WITHOUT_LOG: u8 = 1;
 
 /// Reads the pages of a snapshot, and then the description.
@@ -24,7 +25,7 @@ pub(super) struct SnapshotPages {
     free: FreePages,
     description: Vec<u8>,
     pub(super) position: u64,
-    /// Its transaction is the snapshot.
+    /// Holds the snapshot open.
     _conn: Connection,
 }
 
@@ -36,19 +37,25 @@ impl SnapshotPages {
 
 impl Read for SnapshotPages {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (number, offset) = (self.position / PAGE_BYTES, (self.position % PAGE_BYTES) as usize);
-        let mut page = [0; PAGE_BYTES as usize];
-        if number > self.free.pages {
+        let page_index = self.position / PAGE_BYTES;
+        let offset = (self.position % PAGE_BYTES) as usize;
+        if page_index > self.free.pages {
             return Ok(0);
-        } else if number == self.free.pages {
-            page.iter_mut().zip(&self.description).for_each(|(byte, from)| *byte = *from);
-        } else if !self.free.contains(number) {
-            // Free pages stay empty: they have deleted values, and may become holes meanwhile.
-            self.file.read_exact_at(&mut page, number * PAGE_BYTES)?;
         }
-        if number == 0 {
+
+        // Free pages are left zeroed, because they contain deleted values and may become holes at
+        // any time.
+        let mut page = [0; PAGE_BYTES as usize];
+        if page_index == self.free.pages {
+            let length = self.description.len().min(page.len());
+            page[..length].copy_from_slice(&self.description[..length]);
+        } else if !self.free.contains(page_index) {
+            self.file.read_exact_at(&mut page, page_index * PAGE_BYTES)?;
+        }
+        if page_index == 0 {
             page[JOURNAL_MODE].fill(WITHOUT_LOG);
         }
+
         let read = (&page[offset..]).read(buffer)?;
         self.position += read as u64;
         Ok(read)

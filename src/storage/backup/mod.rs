@@ -3,10 +3,10 @@
 //! [`create`] copies a database that is in use, and [`verify`] checks every row of the copy.
 //! [`restore`] makes a data directory from a backup, and [`export`] prints its records.
 //!
-//! A backup is the whole database, as `VACUUM INTO` writes it, with one more table, `backup`. Its
-//! only row has a description of the backup ([`BackupAbout`], as JSON) and a checksum. No live
-//! database has this table, since its schema is compared word for word. If the disk has no space
-//! for a copy, the description follows the last page instead ([`in_place`]).
+//! A backup is the whole database, as written by `VACUUM INTO`, plus a `backup` table. That table's
+//! only row contains a description of the backup ([`BackupAbout`], as JSON) and a checksum. A live
+//! database can never have this table, because its schema must match exactly. If the disk has no
+//! space for a copy, the description follows the last page instead ([`in_place`]).
 //!
 //! Invariants:
 //! - A node sends a backup only after the copy was verified: SQLite checked all pages, and every
@@ -35,16 +35,17 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::database::connection::PAGE_BYTES;
 use verify::InvalidBackup;
 
-const CREATE: &str = "CREATE TABLE backup (about TEXT NOT NULL, checksum INTEGER NOT NULL) STRICT";
+const CREATE_BACKUP_TABLE: &str =
+    "CREATE TABLE backup (about TEXT NOT NULL, checksum INTEGER NOT NULL) STRICT";
 
-/// The first bytes of a description that is a page. Its checksum and its text follow.
-const LAST_PAGE: &[u8] = b"a3.store backup\n";
+/// Identifies an appended description page. It is followed by the checksum and the JSON text.
+const DESCRIPTION_MAGIC: &[u8] = b"a3.store backup\n";
 
 /// Writes the description into a copy.
-fn describe(conn: &Connection, about: &BackupAbout) -> rusqlite::Result<()> {
-    // It has only strings and numbers, so serialization to memory cannot fail.
+fn write_description(conn: &Connection, about: &BackupAbout) -> rusqlite::Result<()> {
+    // The description contains only strings and numbers, so serializing it cannot fail.
     let text = serde_json::to_string(about).unwrap_or_default();
-    conn.execute(CREATE, [])?;
+    conn.execute(CREATE_BACKUP_TABLE, [])?;
     conn.execute(
         "INSERT INTO backup VALUES (?1, ?2)",
         params![text, xxh3_64(text.as_bytes()) as i64],
@@ -52,42 +53,48 @@ fn describe(conn: &Connection, about: &BackupAbout) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Returns the description as the start of a page.
+/// Encodes the description page of an in-place backup, without the trailing zeros.
 fn description_page(about: &BackupAbout) -> Vec<u8> {
     let text = serde_json::to_vec(about).unwrap_or_default();
-    [LAST_PAGE, &xxh3_64(&text).to_be_bytes(), &text].concat()
+    [DESCRIPTION_MAGIC, &xxh3_64(&text).to_be_bytes(), &text].concat()
 }
 
-/// Returns the length of a database, without a description that follows it.
+/// Returns the length of the database, excluding any appended description page.
 fn database_bytes(conn: &Connection) -> rusqlite::Result<u64> {
     let pages: u32 = conn.pragma_query_value(None, "page_count", |row| row.get(0))?;
     Ok(u64::from(pages) * PAGE_BYTES)
 }
 
-/// Returns the text and the checksum of a description that is a page.
-fn last_page(path: &Path, at: u64) -> Option<(String, u64)> {
+/// Returns the text and checksum from the description page at this offset, if there is one.
+fn read_description_page(path: &Path, offset: u64) -> Option<(String, u64)> {
     let mut page = [0; PAGE_BYTES as usize];
-    File::open(path).ok()?.read_exact_at(&mut page, at).ok()?;
-    let (checksum, text) = page.strip_prefix(LAST_PAGE)?.split_first_chunk()?;
+    File::open(path).ok()?.read_exact_at(&mut page, offset).ok()?;
+
+    let (checksum, text) = page.strip_prefix(DESCRIPTION_MAGIC)?.split_first_chunk()?;
     let text = String::from_utf8_lossy(text).trim_end_matches('\0').to_owned();
     Some((text, u64::from_be_bytes(*checksum)))
 }
 
-/// Returns the description in a file.
-fn described(conn: &Connection, path: &Path) -> Result<BackupAbout, InvalidBackup> {
-    let damaged = |what: &str| InvalidBackup::Damaged(what.to_owned());
+/// Reads and verifies a backup's description, from either its table or its appended page.
+fn read_description(conn: &Connection, path: &Path) -> Result<BackupAbout, InvalidBackup> {
+    let damaged = |reason: &str| InvalidBackup::Damaged(reason.to_owned());
     let table: Option<String> = conn
         .query_row("SELECT sql FROM sqlite_schema WHERE name = 'backup'", [], |row| row.get(0))
         .optional()?;
-    let (text, checksum) = if table.as_deref() == Some(CREATE) {
+
+    let (text, checksum) = if table.as_deref() == Some(CREATE_BACKUP_TABLE) {
         let row = conn.query_row("SELECT about, checksum FROM backup", [], |row| {
             Ok((row.get::<_, String>(0)?, row.get::<_, i64>(1)? as u64))
         });
         row.optional()?.ok_or_else(|| damaged("its description is missing"))?
     } else {
-        let none = "it has no description of a backup (a copy of a3.db is not a backup, but a3 export --backup reads its keys)";
-        last_page(path, database_bytes(conn)?).ok_or_else(|| damaged(none))?
+        let reason = "it has no backup description (a copy of a3.db is not a backup, but \
+                      a3 export --backup can read its keys)";
+        read_description_page(path, database_bytes(conn)?).ok_or_else(|| damaged(reason))?
     };
-    let about = serde_json::from_str(&text).ok().filter(|_| xxh3_64(text.as_bytes()) == checksum);
-    about.ok_or_else(|| damaged("its description is damaged"))
+
+    match serde_json::from_str(&text) {
+        Ok(about) if xxh3_64(text.as_bytes()) == checksum => Ok(about),
+        _ => Err(damaged("its description is damaged")),
+    }
 }

@@ -1,39 +1,41 @@
-//! Restores a backup: makes a data directory from it, for a node that is not running.
+//! Creates a data directory from a backup, for a node that is not running.
 //!
 //! The directory belongs to a **new instance** of the node, in the same cluster. The old instance
-//! has acknowledged writes and made promises that are not in the backup, and may even be alive. So
-//! if other members have copies, the new instance is rebuilt from them. Then the backup only saves
-//! transfers. Its *records* and its list of access tokens are kept, and these are deleted:
+//! has acknowledged writes and made promises that are not in the backup, and may even still be
+//! running. If other members have copies, the new instance is therefore rebuilt from them, and the
+//! backup only reduces how much must be transferred. Its *records* and access tokens are kept, but
+//! the following are deleted:
 //!
-//! - the topology: the other members know it, and decide whether this instance may
-//!   replace the old one
-//! - votes, proposals, registers, floors and seals: no promise of a replaced instance counts, and
-//!   the sources of the rebuild have what it helped to decide. A value accepted long ago could
-//!   bring back a key that was purged since.
-//! - hints: they were delivered since, or are lost as with any lost disk. As a fallback, this node
-//!   would return old ones to readers.
+//! - The topology. The other members know it, and decide whether this instance may replace the old
+//!   one.
+//! - Votes, proposals, registers, floors and seals. A replaced instance's promises no longer count,
+//!   and the other replicas have everything that it helped to decide. A value accepted long ago
+//!   could even bring back a key that has since been purged.
+//! - Hints. They have either been delivered by now or are lost, as with any failed disk. If they
+//!   were kept, this node would serve stale hints when acting as a fallback.
 //!
-//! A slot without another copy also keeps its registers and floors. If the node is the only member,
-//! no other can admit it. So its database gets the next epoch, which lists the new instance.
+//! A slot with no other replica also keeps its registers and floors. If the node is the sole
+//! member, nobody else can admit it, so the restore itself writes a new epoch that lists the new
+//! instance.
 //!
-//! No version is issued twice: the new instance gets a writer number that no instance had.
-//! The other members assign the next one. An only member draws it at random, as the backup
-//! may have been restored before. The clock reservation is kept, so new timestamps are
-//! above those in the backup. The topology records the loss of the later writes, so that
-//! conditional writes do not repeat their versions.
+//! No version is issued twice, because the new instance gets an unused writer number. Normally, the
+//! other members assign it. A sole member picks one at random, since the same backup may have been
+//! restored before. The clock reservation is kept, so new timestamps are higher than those in the
+//! backup. The topology records that later writes were lost, so that conditional writes do not
+//! reuse their versions.
 //!
 //! Invariants:
-//! - A backup is verified from end to end before it is used, and the verified copy is
-//!   the one that is served.
-//! - A directory with data is rejected unchanged. Nothing is created if the backup is not a file,
-//!   or is in that directory.
-//! - The lists of expiry times and tombstones have no checksums, so they are rebuilt
-//!   from the records.
-//! - In another user's directory, the new files are given to that user if this process may do that:
-//!   root restores, and the user serves.
-//! - Until everything is on disk, the directory has a file `restoring`. No node starts with it, and
-//!   the next restore starts over.
+//! - A backup is fully verified before it is used, and the node serves the very copy that was
+//!   verified.
+//! - A non-empty directory is rejected and left unchanged. Nothing is created if the backup is not
+//!   a file or is inside that directory.
+//! - The expiry and tombstone lists have no checksums, so they are rebuilt from the records.
+//! - When root restores into another user's directory, that user becomes the owner of the new
+//!   files.
+//! - The directory contains a `restoring` marker until everything is on disk. While it exists, no
+//!   node starts, and another restore starts over.
 
+use std::fmt::Display;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
@@ -49,21 +51,21 @@ use a3_types::{
 };
 use rusqlite::{Connection, OpenFlags, params};
 
-use super::described;
+use super::read_description;
 use super::verify::{self, InvalidBackup};
 use crate::OpenError;
-use crate::database::batch_error::is_unsound;
+use crate::database::batch_error::is_damage_or_bad_schema;
 use crate::database::files::sync_directory;
-use crate::database::migrations::{self, KNOWN, MigrationError};
+use crate::database::migrations::{self, MigrationError, SCHEMA_VERSION};
 use crate::engine::expiry;
-use crate::startup::data_dir::{DATABASE, DataDir, RESTORING};
+use crate::startup::data_dir::{DATABASE, DataDir, LOCK, RESTORING};
 use crate::startup::page_check;
-use crate::startup::renewal::{Kept, delete_promises};
+use crate::startup::renewal::{Retention, delete_promises};
 use crate::tables::singletons;
 
-/// An only member draws its writer number from this many above all assigned ones. They suffice for
-/// a few hundred restores in a row, and versions stay short.
-const WRITERS: u32 = 1 << 24;
+/// A sole member picks its writer number from a range of this size, above all assigned numbers. It
+/// is small enough to keep versions short and to allow a few hundred successive restores.
+const WRITER_RANGE: u32 = 1 << 24;
 
 /// The backup to restore, and the node that it is for.
 #[derive(Clone, Debug)]
@@ -76,7 +78,7 @@ pub struct RestoreOptions {
     pub http_address: String,
     /// The wall clock, in milliseconds since 1970.
     pub now_ms: u64,
-    /// The restore of an only member raises the feature level, but not above this one.
+    /// Restoring a sole member raises the feature level, but never above this limit.
     pub features_max: Option<Features>,
 }
 
@@ -97,75 +99,92 @@ pub enum RestoreError {
     Open(#[from] OpenError),
     #[error("{}: this directory has data ({found}); restore into an empty one", path.display())]
     NotEmpty { path: PathBuf, found: String },
-    #[error("{}: this is a backup of {found}, but this node is {wanted}; check NODE_NUM", path.display())]
+    #[error(
+        "{}: this is a backup of {found}, but this node is {wanted}; check NODE_NUM",
+        path.display()
+    )]
     OtherNode { path: PathBuf, found: NodeNum, wanted: NodeNum },
-    #[error("{}: a newer program wrote this file (schema {found}, this program supports schemas up to {KNOWN}); use the newer program", path.display())]
+    #[error(
+        "{}: this file was written by a newer release (schema {found}, but this release only \
+         supports up to {SCHEMA_VERSION}); use the newer release", path.display()
+    )]
     NewerSchema { path: PathBuf, found: u32 },
     #[error("{}: this is not a valid backup: {reason}", path.display())]
-    Unsound { path: PathBuf, reason: String },
+    Invalid { path: PathBuf, reason: String },
     #[error("{}: this is not a file", path.display())]
     NotAFile { path: PathBuf },
-    #[error("{}: the backup is in the directory into which it would be restored; move it elsewhere", path.display())]
+    #[error(
+        "{}: the backup is in the directory into which it would be restored; move it elsewhere",
+        path.display()
+    )]
     Inside { path: PathBuf },
     #[error("{} cannot be used: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    /// The backup may be intact.
+    /// SQLite failed for a reason other than damage, so the backup may be intact.
     #[error("{} cannot be used: {reason}", path.display())]
     Sqlite { path: PathBuf, reason: String },
 }
 
-/// Makes a data directory from a backup. The directory is on disk when this returns.
+/// Returns a function that attaches `path` to an I/O error.
+fn io_error(path: &Path) -> impl Fn(io::Error) -> RestoreError {
+    move |source| RestoreError::Io { path: path.to_owned(), source }
+}
+
+/// Creates a data directory from a backup. The directory is on disk when this returns.
 ///
 /// # Errors
 /// See [`RestoreError`]. No node starts from an unfinished directory, and the next
 /// restore starts over.
 pub fn restore(options: &RestoreOptions, entropy: &dyn Entropy) -> Result<Restored, RestoreError> {
     let RestoreOptions { file, data_dir, .. } = options;
-    let at = |path: &Path| {
-        let path = path.to_owned();
-        move |source| RestoreError::Io { path, source }
-    };
     let mut source = open_backup(file, data_dir)?;
     let dir = DataDir::open(data_dir)?;
     check_empty(data_dir)?;
-    let (database, marker) = (dir.database(), data_dir.join(RESTORING));
-    File::create(&marker).and_then(|marker| marker.sync_all()).map_err(at(&marker))?;
-    sync_directory(data_dir).map_err(at(data_dir))?;
+
+    let database = dir.database();
+    let marker = data_dir.join(RESTORING);
+    File::create(&marker).and_then(|marker| marker.sync_all()).map_err(io_error(&marker))?;
+    sync_directory(data_dir).map_err(io_error(data_dir))?;
+
+    let restore = Restore { options, database: &database };
     let result = copy(&mut source, &database)
-        .map_err(at(&database))
-        .and_then(|()| check(options, &database))
-        .and_then(|verified| make(options, &database, verified, entropy));
+        .map_err(io_error(&database))
+        .and_then(|()| restore.verify_copy())
+        .and_then(|copy| restore.create_instance(copy, entropy));
     let (restored, identity) = match result {
         Ok(result) => result,
         Err(error) => {
-            // Unfinished files must not look like data. If they cannot be deleted,
-            // the marker stays.
-            if clear(data_dir).is_ok() {
+            // Remove the partial files, so that they are not mistaken for data. If that fails, the
+            // marker has to stay.
+            if remove_restored_files(data_dir).is_ok() {
                 let _ = fs::remove_file(&marker);
             }
             return Err(error);
         }
     };
-    dir.save(&identity).map_err(at(data_dir))?;
+
+    dir.save(&identity).map_err(io_error(data_dir))?;
     change_owner(data_dir)?;
-    File::open(&database).and_then(|file| file.sync_all()).map_err(at(&database))?;
-    fs::remove_file(&marker).map_err(at(&marker))?;
-    sync_directory(data_dir).map_err(at(data_dir))?;
+    File::open(&database).and_then(|file| file.sync_all()).map_err(io_error(&database))?;
+
+    fs::remove_file(&marker).map_err(io_error(&marker))?;
+    sync_directory(data_dir).map_err(io_error(data_dir))?;
     Ok(restored)
 }
 
 /// Opens the backup, before anything is created.
 fn open_backup(file: &Path, data_dir: &Path) -> Result<File, RestoreError> {
-    let failed = |source| RestoreError::Io { path: file.to_owned(), source };
-    if !fs::metadata(file).map_err(failed)?.is_file() {
+    if !fs::metadata(file).map_err(io_error(file))?.is_file() {
         return Err(RestoreError::NotAFile { path: file.to_owned() });
     }
-    // A directory that does not exist yet contains no backup.
-    let real = fs::canonicalize(file).map_err(failed)?;
-    if fs::canonicalize(data_dir).is_ok_and(|dir| real.starts_with(dir)) {
+
+    // A directory that does not exist yet cannot contain the backup.
+    let real_path = fs::canonicalize(file).map_err(io_error(file))?;
+    if fs::canonicalize(data_dir).is_ok_and(|dir| real_path.starts_with(dir)) {
         return Err(RestoreError::Inside { path: file.to_owned() });
     }
-    File::open(file).map_err(failed)
+
+    File::open(file).map_err(io_error(file))
 }
 
 /// Copies the contents, but not the mode: a backup may be read-only.
@@ -174,196 +193,266 @@ fn copy(source: &mut File, database: &Path) -> io::Result<()> {
     io::copy(source, &mut target).map(drop)
 }
 
-/// Gives the new files to the owner of the directory. This is on disk when it returns.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Owner {
+    uid: u32,
+    gid: u32,
+}
+
+impl Owner {
+    fn of(path: &Path) -> Result<Self, RestoreError> {
+        let metadata = fs::metadata(path).map_err(io_error(path))?;
+        Ok(Self { uid: metadata.uid(), gid: metadata.gid() })
+    }
+}
+
+/// Transfers the new files to the directory's owner, and syncs the change.
 fn change_owner(dir: &Path) -> Result<(), RestoreError> {
-    let owner_of = |path: &Path| -> Result<(u32, u32), RestoreError> {
-        let meta = fs::metadata(path)
-            .map_err(|source| RestoreError::Io { path: path.to_owned(), source })?;
-        Ok((meta.uid(), meta.gid()))
-    };
-    let owner = owner_of(dir)?;
-    let failed = |source| RestoreError::Io { path: dir.to_owned(), source };
-    for entry in fs::read_dir(dir).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
+    let dir_owner = Owner::of(dir)?;
+    for entry in fs::read_dir(dir).map_err(io_error(dir))? {
+        let entry = entry.map_err(io_error(dir))?;
         let name = entry.file_name();
-        let (path, name) = (entry.path(), name.to_string_lossy());
-        if !is_ours(&name) && name != "lock" {
+        if !is_restored_file(&name.to_string_lossy()) && name != LOCK {
             continue;
         }
-        if let Some((user, group)) = new_owner(owner, owner_of(&path)?) {
-            let changed =
-                chown(&path, Some(user), Some(group)).and_then(|()| File::open(&path)?.sync_all());
-            changed.map_err(|source| RestoreError::Io { path, source })?;
+
+        let path = entry.path();
+        if let Some(Owner { uid, gid }) = new_owner(dir_owner, Owner::of(&path)?) {
+            chown(&path, Some(uid), Some(gid)).map_err(io_error(&path))?;
+            File::open(&path).and_then(|file| file.sync_all()).map_err(io_error(&path))?;
         }
     }
     Ok(())
 }
 
-/// Returns the new owner of a file, if it changes. Only root can give files away; any other
-/// user serves them itself.
-fn new_owner(dir: (u32, u32), file: (u32, u32)) -> Option<(u32, u32)> {
-    (file.0 == 0 && dir.0 != 0).then_some(dir)
+/// Returns a file's new owner, if it should change. Only root can give files away, so any other
+/// user is assumed to be the one who will run the node.
+fn new_owner(dir: Owner, file: Owner) -> Option<Owner> {
+    (file.uid == 0 && dir.uid != 0).then_some(dir)
 }
 
-/// Whether a restore creates a file of this name. Its marker is not included.
-fn is_ours(name: &str) -> bool {
+/// Whether a restore creates a file with this name, not counting the marker and the lock.
+fn is_restored_file(name: &str) -> bool {
     name.starts_with(DATABASE) || name.starts_with("identity")
 }
 
-/// Checks that the directory is empty. Deletes what an unfinished restore left.
+/// Checks that the directory is empty, or else clears out the remains of an unfinished restore.
 fn check_empty(dir: &Path) -> Result<(), RestoreError> {
-    let failed = |source| RestoreError::Io { path: dir.to_owned(), source };
-    if dir.join(RESTORING).try_exists().map_err(failed)? {
-        return clear(dir).map_err(failed);
+    if dir.join(RESTORING).try_exists().map_err(io_error(dir))? {
+        return remove_restored_files(dir).map_err(io_error(dir));
     }
-    for entry in fs::read_dir(dir).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name();
-        // The lock file is ours, and a separate file system has `lost+found`.
-        if name != "lock" && name != "lost+found" {
-            let (path, found) = (dir.to_owned(), name.to_string_lossy().into_owned());
-            return Err(RestoreError::NotEmpty { path, found });
+
+    for entry in fs::read_dir(dir).map_err(io_error(dir))? {
+        let name = entry.map_err(io_error(dir))?.file_name();
+        // We just created the lock file, and a mount point contains `lost+found`.
+        if name != LOCK && name != "lost+found" {
+            let found = name.to_string_lossy().into_owned();
+            return Err(RestoreError::NotEmpty { path: dir.to_owned(), found });
         }
     }
     Ok(())
 }
 
-pub(crate) fn clear(dir: &Path) -> io::Result<()> {
+fn remove_restored_files(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if is_ours(&entry.file_name().to_string_lossy()) {
+        if is_restored_file(&entry.file_name().to_string_lossy()) {
             fs::remove_file(entry.path())?;
         }
     }
     Ok(())
 }
 
-/// A verified copy with the known schema, whose description was removed.
+/// A copy of the backup that has been verified, migrated and stripped of its description.
 struct VerifiedCopy {
     conn: Connection,
     about: BackupAbout,
     topology: Topology,
 }
 
-fn check(options: &RestoreOptions, database: &Path) -> Result<VerifiedCopy, RestoreError> {
-    let path = || options.file.clone();
-    let unsound = |reason: String| RestoreError::Unsound { path: path(), reason };
-    let sqlite = |error: rusqlite::Error| match error.to_string() {
-        reason if is_unsound(&error) => unsound(reason),
-        reason => RestoreError::Sqlite { path: database.to_owned(), reason },
-    };
-    let wrong = |wrong| match wrong {
-        InvalidBackup::Damaged(what) => unsound(what),
-        InvalidBackup::Sqlite(error) => sqlite(error),
-    };
-    let failed = |source| RestoreError::Io { path: database.to_owned(), source };
-    if fs::metadata(database).map_err(failed)?.len() == 0 {
-        return Err(unsound("it is empty".into()));
+/// Turns the copy of a backup into the database of a new instance.
+struct Restore<'a> {
+    options: &'a RestoreOptions,
+    /// The copy, inside the data directory.
+    database: &'a Path,
+}
+
+impl Restore<'_> {
+    fn verify_copy(&self) -> Result<VerifiedCopy, RestoreError> {
+        let mut conn = self.open_copy()?;
+        let about = self.check_description(&conn)?;
+        self.require_intact(page_check::check_integrity(&conn))?;
+
+        self.migrate(&mut conn)?;
+        self.require_intact(page_check::check_contents(&conn, false))?;
+        self.verify_rows(&conn, &about)?;
+
+        let topology = singletons::topology(&conn)
+            .map_err(|e| self.invalid(e))?
+            .filter(|t| t.cluster_id == about.cluster && t.epoch == about.epoch)
+            .ok_or_else(|| self.invalid("it has no valid topology for its cluster"))?;
+        Ok(VerifiedCopy { conn, about, topology })
     }
-    if let Some(what) = page_check::header(database).map_err(failed)? {
-        return Err(unsound(what.to_owned()));
+
+    fn open_copy(&self) -> Result<Connection, RestoreError> {
+        let database = self.database;
+        if fs::metadata(database).map_err(io_error(database))?.len() == 0 {
+            return Err(self.invalid("it is empty"));
+        }
+        if let Some(reason) = page_check::check_header(database).map_err(io_error(database))? {
+            return Err(self.invalid(reason));
+        }
+
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let conn = Connection::open_with_flags(database, flags).map_err(|e| self.classify(e))?;
+        conn.pragma_update(None, "trusted_schema", false).map_err(|e| self.classify(e))?;
+        Ok(conn)
     }
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let mut conn = Connection::open_with_flags(database, flags).map_err(sqlite)?;
-    conn.pragma_update(None, "trusted_schema", false).map_err(sqlite)?;
-    let found: u32 =
-        conn.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sqlite)?;
-    let about = described(&conn, database).map_err(wrong)?;
-    if found > KNOWN {
-        return Err(RestoreError::NewerSchema { path: path(), found });
+
+    /// Reads the description, and checks that the backup is for this node and has a usable schema.
+    fn check_description(&self, conn: &Connection) -> Result<BackupAbout, RestoreError> {
+        let schema: u32 = conn
+            .pragma_query_value(None, "user_version", |row| row.get(0))
+            .map_err(|e| self.classify(e))?;
+        let about = read_description(conn, self.database).map_err(|e| self.classify(e))?;
+
+        let path = self.options.file.clone();
+        if schema > SCHEMA_VERSION {
+            return Err(RestoreError::NewerSchema { path, found: schema });
+        }
+        if about.node != self.options.node {
+            return Err(RestoreError::OtherNode {
+                path,
+                found: about.node,
+                wanted: self.options.node,
+            });
+        }
+        if schema != about.schema {
+            let reason =
+                format!("it has schema {schema}, but its description says {}", about.schema);
+            return Err(self.invalid(reason));
+        }
+        Ok(about)
     }
-    if about.node != options.node {
-        return Err(RestoreError::OtherNode {
-            path: path(),
-            found: about.node,
-            wanted: options.node,
-        });
+
+    /// Removes the description, whether it is a page or a table, and migrates the schema.
+    fn migrate(&self, conn: &mut Connection) -> Result<(), RestoreError> {
+        let length = super::database_bytes(conn).map_err(|e| self.classify(e))?;
+        let file = OpenOptions::new().write(true).open(self.database);
+        file.and_then(|file| file.set_len(length)).map_err(io_error(self.database))?;
+        conn.execute_batch("DROP TABLE IF EXISTS backup").map_err(|e| self.classify(e))?;
+
+        migrations::migrate(conn).map_err(|error| match error {
+            MigrationError::Newer { found } => {
+                RestoreError::NewerSchema { path: self.options.file.clone(), found }
+            }
+            MigrationError::Sqlite(error) => self.classify(error),
+        })
     }
-    if found != about.schema {
-        return Err(unsound(format!(
-            "it has schema {found}, but its description says {}",
-            about.schema
-        )));
-    }
-    if let Some(what) = page_check::walk_pages(&conn).map_err(sqlite)? {
-        return Err(unsound(what));
-    }
-    let length = super::database_bytes(&conn).map_err(sqlite)?;
-    let file = OpenOptions::new().write(true).open(database);
-    file.and_then(|file| file.set_len(length)).map_err(failed)?;
-    conn.execute_batch("DROP TABLE IF EXISTS backup").map_err(sqlite)?;
-    migrations::migrate(&mut conn).map_err(|e| match e {
-        MigrationError::Newer { found } => RestoreError::NewerSchema { path: path(), found },
-        MigrationError::Sqlite(error) => sqlite(error),
-    })?;
-    if let Some(what) = page_check::contents(&conn, false).map_err(sqlite)? {
-        return Err(unsound(what));
-    }
-    let rows = verify::rows(&conn, TokenSeed::of(about.cluster)).map_err(wrong)?;
-    if rows != about.rows {
+
+    fn verify_rows(&self, conn: &Connection, about: &BackupAbout) -> Result<(), RestoreError> {
+        let rows =
+            verify::rows(conn, TokenSeed::of(about.cluster)).map_err(|e| self.classify(e))?;
+        if rows == about.rows {
+            return Ok(());
+        }
+
         let BackupRows { records, registers, hints } = about.rows;
-        return Err(unsound(format!(
-            "it should have {records} records, {registers} registers and {hints} hints, but has {rows:?}"
-        )));
+        Err(self.invalid(format!(
+            "it should have {records} records, {registers} registers and {hints} hints, but has \
+             {}, {} and {}",
+            rows.records, rows.registers, rows.hints
+        )))
     }
-    let topology = singletons::topology(&conn).map_err(|e| unsound(e.to_string()))?;
-    let topology = topology.filter(|t| t.cluster_id == about.cluster && t.epoch == about.epoch);
-    let topology =
-        topology.ok_or_else(|| unsound("it has no valid topology of its cluster".into()))?;
-    Ok(VerifiedCopy { conn, about, topology })
-}
 
-/// Makes the database and the identity of the new instance.
-fn make(
-    options: &RestoreOptions,
-    database: &Path,
-    verified: VerifiedCopy,
-    entropy: &dyn Entropy,
-) -> Result<(Restored, Identity), RestoreError> {
-    let VerifiedCopy { conn, about, mut topology } = verified;
-    let instance = InstanceId(entropy.uuid());
-    let unsound = |reason: String| RestoreError::Unsound { path: options.file.clone(), reason };
-    let sqlite = |error: rusqlite::Error| RestoreError::Sqlite {
-        path: database.to_owned(),
-        reason: error.to_string(),
-    };
-    let others: Vec<String> = topology
-        .members
-        .iter()
-        .filter(|m| m.node != about.node)
-        .map(|m| m.mesh_address.clone())
-        .collect();
-    let next = if others.is_empty() {
-        topology.next_writer = drawn(topology.next_writer, entropy);
-        let next = consensus::replaced(&topology, &newcomer(options, &topology, instance));
-        let mut next = next.ok_or_else(|| unsound("its topology does not list the node".into()))?;
-        let reserved = singletons::clock_reservation(&conn).map_err(|e| unsound(e.to_string()))?;
-        let now = Hlc::from_ms(options.now_ms).max(reserved);
-        singletons::reserve_clock(&conn, now).map_err(sqlite)?;
-        next.features = next.features.max(Features::SUPPORTED.at_most(options.features_max));
+    /// Removes the old instance's state from the copy, and creates the new instance's identity.
+    fn create_instance(
+        &self,
+        copy: VerifiedCopy,
+        entropy: &dyn Entropy,
+    ) -> Result<(Restored, Identity), RestoreError> {
+        let VerifiedCopy { conn, about, mut topology } = copy;
+        let instance = InstanceId(entropy.uuid());
+        let peers = topology.members.iter().filter(|member| member.node != about.node);
+        let known_addresses: Vec<String> = peers.map(|peer| peer.mesh_address.clone()).collect();
+
+        let rebuilding = !known_addresses.is_empty();
+        let next_topology = if rebuilding {
+            None
+        } else {
+            topology.next_writer = random_writer(topology.next_writer, entropy);
+            Some(self.admit_sole_member(&conn, &topology, instance)?)
+        };
+
+        let only_copies = only_copies(&Ring::new(topology.clone().into()), about.node);
+        let retention =
+            Retention { hints: false, only_copies: &only_copies, topology: next_topology.as_ref() };
+        delete_promises(&conn, &retention).map_err(|e| self.sqlite_error(&e))?;
+        rebuild_lists(&conn, TokenSeed::of(about.cluster)).map_err(|e| self.sqlite_error(&e))?;
+        conn.close().map_err(|(_, e)| self.sqlite_error(&e))?;
+
+        let identity = Identity {
+            cluster: Some(about.cluster),
+            known_addresses,
+            rebuilding,
+            ..Identity::fresh(about.node, instance)
+        };
+        Ok((Restored { members: topology.members.len(), about, instance, rebuilding }, identity))
+    }
+
+    /// Returns the next topology of a single-node cluster, in which `instance` replaces the old one
+    /// and all writes since the backup are recorded as lost.
+    fn admit_sole_member(
+        &self,
+        conn: &Connection,
+        topology: &Topology,
+        instance: InstanceId,
+    ) -> Result<Topology, RestoreError> {
+        let mut next =
+            consensus::replaced(topology, &announcement(self.options, topology, instance))
+                .ok_or_else(|| self.invalid("its topology does not list the node"))?;
+
+        let reservation = singletons::clock_reservation(conn).map_err(|e| self.invalid(e))?;
+        let now = Hlc::from_ms(self.options.now_ms).max(reservation);
+        singletons::reserve_clock(conn, now).map_err(|e| self.sqlite_error(&e))?;
+
+        next.features = next.features.max(Features::SUPPORTED.at_most(self.options.features_max));
         next.record_loss(Slot::all().collect(), now);
-        Some(next)
-    } else {
-        None
-    };
-    let only_copies = only_copies(&Ring::new(topology.clone().into()), about.node);
-    delete_promises(
-        &conn,
-        &Kept { hints: false, only_copies: &only_copies, topology: next.as_ref() },
-    )
-    .map_err(sqlite)?;
-    rebuild_lists(&conn, TokenSeed::of(about.cluster)).map_err(sqlite)?;
-    conn.close().map_err(|(_, error)| sqlite(error))?;
-    let rebuilding = next.is_none();
-    let identity = Identity {
-        cluster: Some(about.cluster),
-        known_addresses: others,
-        rebuilding,
-        ..Identity::fresh(about.node, instance)
-    };
-    Ok((Restored { members: topology.members.len(), about, instance, rebuilding }, identity))
+        Ok(next)
+    }
+
+    /// Turns any damage that a check found into an error.
+    fn require_intact(&self, check: rusqlite::Result<Option<String>>) -> Result<(), RestoreError> {
+        match check {
+            Ok(None) => Ok(()),
+            Ok(Some(damage)) => Err(self.invalid(damage)),
+            Err(error) => Err(self.classify(error)),
+        }
+    }
+
+    /// Blames the backup if a verification error indicates damage, and the copy otherwise.
+    fn classify(&self, error: impl Into<InvalidBackup>) -> RestoreError {
+        match error.into() {
+            InvalidBackup::Damaged(reason) => self.invalid(reason),
+            InvalidBackup::Sqlite(error) if is_damage_or_bad_schema(&error) => self.invalid(error),
+            InvalidBackup::Sqlite(error) => self.sqlite_error(&error),
+        }
+    }
+
+    fn invalid(&self, reason: impl Display) -> RestoreError {
+        RestoreError::Invalid { path: self.options.file.clone(), reason: reason.to_string() }
+    }
+
+    fn sqlite_error(&self, error: &rusqlite::Error) -> RestoreError {
+        RestoreError::Sqlite { path: self.database.to_owned(), reason: error.to_string() }
+    }
 }
 
-fn newcomer(options: &RestoreOptions, topology: &Topology, instance: InstanceId) -> Announcement {
+fn announcement(
+    options: &RestoreOptions,
+    topology: &Topology,
+    instance: InstanceId,
+) -> Announcement {
     let member = topology.member(options.node);
     Announcement {
         node: options.node,
@@ -378,66 +467,72 @@ fn newcomer(options: &RestoreOptions, topology: &Topology, instance: InstanceId)
     }
 }
 
-/// Draws the writer number of an only member at random, since another restore of the same backup
-/// must not get the same one.
-fn drawn(next: Writer, entropy: &dyn Entropy) -> Writer {
-    // The greatest number is never assigned, and the next member needs one more.
-    let range = (u32::MAX - 1).saturating_sub(next.0).min(WRITERS);
+/// Picks a sole member's writer number at random, because restoring the same backup twice must not
+/// yield the same number.
+fn random_writer(next: Writer, entropy: &dyn Entropy) -> Writer {
+    // `u32::MAX` is never assigned, and one number must be left for the next member.
+    let range = (u32::MAX - 1).saturating_sub(next.0).min(WRITER_RANGE);
     Writer(next.0 + entropy.below(range.into()) as u32)
 }
 
-/// Rebuilds the lists of expiry times and tombstones from the records, in one transaction. Nothing
-/// shows whether the old lists are complete.
+/// Rebuilds the expiry and tombstone lists from the records in one transaction, since there is no
+/// way to tell whether the old lists are complete.
 fn rebuild_lists(conn: &Connection, seed: TokenSeed) -> rusqlite::Result<()> {
     let transaction = conn.unchecked_transaction()?;
     transaction.execute_batch(
         "DELETE FROM ends; DELETE FROM tombstones; INSERT INTO tombstones \
-         SELECT slot, ifnull(written, hlc), key FROM records WHERE value IS NULL AND large IS NULL;",
+         SELECT slot, ifnull(written, hlc), key FROM records \
+         WHERE value IS NULL AND large IS NULL;",
     )?;
-    {
-        let mut select = transaction.prepare(
-            "SELECT expires_at_ms, key FROM records \
-             WHERE expires_at_ms IS NOT NULL AND (value IS NOT NULL OR large IS NOT NULL)",
-        )?;
-        let mut put = transaction.prepare(expiry::PUT)?;
-        let mut rows = select.query([])?;
-        while let Some(row) = rows.next()? {
-            let (at, name): (i64, Vec<u8>) = (row.get(0)?, row.get(1)?);
-            // Each row was verified, so its key is valid.
-            if let Ok(key) = Key::new(name) {
-                put.execute(params![at, key.token(seed).0 as i64, key.as_bytes()])?;
-            }
+    fill_expiry_list(&transaction, seed)?;
+    transaction.commit()
+}
+
+fn fill_expiry_list(conn: &Connection, seed: TokenSeed) -> rusqlite::Result<()> {
+    let mut select = conn.prepare(
+        "SELECT expires_at_ms, key FROM records \
+         WHERE expires_at_ms IS NOT NULL AND (value IS NOT NULL OR large IS NOT NULL)",
+    )?;
+    let mut put = conn.prepare(expiry::PUT)?;
+
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        let expires_at_ms: i64 = row.get(0)?;
+        let raw_key: Vec<u8> = row.get(1)?;
+        // Every row has been verified, so its key is valid.
+        if let Ok(key) = Key::new(raw_key) {
+            put.execute(params![expires_at_ms, key.token(seed).0 as i64, key.as_bytes()])?;
         }
     }
-    transaction.commit()
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::system::Distinct;
+    use crate::tests::system::TestEntropy;
 
     #[test]
-    fn only_files_of_root_get_the_owner_of_the_directory() {
-        assert_eq!(new_owner((998, 997), (0, 0)), Some((998, 997)));
-        assert_eq!(
-            new_owner((998, 997), (998, 998)),
-            None,
-            "only files of root change their owner"
-        );
-        assert_eq!(new_owner((998, 997), (1000, 1000)), None, "only root can change an owner");
-        assert_eq!(new_owner((0, 0), (0, 7)), None);
+    fn only_files_owned_by_root_are_given_to_the_directory_owner() {
+        let owner = |uid, gid| Owner { uid, gid };
+        let root = owner(0, 0);
+        let user = owner(998, 997);
+
+        assert_eq!(new_owner(user, root), Some(user));
+        assert_eq!(new_owner(user, owner(998, 998)), None, "only root's files change owner");
+        assert_eq!(new_owner(user, owner(1000, 1000)), None, "only root can change an owner");
+        assert_eq!(new_owner(root, owner(0, 7)), None);
     }
 
     #[test]
     fn new_writer_number_exceeds_all_earlier_ones() {
-        let entropy = Distinct;
+        let entropy = TestEntropy;
         for (next, last) in
-            [(2, 1 + WRITERS), (u32::MAX - 9, u32::MAX - 2), (u32::MAX - 1, u32::MAX - 1)]
+            [(2, 1 + WRITER_RANGE), (u32::MAX - 9, u32::MAX - 2), (u32::MAX - 1, u32::MAX - 1)]
         {
             for _ in 0..100 {
-                let drawn = drawn(Writer(next), &entropy).0;
-                assert!((next..=last).contains(&drawn), "{drawn}");
+                let writer = random_writer(Writer(next), &entropy).0;
+                assert!((next..=last).contains(&writer), "{writer}");
             }
         }
     }

@@ -1,17 +1,18 @@
-//! Translates an error of SQLite for a batch, and decides whether the database is damaged.
+//! Classifies SQLite errors: what they mean for a batch, and whether they indicate damage.
 
 use rusqlite::{ErrorCode, ffi};
 
 /// Why a whole batch was not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// The batch was rolled back and changed nothing. A later batch may find space. An exhausted
-    /// quota counts as a full disk.
+    /// The disk is full or the quota is exhausted. The batch was rolled back and changed nothing,
+    /// and a later batch may succeed.
     #[error("the disk is full")]
     Full,
-    /// The batch was rolled back, but all of it may be in the log, behind the log's end. It takes
-    /// effect if the process dies before the next commit. A later batch may find space.
-    #[error("the disk is full, and a crash may apply the batch")]
+    /// The batch was rolled back, but may already have been written in full past the end of the
+    /// log. If so, it takes effect if the process dies before the next commit. A later batch may
+    /// succeed.
+    #[error("the disk is full; the batch may still be applied after a crash")]
     FullInCommit,
     /// The batch was rolled back and changed nothing: another program has locked the database.
     #[error("another program has locked the database")]
@@ -44,22 +45,20 @@ fn lacks_space_for_index(error: &rusqlite::Error) -> bool {
 
 /// Whether the error means that the database on disk is damaged.
 pub(crate) fn is_damage(error: &rusqlite::Error) -> bool {
+    // A statement that rewrites a row found a column whose type does not match the schema.
+    if error.sqlite_error().is_some_and(|e| e.extended_code == ffi::SQLITE_CONSTRAINT_DATATYPE) {
+        return true;
+    }
+
     match error.sqlite_error_code() {
-        // A statement that rewrites a row found a column of another type than the declared one.
-        _ if error
-            .sqlite_error()
-            .is_some_and(|e| e.extended_code == ffi::SQLITE_CONSTRAINT_DATATYPE) =>
-        {
-            true
-        }
         Some(code) => matches!(code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase),
-        // An error of `rusqlite`: a column has another type than it was written with.
+        // `rusqlite` could not convert a column, so its type has changed since it was written.
         None => true,
     }
 }
 
-/// Whether the error of one of this program's statements means that the database is damaged.
-pub(crate) fn is_unsound(error: &rusqlite::Error) -> bool {
-    // `SQLITE_ERROR`: the schema lacks a name that the statement uses.
+/// Like [`is_damage`], but also recognizes a schema that does not match our statements.
+pub(crate) fn is_damage_or_bad_schema(error: &rusqlite::Error) -> bool {
+    // `SQLITE_ERROR` means that a table or column used by the statement is missing.
     is_damage(error) || error.sqlite_error_code() == Some(ErrorCode::Unknown)
 }

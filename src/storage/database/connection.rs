@@ -11,12 +11,12 @@ use super::migrations::{self, MigrationError};
 /// Which failures an acknowledged write survives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SyncMode {
-    /// The write is on disk: it survives a power cut.
+    /// The write is on disk, so it survives a power failure.
     #[default]
     Full,
-    /// The operating system has the write: it survives a crash of the process, but not a
-    /// power cut. Registers, topology, proposal and clock are on disk all the same, since
-    /// other nodes rely on them.
+    /// The write has reached the operating system, so it survives a process crash but not a power
+    /// failure. Registers, the topology, the proposal and the clock are still synced, because other
+    /// nodes rely on them.
     Normal,
 }
 
@@ -27,7 +27,7 @@ pub(crate) enum Role {
     Writer(SyncMode),
     /// Serves reads, through a memory-mapped file.
     Reader,
-    /// Reads without a map. A walk through all rows then does not count as memory of the process,
+    /// Reads without a memory map, so that a full scan does not inflate the process's memory usage
     /// and an unreadable page is an ordinary error.
     UnmappedReader,
     Checkpointer,
@@ -40,12 +40,12 @@ const CACHE_KIB: i64 = 2048;
 /// The writer's page cache, in KiB. The writer often reads pages that it changed a moment ago. They
 /// are still in the log, which is not mapped, so without the cache each read is a system call.
 const WRITER_CACHE_KIB: i64 = 8192;
-/// How many bytes of the file the writer, the readers and the pool map.
+/// How much of the file the writer, the readers and the pool map into memory.
 pub(crate) const MMAP_BYTES: u32 = 1 << 30;
-/// How long a connection waits for a lock of another program, such as a person's `sqlite3`.
-const BUSY: Duration = Duration::from_secs(5);
-/// How long a checkpoint waits for readers. Writes wait for the checkpoint meanwhile.
-const CHECKPOINT_BUSY: Duration = Duration::from_millis(100);
+/// How long a connection waits for a lock held by another process, such as the `sqlite3` shell.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a checkpoint waits for readers. It is short, because writes are blocked meanwhile.
+const CHECKPOINT_BUSY_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError> {
     let access = match role {
@@ -54,25 +54,30 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
         Role::Reader | Role::UnmappedReader => OpenFlags::SQLITE_OPEN_READ_ONLY,
     };
     let mut conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
-    conn.busy_timeout(if role == Role::Checkpointer { CHECKPOINT_BUSY } else { BUSY })?;
+
+    conn.busy_timeout(if role == Role::Checkpointer {
+        CHECKPOINT_BUSY_TIMEOUT
+    } else {
+        BUSY_TIMEOUT
+    })?;
     conn.set_prepared_statement_cache_capacity(48);
-    conn.pragma_update(
-        None,
-        "cache_size",
-        if let Role::Writer(_) = role { -WRITER_CACHE_KIB } else { -CACHE_KIB },
-    )?;
+    let cache_kib = if let Role::Writer(_) = role { WRITER_CACHE_KIB } else { CACHE_KIB };
+    // SQLite interprets a negative size as KiB instead of pages.
+    conn.pragma_update(None, "cache_size", -cache_kib)?;
     conn.pragma_update(None, "trusted_schema", false)?;
-    // Without this guarantee, SQLite prepares a statement with `LIMIT ?` again for each new value,
-    // since the query planner looks at bound values.
+    // Without the query planner stability guarantee, the planner looks at bound values, and so
+    // recompiles a statement with `LIMIT ?` whenever the limit changes.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
+
     match role {
         Role::Writer(durability) => {
-            // Set first: it has no effect once the database has been created.
+            // This must come first, because it has no effect once the database exists.
             conn.pragma_update(None, "page_size", PAGE_BYTES as i64)?;
             conn.pragma_update(None, "temp_store", "MEMORY")?;
             conn.pragma_update(None, "journal_mode", "WAL")?;
-            // The checkpointer does this: see `checkpoint`.
+            // Checkpoints are left to the checkpointer thread.
             conn.pragma_update(None, "wal_autocheckpoint", 0)?;
+
             set_synchronous(&conn, SyncMode::Full)?;
             migrations::migrate(&mut conn)?;
             set_synchronous(&conn, durability)?;
@@ -81,23 +86,22 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
             conn.pragma_update(None, "wal_autocheckpoint", 0)?;
             set_synchronous(&conn, SyncMode::Full)?;
         }
-        Role::Reader => map(&conn)?,
+        Role::Reader => enable_mmap(&conn)?,
         Role::UnmappedReader => {}
     }
     Ok(conn)
 }
 
 /// Makes the connection read through a memory map. A page that the disk cannot read then kills the
-/// process with SIGBUS, so the writer gets its map only after the checks of the start.
-pub(crate) fn map(conn: &Connection) -> rusqlite::Result<()> {
+/// process with SIGBUS, so the writer enables this only after the startup checks.
+pub(crate) fn enable_mmap(conn: &Connection) -> rusqlite::Result<()> {
     conn.pragma_update(None, "mmap_size", MMAP_BYTES)
 }
 
-/// Makes the connection leave the log as it is when it closes. After a failed sync, the
-/// operating system may have forgotten what it could not write. So this process must not copy
-/// the log into the database.
-pub(crate) fn leave_log(conn: &Connection) {
-    // This fails only for a connection that cannot be closed, either.
+/// Makes the connection leave the log untouched when it closes. After a failed sync, the operating
+/// system may have discarded the unwritten pages, so the log must not be copied into the database.
+pub(crate) fn keep_log_on_close(conn: &Connection) {
+    // This can only fail if the connection is too broken to be closed anyway.
     let _ = conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
 }
 
@@ -107,8 +111,9 @@ pub(crate) fn set_synchronous(conn: &Connection, durability: SyncMode) -> rusqli
         SyncMode::Normal => "NORMAL",
     };
     conn.pragma_update(None, "synchronous", level)?;
+
     if cfg!(target_vendor = "apple") {
-        // Without this, a sync leaves data in the cache of the drive.
+        // On Apple systems, a plain sync leaves the data in the drive's cache.
         conn.pragma_update(None, "fullfsync", durability == SyncMode::Full)?;
     }
     Ok(())

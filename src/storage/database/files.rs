@@ -1,4 +1,4 @@
-//! Differences between file systems: quotas, and directories that cannot be synced.
+//! File system quirks: quotas, descriptor limits, and directories that cannot be synced.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -9,21 +9,28 @@ use rusqlite::ffi;
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, getrlimit};
 
-/// Space that every write fits in: a batch, or one value of the maximum size.
+/// The size of the quota probe, which exceeds both a full batch and the largest possible value.
 const PROBE_BYTES: usize = 96 * 1024 * 1024;
 const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// Syncs the names in a directory. Some network and FUSE file systems do not support this, and some
-/// directories may be written but not opened. A synced file in them is as safe as it can be.
+/// Syncs a directory's entries to disk.
+///
+/// Some network and FUSE file systems do not support this, and some directories are writable but
+/// cannot be opened. Neither is an error, because nothing more can be done for the files in them.
 ///
 /// # Errors
-/// If the names may not be on disk.
+/// If the sync fails, so that the entries may not be on disk.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
-    let synced = match File::open(path) {
+    let result = match File::open(path) {
+        Ok(directory) => directory.sync_all(),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
-        opened => opened.and_then(|directory| directory.sync_all()),
+        Err(error) => Err(error),
     };
-    synced.or_else(|error| if is_unsupported(&error) { Ok(()) } else { Err(error) })
+
+    match result {
+        Err(error) if is_unsupported(&error) => Ok(()),
+        result => result,
+    }
 }
 
 fn is_unsupported(error: &io::Error) -> bool {
@@ -31,8 +38,7 @@ fn is_unsupported(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|errno| unsupported.contains(&errno))
 }
 
-/// Whether a write failed because there is no space for it: on the disk, in the quota, or within
-/// the limit of a file's size.
+/// Whether a write failed because of a full disk, an exhausted quota or a file size limit.
 pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -40,29 +46,32 @@ pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
     )
 }
 
-/// Whether SQLite could not write because a quota is exhausted. SQLite reports only a full disk as
-/// such, and does not pass on other errors. So this writes a file of its own beside the database,
-/// and looks at that error.
-pub(crate) fn lacks_quota(error: &rusqlite::Error, database: &Path) -> bool {
+/// Whether SQLite's write failed because a quota is exhausted. SQLite reports that as a generic I/O
+/// error, so this writes a probe file next to the database and checks how that fails.
+pub(crate) fn is_quota_exhausted(error: &rusqlite::Error, database: &Path) -> bool {
     let extended_code = error.sqlite_error().map(|error| error.extended_code);
     extended_code == Some(ffi::SQLITE_IOERR_WRITE)
-        && write_space(&database.with_extension("room")).is_err_and(|error| is_out_of_space(&error))
+        && write_probe(&database.with_extension("room")).is_err_and(|error| is_out_of_space(&error))
 }
 
-fn write_space(path: &Path) -> io::Result<()> {
+fn write_probe(path: &Path) -> io::Result<()> {
     let mut file = File::create(path)?;
-    // The open file keeps its space, and a crash leaves nothing. Another thread may be writing the
-    // same file, and have removed its name.
+    // Unlink the file so that a crash leaves nothing behind; it takes up space while it is open.
+    // Another thread that is probing concurrently may have unlinked it already.
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+
     let chunk = vec![1; CHUNK_BYTES];
-    (0..PROBE_BYTES / CHUNK_BYTES).try_for_each(|_| file.write_all(&chunk))
+    for _ in 0..PROBE_BYTES / CHUNK_BYTES {
+        file.write_all(&chunk)?;
+    }
+    Ok(())
 }
 
-/// Whether nine tenths of the files that the process may open are open. A new file gets the lowest
-/// free number, so nothing has to be counted.
+/// Whether 90% of the process's file descriptors are in use. A new descriptor gets the lowest free
+/// number, so there is no need to count them.
 pub(crate) fn has_few_descriptors() -> bool {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return false };
     match fcntl_dupfd_cloexec(io::stderr(), 0) {
@@ -76,30 +85,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directory_without_sync_is_no_error() {
+    fn unsupported_directory_sync_is_not_an_error() {
         let dir = tempfile::tempdir().unwrap();
         sync_directory(dir.path()).unwrap();
         assert_eq!(
             sync_directory(&dir.path().join("none")).unwrap_err().kind(),
             ErrorKind::NotFound
         );
-        let of = |errno: Errno| is_unsupported(&errno.into());
+
+        let classify = |errno: Errno| is_unsupported(&errno.into());
         assert_eq!(
-            [Errno::INVAL, Errno::NOTSUP, Errno::IO, Errno::NOSPC].map(of),
+            [Errno::INVAL, Errno::NOTSUP, Errno::IO, Errno::NOSPC].map(classify),
             [true, true, false, false]
         );
     }
 
     #[test]
     fn exhausted_quota_counts_as_a_full_disk() {
-        let of = |errno: Errno| is_out_of_space(&errno.into());
+        let classify = |errno: Errno| is_out_of_space(&errno.into());
         assert_eq!(
-            [Errno::NOSPC, Errno::DQUOT, Errno::FBIG, Errno::IO].map(of),
+            [Errno::NOSPC, Errno::DQUOT, Errno::FBIG, Errno::IO].map(classify),
             [true, true, true, false]
         );
+
         let dir = tempfile::tempdir().unwrap();
-        let failed = |code| rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
-        assert!(!lacks_quota(&failed(ffi::SQLITE_IOERR_WRITE), &dir.path().join("a3.db")));
+        let sqlite_error = |code| rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
+        assert!(!is_quota_exhausted(
+            &sqlite_error(ffi::SQLITE_IOERR_WRITE),
+            &dir.path().join("a3.db")
+        ));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "no file is left");
     }
 }

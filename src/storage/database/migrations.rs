@@ -1,10 +1,9 @@
-//! The numbered migrations of the schema. `user_version` is the number of the last
-//! one that a file has.
+//! Numbered schema migrations. A file's `user_version` is the last migration applied to it.
 //!
 //! Invariants:
-//! - A released migration is never edited. A change of the schema is a new migration.
-//! - A file with a newer schema is rejected unchanged. An older program would not keep the promises
-//!   that the newer one made.
+//! - A released migration is never edited. Every schema change is a new migration.
+//! - A file with a newer schema is rejected and left unchanged, because an older release could not
+//!   uphold the guarantees of the newer one.
 
 use rusqlite::{Connection, TransactionBehavior};
 
@@ -22,44 +21,48 @@ const MIGRATIONS: &[&str] = &[
     include_str!("../schema/0010.sql"),
 ];
 
-/// The schema that this program writes.
-pub(crate) const KNOWN: u32 = MIGRATIONS.len() as u32;
+/// The schema version that this release writes.
+pub(crate) const SCHEMA_VERSION: u32 = MIGRATIONS.len() as u32;
 
 /// Why a file could not be migrated. The file is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MigrationError {
-    #[error("the file has schema {found}, but this program supports schemas up to {KNOWN}")]
+    #[error("the file has schema {found}, but this release only supports up to {SCHEMA_VERSION}")]
     Newer { found: u32 },
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
 }
 
-/// Migrates the file to [`KNOWN`] in one transaction. After a crash it has the old
+/// Migrates the file to [`SCHEMA_VERSION`] in one transaction. After a crash it has the old
 /// schema or the new one.
 pub(crate) fn migrate(conn: &mut Connection) -> Result<(), MigrationError> {
     let found: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
-    if found > KNOWN {
+    if found > SCHEMA_VERSION {
         return Err(MigrationError::Newer { found });
     }
-    if found == KNOWN {
+    if found == SCHEMA_VERSION {
         return Ok(());
     }
+
     let transaction = conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
     for migration in MIGRATIONS.iter().skip(found as usize) {
         transaction.execute_batch(migration)?;
     }
-    transaction.pragma_update(None, "user_version", KNOWN)?;
+    transaction.pragma_update(None, "user_version", SCHEMA_VERSION)?;
     transaction.commit()?;
     Ok(())
 }
 
-/// Whether the SQL text of the file's schema is exactly what the migrations create. Line ends do
-/// not count, because they depend on the checkout from which a program was built.
-pub(crate) fn is_as_known(conn: &Connection) -> rusqlite::Result<bool> {
-    let known = Connection::open_in_memory()?;
-    MIGRATIONS.iter().try_for_each(|migration| known.execute_batch(migration))?;
+/// Whether the SQL text of the file's schema is exactly what the migrations create. Line endings
+/// are ignored, because they depend on the checkout from which the binary was built.
+pub(crate) fn has_expected_schema(conn: &Connection) -> rusqlite::Result<bool> {
+    let reference = Connection::open_in_memory()?;
+    for migration in MIGRATIONS {
+        reference.execute_batch(migration)?;
+    }
+
     let version: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
-    Ok(version == KNOWN && schema(conn)? == schema(&known)?)
+    Ok(version == SCHEMA_VERSION && schema(conn)? == schema(&reference)?)
 }
 
 /// Type, name, table and SQL text of everything in the schema.
@@ -84,24 +87,27 @@ mod tests {
         let mut conn = Connection::open_in_memory().unwrap();
         migrate(&mut conn).unwrap();
         conn.execute("INSERT INTO facts VALUES ('x', x'', 0)", []).unwrap();
+
         migrate(&mut conn).unwrap();
+
         let facts: u32 =
             conn.query_row("SELECT count(*) FROM facts", [], |row| row.get(0)).unwrap();
         let version: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0)).unwrap();
-        assert_eq!((facts, version), (1, KNOWN));
+        assert_eq!((facts, version), (1, SCHEMA_VERSION));
     }
 
     #[test]
     fn older_schema_is_migrated_without_data_loss() {
-        for from in 1..KNOWN {
+        for from in 1..SCHEMA_VERSION {
             let mut conn = Connection::open_in_memory().unwrap();
-            MIGRATIONS
-                .iter()
-                .take(from as usize)
-                .for_each(|migration| conn.execute_batch(migration).unwrap());
+            for migration in &MIGRATIONS[..from as usize] {
+                conn.execute_batch(migration).unwrap();
+            }
             conn.pragma_update(None, "user_version", from).unwrap();
             conn.execute("INSERT INTO facts VALUES ('x', x'', 0)", []).unwrap();
+
             migrate(&mut conn).unwrap();
+
             let count = |table| -> u32 {
                 conn.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0))
                     .unwrap()
@@ -109,25 +115,25 @@ mod tests {
             assert_eq!((count("facts"), count("registers")), (1, 0));
             let version: u32 =
                 conn.pragma_query_value(None, "user_version", |row| row.get(0)).unwrap();
-            assert_eq!(version, KNOWN);
+            assert_eq!(version, SCHEMA_VERSION);
         }
     }
 
     #[test]
-    fn schema_with_other_line_ends_is_known() {
+    fn schema_check_ignores_line_endings() {
         let conn = Connection::open_in_memory().unwrap();
         conn.execute_batch(&MIGRATIONS.concat().replace('\n', "\r\n")).unwrap();
-        conn.pragma_update(None, "user_version", KNOWN).unwrap();
-        assert!(is_as_known(&conn).unwrap());
+        conn.pragma_update(None, "user_version", SCHEMA_VERSION).unwrap();
+        assert!(has_expected_schema(&conn).unwrap());
     }
 
     #[test]
     fn newer_schema_is_rejected_without_changes() {
         let mut conn = Connection::open_in_memory().unwrap();
-        conn.pragma_update(None, "user_version", KNOWN + 1).unwrap();
-        assert!(
-            matches!(migrate(&mut conn), Err(MigrationError::Newer { found }) if found == KNOWN + 1)
-        );
+        conn.pragma_update(None, "user_version", SCHEMA_VERSION + 1).unwrap();
+
+        let error = migrate(&mut conn).unwrap_err();
+        assert!(matches!(error, MigrationError::Newer { found } if found == SCHEMA_VERSION + 1));
         let tables: u32 =
             conn.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0)).unwrap();
         assert_eq!(tables, 0);

@@ -6,32 +6,43 @@ use std::path::{Path, PathBuf};
 use a3_types::{ClusterId, NodeNum};
 
 use super::migrations::{self, MigrationError};
-use crate::database::batch_error::is_unsound;
+use crate::database::batch_error::is_damage_or_bad_schema;
 
 /// Why a store could not be opened. The directory is unchanged, except possibly
 /// after `Io` and `Sqlite`.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("{}: another process ({holder}) uses this data directory; stop it, or choose another DATA_DIR", path.display())]
+    #[error(
+        "{}: another process ({holder}) uses this data directory; stop it, or choose another \
+         DATA_DIR", path.display()
+    )]
     Locked {
         path: PathBuf,
-        /// The process id that the other process wrote into the lock file.
+        /// The PID that the other process wrote to the lock file.
         holder: String,
     },
-    #[error("{}: this data directory belongs to {found}, but this node is {wanted}; check NODE_NUM and DATA_DIR", path.display())]
+    #[error(
+        "{}: this data directory belongs to {found}, but this node is {wanted}; check NODE_NUM and \
+         DATA_DIR", path.display()
+    )]
     OtherNode { path: PathBuf, found: NodeNum, wanted: NodeNum },
-    #[error("{}: a newer program wrote this file (schema {found}, this program supports schemas up to {known}); use the newer program", path.display(), known = migrations::KNOWN)]
+    #[error(
+        "{}: this file was written by a newer release (schema {found}, but this release only \
+         supports up to {supported}); use the newer release",
+        path.display(), supported = migrations::SCHEMA_VERSION
+    )]
     NewerSchema { path: PathBuf, found: u32 },
     #[error("{}: the identity of this data directory cannot be used: {reason}", path.display())]
     Identity { path: PathBuf, reason: String },
     #[error(
         "{}: the database is missing, this data directory belongs to cluster {cluster}, and no \
-         other member has its records; put the database back, or leave the node down", path.display()
+         other member has its records; put the database back, or leave the node down",
+        path.display()
     )]
     DatabaseLost { path: PathBuf, cluster: ClusterId },
     #[error(
         "{}: the database is damaged ({reason}), and no other member has its records; put an \
-         intact copy in its place, or move the whole directory aside to start anew", path.display()
+         intact copy in its place, or move the whole directory aside to start over", path.display()
     )]
     Damaged { path: PathBuf, reason: String },
     #[error("{}: {reason}", path.display())]
@@ -53,8 +64,9 @@ impl OpenError {
     }
 
     pub(crate) fn sqlite(path: &Path, error: &rusqlite::Error) -> Self {
-        let (path, reason) = (path.to_owned(), error.to_string());
-        if is_unsound(error) {
+        let path = path.to_owned();
+        let reason = error.to_string();
+        if is_damage_or_bad_schema(error) {
             OpenError::Damaged { path, reason }
         } else {
             OpenError::Sqlite { path, reason }

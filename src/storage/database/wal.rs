@@ -4,14 +4,14 @@ use rusqlite::Connection;
 
 use super::connection::PAGE_BYTES;
 
-/// Bytes of a frame in the log: its header and one page.
+/// The size of a log frame, which consists of a header and one page.
 const FRAME_BYTES: u64 = PAGE_BYTES + 24;
 
 /// The length of the log, and how much of it is in the database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WalStatus {
     frames: u64,
-    checkpointed: u64,
+    checkpointed_frames: u64,
 }
 
 impl WalStatus {
@@ -19,13 +19,13 @@ impl WalStatus {
         self.frames * FRAME_BYTES
     }
 
-    pub(crate) fn waiting_bytes(self) -> u64 {
-        self.frames.saturating_sub(self.checkpointed) * FRAME_BYTES
+    pub(crate) fn uncopied_bytes(self) -> u64 {
+        self.frames.saturating_sub(self.checkpointed_frames) * FRAME_BYTES
     }
 }
 
 pub(crate) enum CheckpointMode {
-    /// Copies nothing: returns the state of the log.
+    /// Only reports the state of the log.
     Noop,
     /// Copies as much as possible without waiting for readers or writers.
     Passive,
@@ -33,6 +33,7 @@ pub(crate) enum CheckpointMode {
     Restart,
 }
 
+/// Returns whether another connection blocked the checkpoint, and the resulting state of the log.
 pub(crate) fn checkpoint(
     conn: &Connection,
     mode: &CheckpointMode,
@@ -42,9 +43,11 @@ pub(crate) fn checkpoint(
         CheckpointMode::Passive => "PRAGMA wal_checkpoint(PASSIVE)",
         CheckpointMode::Restart => "PRAGMA wal_checkpoint(RESTART)",
     };
+
     conn.prepare_cached(sql)?.query_row([], |row| {
-        // -1 if there is no log.
+        // SQLite reports -1 if there is no log.
         let frames = |column| row.get::<_, i64>(column).map(|n| n.max(0) as u64);
-        Ok((row.get::<_, i64>(0)? != 0, WalStatus { frames: frames(1)?, checkpointed: frames(2)? }))
+        let is_blocked = row.get::<_, i64>(0)? != 0;
+        Ok((is_blocked, WalStatus { frames: frames(1)?, checkpointed_frames: frames(2)? }))
     })
 }

@@ -1,14 +1,14 @@
 //! Returns the space of free pages to the file system.
 //!
-//! SQLite keeps a list of its free pages. The leaves of that list "contain no information", and it
-//! does not read them (its file format, section 1.5). So they may become holes in the file. No page
-//! moves, and writes cost no more. See docs/internals/09-storage.md.
+//! SQLite tracks unused pages in its freelist. The list's leaf pages "contain no information" and
+//! are never read (SQLite file format, section 1.5), so holes can be punched in their place. No
+//! page has to move, and writes do not get slower. See docs/internals/09-storage.md.
 //!
 //! Invariants:
-//! - The list is read from the file only while the file has all commits, and no reader has an older
-//!   snapshot. Holes are made before the next commit.
-//! - The file stays open until the last connection is closed. Closing any descriptor of a file
-//!   drops all POSIX locks that the process has on it, also those of SQLite.
+//! - The freelist is read only while the file contains every commit and no reader holds an older
+//!   snapshot. The holes are punched before the next commit.
+//! - The file stays open until the last connection is closed. Closing any descriptor for a file
+//!   releases all of the process's POSIX locks on it, including SQLite's.
 
 use std::fs::File;
 use std::io;
@@ -21,55 +21,63 @@ use tokio::time::Instant;
 use super::DiskUsage;
 use crate::database::connection::PAGE_BYTES;
 
-/// A pass begins if free pages take this part of the file, and at least the bytes that follow.
-const UNUSED_PART: u64 = 16;
+/// A pass starts once the reclaimable space reaches the live size divided by this number.
+const UNUSED_DIVISOR: u64 = 16;
+/// A pass never starts for less reclaimable space than this.
 const UNUSED_BYTES_MIN: u64 = 4 * 1024 * 1024;
-/// How long one step may keep commits waiting, and the pages of the largest hole that it makes.
-const STEP_TIME: Duration = Duration::from_millis(20);
+/// How long one step may block commits.
+const STEP_TIME_MAX: Duration = Duration::from_millis(20);
 const HOLE_PAGES_MAX: u64 = 2048;
 
-/// The leaves of the list of free pages. Pages count from 0 here, and from 1 in the file.
+/// A bitmap of the freelist's leaf pages. Pages are numbered from 0 here, but from 1 in the file.
 pub(crate) struct FreePages {
     bits: Vec<u64>,
-    /// The number of all pages.
+    /// The total number of pages in the database.
     pub(crate) pages: u64,
 }
 
 impl FreePages {
     /// # Errors
-    /// If the file cannot be read, or its list contradicts its header.
+    /// If the file cannot be read, or its freelist contradicts its header.
     pub(crate) fn read(file: &File) -> io::Result<Self> {
         let damaged = || io::Error::other("the list of free pages is damaged");
         let mut page = [0; PAGE_BYTES as usize];
-        let word = |page: &[u8], at: usize| {
-            page[4 * at..][..4].iter().fold(0, |word, byte| word << 8 | u64::from(*byte))
-        };
+
+        // The database header gives the file's size, and the freelist's start and length.
         file.read_exact_at(&mut page, 0)?;
-        let (pages, mut trunk, mut left) = (word(&page, 7), word(&page, 8), word(&page, 9));
+        let pages = word(&page, 7);
+        let mut trunk = word(&page, 8);
+        let mut remaining = word(&page, 9);
         if pages * PAGE_BYTES > file.metadata()?.len() {
             return Err(damaged());
         }
+
+        // Each trunk page holds the next trunk's number, a count, and that many leaf page numbers.
         let index = |number: u64| (2..=pages).contains(&number).then(|| number - 1);
         let mut bits = vec![0; pages.div_ceil(64) as usize];
         while trunk != 0 {
             file.read_exact_at(&mut page, index(trunk).ok_or_else(damaged)? * PAGE_BYTES)?;
-            let leaves = Some(word(&page, 1)).filter(|leaves| leaves + 2 <= PAGE_BYTES / 4);
-            let leaves = leaves.ok_or_else(damaged)?;
-            left = left.checked_sub(leaves + 1).ok_or_else(damaged)?;
-            for at in 0..leaves as usize {
-                let leaf = index(word(&page, 2 + at)).ok_or_else(damaged)?;
+            let leaves = word(&page, 1);
+            if leaves + 2 > PAGE_BYTES / 4 {
+                return Err(damaged());
+            }
+
+            remaining = remaining.checked_sub(leaves + 1).ok_or_else(damaged)?;
+            for offset in 0..leaves as usize {
+                let leaf = index(word(&page, 2 + offset)).ok_or_else(damaged)?;
                 bits[leaf as usize / 64] |= 1 << (leaf % 64);
             }
             trunk = word(&page, 0);
         }
-        if left == 0 { Ok(Self { bits, pages }) } else { Err(damaged()) }
+
+        if remaining == 0 { Ok(Self { bits, pages }) } else { Err(damaged()) }
     }
 
     pub(crate) fn contains(&self, page: u64) -> bool {
         self.bits.get(page as usize / 64).is_some_and(|bits| bits >> (page % 64) & 1 == 1)
     }
 
-    /// Returns the next free pages that are neighbors.
+    /// Returns the next run of consecutive free pages.
     fn next_run(&self, from: u64) -> Option<Range<u64>> {
         let first = (from..self.pages).find(|page| self.contains(*page))?;
         let length =
@@ -78,57 +86,70 @@ impl FreePages {
     }
 }
 
-/// The passes over the file that make holes.
+/// Returns the big-endian 32-bit word at this index in the page.
+fn word(page: &[u8], index: usize) -> u64 {
+    page[4 * index..][..4].iter().fold(0, |word, byte| word << 8 | u64::from(*byte))
+}
+
+/// Reclaims free space by making incremental passes over the file and punching holes.
 #[derive(Debug, Default)]
-pub(crate) struct Reclaim {
+pub(crate) struct Reclaimer {
     /// The page at which the running pass continues.
-    next: Option<u64>,
-    /// The bytes in use when that pass began.
+    next_page: Option<u64>,
+    /// The bytes in use when the current pass began.
     live_before: u64,
-    /// The unused bytes that the last pass could not return.
-    left_over: u64,
+    /// The unused bytes that the last pass could not reclaim.
+    unreclaimed_bytes: u64,
     has_failed: bool,
 }
 
-impl Reclaim {
-    /// Whether a pass is running, or should begin.
+impl Reclaimer {
+    /// Starts a pass if enough space is unused. Returns whether a pass is running.
     pub(crate) fn is_due(&mut self, usage: &DiskUsage) -> bool {
         let unused = usage.allocated.saturating_sub(usage.live);
-        if self.next.is_none() && !self.has_failed {
-            self.left_over = self.left_over.min(unused);
-            if unused - self.left_over >= UNUSED_BYTES_MIN.max(usage.live / UNUSED_PART) {
-                (self.next, self.live_before) = (Some(0), usage.live);
+        if self.next_page.is_none() && !self.has_failed {
+            self.unreclaimed_bytes = self.unreclaimed_bytes.min(unused);
+            if unused - self.unreclaimed_bytes >= UNUSED_BYTES_MIN.max(usage.live / UNUSED_DIVISOR)
+            {
+                self.next_page = Some(0);
+                self.live_before = usage.live;
             }
         }
-        self.next.is_some()
+        self.next_page.is_some()
     }
 
-    /// Continues the pass for a moment. See the invariants of this file.
+    /// Runs one step of the pass. Must be called between commits, after a full checkpoint.
     pub(crate) fn step(&mut self, file: &File, usage: &DiskUsage) {
-        match self.next.map_or(Ok(None), |from| make_holes(file, from)) {
-            Ok(next) => {
-                // Pages that became free behind the pass are for the next one.
+        match self.next_page.map_or(Ok(None), |from| punch_holes(file, from)) {
+            Ok(next_page) => {
+                // Pages that were freed behind the cursor are left for the next pass.
                 let allocated = file.metadata().map_or(0, |file| file.blocks() * 512);
-                self.left_over = allocated.saturating_sub(self.live_before.max(usage.live));
-                self.next = next;
+                self.unreclaimed_bytes = allocated.saturating_sub(self.live_before.max(usage.live));
+                self.next_page = next_page;
             }
             Err(error) => {
-                // Users name this target in `LOG_FILTER`, so it does not follow the module path.
-                tracing::warn!(target: "a3::storage::room::free_pages", %error, "cannot return free space to the file system; the database reuses it");
-                (self.next, self.has_failed) = (None, true);
+                // Users refer to this target in `LOG_FILTER`, so it must not follow the module
+                // path.
+                tracing::warn!(
+                    target: "a3::storage::room::free_pages", %error,
+                    "cannot return free space to the file system; the database will reuse it"
+                );
+                self.next_page = None;
+                self.has_failed = true;
             }
         }
     }
 }
 
-/// Returns the page at which to continue.
-fn make_holes(file: &File, mut from: u64) -> io::Result<Option<u64>> {
+/// Punches holes until time runs out. Returns the page at which to continue, or `None` when done.
+fn punch_holes(file: &File, mut from: u64) -> io::Result<Option<u64>> {
     let free = FreePages::read(file)?;
-    let began = Instant::now();
+    let started_at = Instant::now();
+
     while let Some(run) = free.next_run(from) {
-        make_hole(file, run.start * PAGE_BYTES, (run.end - run.start) * PAGE_BYTES)?;
+        punch_hole(file, run.start * PAGE_BYTES, (run.end - run.start) * PAGE_BYTES)?;
         from = run.end;
-        if began.elapsed() >= STEP_TIME {
+        if started_at.elapsed() >= STEP_TIME_MAX {
             return Ok(Some(from));
         }
     }
@@ -136,12 +157,12 @@ fn make_holes(file: &File, mut from: u64) -> io::Result<Option<u64>> {
 }
 
 #[cfg(target_os = "linux")]
-fn make_hole(file: &File, at: u64, bytes: u64) -> io::Result<()> {
+fn punch_hole(file: &File, offset: u64, bytes: u64) -> io::Result<()> {
     use rustix::fs::{FallocateFlags, fallocate};
-    Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, bytes)?)
+    Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)?)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn make_hole(_: &File, _: u64, _: u64) -> io::Result<()> {
+fn punch_hole(_: &File, _: u64, _: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }

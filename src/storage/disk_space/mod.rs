@@ -1,13 +1,15 @@
-//! The disk space. Values are rejected at a watermark, so that a reserve is left for all that
-//! frees space or keeps the node running: deletes, expiry, the purge, the clock, revocations.
-//! Deletes and expiry stop before its last quarter, which the purge needs to free their tombstones.
+//! Disk space accounting. Values are rejected at a watermark, which leaves a reserve for the writes
+//! that free space or keep the node running: deletes, expiry, purges, clock reservations and token
+//! revocations. Deletes and expiry may not use the last quarter of the reserve, which the purge
+//! needs to remove their tombstones.
 //!
-//! A prefix may have a lower watermark. It depends on the size of the whole database, so no bytes
-//! are counted by prefix. A store that rejects only such values is not full.
+//! A prefix may have a lower watermark. It applies to the size of the whole database, so usage is
+//! not tracked per prefix. Reaching such a watermark does not make the store count as full.
 //!
 //! Caveats:
-//! - The file system does not report a quota. Only a failed write shows it, and it has no reserve.
-//! - Other programs may take the reserve. The spare file then leaves space for a start.
+//! - The file system does not report quotas. Only a failed write reveals one, so no reserve is
+//!   kept.
+//! - Other processes may use up the reserve. Deleting the spare file then lets the node start.
 
 pub(crate) mod free_pages;
 
@@ -28,102 +30,105 @@ use super::engine::Mutation;
 use super::status::StoreStatus;
 
 const MIB: u64 = 1024 * 1024;
-/// The reserve is this part of the disk, within the limits that follow.
-const RESERVE_PART: u64 = 32;
+/// The reserve is the disk size divided by this number, clamped to the limits below.
+const RESERVE_DIVISOR: u64 = 32;
 const RESERVE_BYTES_MIN: u64 = 4 * MIB;
 const RESERVE_BYTES_MAX: u64 = 64 * MIB;
-/// The log may take this part of the free space, and at least the bytes that follow.
-const LOG_PART: u64 = 8;
+/// The log may grow to the free space divided by this number, or at least to [`LOG_BYTES_MIN`].
+const LOG_DIVISOR: u64 = 8;
 const LOG_BYTES_MIN: u64 = MIB;
-/// The spare file, and its size.
-const SPARE: &str = "spare";
+/// A ballast file that is deleted to make space if the disk is completely full at startup.
+const SPARE_FILE: &str = "spare";
 const SPARE_BYTES: u64 = MIB;
-/// Other programs use the disk, too. So no measurement counts for longer than this.
-const MEASURE_EVERY: Duration = Duration::from_secs(1);
+/// Other processes also use the disk, so a measurement is only trusted for this long.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The sizes of the disk and of the store's files, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskUsage {
     pub(crate) total: u64,
     pub(crate) free: u64,
-    /// The length of the database file, and the part of it that takes space on the disk.
+    /// The apparent length of the database file.
     pub(crate) length: u64,
+    /// The disk space that the database file occupies, which excludes holes.
     pub(crate) allocated: u64,
-    /// The pages in use, also those that are only in the log yet.
+    /// The size of the pages in use, including those that so far exist only in the log.
     pub(crate) live: u64,
     pub(crate) log: u64,
-    /// The part of the log that is not in the database yet. A checkpoint may need as much space.
-    pub(crate) waiting: u64,
+    /// The part of the log that has not been checkpointed. Copying it may take this much space.
+    pub(crate) uncopied_log: u64,
 }
 
 impl DiskUsage {
     pub(crate) fn reserve(&self) -> u64 {
-        (self.total / RESERVE_PART).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
+        (self.total / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
     }
 
-    /// Returns the bytes that are left for values. It is negative below the watermark.
+    /// Returns the bytes that are left for values, which is negative once the watermark is passed.
     pub(crate) fn headroom(&self) -> i64 {
         if self.total == 0 {
             // Some FUSE file systems report no sizes.
             return i64::MAX / 2;
         }
-        let [free, reserve] = [self.free, self.reserve()].map(|bytes| bytes as i64);
-        // A file system that compresses allocates less than the pages have.
+
+        let free = self.free as i64;
+        let reserve = self.reserve() as i64;
+        // A compressing file system allocates less than the size of the pages.
         let unused = (self.allocated as i64 - self.live as i64).max(-(self.log as i64));
-        // Free pages take new values, but the log needs free space.
+        // New values can reuse free pages, but the log needs actual free disk space.
         (free + unused - reserve).min(self.space_for_deletes() - reserve / 4)
     }
 
-    /// Returns the bytes that the database can have. Files of other programs are not a part of it.
+    /// Returns the size to which the database can grow, given what else is on the disk.
     fn capacity(&self) -> i64 {
         self.live as i64 + self.headroom()
     }
 
-    /// Returns the bytes that are left for rows without a value. A log that took more could not be
-    /// copied into the database, and so would never become shorter.
+    /// Returns the bytes that are left for rows without a value. If the log grew by more than this,
+    /// there would be no space to checkpoint it, so it could never shrink.
     fn space_for_deletes(&self) -> i64 {
         if self.total == 0 {
             return i64::MAX / 2;
         }
-        self.free as i64 - self.waiting as i64 - self.reserve() as i64 / 4
+        self.free as i64 - self.uncopied_log as i64 - self.reserve() as i64 / 4
     }
 }
 
-/// Measures the disk of a store.
+/// Measures the disk that holds the store's files.
 pub(crate) struct Disk {
     pub(crate) database: PathBuf,
     wal: PathBuf,
     wal_bytes_max: u64,
     /// The files that SQLite has open, with their inodes.
-    opened: Vec<(PathBuf, u64)>,
-    /// The limit of the log by the last measurement. It falls with the free space.
+    open_files: Vec<(PathBuf, u64)>,
+    /// The log's size limit as of the last measurement. It shrinks as the disk fills up.
     log_limit: AtomicU64,
 }
 
 impl Disk {
     pub(crate) fn new(database: PathBuf, wal: PathBuf, wal_bytes_max: u64) -> Self {
         let with_inode = |path: &PathBuf| Some((path.clone(), fs::metadata(path).ok()?.ino()));
-        let opened = [&database, &wal].into_iter().filter_map(with_inode).collect();
-        Self { database, wal, wal_bytes_max, opened, log_limit: AtomicU64::new(wal_bytes_max) }
+        let open_files = [&database, &wal].into_iter().filter_map(with_inode).collect();
+        Self { database, wal, wal_bytes_max, open_files, log_limit: AtomicU64::new(wal_bytes_max) }
     }
 
     pub(crate) fn log_limit(&self) -> u64 {
         self.log_limit.load(Ordering::Relaxed)
     }
 
-    /// Returns the sizes that need no connection. Those that cannot be read are 0.
+    /// Returns the sizes that the file system reports, using 0 for any that cannot be read.
     pub(crate) fn files(&self) -> DiskUsage {
         let (total, free) = space(&self.database).unwrap_or_default();
         let database = fs::metadata(&self.database);
         let (length, allocated) = database.map_or((0, 0), |file| (file.len(), file.blocks() * 512));
         let log = fs::metadata(&self.wal).map_or(0, |file| file.len());
-        DiskUsage { total, free, length, allocated, live: length, log, waiting: 0 }
+        DiskUsage { total, free, length, allocated, live: length, log, uncopied_log: 0 }
     }
 
     /// Stops the store if one of its files was deleted or replaced. Writes to the open file would
     /// still succeed, and would be lost at the next start.
     pub(crate) fn check_files(&self, status: &StoreStatus) {
-        for (path, inode) in &self.opened {
+        for (path, inode) in &self.open_files {
             let is_gone = match fs::metadata(path) {
                 Ok(file) => file.ino() != *inode,
                 Err(error) => {
@@ -145,51 +150,60 @@ impl Disk {
         }
     }
 
-    /// Returns all sizes, and tells the status whether values fit.
+    /// Measures disk usage, and updates the log's size limit and the store's watermark status.
     pub(crate) fn measure(&self, conn: &Connection, status: &StoreStatus) -> DiskUsage {
         self.check_files(status);
+
         let mut usage = self.files();
         usage.live = live_bytes(conn).unwrap_or(usage.live);
-        usage.waiting =
-            checkpoint(conn, &CheckpointMode::Noop).map_or(0, |(_, log)| log.waiting_bytes());
+        usage.uncopied_log =
+            checkpoint(conn, &CheckpointMode::Noop).map_or(0, |(_, log)| log.uncopied_bytes());
+
         if usage.total > 0 {
-            let limit = ((usage.free + usage.log) / LOG_PART).max(LOG_BYTES_MIN);
+            let limit = ((usage.free + usage.log) / LOG_DIVISOR).max(LOG_BYTES_MIN);
             self.log_limit.store(limit.min(self.wal_bytes_max), Ordering::Relaxed);
         }
+
         if status.fault() == Some(DiskFault::Full) && usage.headroom() > 0 {
-            usage = DiskUsage { free: usage.reserve(), allocated: usage.live, waiting: 0, ..usage };
+            // Simulate a disk on which only the reserve is left.
+            usage = DiskUsage {
+                free: usage.reserve(),
+                allocated: usage.live,
+                uncopied_log: 0,
+                ..usage
+            };
         }
         status.set_watermark(usage.headroom() <= 0);
         usage
     }
 
     /// Creates the spare file if there is space.
-    pub(crate) fn keep_spare(&self, usage: &DiskUsage) {
-        let spare = self.database.with_file_name(SPARE);
+    pub(crate) fn ensure_spare_file(&self, usage: &DiskUsage) {
+        let spare = self.database.with_file_name(SPARE_FILE);
         if usage.headroom() > SPARE_BYTES as i64 && !spare.exists() {
-            // A part of it is as good as there can be.
+            // This is best effort: even a partially written file helps.
             let _ = fs::write(spare, vec![0; SPARE_BYTES as usize]);
         }
     }
 }
 
 /// Deletes the spare file beside a database if the disk has almost no space.
-pub(crate) fn free_spare(database: &Path) {
-    let spare = database.with_file_name(SPARE);
+pub(crate) fn release_spare_file(database: &Path) {
+    let spare = database.with_file_name(SPARE_FILE);
     if space(&spare).is_ok_and(|(_, free)| free < SPARE_BYTES / 4) {
-        // Without it, the next write reports the full disk.
+        // If this fails, the next write will report the full disk.
         let _ = fs::remove_file(spare);
     }
 }
 
-/// Returns the size of the disk that has a file, and the free bytes that this process may use.
+/// Returns the size of the disk that holds `path`, and the free bytes available to this process.
 pub(crate) fn space(path: &Path) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize).min(i64::MAX as u64 / 4);
     Ok((bytes(disk.f_blocks), bytes(disk.f_bavail)))
 }
 
-/// Returns the bytes of the pages that are in use.
+/// Returns the total size of the pages in use.
 pub(crate) fn live_bytes(conn: &Connection) -> rusqlite::Result<u64> {
     let pages = |pragma| conn.pragma_query_value(None, pragma, |row| row.get::<_, u32>(0));
     Ok(u64::from(pages("page_count")?.saturating_sub(pages("freelist_count")?)) * PAGE_BYTES)
@@ -199,33 +213,33 @@ pub(crate) fn live_bytes(conn: &Connection) -> rusqlite::Result<u64> {
 #[derive(Debug, Default)]
 pub(crate) struct Allowance {
     usage: DiskUsage,
-    spent: i64,
-    measured: Option<Instant>,
+    spent_bytes: i64,
+    measured_at: Option<Instant>,
 }
 
 impl Allowance {
     pub(crate) fn new(usage: DiskUsage) -> Self {
-        Self { usage, spent: 0, measured: Some(Instant::now()) }
+        Self { usage, spent_bytes: 0, measured_at: Some(Instant::now()) }
     }
 
-    /// Whether the disk must be measured again. Far from the watermark that is seldom.
+    /// Whether the disk must be measured again. This happens more often as the watermark nears.
     pub(crate) fn is_outdated(&self) -> bool {
-        self.spent >= self.usage.headroom() / 8
-            || self.measured.is_none_or(|at| at.elapsed() >= MEASURE_EVERY)
+        self.spent_bytes >= self.usage.headroom() / 8
+            || self.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL)
     }
 
-    /// Whether a value would pass the watermark of its prefix, on a disk that is not full. The
-    /// `watermarks` are in percent of the capacity.
+    /// Whether storing this value would exceed its prefix's watermark, even though the disk is not
+    /// full. The `watermarks` are percentages of the capacity.
     pub(crate) fn is_prefix_full(
         &self,
-        change: &Mutation,
+        mutation: &Mutation,
         kind: CallKind,
         watermarks: &PrefixRules<u8>,
     ) -> bool {
-        // A slot transfer has no such limit, as one prefix must not stop a topology change.
+        // Slot transfers are exempt, because one full prefix must not block a topology change.
         let (Mutation::Write { key, .. }
         | Mutation::Hint { key, .. }
-        | Mutation::Accept { key, .. }) = change
+        | Mutation::Accept { key, .. }) = mutation
         else {
             return false;
         };
@@ -239,28 +253,33 @@ impl Allowance {
         let for_others = if kind == CallKind::Client { reserved } else { reserved / 2 };
 
         let headroom = self.usage.headroom();
-        change.has_value() && headroom > 0 && headroom - self.spent - cost_of(change) < for_others
+        mutation.has_value()
+            && headroom > 0
+            && headroom - self.spent_bytes - cost_of(mutation) < for_others
     }
 
-    /// Whether a mutation may be applied. If so, it counts as spent. `is_stored` tells whether the
-    /// disk has its value already.
+    /// Whether there is space for a mutation. If so, charges its cost to the allowance. `is_stored`
+    /// returns whether its value is already on disk.
     pub(crate) fn admits(
         &mut self,
-        change: &Mutation,
+        mutation: &Mutation,
         kind: CallKind,
         is_stored: impl FnOnce() -> bool,
     ) -> bool {
-        if change.adds_rows() && self.usage.space_for_deletes() <= self.spent {
+        if mutation.adds_rows() && self.usage.space_for_deletes() <= self.spent_bytes {
             return false;
         }
-        let cost = cost_of(change);
-        let left = self.usage.headroom() - self.spent;
-        // The last value may cross the watermark, so that the disk is then plainly full.
-        let fits = left + self.usage.reserve() as i64 / 2 >= cost;
-        if !change.has_value() || fits && (left > 0 || kind == CallKind::ReadRepair) {
-            self.spent += cost;
+
+        let cost = cost_of(mutation);
+        let remaining = self.usage.headroom() - self.spent_bytes;
+        // Let the last value cross the watermark, so that the store then reports itself as full.
+        let fits = remaining + self.usage.reserve() as i64 / 2 >= cost;
+        let accepts_value = fits && (remaining > 0 || kind == CallKind::ReadRepair);
+
+        if !mutation.has_value() || accepts_value {
+            self.spent_bytes += cost;
         } else if is_stored() {
-            self.spent += PAGE_BYTES as i64;
+            self.spent_bytes += PAGE_BYTES as i64;
         } else {
             return false;
         }
@@ -268,9 +287,10 @@ impl Allowance {
     }
 }
 
-/// The contents go into the log and into the database, and may split a page.
-fn cost_of(change: &Mutation) -> i64 {
-    2 * change.content_bytes() as i64 + PAGE_BYTES as i64
+/// Estimates the space that a mutation needs. Its content is written to both the log and the
+/// database, and may split a page.
+fn cost_of(mutation: &Mutation) -> i64 {
+    2 * mutation.content_bytes() as i64 + PAGE_BYTES as i64
 }
 
 #[cfg(test)]
@@ -282,13 +302,21 @@ mod tests {
 
     /// A disk of 400 MiB, which has a reserve of 12.5 MiB.
     fn usage(free_mib: u64, unused_mib: u64) -> DiskUsage {
-        let (live, allocated) = (300 * MIB, (300 + unused_mib) * MIB);
-        let (total, free) = (400 * MIB, free_mib * MIB);
-        DiskUsage { total, free, length: allocated, allocated, live, log: MIB, waiting: 0 }
+        let allocated = (300 + unused_mib) * MIB;
+        DiskUsage {
+            total: 400 * MIB,
+            free: free_mib * MIB,
+            length: allocated,
+            allocated,
+            live: 300 * MIB,
+            log: MIB,
+            uncopied_log: 0,
+        }
     }
 
     fn write(content: Content) -> Mutation {
-        let (key, written) = (Key::new("k").unwrap(), Hlc(1));
+        let key = Key::new("k").unwrap();
+        let written = Hlc(1);
         let record = Record::seal(&key, Version::plain(written, Writer(1)), written, content);
         Mutation::Write { token: Token(0), key, record }
     }
@@ -297,8 +325,8 @@ mod tests {
         write(Content::value(vec![0; (mib * MIB) as usize]))
     }
 
-    fn admits(usage: DiskUsage, change: &Mutation, kind: CallKind) -> bool {
-        Allowance::new(usage).admits(change, kind, || false)
+    fn admits(usage: DiskUsage, mutation: &Mutation, kind: CallKind) -> bool {
+        Allowance::new(usage).admits(mutation, kind, || false)
     }
 
     #[test]
@@ -313,7 +341,7 @@ mod tests {
     fn last_quarter_of_the_reserve_is_for_the_checkpoint_and_the_node() {
         let delete = write(Content::Tombstone);
         assert!(!admits(usage(3, 0), &delete, Client));
-        assert!(!admits(DiskUsage { waiting: 8 * MIB, ..usage(11, 0) }, &delete, Client));
+        assert!(!admits(DiskUsage { uncopied_log: 8 * MIB, ..usage(11, 0) }, &delete, Client));
         assert!(admits(usage(0, 0), &Mutation::ReserveClock(Hlc(1)), Client));
     }
 
@@ -331,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn free_pages_are_space_while_the_log_has_space() {
+    fn free_pages_are_usable_only_while_the_log_has_space() {
         assert!(admits(usage(12, 5), &value(1), Client));
         assert!(!admits(usage(1, 50), &value(0), Client));
     }
@@ -344,9 +372,9 @@ mod tests {
         assert!(allowance.is_outdated());
     }
 
-    fn is_prefix_full(usage: DiskUsage, change: &Mutation, kind: CallKind) -> bool {
+    fn is_prefix_full(usage: DiskUsage, mutation: &Mutation, kind: CallKind) -> bool {
         let watermarks = [("k".to_owned(), 80)].into_iter().collect();
-        Allowance::new(usage).is_prefix_full(change, kind, &watermarks)
+        Allowance::new(usage).is_prefix_full(mutation, kind, &watermarks)
     }
 
     #[test]
@@ -359,10 +387,12 @@ mod tests {
     }
 
     #[test]
-    fn watermark_of_a_prefix_ignores_deletes_and_the_files_of_others() {
+    fn prefix_watermark_ignores_deletes_and_unrelated_files() {
         assert!(!is_prefix_full(usage(20, 0), &write(Content::Tombstone), Client));
+
         let shared = DiskUsage { live: MIB, allocated: MIB, ..usage(40, 0) };
-        let (unknown, full) = (DiskUsage::default(), usage(12, 0));
+        let unknown = DiskUsage::default();
+        let full = usage(12, 0);
         for usage in [shared, unknown, full] {
             assert!(!is_prefix_full(usage, &value(1), Client), "{usage:?}");
         }

@@ -1,11 +1,11 @@
-//! The register of a key within a transaction: promises and accepted states.
+//! The Paxos acceptor's side of a transaction: storing promises and accepted states in registers.
 //!
 //! Invariants:
 //! - A rejected request changes nothing: everything is verified before anything is written.
 //! - A damaged register rejects every prepare and accept.
 //!
-//! Caveat: an accept needs only the promise, so it may replace an accepted value that is damaged. A
-//! prepare has to return that value and is rejected.
+//! Caveat: an accept only needs to read the promise, so it can overwrite a damaged accepted value.
+//! A prepare would have to return that value, so it is rejected.
 
 use a3_ports::{Refusal, ReplicaReply};
 use a3_protocol::register::{self as rules, stub};
@@ -42,7 +42,7 @@ impl Batch<'_> {
         self.unless_damaged(slot, key, reply, ReplicaReply::Refused(Refusal::Damaged))
     }
 
-    /// Merges the register that another replica has of the key.
+    /// Merges another replica's register for the key into the local one.
     pub(super) fn merge(
         &mut self,
         slot: Slot,
@@ -53,19 +53,19 @@ impl Batch<'_> {
         self.unless_damaged(slot, key, merged, MutationOutcome::Damaged)
     }
 
-    /// Counts a damaged register, and returns `otherwise` for it.
+    /// Unwraps `result`. If the register is damaged, reports the damage and returns `fallback`.
     fn unless_damaged<T>(
         &self,
         slot: Slot,
         key: &Key,
         result: Result<T, RegisterReadError>,
-        otherwise: T,
+        fallback: T,
     ) -> rusqlite::Result<T> {
         match result {
             Ok(outcome) => Ok(outcome),
-            Err(RegisterReadError::Damaged(what)) => {
-                self.metrics.damaged(slot, key, &what);
-                Ok(otherwise)
+            Err(RegisterReadError::Damaged(reason)) => {
+                self.metrics.report_damaged_row(slot, key, &reason);
+                Ok(fallback)
             }
             Err(RegisterReadError::Sqlite(error)) => Err(error),
         }
@@ -78,31 +78,40 @@ impl Batch<'_> {
         ballot: Ballot,
         results_of: &[u128],
     ) -> Result<ReplicaReply, RegisterReadError> {
-        let (kept, conn) = (self.kept(slot), &self.engine.conn);
+        let slot_floor = self.slot_floor(slot);
+        let conn = &self.engine.conn;
         let RegisterHead { promised, accepted: state } = register::head(conn, slot, key)?;
-        let last = state.as_ref().map(|state| state.ballot);
-        if let Err(promised) = rules::prepare(promised, last, kept.refused_up_to(), ballot) {
+        let last_accepted = state.as_ref().map(|state| state.ballot);
+        if let Err(promised) =
+            rules::prepare(promised, last_accepted, slot_floor.refused_up_to(), ballot)
+        {
             return Ok(ReplicaReply::Preempted { promised });
         }
-        let mut accepted =
-            state.as_ref().map(|state| register::accepted(conn, slot, key, state)).transpose()?;
+
+        let mut accepted = state
+            .as_ref()
+            .map(|state| register::load_accepted(conn, slot, key, state))
+            .transpose()?;
         let record = register::intact_record(
             record::load(conn, slot, key)?,
-            "checksum of the record under a register",
+            "checksum mismatch in the register's record",
         )
-        .inspect_err(|_| self.engine.counters.rejected(slot))?;
-        let floor = kept.reported_floor();
+        .inspect_err(|_| self.engine.counters.on_write_rejected(slot))?;
+
+        let floor = slot_floor.reported_floor();
         if let Some(accepted) = &mut accepted {
             stub::fill(key, accepted, record.as_ref());
             if stub::lacks_value(accepted, record.as_ref(), &floor) {
                 return Err(RegisterReadError::Damaged(
-                    "the value of a register is lost; write or delete the key without a condition",
+                    "the register's value is lost; write or delete the key without a condition",
                 ));
             }
         }
-        let find = |name| self.find_result(slot, ResultId::of(key, name));
+
+        let find = |idempotency_key| self.find_result(slot, ResultId::of(key, idempotency_key));
         let results =
             rules::found_results(results_of, accepted.as_ref(), self.result_count(), find)?;
+
         if ballot > promised {
             register::put_promise(conn, slot, key, ballot, state.as_ref())?;
         }
@@ -116,13 +125,15 @@ impl Batch<'_> {
         accepted: &Accepted,
         next: Ballot,
     ) -> Result<ReplicaReply, RegisterReadError> {
-        let (refused, conn) = (self.kept(slot).refused_up_to(), &self.engine.conn);
-        let RegisterHead { promised, accepted: before } = register::head(conn, slot, key)?;
-        if let Err(promised) = rules::accept(promised, refused, accepted.ballot) {
+        let refused_up_to = self.slot_floor(slot).refused_up_to();
+        let conn = &self.engine.conn;
+        let RegisterHead { promised, accepted: previous } = register::head(conn, slot, key)?;
+        if let Err(promised) = rules::accept(promised, refused_up_to, accepted.ballot) {
             return Ok(ReplicaReply::Preempted { promised });
         }
+
         let stub = self.with_stub(slot, key, accepted)?;
-        register::put_accepted(conn, slot, key, stub.as_ref().unwrap_or(accepted), next, before)?;
+        register::put_accepted(conn, slot, key, stub.as_ref().unwrap_or(accepted), next, previous)?;
         Ok(ReplicaReply::Accepted)
     }
 
@@ -135,6 +146,7 @@ impl Batch<'_> {
         let conn = &self.engine.conn;
         let RegisterHead { promised, accepted: state } = register::head(conn, slot, key)?;
         let promised = promised.max(other.promised);
+
         let ballot = state.as_ref().map(|state| state.ballot);
         if let Some(newer) = other.accepted.as_ref().filter(|theirs| Some(theirs.ballot) > ballot) {
             let stub = self.with_stub(slot, key, newer)?;

@@ -1,4 +1,4 @@
-//! The list of expiry times, and the replacement of expired values by tombstones.
+//! Maintains the expiry list (the `ends` table), and replaces expired values with tombstones.
 //!
 //! Invariants:
 //! - The list changes in the same transaction as the record, and only if the old or the new record
@@ -6,27 +6,28 @@
 //! - The list only shows where to look. The tombstone depends on the record alone, so every
 //!   replica writes the same one.
 //!
-//! Caveat: the entry of a damaged row stays in the list until it is due. Then no record
-//! matches it, and it is deleted.
+//! Caveat: a damaged row's entry stays in the list until it is due. It is then deleted, because no
+//! record matches it.
 
 use a3_ports::StoreError;
 use a3_types::{Hlc, Key, Record, Token};
 use rusqlite::{Connection, params};
 
 use crate::engine::{Batch, MutationOutcome};
-use crate::metrics::{Metrics, damaged};
+use crate::metrics::{Metrics, read_error};
 use crate::tables::record;
 use crate::tables::row::LoadedRow;
 
 pub(crate) const PUT: &str = "REPLACE INTO ends VALUES (?1, ?2, ?3)";
 const DELETE: &str = "DELETE FROM ends WHERE expires_at_ms = ?1 AND token = ?2 AND key = ?3";
-const DUE: &str = "SELECT expires_at_ms, token, key FROM ends WHERE expires_at_ms <= ?1 ORDER BY expires_at_ms, token, key LIMIT ?2";
+const SELECT_DUE: &str = "SELECT expires_at_ms, token, key FROM ends WHERE expires_at_ms <= ?1 \
+    ORDER BY expires_at_ms, token, key LIMIT ?2";
 const ANY_DUE: &str = "SELECT EXISTS (SELECT 1 FROM ends WHERE expires_at_ms <= ?1)";
 
 /// Whether any value has expired.
 pub(crate) fn any_due(conn: &Connection, metrics: &Metrics, now: Hlc) -> Result<bool, StoreError> {
-    let mut select = conn.prepare_cached(ANY_DUE).map_err(|e| damaged(metrics, e))?;
-    select.query_row([now.ms() as i64], |row| row.get(0)).map_err(|e| damaged(metrics, e))
+    let mut select = conn.prepare_cached(ANY_DUE).map_err(|e| read_error(metrics, e))?;
+    select.query_row([now.ms() as i64], |row| row.get(0)).map_err(|e| read_error(metrics, e))
 }
 
 impl Batch<'_> {
@@ -38,14 +39,16 @@ impl Batch<'_> {
         old: Option<&Record>,
         new: Option<&Record>,
     ) -> rusqlite::Result<()> {
-        let [old, new] = [old, new].map(|record| record.and_then(Record::expires_at_ms));
+        let old = old.and_then(Record::expires_at_ms);
+        let new = new.and_then(Record::expires_at_ms);
         if old == new {
             return Ok(());
         }
+
         let conn = &self.engine.conn;
-        for (sql, at) in [(DELETE, old), (PUT, new)] {
-            if let Some(at) = at {
-                let entry = params![at as i64, token.0 as i64, key.as_bytes()];
+        for (sql, expires_at_ms) in [(DELETE, old), (PUT, new)] {
+            if let Some(expires_at_ms) = expires_at_ms {
+                let entry = params![expires_at_ms as i64, token.0 as i64, key.as_bytes()];
                 conn.prepare_cached(sql)?.execute(entry)?;
             }
         }
@@ -59,38 +62,47 @@ impl Batch<'_> {
         limit: usize,
     ) -> rusqlite::Result<MutationOutcome> {
         let due: Vec<(i64, i64, Vec<u8>)> = {
-            let mut select = self.engine.conn.prepare_cached(DUE)?;
+            let mut select = self.engine.conn.prepare_cached(SELECT_DUE)?;
             let rows = select.query_map(params![now.ms() as i64, limit as i64], |row| {
                 Ok((row.get(0)?, row.get(1)?, row.get(2)?))
             })?;
             rows.collect::<rusqlite::Result<_>>()?
         };
+
         let mut tombstones = Vec::with_capacity(due.len());
-        for (at, token, bytes) in due {
-            match self.expire_one(now, (at, Token(token as u64)), &bytes)? {
+        for (expires_at_ms, token, raw_key) in due {
+            match self.expire_one(now, expires_at_ms, Token(token as u64), &raw_key)? {
                 Some(tombstone) => tombstones.push(tombstone),
                 None => {
-                    self.engine.conn.prepare_cached(DELETE)?.execute(params![at, token, bytes])?;
+                    self.engine.conn.prepare_cached(DELETE)?.execute(params![
+                        expires_at_ms,
+                        token,
+                        raw_key
+                    ])?;
                 }
             }
         }
-        Ok(MutationOutcome::Ended(tombstones))
+        Ok(MutationOutcome::Expired(tombstones))
     }
 
-    /// Replaces one expired value. Returns `None` if no record expired at that time.
+    /// Replaces one expired value with its tombstone. Returns `None` if the list entry is stale.
     fn expire_one(
         &mut self,
         now: Hlc,
-        (at, token): (i64, Token),
+        expires_at_ms: i64,
+        token: Token,
         key: &[u8],
     ) -> rusqlite::Result<Option<(Key, Record)>> {
         let Ok(key) = Key::new(key.to_vec()) else { return Ok(None) };
         let found = record::verify(&self.engine.conn, token.slot(), &key)?;
         let stored = found.as_ref().and_then(LoadedRow::record);
-        let due = stored.filter(|r| r.expires_at_ms() == Some(at as u64) && r.is_expired(now));
+        let due = stored.filter(|record| {
+            record.expires_at_ms() == Some(expires_at_ms as u64) && record.is_expired(now)
+        });
         let Some(tombstone) = due.and_then(|record| record.expiry_tombstone(&key)) else {
             return Ok(None);
         };
+
         self.store(token, &key, &tombstone, found.as_ref())?;
         Ok(Some((key, tombstone)))
     }

@@ -2,12 +2,12 @@
 //! it in the writer thread, and tests call it directly.
 //!
 //! Invariants:
-//! - A batch is applied whole or not at all. Its outcomes may be reported only after
-//!   [`Engine::apply`] returned `Ok`: then it is on disk, as far as `durability` requires.
-//! - Each mutation is applied whole or not at all, too. If one meets a damaged page, SQLite does
-//!   not commit the transaction. The batch is rolled back and applied again without that mutation.
-//! - After [`BatchError::Failed`] the engine must not be used again. An operating system forgets
-//!   what it could not write, so a later sync that succeeds proves nothing.
+//! - A batch is atomic. Its outcomes may be reported only after [`Engine::apply`] has returned
+//!   `Ok`, at which point it is as durable as `durability` requires.
+//! - Each mutation is atomic, too. If one hits a damaged page, SQLite refuses to commit, so the
+//!   batch is rolled back and retried without that mutation.
+//! - The engine must not be used after [`BatchError::Failed`]. The operating system discards pages
+//!   that it failed to write, so a later successful sync proves nothing.
 
 mod ballots;
 pub(crate) mod drop_slots;
@@ -35,7 +35,7 @@ use rusqlite::{CachedStatement, Connection, params};
 
 use super::database::batch_error::{BatchError, is_damage};
 use super::database::connection::{self, Role, SyncMode};
-use super::database::files::lacks_quota;
+use super::database::files::is_quota_exhausted;
 use super::index::cache::RecordCache;
 use super::index::counters::{CounterChanges, Counters, HintCounters};
 use super::index::hashtree::HashTreeChange;
@@ -48,7 +48,7 @@ use super::tables::{record, singletons, tokens};
 use crate::OpenError;
 pub use mutation::{BatchTime, Mutation, MutationOutcome, mutation_of};
 
-/// The connection that writes, and the state in memory that follows its commits.
+/// The write connection, and the in-memory state that is updated with each commit.
 pub struct Engine {
     pub(crate) conn: Connection,
     pub(crate) counters: Arc<Counters>,
@@ -59,10 +59,10 @@ pub struct Engine {
     node: NodeNum,
     durability: SyncMode,
     hint_bytes_max: u64,
-    /// The number of rows in the table of results.
+    /// The number of rows in the `results` table.
     pub(crate) results: Cell<u64>,
     pub(crate) result_log: Arc<ResultLog>,
-    /// Further results go to the sorted table.
+    /// The capacity of the result log. Once it is full, results go to the sorted table.
     logged_results_max: usize,
     pub(crate) metrics: Metrics,
 }
@@ -71,23 +71,25 @@ impl Engine {
     /// Opens a database file, or a private one in memory for `:memory:`, and migrates its schema.
     ///
     /// # Errors
-    /// If the file is not a database, was written by a newer program, or cannot be written.
+    /// If the file is not a database, was written by a newer release, or is not writable.
     pub fn open(
         path: &Path,
         node: NodeNum,
         durability: SyncMode,
         hint_bytes_max: u64,
     ) -> Result<Self, OpenError> {
-        let sqlite = |e: rusqlite::Error| OpenError::sqlite(path, &e);
-        let failed = |e| OpenError::migration(path, e);
-        let conn = connection::open(path, Role::Writer(durability)).map_err(failed)?;
-        let hints = HintCounters::load(&conn).map_err(sqlite)?;
+        let sqlite_error = |e: rusqlite::Error| OpenError::sqlite(path, &e);
+        let migration_error = |e| OpenError::migration(path, e);
+        let conn = connection::open(path, Role::Writer(durability)).map_err(migration_error)?;
+
+        let hints = HintCounters::load(&conn).map_err(sqlite_error)?;
         let floors = FloorTable::load(&conn).map_err(|e| OpenError::damaged(path, &e))?;
         let counters = Arc::new(Counters::new(hints));
-        saved_counters::restore(&conn, &counters, durability).map_err(sqlite)?;
+        saved_counters::restore(&conn, &counters, durability).map_err(sqlite_error)?;
+
         Ok(Self {
-            results: Cell::new(crate::tables::results::count(&conn).map_err(sqlite)? as u64),
-            result_log: Arc::new(ResultLog::load(&conn).map_err(sqlite)?),
+            results: Cell::new(crate::tables::results::count(&conn).map_err(sqlite_error)? as u64),
+            result_log: Arc::new(ResultLog::load(&conn).map_err(sqlite_error)?),
             logged_results_max: 0,
             conn,
             counters,
@@ -102,7 +104,7 @@ impl Engine {
         })
     }
 
-    /// Keeps the records that are read in memory, up to this many bytes.
+    /// Enables a record cache of up to `bytes_max` bytes.
     #[must_use]
     pub fn with_cache(self, bytes_max: u64) -> Self {
         Self { cache: Arc::new(RecordCache::new(bytes_max)), ..self }
@@ -126,96 +128,103 @@ impl Engine {
     pub fn apply(
         &mut self,
         now: BatchTime,
-        changes: &[Mutation],
+        mutations: &[Mutation],
     ) -> Result<Vec<MutationOutcome>, BatchError> {
-        let sync =
-            self.durability == SyncMode::Normal && changes.iter().any(Mutation::always_syncs);
-        if sync {
-            connection::set_synchronous(&self.conn, SyncMode::Full)
-                .map_err(|e| BatchError::of(&e))?;
+        let forces_sync =
+            self.durability == SyncMode::Normal && mutations.iter().any(Mutation::always_syncs);
+        if forces_sync {
+            self.set_sync_mode(SyncMode::Full)?;
         }
+
         let mut damaged = Vec::new();
-        let applied = loop {
-            match self.attempt(now, changes, &damaged) {
+        let result = loop {
+            let abort = match self.try_apply(now, mutations, &damaged) {
                 Ok(outcomes) => break Ok(outcomes),
-                Err(stop) => {
-                    self.roll_back()?;
-                    match stop {
-                        BatchAbort::Damaged(index) => damaged.push(index),
-                        BatchAbort::Statement(error) => {
-                            break Err(self.reason_of(&error, BatchError::of));
-                        }
-                        BatchAbort::Commit(error) => {
-                            break Err(self.reason_of(&error, BatchError::of_commit));
-                        }
-                    }
+                Err(abort) => abort,
+            };
+
+            self.roll_back()?;
+            match abort {
+                BatchAbort::Damaged(index) => damaged.push(index),
+                BatchAbort::Statement(error) => break Err(self.classify(&error, BatchError::of)),
+                BatchAbort::Commit(error) => {
+                    break Err(self.classify(&error, BatchError::of_commit));
                 }
             }
         };
-        if sync {
-            connection::set_synchronous(&self.conn, SyncMode::Normal)
-                .map_err(|e| BatchError::of(&e))?;
+
+        if forces_sync {
+            self.set_sync_mode(SyncMode::Normal)?;
         }
-        applied
+        result
     }
 
-    /// Saves the counters and hash sums, so that the next start need not count the slots. No
-    /// mutation may follow: the saved sums would be wrong, and the next start would trust them.
+    fn set_sync_mode(&self, mode: SyncMode) -> Result<(), BatchError> {
+        connection::set_synchronous(&self.conn, mode).map_err(|e| BatchError::of(&e))
+    }
+
+    /// Saves the counters and hash sums, so that the next startup does not have to recount the
+    /// slots. Consumes the engine, because any later mutation would silently invalidate the sums.
     ///
     /// # Errors
-    /// If they could not be written. The next start then counts the slots.
+    /// If the write fails, in which case the next startup recounts the slots.
     pub fn save_sums(self) -> Result<(), BatchError> {
         saved_counters::save(&self.conn, &self.counters).map_err(|e| BatchError::of(&e))
     }
 
-    fn attempt(
+    /// Runs one transaction, skipping the mutations whose indexes are in `damaged`.
+    fn try_apply(
         &self,
         now: BatchTime,
-        changes: &[Mutation],
+        mutations: &[Mutation],
         damaged: &[usize],
     ) -> Result<Vec<MutationOutcome>, BatchAbort> {
-        // Recounts and checkpoints hold the gate to run between two commits.
-        let _gate = self.counters.gate();
+        // Keep recounts and checkpoints from starting in the middle of the transaction.
+        let _gate = self.counters.commit_gate();
         let mut batch = Batch::begin(self, now)?;
-        let mut outcomes = Vec::with_capacity(changes.len());
-        for (index, change) in changes.iter().enumerate() {
+
+        let mut outcomes = Vec::with_capacity(mutations.len());
+        for (index, mutation) in mutations.iter().enumerate() {
             if damaged.contains(&index) {
                 outcomes.push(MutationOutcome::Damaged);
                 continue;
             }
-            match batch.apply(change) {
+            match batch.apply(mutation) {
                 Ok(outcome) => outcomes.push(outcome),
                 Err(e) if is_damage(&e) => {
-                    self.note_damage(change, &e);
+                    self.report_damage(mutation, &e);
                     return Err(BatchAbort::Damaged(index));
                 }
                 Err(e) => return Err(e.into()),
             }
         }
+
         batch.commit().map_err(BatchAbort::Commit)?;
         Ok(outcomes)
     }
 
-    fn note_damage(&self, change: &Mutation, error: &rusqlite::Error) {
-        self.metrics.record_damage(error);
-        match change {
-            Mutation::Write { token, key, .. } => self.metrics.damaged(token.slot(), key, error),
+    fn report_damage(&self, mutation: &Mutation, error: &rusqlite::Error) {
+        self.metrics.note_page_error(error);
+        match mutation {
+            Mutation::Write { token, key, .. } => {
+                self.metrics.report_damaged_row(token.slot(), key, error)
+            }
             Mutation::Hint { slot, key, .. }
             | Mutation::Prepare { slot, key, .. }
             | Mutation::Accept { slot, key, .. } => {
-                self.metrics.damaged(*slot, key, error);
+                self.metrics.report_damaged_row(*slot, key, error);
             }
             _ => log::error!(%error, "the database is damaged"),
         }
     }
 
-    fn reason_of(
+    fn classify(
         &self,
         error: &rusqlite::Error,
         convert: fn(&rusqlite::Error) -> BatchError,
     ) -> BatchError {
         let database = Path::new(self.conn.path().unwrap_or_default());
-        if lacks_quota(error, database) { BatchError::Full } else { convert(error) }
+        if is_quota_exhausted(error, database) { BatchError::Full } else { convert(error) }
     }
 
     fn roll_back(&self) -> Result<(), BatchError> {
@@ -237,7 +246,7 @@ impl std::fmt::Debug for Engine {
 }
 
 enum BatchAbort {
-    /// The mutation at that index met damage.
+    /// The mutation at this index hit a damaged page.
     Damaged(usize),
     Statement(rusqlite::Error),
     Commit(rusqlite::Error),
@@ -257,18 +266,18 @@ pub(crate) struct Batch<'e> {
     pub(crate) metrics: &'e Metrics,
     put: CachedStatement<'e>,
     pub(crate) hints_stored: u64,
-    /// The number of rows in the table of results, with the changes of this batch.
+    /// The number of rows in the `results` table, including this batch's changes.
     table_results: u64,
     log: results::LogChanges,
     /// Floors that this batch raised or deleted.
-    pub(crate) raised: BTreeMap<Slot, SlotFloor>,
-    /// Targets that lost a hint: their oldest one may have changed.
+    pub(crate) changed_floors: BTreeMap<Slot, SlotFloor>,
+    /// The targets that had a hint removed, and whose oldest hint may therefore have changed.
     pub(crate) reduced_targets: BTreeSet<NodeNum>,
     pub(crate) changes: Vec<KeyChange>,
-    /// The new rows of the keys that this batch has hidden in the cache.
+    /// The new records for the cache entries that this batch has hidden.
     cached_rows: Vec<(Key, Option<Record>)>,
-    /// Stays empty without an observer.
-    observed: Vec<DiskChange>,
+    /// The changes to report to the commit observer, if there is one.
+    disk_changes: Vec<DiskChange>,
     /// The reason for the mutation that is being applied.
     reason: DiskChangeReason,
 }
@@ -286,23 +295,26 @@ impl<'e> Batch<'e> {
             hints_stored: 0,
             table_results: engine.results.get(),
             log: results::LogChanges::default(),
-            raised: BTreeMap::new(),
+            changed_floors: BTreeMap::new(),
             reduced_targets: BTreeSet::new(),
             changes: Vec::new(),
             cached_rows: Vec::new(),
-            observed: Vec::new(),
+            disk_changes: Vec::new(),
             reason: DiskChangeReason::Request,
         })
     }
 
-    fn apply(&mut self, change: &Mutation) -> rusqlite::Result<MutationOutcome> {
+    fn apply(&mut self, mutation: &Mutation) -> rusqlite::Result<MutationOutcome> {
         use MutationOutcome::{Done, Dropped, Purged, Reply};
-        let (conn, done) = (&self.engine.conn, |()| Done);
-        self.reason = change.reason();
-        match change {
+
+        let conn = &self.engine.conn;
+        let done = |()| Done;
+        self.reason = mutation.reason();
+
+        match mutation {
             Mutation::Write { token, key, record } => self.write(*token, key, record).map(Reply),
             Mutation::Hint { target, slot, key, record, counted } => {
-                self.hint((*target, *slot, key), record, *counted).map(Reply)
+                self.store_hint(*target, *slot, key, record, *counted).map(Reply)
             }
             Mutation::Prepare { slot, key, ballot, results_of } => {
                 self.prepare(*slot, key, *ballot, results_of).map(Reply)
@@ -331,11 +343,13 @@ impl<'e> Batch<'e> {
             Mutation::DropCovered { floor, keys } => self.drop_covered(floor, keys).map(Dropped),
             Mutation::DropSlot { seed, slot } => self.drop_slot(*seed, *slot),
             Mutation::DropOldCopies => self.drop_old_copies().map(done),
-            Mutation::Raise(floors) => self.raise(floors).map(done),
+            Mutation::RaiseFloors(floors) => self.raise_floors(floors).map(done),
             Mutation::Purge { seed, drop, age, keys } => {
                 self.purge(*seed, drop, *age, keys).map(Purged)
             }
-            Mutation::Discard { seed, slot, rows } => self.discard(*seed, *slot, rows).map(Dropped),
+            Mutation::DeleteDamaged { seed, slot, rows } => {
+                self.delete_damaged(*seed, *slot, rows).map(Dropped)
+            }
             Mutation::ExpireDue { now, limit } => self.expire_due(*now, *limit),
         }
     }
@@ -346,13 +360,15 @@ impl<'e> Batch<'e> {
         key: &Key,
         record: &Record,
     ) -> rusqlite::Result<ReplicaReply> {
-        let floor = self.kept(token.slot()).floor;
+        let floor = self.slot_floor(token.slot()).floor;
         self.write_over(token, key, record, Some(&floor))
     }
 
-    /// Writes a record if the rules allow it. Without a floor, the record is the newest of the
-    /// slot's other replicas. Such a record is above any floor that both have, and it replaces a
-    /// damaged row of any version.
+    /// Writes a record if the replica rules allow it.
+    ///
+    /// A slot transfer passes no floor, because its record is the newest one among the slot's other
+    /// replicas. Such a record is above any floor that they share, and replaces a damaged row
+    /// regardless of that row's version.
     pub(crate) fn write_over(
         &mut self,
         token: Token,
@@ -363,11 +379,12 @@ impl<'e> Batch<'e> {
         let slot = token.slot();
         let found = record::verify(&self.engine.conn, slot, key)?;
         let stored = found.as_ref().and_then(LoadedRow::record);
+
         let rule = match (&found, stored) {
             (Some(loaded), None) => {
-                self.metrics.damaged(slot, key, &"checksum");
+                self.metrics.report_damaged_row(slot, key, &"checksum mismatch");
                 if floor.is_some() && !replica::may_replace_damaged(loaded.raw_version, record) {
-                    self.engine.counters.rejected(slot);
+                    self.engine.counters.on_write_rejected(slot);
                     return Ok(ReplicaReply::Refused(Refusal::Damaged));
                 }
                 WriteRule::Store
@@ -377,15 +394,17 @@ impl<'e> Batch<'e> {
                 replica::write(stored, &floor, record)
             }
         };
-        let seen = stored.map(|stored| RecordSummary::of(stored, self.now.hlc));
+
+        let existing = stored.map(|stored| RecordSummary::of(stored, self.now.hlc));
         if let WriteRule::Conflict { .. } = rule {
-            self.metrics.conflict(slot, key, &record.version);
+            self.metrics.report_conflict(slot, key, &record.version);
         }
         if let WriteRule::Store | WriteRule::Conflict { replace: true } = rule {
             self.store(token, key, record, found.as_ref())?;
-            return Ok(ReplicaReply::Stored { replaced: seen });
+            return Ok(ReplicaReply::Stored { replaced: existing });
         }
-        Ok(match seen {
+
+        Ok(match existing {
             Some(by) => ReplicaReply::Superseded { by },
             None => ReplicaReply::BelowFloor { floor: floor.copied().unwrap_or_default() },
         })
@@ -398,21 +417,26 @@ impl<'e> Batch<'e> {
         record: &Record,
         old: Option<&LoadedRow>,
     ) -> rusqlite::Result<()> {
-        let (conn, large) = (&self.engine.conn, old.and_then(LoadedRow::large));
+        let conn = &self.engine.conn;
+        let large = old.and_then(LoadedRow::large);
         let columns = match self.release_copy(token.slot(), key, record)? {
+            // The register already stored this large value, so the row takes it over.
             Some(id) => {
-                large.map_or(Ok(()), |old| row::forget_large(conn, old))?;
+                if let Some(old_id) = large {
+                    row::delete_large_value(conn, old_id)?;
+                }
                 RecordColumns::with_large(key, record, id)
             }
-            None => RecordColumns::place(conn, key, record, large)?,
+            None => RecordColumns::store_value(conn, key, record, large)?,
         };
         columns.put(&mut self.put, params![token.slot().0, key.as_bytes()])?;
+
         self.update_index(token, key, old, Some(record))?;
         self.changes.push(KeyChange::of(key, record));
         Ok(())
     }
 
-    /// Deletes an intact row, its large value, and what was derived from it.
+    /// Deletes an intact row, along with its large value and everything derived from it.
     pub(crate) fn delete_record(
         &mut self,
         token: Token,
@@ -422,7 +446,10 @@ impl<'e> Batch<'e> {
         let conn = &self.engine.conn;
         conn.prepare_cached("DELETE FROM records WHERE slot = ?1 AND key = ?2")?
             .execute(params![token.slot().0, key.as_bytes()])?;
-        old.large().map_or(Ok(()), |id| row::forget_large(conn, id))?;
+        if let Some(id) = old.large() {
+            row::delete_large_value(conn, id)?;
+        }
+
         self.update_index(token, key, Some(old), None)
     }
 
@@ -448,7 +475,7 @@ impl<'e> Batch<'e> {
     fn observe(&mut self, key: &Key, hint_for: Option<NodeNum>, record: Option<&Record>) {
         if self.engine.observer.get().is_some() {
             let record = record.cloned();
-            self.observed.push(DiskChange {
+            self.disk_changes.push(DiskChange {
                 key: key.clone(),
                 hint_for,
                 record,
@@ -457,18 +484,24 @@ impl<'e> Batch<'e> {
         }
     }
 
-    /// Commits the transaction, then updates what follows it in memory.
+    /// Commits the transaction, and then brings the in-memory state up to date.
     fn commit(mut self) -> Result<(), rusqlite::Error> {
         self.update_oldest_hints()?;
-        let observer = self.engine.observer.get().filter(|_| !self.observed.is_empty());
-        observer.inspect(|observer| observer.before_commit(&self.observed));
+
+        let observer = if self.disk_changes.is_empty() { None } else { self.engine.observer.get() };
+        if let Some(observer) = observer {
+            observer.before_commit(&self.disk_changes);
+        }
         self.engine.conn.prepare_cached("COMMIT")?.execute([])?;
-        observer.inspect(|observer| observer.after_commit());
+        if let Some(observer) = observer {
+            observer.after_commit();
+        }
+
         self.engine.counters.apply(self.counter_changes);
-        self.engine.floors.set(self.raised.into_iter());
-        self.engine.cache.committed(&self.cached_rows);
+        self.engine.floors.set(self.changed_floors.into_iter());
+        self.engine.cache.on_commit(&self.cached_rows);
         self.engine.results.set(self.table_results);
-        self.engine.result_log.committed(self.log.added, &self.log.removed);
+        self.engine.result_log.on_commit(self.log.added, &self.log.removed);
         self.engine.changes.add(self.changes);
         self.metrics.hints_stored.increment(self.hints_stored);
         Ok(())

@@ -1,4 +1,4 @@
-//! The changes of which a batch consists, and the outcome of each.
+//! The mutations that make up a batch, and their outcomes.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use a3_types::{
     Vote,
 };
 
-/// One change to the database. A batch consists of these.
+/// One change to the database.
 #[derive(Clone, Debug)]
 pub enum Mutation {
     Write {
@@ -38,16 +38,17 @@ pub enum Mutation {
         accepted: Box<Accepted>,
         next: Ballot,
     },
+    /// Stores the results of writes with idempotency keys, so that retries can be answered.
     Remember {
         slot: Slot,
         results: Vec<StoredResult>,
     },
-    /// Deletes at most `limit` stored results whose time has passed.
+    /// Deletes at most `limit` expired results.
     ExpireResults {
         now: Hlc,
         limit: usize,
     },
-    /// Deletes the hints with these versions, and damaged ones.
+    /// Deletes each of these hints if it still has the given version or is damaged.
     ForgetHints(Vec<(NodeNum, Slot, Key, Version)>),
     /// Drops at most `limit` uncounted hints that were stored before this wall time.
     DropHints {
@@ -58,10 +59,10 @@ pub enum Mutation {
     Topology(Arc<Topology>),
     Proposal(Arc<Topology>),
     Vote(Box<Vote>),
-    /// Replaces or deletes entries of the list of access tokens.
+    /// Replaces or deletes entries in the access token list.
     Tokens(Vec<(AccessId, Option<ListedToken>)>),
     ReserveClock(Hlc),
-    /// Saves the number of marks.
+    /// Saves the mark, a counter that lets peers detect a disk rollback.
     Mark(u64),
     ReleaseClock(Hlc),
     /// Replaces at most `limit` expired values with their tombstones.
@@ -69,32 +70,32 @@ pub enum Mutation {
         now: Hlc,
         limit: usize,
     },
-    /// Merges the records and registers that another replica has of these keys.
+    /// Merges records and registers received from another replica.
     MergeEntries(Vec<(Token, SlotEntry)>),
-    /// Deletes the records of these keys that the floor covers.
+    /// Deletes these keys' records if the floor covers them.
     DropCovered {
         floor: Floor,
         keys: Vec<(Token, Key)>,
     },
-    /// Deletes a part of the slot's records and registers.
+    /// Deletes the next batch of the slot's records and registers.
     DropSlot {
         seed: TokenSeed,
         slot: Slot,
     },
-    /// Drops a part of the needless copies that an older release left in registers.
+    /// Drops the next batch of redundant values that an older release left in registers.
     DropOldCopies,
     /// Raises the floors and seals of these slots.
-    Raise(Vec<(Slot, SlotFloor)>),
-    /// Purges those of these keys (as stored) that the rules allow. Each has the time of its entry
-    /// in the list of tombstones, if it has one.
+    RaiseFloors(Vec<(Slot, SlotFloor)>),
+    /// Purges these keys where the rules allow it. Each raw key comes with the timestamp of its
+    /// entry in the tombstone list, if it has one.
     Purge {
         seed: TokenSeed,
         drop: DropRequest,
         age: RegisterAge,
         keys: Vec<(Vec<u8>, Option<Hlc>)>,
     },
-    /// Deletes those of these rows (slot and key as stored) that are damaged.
-    Discard {
+    /// Deletes these rows, identified by their raw slot and key, if they are damaged.
+    DeleteDamaged {
         seed: TokenSeed,
         slot: Slot,
         rows: Vec<(i64, Vec<u8>)>,
@@ -112,7 +113,7 @@ impl Mutation {
         }
     }
 
-    /// Returns the bytes of values and content types.
+    /// Returns the total size of the values and content types that the mutation writes.
     pub(crate) fn content_bytes(&self) -> usize {
         match self {
             Mutation::Write { record, .. } | Mutation::Hint { record, .. } => {
@@ -130,7 +131,7 @@ impl Mutation {
         }
     }
 
-    /// Whether it may add rows for keys, even without a value.
+    /// Whether the mutation may add per-key rows, which take space even without a value.
     pub(crate) fn adds_rows(&self) -> bool {
         use Mutation::{Accept, ExpireDue, Hint, MergeEntries, Prepare, Remember, Write};
         matches!(
@@ -157,8 +158,8 @@ impl Mutation {
         }
     }
 
-    /// Whether the reply waits for a sync, whatever `DURABILITY` says, as other nodes rely on it.
-    /// If a power cut removed a register's promise, two conditional writes could win.
+    /// Whether the mutation must be synced regardless of `DURABILITY`, because other nodes rely on
+    /// it. For example, if a power failure erased a promise, two conditional writes could both win.
     pub(crate) fn always_syncs(&self) -> bool {
         match self {
             Mutation::Prepare { .. }
@@ -172,7 +173,7 @@ impl Mutation {
             | Mutation::ReleaseClock(_)
             | Mutation::Mark(_)
             | Mutation::MergeEntries(_)
-            | Mutation::Raise(_)
+            | Mutation::RaiseFloors(_)
             | Mutation::DropSlot { .. } => true,
             Mutation::Write { .. }
             | Mutation::Hint { .. }
@@ -183,7 +184,7 @@ impl Mutation {
             | Mutation::Purge { .. }
             | Mutation::DropCovered { .. }
             | Mutation::DropOldCopies
-            | Mutation::Discard { .. } => false,
+            | Mutation::DeleteDamaged { .. } => false,
         }
     }
 }
@@ -193,29 +194,30 @@ impl Mutation {
 pub enum MutationOutcome {
     /// For `Write`, `Hint`, `Prepare`, `Accept` and `Remember`.
     Reply(ReplicaReply),
-    /// For `DropHints`, `DropCovered`, `ExpireResults` and `Discard`: the number of deleted rows.
+    /// For `DropHints`, `DropCovered`, `ExpireResults` and `DeleteDamaged`: the number of deleted
+    /// rows.
     Dropped(u64),
     /// For `DropSlot`: the number of deleted records and registers, and whether there may be more.
     DroppedPart(u64, bool),
     Purged(DropResult),
     /// For `ExpireDue`: the keys with their tombstones.
-    Ended(Vec<(Key, Record)>),
+    Expired(Vec<(Key, Record)>),
     Done,
-    /// The database is damaged where the mutation belongs. `MergeEntries` still merged the intact
+    /// The mutation hit a damaged part of the database. `MergeEntries` still merges the intact
     /// keys.
     Damaged,
 }
 
-/// The times that apply to a whole batch.
+/// The clock readings that a whole batch shares.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BatchTime {
-    /// Values expire by this time.
+    /// Determines which values have expired.
     pub hlc: Hlc,
-    /// The age of hints is measured by this time.
+    /// Determines the age of hints.
     pub wall_ms: u64,
 }
 
-/// Returns the mutation for a request. A read has none.
+/// Returns the mutation for a request, or `None` for a read.
 pub fn mutation_of(token: Token, request: ReplicaRequest) -> Option<Mutation> {
     let slot = token.slot();
     match request {
@@ -227,9 +229,9 @@ pub fn mutation_of(token: Token, request: ReplicaRequest) -> Option<Mutation> {
             Some(Mutation::Prepare { slot, key, ballot, results_of })
         }
         ReplicaRequest::Remember { key, results } => {
-            let stored =
+            let with_id =
                 |result: IdempotencyRecord| (ResultId::of(&key, result.request.key), result);
-            Some(Mutation::Remember { slot, results: results.into_iter().map(stored).collect() })
+            Some(Mutation::Remember { slot, results: results.into_iter().map(with_id).collect() })
         }
         ReplicaRequest::Accept { key, accepted, next } => {
             Some(Mutation::Accept { slot, key, accepted, next })

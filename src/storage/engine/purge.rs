@@ -1,9 +1,9 @@
 //! The purge within a transaction: raises seals and floors, and drops tombstones and registers.
 //!
 //! Invariants:
-//! - Rows are dropped only by the rules of `protocol::repair::purge`. The transaction checks again
-//!   what a scan found.
-//! - Damaged rows stay: a damaged tombstone or register does not show whether it may be dropped.
+//! - Rows are dropped only as `protocol::repair::purge` allows. The transaction rechecks every
+//!   candidate that a scan found.
+//! - Damaged tombstones and registers are kept, since there is no telling whether they may go.
 
 use a3_protocol::repair::purge::{self, RegisterAge};
 use a3_types::{DropRequest, DropResult, Floor, Hlc, Key, Slot, SlotFloor, TokenSeed};
@@ -14,18 +14,18 @@ use crate::tables::row::LoadedRow;
 use crate::tables::{floors, record, register};
 
 impl Batch<'_> {
-    /// Returns the slot's floor and seal, including what this batch raised.
-    pub(super) fn kept(&self, slot: Slot) -> SlotFloor {
-        self.raised.get(&slot).copied().unwrap_or_else(|| self.engine.floors.get(slot))
+    /// Returns the slot's floor and seal, including this batch's changes.
+    pub(super) fn slot_floor(&self, slot: Slot) -> SlotFloor {
+        self.changed_floors.get(&slot).copied().unwrap_or_else(|| self.engine.floors.get(slot))
     }
 
-    pub(super) fn raise(&mut self, floors: &[(Slot, SlotFloor)]) -> rusqlite::Result<()> {
+    pub(super) fn raise_floors(&mut self, floors: &[(Slot, SlotFloor)]) -> rusqlite::Result<()> {
         for (slot, floor) in floors {
-            let before = self.kept(*slot);
+            let before = self.slot_floor(*slot);
             let after = before.merge(floor);
             if after != before {
                 floors::put(&self.engine.conn, *slot, &after)?;
-                self.raised.insert(*slot, after);
+                self.changed_floors.insert(*slot, after);
             }
         }
         Ok(())
@@ -33,84 +33,104 @@ impl Batch<'_> {
 
     /// Deletes the slot's floor and seal, since this node is not a home replica of the slot.
     pub(super) fn drop_floor(&mut self, slot: Slot) -> rusqlite::Result<()> {
-        if self.kept(slot) != SlotFloor::default() {
+        if self.slot_floor(slot) != SlotFloor::default() {
             floors::delete(&self.engine.conn, slot)?;
-            self.raised.insert(slot, SlotFloor::default());
+            self.changed_floors.insert(slot, SlotFloor::default());
         }
         Ok(())
     }
 
-    /// Drops those of these keys that the rules allow.
+    /// Purges the candidates that the rules allow to be dropped.
     pub(super) fn purge(
         &mut self,
         seed: TokenSeed,
-        drop: &DropRequest,
+        request: &DropRequest,
         age: RegisterAge,
         keys: &[PurgeCandidate],
     ) -> rusqlite::Result<DropResult> {
         let mut dropped = DropResult::default();
-        let floor = self.kept(drop.slot).floor;
-        if floor.merge(&drop.floor) != floor {
+        let floor = self.slot_floor(request.slot).floor;
+        if floor.merge(&request.floor) != floor {
             return Ok(dropped);
         }
-        for (name, listed) in keys {
-            match Key::new(name.clone()) {
-                Ok(key) => dropped += self.purge_key(seed, drop, age, &floor, (&key, *listed))?,
-                // An entry with a damaged key leads to no record. (A damaged register stays.)
-                Err(_) => self.delete_listed(drop.slot, name, *listed)?,
+
+        for (raw_key, listed_at) in keys {
+            match Key::new(raw_key.clone()) {
+                Ok(key) => {
+                    dropped += self.purge_key(seed, request, age, &floor, &key, *listed_at)?
+                }
+                // A list entry with a damaged key points to no record. A damaged register is kept.
+                Err(_) => self.delete_list_entry(request.slot, raw_key, *listed_at)?,
             }
         }
         Ok(dropped)
     }
 
-    fn delete_listed(&self, slot: Slot, name: &[u8], listed: Option<Hlc>) -> rusqlite::Result<()> {
-        listed.map_or(Ok(()), |written| self.delete_tombstone_entry(slot, written, name))
+    fn delete_list_entry(
+        &self,
+        slot: Slot,
+        raw_key: &[u8],
+        listed_at: Option<Hlc>,
+    ) -> rusqlite::Result<()> {
+        listed_at.map_or(Ok(()), |written| self.delete_tombstone_entry(slot, written, raw_key))
     }
 
+    /// Drops the key's tombstone and register where allowed. `listed_at` is the timestamp of its
+    /// entry in the tombstone list, if it has one.
     fn purge_key(
         &mut self,
         seed: TokenSeed,
-        drop: &DropRequest,
+        request: &DropRequest,
         age: RegisterAge,
         floor: &Floor,
-        (key, listed): (&Key, Option<Hlc>),
+        key: &Key,
+        listed_at: Option<Hlc>,
     ) -> rusqlite::Result<DropResult> {
-        let (slot, conn) = (drop.slot, &self.engine.conn);
+        let slot = request.slot;
+        let conn = &self.engine.conn;
         let mut dropped = DropResult::default();
+
         let register = match register::promise_and_results(conn, slot, key) {
             Ok(register) => register,
-            Err(what) => {
-                self.metrics.damaged(slot, key, &what);
+            Err(reason) => {
+                self.metrics.report_damaged_row(slot, key, &reason);
                 return Ok(dropped);
             }
         };
         let promised = register.as_ref().map(|(promised, _)| *promised);
+
         let found = record::verify(&self.engine.conn, slot, key)?;
         let token = key.token(seed);
-        if found.as_ref().is_some_and(|row| row.stored.is_none() || token.slot() != slot) {
-            // A damaged row may be the tombstone. A row in the wrong slot is damaged, too.
+        if found.as_ref().is_some_and(|row| row.intact.is_none() || token.slot() != slot) {
+            // Leave a damaged or misplaced row alone, since it may or may not be the tombstone.
             return Ok(dropped);
         }
+
         let tombstone =
             found.as_ref().and_then(LoadedRow::record).filter(|record| record.is_tombstone());
-        if tombstone.map(|record| record.written) != listed {
-            self.delete_listed(slot, key.as_bytes(), listed)?;
+        if tombstone.map(|record| record.written) != listed_at {
+            // The list entry is stale.
+            self.delete_list_entry(slot, key.as_bytes(), listed_at)?;
         }
+
         match (&found, tombstone) {
             (Some(row), Some(record)) => {
                 let written = (&record.version, record.written);
-                match purge::may_drop(floor, drop.up_to, written, promised) {
+                match purge::may_drop(floor, request.up_to, written, promised) {
                     Ok(true) => self.delete_record(token, key, row)?,
                     Ok(false) => return Ok(dropped),
                     Err(_) => return Ok(DropResult { kept: 1, ..dropped }),
                 }
                 dropped.tombstones += 1;
             }
+            // An orphaned register has no record, so only the register itself is dropped.
             (None, _)
-                if listed.is_none()
-                    && promised.is_some_and(|p| purge::may_drop_orphan(floor, drop.up_to, p)) => {}
+                if listed_at.is_none()
+                    && promised
+                        .is_some_and(|p| purge::may_drop_orphan(floor, request.up_to, p)) => {}
             _ => return Ok(dropped),
         }
+
         if register.is_some_and(|(promised, results)| !age.keeps(promised, results.as_ref())) {
             register::remove(conn, slot, key)?;
             dropped.registers += 1;

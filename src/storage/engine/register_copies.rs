@@ -1,9 +1,9 @@
-//! Replaces a register's copy of a value with a stub, by the rules of `protocol::register::stub`.
+//! Replaces a register's redundant copy of a value with a stub (see `protocol::register::stub`).
 //!
 //! Invariants:
-//! - The copy goes in the transaction of the row that makes it needless.
-//! - No copy gives way to a damaged row, and no row takes a damaged copy.
-//! - A damaged register stays as it is, and does not stop the write of a row.
+//! - The copy is dropped in the same transaction that writes the row that makes it redundant.
+//! - A copy is never dropped in favor of a damaged row, and a row never adopts a damaged copy.
+//! - A damaged register is left untouched, and does not prevent the row from being written.
 
 use a3_protocol::register::stub;
 use a3_types::{Accepted, Key, Record, Slot};
@@ -14,18 +14,19 @@ use crate::tables::record;
 use crate::tables::register::{self, RegisterHead, RegisterReadError};
 use crate::tables::row::{self, INLINE_BYTES_MAX};
 
-/// Limits of one step through the old copies: registers, and about how many bytes of values.
-const STEP_ROWS: usize = 64;
-const STEP_BYTES: u64 = 4 * 1024 * 1024;
+/// The maximum number of registers that one cleanup step visits.
+const STEP_ROWS_MAX: usize = 64;
+/// A cleanup step stops once it has read this many bytes of values.
+const STEP_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-const NEXT_OLD: &str = "SELECT slot, key, ifnull(large_bytes, 0) FROM registers \
+const SELECT_NEXT_REGISTER: &str = "SELECT slot, key, ifnull(large_bytes, 0) FROM registers \
      WHERE (slot, key) > (?1, ?2) ORDER BY slot, key LIMIT 1";
 
 impl Engine {
-    /// Whether the value of a write is in the key's row or register, or that of an accept in its row. The
-    /// mutation then needs no space for it.
-    pub(crate) fn has_value_of(&self, change: &Mutation) -> bool {
-        match change {
+    /// Whether the mutation's value is already stored, and therefore needs no extra space. A
+    /// write's value may be in the key's row or register, and an accept's value may be in the row.
+    pub(crate) fn has_value_of(&self, mutation: &Mutation) -> bool {
+        match mutation {
             Mutation::Write { token, key, record } => {
                 let head = register::find_head(&self.conn, token.slot(), key).ok().flatten();
                 let row = row::unverified_version(&self.conn, token.slot(), key).ok().flatten();
@@ -40,15 +41,15 @@ impl Engine {
         }
     }
 
-    /// Whether registers of an older release wait for [`Mutation::DropOldCopies`].
+    /// Whether registers written by an older release still need [`Mutation::DropOldCopies`].
     pub(crate) fn has_old_copies(&self) -> bool {
-        let any = "SELECT EXISTS (SELECT 1 FROM old_copies)";
-        self.conn.query_row(any, [], |row| row.get(0)).unwrap_or(false)
+        let sql = "SELECT EXISTS (SELECT 1 FROM old_copies)";
+        self.conn.query_row(sql, [], |row| row.get(0)).unwrap_or(false)
     }
 }
 
 impl Batch<'_> {
-    /// Returns the state with a stub, if the key's row makes its value needless.
+    /// Returns `accepted` with its value replaced by a stub, if the key's row makes it redundant.
     pub(super) fn with_stub(
         &self,
         slot: Slot,
@@ -59,11 +60,13 @@ impl Batch<'_> {
         let row = row::unverified_version(conn, slot, key)?;
         let stub = row.and_then(|row| stub::under_row(key, accepted, row, INLINE_BYTES_MAX));
         let Some(stub) = stub else { return Ok(None) };
-        Ok(record::verify(conn, slot, key)?.and_then(|row| row.stored).map(|_| stub))
+
+        let is_intact = record::verify(conn, slot, key)?.is_some_and(|row| row.intact.is_some());
+        Ok(is_intact.then_some(stub))
     }
 
-    /// Drops the register's copy if this row makes it needless. If the copy is the row's own large
-    /// value, it stays in `large_values`, and the caller gets its id.
+    /// Drops the register's copy if this row makes it redundant. If the row has the same large
+    /// value, it is left in `large_values` and its ID is returned, so that the caller can reuse it.
     pub(super) fn release_copy(
         &self,
         slot: Slot,
@@ -89,53 +92,81 @@ impl Batch<'_> {
         else {
             return Ok(None);
         };
+
         let is_same = state.checksum == Some(row.checksum);
         if is_same && state.large.is_none() {
             return Ok(None);
         }
-        let accepted = match is_same {
-            true => state.with_record(Some(row.clone()))?,
-            false => register::accepted(conn, slot, key, &state)?,
+
+        let accepted = if is_same {
+            state.with_record(Some(row.clone()))?
+        } else {
+            register::load_accepted(conn, slot, key, &state)?
         };
         let stub = stub::under_row(key, &accepted, (row.version, row.checksum), INLINE_BYTES_MAX);
         let Some(stub) = stub else { return Ok(None) };
-        let released = match state.large {
+
+        let released_id = match state.large {
             Some(id) if is_same && record::is_value_of(conn, id, key, row)? => state.large.take(),
             _ => None,
         };
         register::put_accepted(conn, slot, key, &stub, promised, Some(state))?;
-        Ok(released)
+        Ok(released_id)
     }
 
-    /// Takes one step through the registers of an older release.
+    /// Cleans up the next batch of registers written by an older release. The `old_copies` table
+    /// holds the cursor, and is left empty once the cleanup is complete.
     pub(super) fn drop_old_copies(&self) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
-        let place_of = |row: &rusqlite::Row<'_>| {
-            let name = row::bytes_of(row.get_ref(1)?).unwrap_or_default().to_vec();
-            Ok((row.get::<_, i64>(0).unwrap_or(i64::MAX), name))
-        };
-        let taken = conn.query_row("DELETE FROM old_copies RETURNING slot, key", [], place_of);
-        let Some(mut place) = taken.optional()? else { return Ok(()) };
-        let (mut rows, mut bytes) = (0, 0);
-        while rows < STEP_ROWS && bytes < STEP_BYTES {
-            let next = conn.prepare_cached(NEXT_OLD)?.query_row(params![place.0, place.1], |row| {
+        let cursor = conn.query_row("DELETE FROM old_copies RETURNING slot, key", [], Cursor::of);
+        let Some(mut cursor) = cursor.optional()? else { return Ok(()) };
+
+        let mut rows = 0;
+        let mut bytes = 0;
+        while rows < STEP_ROWS_MAX && bytes < STEP_BYTES_MAX {
+            let after = params![cursor.slot, cursor.key];
+            let next = conn.prepare_cached(SELECT_NEXT_REGISTER)?.query_row(after, |row| {
                 bytes += u64::from(row.get::<_, u32>(2).unwrap_or(0));
-                place_of(row)
+                Cursor::of(row)
             });
-            // A damaged key may lead backwards. The remaining copies then go with their rows.
-            let Some(next) = next.optional()?.filter(|next| *next > place) else { return Ok(()) };
-            (place, rows) = (next, rows + 1);
-            if let (Ok(slot), Ok(key)) =
-                (u8::try_from(place.0).map(Slot), Key::new(place.1.clone()))
-                && let Some(found) = record::load(conn, slot, &key)?
-                && let Some(record) = found.record()
-            {
-                bytes += found.weight.bytes;
-                if let Some(id) = self.release_copy(slot, &key, record)? {
-                    row::forget_large(conn, id)?;
-                }
-            }
+            // A damaged key can move the cursor backward. In that case, give up and let the
+            // remaining copies be dropped when their rows are next written.
+            let Some(next) = next.optional()?.filter(|next| *next > cursor) else { return Ok(()) };
+
+            cursor = next;
+            rows += 1;
+            bytes += self.drop_old_copy(&cursor)?;
         }
-        conn.execute("INSERT INTO old_copies VALUES (?1, ?2)", params![place.0, place.1]).map(drop)
+
+        conn.execute("INSERT INTO old_copies VALUES (?1, ?2)", params![cursor.slot, cursor.key])?;
+        Ok(())
+    }
+
+    /// Drops one register's copy if it is redundant. Returns the size of the record that was read.
+    fn drop_old_copy(&self, cursor: &Cursor) -> rusqlite::Result<u64> {
+        let conn = &self.engine.conn;
+        let Ok(slot) = u8::try_from(cursor.slot).map(Slot) else { return Ok(0) };
+        let Ok(key) = Key::new(cursor.key.clone()) else { return Ok(0) };
+        let Some(found) = record::load(conn, slot, &key)? else { return Ok(0) };
+        let Some(record) = found.record() else { return Ok(0) };
+
+        if let Some(id) = self.release_copy(slot, &key, record)? {
+            row::delete_large_value(conn, id)?;
+        }
+        Ok(found.size.bytes)
+    }
+}
+
+/// An unverified position in the `registers` table, ordered like its primary key.
+#[derive(PartialEq, PartialOrd)]
+struct Cursor {
+    slot: i64,
+    key: Vec<u8>,
+}
+
+impl Cursor {
+    fn of(row: &rusqlite::Row<'_>) -> rusqlite::Result<Self> {
+        let key = row::bytes_of(row.get_ref(1)?).unwrap_or_default().to_vec();
+        Ok(Self { slot: row.get(0).unwrap_or(i64::MAX), key })
     }
 }

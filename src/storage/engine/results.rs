@@ -1,4 +1,5 @@
-//! The results of requests within a transaction: in the log, or else in the sorted table.
+//! Stores the results of writes with idempotency keys. They go to the result log if possible, and
+//! to the sorted `results` table otherwise.
 
 use a3_types::limits::RESULTS_KEPT_MS;
 use a3_types::{Hlc, IdempotencyRecord, ResultId, Slot, StoredResult};
@@ -11,11 +12,11 @@ use crate::tables::results::{self, DELETE_DUE, INSERT, UPDATE, checksum, encode}
 
 const LAST_POSITION: &str = "SELECT ifnull(max(position), 0) FROM result_log";
 const APPEND: &str = "INSERT INTO result_log VALUES (?1, ?2, ?3, ?4, ?5)";
-const DUE: &str =
+const SELECT_DUE: &str =
     "SELECT slot, id, position FROM result_log WHERE position < ?1 ORDER BY position LIMIT ?2";
 const DELETE_UP_TO: &str = "DELETE FROM result_log WHERE position <= ?1";
 
-/// What a transaction has done to the log. The index follows after the commit.
+/// A transaction's changes to the result log. They are applied to the index after the commit.
 #[derive(Default)]
 pub(super) struct LogChanges {
     pub(super) added: LogEntries,
@@ -38,11 +39,12 @@ impl Batch<'_> {
         for position in self.engine.result_log.positions(slot, id, &self.log.added) {
             rows.extend(result_log::read(conn, slot, position)?);
         }
+
         if rows.contains(&None) {
-            return Err(RegisterReadError::Damaged("checksum of a stored result"));
+            return Err(RegisterReadError::Damaged("checksum mismatch in a stored result"));
         }
-        let same = rows.into_iter().flatten().filter(|(found, _)| *found == id);
-        Ok(same.map(|(_, result)| result).max_by_key(|result| result.until_ms))
+        let matching = rows.into_iter().flatten().filter(|(found, _)| *found == id);
+        Ok(matching.map(|(_, result)| result).max_by_key(|result| result.until_ms))
     }
 
     pub(super) fn result_count(&self) -> u64 {
@@ -60,26 +62,29 @@ impl Batch<'_> {
     ) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
         for (id, result) in results {
-            let known = match self.find_result(slot, *id) {
-                Ok(known) => known,
+            let existing = match self.find_result(slot, *id) {
+                Ok(existing) => existing,
                 Err(RegisterReadError::Damaged(_)) => None,
                 // Even a failed read may roll back the transaction, after which each further
                 // statement would commit on its own.
                 Err(RegisterReadError::Sqlite(error)) => return Err(error),
             };
-            if known.is_some_and(|known| known.until_ms >= result.until_ms) {
+            if existing.is_some_and(|existing| existing.until_ms >= result.until_ms) {
                 continue;
             }
+
             let id_bytes = id.0.to_be_bytes();
             let mut bytes = Vec::new();
             encode(result, &mut bytes);
             let checksum = checksum(slot, &id_bytes, &bytes);
+
             if let Some(position) = self.next_position(result)? {
                 conn.prepare_cached(APPEND)?
                     .execute(params![position, slot.0, id_bytes, bytes, checksum])?;
                 self.log.added.insert((fingerprint(slot, *id), position));
                 continue;
             }
+
             let row = params![slot.0, id_bytes, result.until_ms as i64, bytes, checksum];
             match conn.prepare_cached(INSERT)?.execute(row)? {
                 0 => drop(conn.prepare_cached(UPDATE)?.execute(row)?),
@@ -94,23 +99,26 @@ impl Batch<'_> {
         if self.logged_results() >= self.engine.logged_results_max {
             return Ok(None);
         }
+
         let last = match self.log.last_position {
             Some(last) => last,
             None => {
                 self.engine.conn.prepare_cached(LAST_POSITION)?.query_row([], |row| row.get(0))?
             }
         };
+
         let next = last.saturating_add(1).max(position_at(result.until_ms));
-        // After a wrong clock, the end of the log may be far ahead. Results must not pile up there.
-        let is_timely = next < position_at(result.until_ms.saturating_add(RESULTS_KEPT_MS));
-        self.log.last_position = Some(if is_timely { next } else { last });
-        Ok(is_timely.then_some(next))
+        // If the clock was once wrong, the end of the log may lie far in the future. Results
+        // appended there would pile up instead of expiring.
+        let expires_in_time = next < position_at(result.until_ms.saturating_add(RESULTS_KEPT_MS));
+        self.log.last_position = Some(if expires_in_time { next } else { last });
+        Ok(expires_in_time.then_some(next))
     }
 
     /// Returns the number of deleted results.
     pub(crate) fn expire_results(&mut self, now: Hlc, limit: usize) -> rusqlite::Result<u64> {
         let conn = &self.engine.conn;
-        let mut select = conn.prepare_cached(DUE)?;
+        let mut select = conn.prepare_cached(SELECT_DUE)?;
         let due = select.query_map([position_at(now.ms() + 1), limit as i64], entry_of)?;
         let due = due.collect::<Result<Vec<_>, _>>()?;
         if let Some((_, last)) = due.last() {
@@ -121,8 +129,10 @@ impl Batch<'_> {
                 self.log.removed.insert(*entry);
             }
         }
-        let left = (limit - due.len()) as i64;
-        let deleted = conn.prepare_cached(DELETE_DUE)?.execute([now.ms() as i64, left])? as u64;
+
+        let remaining = (limit - due.len()) as i64;
+        let deleted =
+            conn.prepare_cached(DELETE_DUE)?.execute([now.ms() as i64, remaining])? as u64;
         self.table_results = self.table_results.saturating_sub(deleted);
         Ok(deleted + due.len() as u64)
     }

@@ -8,23 +8,26 @@
 //! - A merge only moves forward. It keeps the newer record, the higher promise, and the accepted
 //!   state with the higher ballot.
 
+use std::fmt::Display;
+
 use a3_ports::{SlotEntry, SlotPage, StoreError};
 use a3_types::{Floor, Key, Record, Slot, Token, TokenSeed};
 use rusqlite::{Connection, params};
 
 use super::{Batch, MutationOutcome};
-use crate::metrics::{Metrics, damaged};
+use crate::metrics::{Metrics, read_error};
 use crate::tables::floors::FloorTable;
 use crate::tables::record;
 use crate::tables::register;
 use crate::tables::row::{self, LoadedRow};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
-/// Limits of a page: its keys, and about how many bytes of keys and contents.
-const KEYS_MAX: usize = 1024;
-const BYTES_MAX: usize = 512 * 1024;
+/// The maximum number of keys in a page.
+const PAGE_KEYS_MAX: usize = 1024;
+/// A page is full once its keys and contents reach this size.
+const PAGE_BYTES_MAX: usize = 512 * 1024;
 
-const KEYS: &str = "SELECT key FROM records WHERE slot = ?1 AND key > ?2 \
+const SELECT_KEYS: &str = "SELECT key FROM records WHERE slot = ?1 AND key > ?2 \
      UNION SELECT key FROM registers WHERE slot = ?1 AND key > ?2 ORDER BY key LIMIT ?3";
 
 /// Returns the page after this key.
@@ -39,66 +42,96 @@ pub(crate) fn page(
     slot: Slot,
     after: Option<&Key>,
 ) -> Result<SlotPage, StoreError> {
-    let damaged = |error| damaged(metrics, error);
+    let damaged = |error| read_error(metrics, error);
     conn.execute_batch("BEGIN").map_err(damaged)?;
-    let page = read(conn, slot, after)
-        .and_then(|page| complete(conn, seed, slot, after, page.1.as_ref()).map(|()| page));
-    // SQLite does not commit after it met a damaged page, but it rolls back.
+    let page = read_entries(conn, slot, after).and_then(|(entries, next)| {
+        check_complete(conn, seed, slot, after, next.as_ref())?;
+        Ok((entries, next))
+    });
+    // Unlike a commit, a rollback succeeds even if the transaction hit a damaged page.
     conn.execute_batch("ROLLBACK").map_err(damaged)?;
+
     match page {
-        // Looked up after the rows: if a tombstone was purged, this floor covers it.
+        // Read the floor after the rows, so that it covers any tombstone that was just purged.
         Ok((entries, next)) => Ok(SlotPage { entries, floor: floors.get(slot).floor, next }),
-        Err((key, what)) => {
-            metrics.damaged(slot, &key, &what);
-            Err(StoreError::Damaged(format!("{key}: {what}")))
+        Err(UnreadableRow { key, reason }) => {
+            metrics.report_damaged_row(slot, &key, &reason);
+            Err(StoreError::Damaged(format!("{key}: {reason}")))
         }
     }
 }
 
-type UnreadableRow = (String, String);
+struct UnreadableRow {
+    /// The row's key, or a placeholder if the key is unknown.
+    key: String,
+    reason: String,
+}
 
-fn read(
+impl UnreadableRow {
+    fn new(key: impl Display, reason: impl Display) -> Self {
+        Self { key: key.to_string(), reason: reason.to_string() }
+    }
+}
+
+impl From<rusqlite::Error> for UnreadableRow {
+    fn from(error: rusqlite::Error) -> Self {
+        Self::new("a page", error)
+    }
+}
+
+/// Returns a page's entries and, if the page is full, the key after which the next one starts.
+fn read_entries(
     conn: &Connection,
     slot: Slot,
     after: Option<&Key>,
 ) -> Result<(Vec<SlotEntry>, Option<Key>), UnreadableRow> {
-    let sqlite = |e: rusqlite::Error| ("a page".to_owned(), e.to_string());
-    let mut select = conn.prepare_cached(KEYS).map_err(sqlite)?;
+    let mut select = conn.prepare_cached(SELECT_KEYS)?;
     let after = after.map_or(&[][..], Key::as_bytes);
-    let mut rows = select.query(params![slot.0, after, KEYS_MAX as i64]).map_err(sqlite)?;
-    let (mut entries, mut bytes): (Vec<SlotEntry>, usize) = (Vec::new(), 0);
-    while let Some(row) = rows.next().map_err(sqlite)? {
-        let key = row
-            .get_ref(0)
-            .ok()
-            .and_then(row::bytes_of)
-            .and_then(|bytes| Key::new(bytes.to_vec()).ok());
-        let key = key.ok_or_else(|| ("unreadable".to_owned(), "key".to_owned()))?;
-        let of_key = |what: String| (key.to_string(), what);
-        let record = match record::load(conn, slot, &key).map_err(|e| of_key(e.to_string()))? {
-            Some(LoadedRow { stored: None, .. }) => return Err(of_key("checksum".into())),
-            Some(LoadedRow { stored: Some(stored), .. }) => Some(stored.record),
-            None => None,
+    let mut rows = select.query(params![slot.0, after, PAGE_KEYS_MAX as i64])?;
+
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    while bytes < PAGE_BYTES_MAX
+        && let Some(row) = rows.next()?
+    {
+        let raw_key = row.get_ref(0).ok().and_then(row::bytes_of);
+        let Some(key) = raw_key.and_then(|bytes| Key::new(bytes.to_vec()).ok()) else {
+            return Err(UnreadableRow::new("unreadable", "invalid key"));
         };
-        let register = register::read(conn, slot, &key).map_err(of_key)?;
-        let accepted =
-            register.as_ref().and_then(|r| r.accepted.as_ref()).and_then(|a| a.record.as_ref());
-        bytes += 64
-            + key.as_bytes().len()
-            + record.iter().chain(accepted).map(Record::content_bytes).sum::<usize>();
-        entries.push((key, record, register));
-        if bytes >= BYTES_MAX {
-            break;
-        }
+
+        let entry = read_entry(conn, slot, key)?;
+        bytes += approximate_size(&entry);
+        entries.push(entry);
     }
-    let full = bytes >= BYTES_MAX || entries.len() == KEYS_MAX;
-    let next = entries.last().filter(|_| full).map(|(key, ..)| key.clone());
+
+    let is_full = bytes >= PAGE_BYTES_MAX || entries.len() == PAGE_KEYS_MAX;
+    let next = if is_full { entries.last().map(|(key, ..)| key.clone()) } else { None };
     Ok((entries, next))
 }
 
-/// Checks that the rows of the page, and those beside it, are where they belong.
-/// Otherwise a row may be missing.
-fn complete(
+fn read_entry(conn: &Connection, slot: Slot, key: Key) -> Result<SlotEntry, UnreadableRow> {
+    let record = match record::load(conn, slot, &key) {
+        Ok(Some(LoadedRow { intact: Some(intact), .. })) => Some(intact.record),
+        Ok(None) => None,
+        Ok(Some(_)) => return Err(UnreadableRow::new(&key, "checksum mismatch")),
+        Err(error) => return Err(UnreadableRow::new(&key, error)),
+    };
+
+    let register = register::read(conn, slot, &key).map_err(|e| UnreadableRow::new(&key, e))?;
+    Ok((key, record, register))
+}
+
+fn approximate_size((key, record, register): &SlotEntry) -> usize {
+    const OVERHEAD_BYTES: usize = 64;
+
+    let accepted = register.as_ref().and_then(|r| r.accepted.as_ref()?.record.as_ref());
+    let content_bytes: usize = record.iter().chain(accepted).map(Record::content_bytes).sum();
+    OVERHEAD_BYTES + key.as_bytes().len() + content_bytes
+}
+
+/// Checks that the page's rows and their neighbors are where they belong. A stray row would mean
+/// that the page may be missing a record.
+fn check_complete(
     conn: &Connection,
     seed: Option<TokenSeed>,
     slot: Slot,
@@ -106,19 +139,19 @@ fn complete(
     next: Option<&Key>,
 ) -> Result<(), UnreadableRow> {
     let Some(seed) = seed else { return Ok(()) };
-    let sqlite = |e: rusqlite::Error| ("a page".to_owned(), e.to_string());
     let after = after.map_or(&[][..], Key::as_bytes);
     let mut walk = SlotWalk::new(seed, slot, after);
-    let mut select = conn.prepare_cached(row::WALK_OUTLINES).map_err(sqlite)?;
-    let mut rows = select.query(params![slot.0, after]).map_err(sqlite)?;
-    while let Some(row) = rows.next().map_err(sqlite)? {
-        let (place, (_, name)) =
-            (walk.place(row).map_err(sqlite)?, slot_walk::slot_and_key(row).map_err(sqlite)?);
-        match place {
-            RowPlacement::Here(_) if next.is_some_and(|next| name > next.as_bytes()) => break,
+    let mut select = conn.prepare_cached(row::WALK_OUTLINES)?;
+    let mut rows = select.query(params![slot.0, after])?;
+
+    while let Some(row) = rows.next()? {
+        let placement = walk.advance(row)?;
+        let (_, raw_key) = slot_walk::slot_and_key(row)?;
+        match placement {
+            RowPlacement::Here(_) if next.is_some_and(|next| raw_key > next.as_bytes()) => break,
             RowPlacement::Here(_) => {}
             RowPlacement::Stray => {
-                return Err((name.escape_ascii().to_string(), "a key of another slot".into()));
+                return Err(UnreadableRow::new(raw_key.escape_ascii(), "key is in the wrong slot"));
             }
             RowPlacement::End => break,
         }
@@ -127,7 +160,7 @@ fn complete(
 }
 
 impl Batch<'_> {
-    /// Merges all entries. Returns `Damaged` if a register here is damaged.
+    /// Merges all entries. Returns `Damaged` if one of the local registers is damaged.
     pub(super) fn merge_entries(
         &mut self,
         entries: &[(Token, SlotEntry)],
@@ -146,8 +179,8 @@ impl Batch<'_> {
         Ok(outcome)
     }
 
-    /// Deletes the records that the floor covers. A damaged record stays, since its version is
-    /// unknown; any record from a source replaces it.
+    /// Deletes the records that the floor covers. A damaged record is kept because its version is
+    /// unknown, but any transferred record will replace it.
     pub(super) fn drop_covered(
         &mut self,
         floor: &Floor,

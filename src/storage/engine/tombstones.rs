@@ -1,4 +1,4 @@
-//! The list of tombstones within a transaction. `query::tombstones` has its invariants.
+//! Maintains the tombstone list within a transaction. See `query::tombstones` for its invariants.
 
 use a3_types::{Hlc, Key, Record, Slot, Token};
 use rusqlite::params;
@@ -18,11 +18,13 @@ impl Batch<'_> {
         old: Option<&Record>,
         new: Option<&Record>,
     ) -> rusqlite::Result<()> {
-        let [old, new] = [old, new]
-            .map(|record| record.filter(|record| record.is_tombstone()).map(|r| r.written));
+        let deleted_at = |record: &Record| record.is_tombstone().then_some(record.written);
+        let old = old.and_then(deleted_at);
+        let new = new.and_then(deleted_at);
         if old == new {
             return Ok(());
         }
+
         if let Some(written) = old {
             self.delete_tombstone_entry(token.slot(), written, key.as_bytes())?;
         }
@@ -37,9 +39,9 @@ impl Batch<'_> {
         &self,
         slot: Slot,
         written: Hlc,
-        name: &[u8],
+        raw_key: &[u8],
     ) -> rusqlite::Result<()> {
-        let entry = params![slot.0, written.0 as i64, name];
+        let entry = params![slot.0, written.0 as i64, raw_key];
         self.engine.conn.prepare_cached(DELETE)?.execute(entry).map(drop)
     }
 }

@@ -1,13 +1,12 @@
-//! The counters of a store: the totals and hash sums of its rows, in memory. Each
-//! commit updates them.
+//! The in-memory totals and hash sums of the store's rows, which every commit updates.
 //!
 //! Invariants:
-//! - The counters have a commit before its replies are sent.
-//! - A recount of a slot is exact. Its snapshot is opened between two commits (under the gate), so
-//!   it has exactly the changes that the counters had by then.
-//! - Hash sums are returned only for slots where they are exact. A write over a damaged row makes
-//!   those of its slot uncertain, since it is unknown what the row had added. A recount that is
-//!   already running does not change that: the slot is recounted once more.
+//! - The counters reflect a commit before its replies are sent.
+//! - A recount of a slot is exact. It opens its snapshot while holding the commit gate, so the
+//!   snapshot contains exactly the changes that the counters reflected at that moment.
+//! - Hash sums are returned only for slots where they are exact. Overwriting a damaged row makes
+//!   the slot's sums uncertain, because that row's contribution is unknown. If a recount is already
+//!   running, the slot is recounted again afterward.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,11 +37,12 @@ pub(crate) struct HintCounters {
 }
 
 impl HintCounters {
-    /// Counts all hints. Only the start does this.
+    /// Counts all hints in the database. This is only needed at startup.
     pub(crate) fn load(conn: &Connection) -> rusqlite::Result<Self> {
         let mut targets = BTreeMap::new();
         let mut select = conn.prepare(row::HINT_TOTALS)?;
         let mut rows = select.query([])?;
+
         while let Some(row) = rows.next()? {
             let int = |column| row.get::<_, i64>(column).map(|n| n as u64);
             let totals =
@@ -64,42 +64,39 @@ impl HintCounters {
 /// The state of a slot's counters.
 #[derive(Clone, Copy, Debug)]
 struct RecountState {
-    /// The slot needs a recount.
-    due: bool,
-    counted: bool,
-    summed: bool,
-    /// How often the sums became uncertain.
+    /// Whether the slot needs a recount.
+    is_due: bool,
+    has_exact_totals: bool,
+    has_exact_sums: bool,
+    /// How many times the sums have become uncertain.
     times_uncertain: u64,
-    /// The last recount failed.
-    failed: bool,
-    /// A damaged row rejected a write.
+    /// Whether the last recount failed.
+    has_failed: bool,
+    /// Whether a write was rejected because of a damaged row.
     rejecting: bool,
 }
 
 impl RecountState {
     const DUE: RecountState = RecountState {
-        due: true,
-        counted: false,
-        summed: false,
+        is_due: true,
+        has_exact_totals: false,
+        has_exact_sums: false,
         times_uncertain: 0,
-        failed: false,
+        has_failed: false,
         rejecting: false,
     };
 
     fn mark_uncertain(&mut self) {
-        *self = RecountState {
-            due: true,
-            summed: false,
-            times_uncertain: self.times_uncertain + 1,
-            rejecting: false,
-            ..*self
-        };
+        self.is_due = true;
+        self.has_exact_sums = false;
+        self.times_uncertain += 1;
+        self.rejecting = false;
     }
 }
 
 struct RecordCounters {
     slots: Box<[SlotCount]>,
-    all: SlotCount,
+    total: SlotCount,
     tree: HashTree,
     recounts: Box<[RecountState]>,
     closing: bool,
@@ -108,18 +105,19 @@ struct RecordCounters {
 impl RecordCounters {
     fn merge(&mut self, slot: Slot, change: SlotCount, sign: i64) {
         self.slots[slot.index()].merge(change, sign);
-        self.all.merge(change, sign);
+        self.total.merge(change, sign);
     }
 
     fn take_due(&mut self) -> Option<Slot> {
-        let slot = Slot::all().find(|slot| self.recounts[slot.index()].due)?;
+        let slot = Slot::all().find(|slot| self.recounts[slot.index()].is_due)?;
         let recount = &mut self.recounts[slot.index()];
-        (recount.due, recount.failed) = (false, false);
+        recount.is_due = false;
+        recount.has_failed = false;
         Some(slot)
     }
 
     fn any_failed(&self) -> bool {
-        self.recounts.iter().any(|recount| recount.failed)
+        self.recounts.iter().any(|recount| recount.has_failed)
     }
 }
 
@@ -130,7 +128,7 @@ pub(crate) struct SlotRecount {
     pub(crate) leaves: Option<Vec<HashSum>>,
 }
 
-/// The counters of a slot when a snapshot of it was opened.
+/// A slot's counters at the moment that a recount opened its snapshot.
 pub(crate) struct CounterSnapshot {
     count: SlotCount,
     leaves: Vec<HashSum>,
@@ -139,13 +137,13 @@ pub(crate) struct CounterSnapshot {
 
 /// The counters of a store, shared by its threads and by callers that need totals.
 pub(crate) struct Counters {
-    gate: Mutex<()>,
+    commit_gate: Mutex<()>,
     rows: Mutex<RecordCounters>,
-    /// Signals that a slot needs a recount, or that recounts stop.
-    due: Condvar,
+    /// Wakes the counter thread when a slot needs a recount or the store is closing.
+    wake: Condvar,
     hints: Mutex<HintCounters>,
-    hints_kept: AtomicU64,
-    /// The bytes of all hints when one was last rejected for lack of space, or 0.
+    hint_count: AtomicU64,
+    /// The total size of the hints when one was last rejected for lack of space, or 0.
     hints_full_at: AtomicU64,
     file_bytes: AtomicU64,
     wal_bytes: AtomicU64,
@@ -155,16 +153,17 @@ impl Counters {
     pub(crate) fn new(hints: HintCounters) -> Self {
         let rows = RecordCounters {
             slots: vec![SlotCount::default(); Slot::COUNT].into(),
-            all: SlotCount::default(),
+            total: SlotCount::default(),
             tree: HashTree::new(),
             recounts: vec![RecountState::DUE; Slot::COUNT].into(),
             closing: false,
         };
+
         Self {
-            gate: Mutex::new(()),
+            commit_gate: Mutex::new(()),
             rows: Mutex::new(rows),
-            due: Condvar::new(),
-            hints_kept: AtomicU64::new(hints.count()),
+            wake: Condvar::new(),
+            hint_count: AtomicU64::new(hints.count()),
             hints_full_at: AtomicU64::new(0),
             hints: Mutex::new(hints),
             file_bytes: AtomicU64::new(0),
@@ -172,33 +171,35 @@ impl Counters {
         }
     }
 
-    /// The writer holds the gate during each transaction, until the counters have it. So any other
-    /// holder is between two commits.
-    pub(crate) fn gate(&self) -> MutexGuard<'_, ()> {
-        self.gate.lock()
+    /// Locks the commit gate. The writer holds it from the start of each transaction until the
+    /// counters are updated, so any other holder runs between two commits.
+    pub(crate) fn commit_gate(&self) -> MutexGuard<'_, ()> {
+        self.commit_gate.lock()
     }
 
-    /// Adds the changes of a commit. The caller holds the gate.
+    /// Applies a commit's changes. The caller must hold the commit gate.
     pub(crate) fn apply(&self, changes: CounterChanges) {
         if !changes.rows.is_empty() {
             let mut rows = self.rows.lock();
-            for HashTreeChange { leaf, count, sum, doubtful } in changes.rows {
+            for HashTreeChange { leaf, count, sum, needs_recount } in changes.rows {
                 rows.merge(leaf.slot(), count, 1);
                 rows.tree.add(leaf, sum);
-                if doubtful {
+                if needs_recount {
                     rows.recounts[leaf.slot().index()].mark_uncertain();
-                    self.due.notify_one();
+                    self.wake.notify_one();
                 }
             }
         }
+
         if let Some(hints) = changes.hints {
-            self.hints_kept.store(hints.count(), Ordering::Release);
+            self.hint_count.store(hints.count(), Ordering::Release);
             *self.hints.lock() = hints;
         }
     }
 
-    /// Returns the counters of a slot. The caller holds the gate, and opens its snapshot under it.
-    pub(crate) fn booked(&self, slot: Slot) -> CounterSnapshot {
+    /// Returns a slot's counters. The caller must hold the commit gate both for this call and while
+    /// opening the matching database snapshot.
+    pub(crate) fn snapshot(&self, slot: Slot) -> CounterSnapshot {
         let rows = self.rows.lock();
         let times_uncertain = rows.recounts[slot.index()].times_uncertain;
         CounterSnapshot {
@@ -208,34 +209,41 @@ impl Counters {
         }
     }
 
-    /// Adds what a recount found in its snapshot, and subtracts the counters as of that snapshot.
-    pub(crate) fn apply_recount(&self, slot: Slot, found: &SlotRecount, booked: &CounterSnapshot) {
+    /// Corrects a slot's counters by the difference between a recount and the counters as of its
+    /// snapshot. This preserves any changes committed during the recount.
+    pub(crate) fn apply_recount(
+        &self,
+        slot: Slot,
+        found: &SlotRecount,
+        baseline: &CounterSnapshot,
+    ) {
         let mut rows = self.rows.lock();
         rows.merge(slot, found.count, 1);
-        rows.merge(slot, booked.count, -1);
+        rows.merge(slot, baseline.count, -1);
         if let Some(leaves) = &found.leaves {
-            rows.tree.replace(slot, leaves, &booked.leaves);
+            rows.tree.replace(slot, leaves, &baseline.leaves);
         }
+
         let recount = &mut rows.recounts[slot.index()];
-        recount.counted = true;
-        recount.summed =
-            found.leaves.is_some() && recount.times_uncertain == booked.times_uncertain;
+        recount.has_exact_totals = true;
+        recount.has_exact_sums =
+            found.leaves.is_some() && recount.times_uncertain == baseline.times_uncertain;
     }
 
     /// Marks the sums of a slot as uncertain, so that it is recounted.
     pub(crate) fn mark_uncertain(&self, slot: Slot) {
         self.rows.lock().recounts[slot.index()].mark_uncertain();
-        self.due.notify_one();
+        self.wake.notify_one();
     }
 
-    /// Notes that a damaged row of the slot rejected a write.
-    pub(crate) fn rejected(&self, slot: Slot) {
+    /// Records that a write was rejected because of a damaged row in this slot.
+    pub(crate) fn on_write_rejected(&self, slot: Slot) {
         self.rows.lock().recounts[slot.index()].rejecting = true;
     }
 
-    /// Notes that a recount failed. It is retried later.
-    pub(super) fn recount_failed(&self, slot: Slot) {
-        self.rows.lock().recounts[slot.index()].failed = true;
+    /// Records that a recount failed, so that it is retried later.
+    pub(super) fn on_recount_failed(&self, slot: Slot) {
+        self.rows.lock().recounts[slot.index()].has_failed = true;
     }
 
     /// Returns a slot that needs a recount.
@@ -254,27 +262,27 @@ impl Counters {
             if let Some(slot) = rows.take_due() {
                 return Some(slot);
             }
+
             if !rows.any_failed() {
-                self.due.wait(&mut rows);
-            } else if self.due.wait_for(&mut rows, retry_after).timed_out() {
-                rows.recounts
-                    .iter_mut()
-                    .filter(|recount| recount.failed)
-                    .for_each(|recount| recount.due = true);
+                self.wake.wait(&mut rows);
+            } else if self.wake.wait_for(&mut rows, retry_after).timed_out() {
+                for recount in &mut rows.recounts {
+                    recount.is_due |= recount.has_failed;
+                }
             }
         }
     }
 
     pub(crate) fn stop_recounts(&self) {
         self.rows.lock().closing = true;
-        self.due.notify_all();
+        self.wake.notify_all();
     }
 
     /// Returns the hash sum of each slot, in order, if it is exact.
     pub(crate) fn slot_sums(&self) -> Vec<Option<HashSum>> {
         let rows = self.rows.lock();
         Slot::all()
-            .map(|slot| rows.recounts[slot.index()].summed.then(|| rows.tree.slot(slot)))
+            .map(|slot| rows.recounts[slot.index()].has_exact_sums.then(|| rows.tree.slot(slot)))
             .collect()
     }
 
@@ -287,24 +295,29 @@ impl Counters {
     pub(super) fn slot(&self, slot: Slot) -> Option<(SlotCount, Vec<HashSum>)> {
         let rows = self.rows.lock();
         rows.recounts[slot.index()]
-            .summed
+            .has_exact_sums
             .then(|| (rows.slots[slot.index()], rows.tree.leaves(slot)))
     }
 
-    /// Sets the counters of a slot to saved ones, in place of a recount. They must be empty before.
+    /// Initializes a slot's counters from saved values instead of a recount. They must still be
+    /// zero.
     pub(crate) fn restore(&self, slot: Slot, count: SlotCount, leaves: &[HashSum]) {
         let mut rows = self.rows.lock();
         rows.merge(slot, count, 1);
         rows.tree.replace(slot, leaves, &[HashSum::default(); Leaf::IN_SLOT]);
-        rows.recounts[slot.index()] =
-            RecountState { due: false, counted: true, summed: true, ..RecountState::DUE };
+        rows.recounts[slot.index()] = RecountState {
+            is_due: false,
+            has_exact_totals: true,
+            has_exact_sums: true,
+            ..RecountState::DUE
+        };
     }
 
-    /// Returns the number of tombstones in a slot; `None` until the slot was counted.
+    /// Returns the number of tombstones in a slot, or `None` if it has not been counted yet.
     pub(crate) fn tombstones(&self, slot: Slot) -> Option<u64> {
         let rows = self.rows.lock();
         rows.recounts[slot.index()]
-            .counted
+            .has_exact_totals
             .then(|| rows.slots[slot.index()].tombstones.max(0) as u64)
     }
 
@@ -312,11 +325,11 @@ impl Counters {
         self.hints.lock().clone()
     }
 
-    pub(crate) fn reject_hint(&self, kept_bytes: u64) {
-        self.hints_full_at.store(kept_bytes, Ordering::Relaxed);
+    pub(crate) fn on_hint_rejected(&self, stored_bytes: u64) {
+        self.hints_full_at.store(stored_bytes, Ordering::Relaxed);
     }
 
-    /// Whether a hint was rejected, and less than a tenth of the hints has gone since.
+    /// Whether a hint was rejected for lack of space, and the hints have not yet shrunk by a tenth.
     pub(crate) fn has_full_hints(&self) -> bool {
         let full_at = self.hints_full_at.load(Ordering::Relaxed);
         if full_at > 0 && self.hints.lock().bytes() < full_at - full_at / 10 {
@@ -328,9 +341,10 @@ impl Counters {
 
     /// Returns the targets with hints. Takes no lock if there are none.
     pub(crate) fn hint_targets(&self) -> SmallVec<[NodeNum; 4]> {
-        if self.hints_kept.load(Ordering::Acquire) == 0 {
+        if self.hint_count.load(Ordering::Acquire) == 0 {
             return SmallVec::new();
         }
+
         self.hints
             .lock()
             .targets
@@ -340,20 +354,21 @@ impl Counters {
             .collect()
     }
 
-    pub(crate) fn measured(&self, file_bytes: u64, wal_bytes: u64) {
+    pub(crate) fn set_file_sizes(&self, file_bytes: u64, wal_bytes: u64) {
         self.file_bytes.store(file_bytes, Ordering::Relaxed);
         self.wal_bytes.store(wal_bytes, Ordering::Relaxed);
     }
 
     pub(crate) fn totals(&self, writable: bool) -> StoreTotals {
         let rows = self.rows.lock();
-        // Until a slot was counted, its totals may be negative.
+        // A slot's totals may be negative until it has been counted.
         let non_negative = |n: i64| n.max(0) as u64;
+
         StoreTotals {
-            keys: non_negative(rows.all.keys),
-            tombstones: non_negative(rows.all.tombstones),
-            bytes: non_negative(rows.all.bytes),
-            counted: rows.recounts.iter().all(|recount| recount.counted),
+            keys: non_negative(rows.total.keys),
+            tombstones: non_negative(rows.total.tombstones),
+            bytes: non_negative(rows.total.bytes),
+            counted: rows.recounts.iter().all(|recount| recount.has_exact_totals),
             file_bytes: self.file_bytes.load(Ordering::Relaxed),
             wal_bytes: self.wal_bytes.load(Ordering::Relaxed),
             writable,

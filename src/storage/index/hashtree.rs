@@ -1,7 +1,7 @@
-//! The hash tree of the store's records, in memory: 65,536 leaves, and their sums by slot.
+//! The in-memory Merkle tree over the store's records: 65,536 leaves, and one sum per slot.
 //!
-//! Commits and recounts update it (see `counters` and `recount`). A flipped bit on disk changes no
-//! sum: only reading the row finds that.
+//! Commits and recounts update it (see `counters` and `recount`). A bit that flips on disk does not
+//! change any sum, so it is only detected when the row is read.
 
 use a3_types::{HashSum, Key, Leaf, Record, Slot, Token};
 
@@ -15,7 +15,7 @@ pub(crate) struct HashTreeChange {
     pub(crate) count: SlotCount,
     pub(crate) sum: HashSum,
     /// The old row was damaged. Its share of the sums is unknown, so the slot must be recounted.
-    pub(crate) doubtful: bool,
+    pub(crate) needs_recount: bool,
 }
 
 impl HashTreeChange {
@@ -26,27 +26,30 @@ impl HashTreeChange {
         old: Option<&LoadedRow>,
         new: Option<&Record>,
     ) -> Self {
-        let of = |record: &Record| HashSum::of(token, &record.version, record.checksum);
-        let (mut sum, mut count) = (HashSum::default(), SlotCount::default());
+        let hash = |record: &Record| HashSum::of(token, &record.version, record.checksum);
+        let mut sum = HashSum::default();
+        let mut count = SlotCount::default();
+
         if let Some(new) = new {
-            sum.add(of(new));
+            sum.add(hash(new));
             count.add(RowSize::of(key, new), 1);
         }
         if let Some(old) = old {
             if let Some(record) = old.record() {
-                sum.remove(of(record));
+                sum.remove(hash(record));
             }
-            count.add(old.weight, -1);
+            count.add(old.size, -1);
         }
-        let doubtful = old.is_some_and(|old| old.stored.is_none());
-        Self { leaf: Leaf::of(token), count, sum, doubtful }
+
+        let needs_recount = old.is_some_and(|old| old.intact.is_none());
+        Self { leaf: Leaf::of(token), count, sum, needs_recount }
     }
 }
 
 /// The hash sums of leaves and slots. `Counters` knows which of them are exact.
 pub(super) struct HashTree {
-    // Two arrays: one array of structs would need a third more memory, for padding. Both are
-    // zeroed, so they take no memory before their first use.
+    // A single array of structs would need a third more memory for padding. Both arrays start out
+    // zeroed, so they use no physical memory until they are written.
     hashes: Box<[u128]>,
     records: Box<[u64]>,
     slots: Box<[HashSum]>,
@@ -62,9 +65,9 @@ impl HashTree {
     }
 
     pub(super) fn add(&mut self, leaf: Leaf, sum: HashSum) {
-        let at = leaf.index();
-        self.hashes[at] = self.hashes[at].wrapping_add(sum.hash);
-        self.records[at] = self.records[at].wrapping_add(sum.records);
+        let index = leaf.index();
+        self.hashes[index] = self.hashes[index].wrapping_add(sum.hash);
+        self.records[index] = self.records[index].wrapping_add(sum.records);
         self.slots[leaf.slot().index()].add(sum);
     }
 
@@ -81,7 +84,7 @@ impl HashTree {
         HashSum { hash: self.hashes[leaf.index()], records: self.records[leaf.index()] }
     }
 
-    /// Replaces the sums of `before` by those that a recount `found`. Changes since `before` stay.
+    /// Replaces the `before` sums with those that a recount `found`, preserving any later changes.
     pub(super) fn replace(&mut self, slot: Slot, found: &[HashSum], before: &[HashSum]) {
         for (leaf, (found, before)) in leaves_of(slot).zip(found.iter().zip(before)) {
             let mut change = *found;
@@ -100,12 +103,13 @@ pub(super) fn encode(leaves: &[HashSum]) -> Vec<u8> {
     leaves.iter().flat_map(HashSum::to_bytes).collect()
 }
 
-/// Returns `None` for bytes that are not the leaves of one slot.
+/// Returns `None` unless the bytes encode exactly one slot's leaves.
 pub(super) fn decode(bytes: &[u8]) -> Option<Vec<HashSum>> {
     let (leaves, rest) = bytes.as_chunks::<{ HashSum::BYTES }>();
     if leaves.len() != Leaf::IN_SLOT || !rest.is_empty() {
         return None;
     }
+
     let leaf = |bytes: &[u8; HashSum::BYTES]| {
         let (hash, records) = bytes.split_first_chunk::<16>()?;
         Some(HashSum {
@@ -127,6 +131,7 @@ mod tests {
         for n in 1..600u64 {
             tree.add(Leaf((n * 109) as u16), sum(n));
         }
+
         for slot in Slot::all() {
             let leaves = tree.leaves(slot);
             assert_eq!(leaves.iter().copied().sum::<HashSum>(), tree.slot(slot));
@@ -138,14 +143,17 @@ mod tests {
 
     #[test]
     fn recount_replaces_old_sums_and_keeps_later_changes() {
-        let (mut tree, slot) = (HashTree::new(), Slot(3));
+        let mut tree = HashTree::new();
+        let slot = Slot(3);
         let sum = |n: u128| HashSum { hash: n, records: 1 };
         tree.add(Leaf(0x0305), sum(1));
         let before = tree.leaves(slot);
         tree.add(Leaf(0x0305), sum(20));
+
         let mut found = vec![HashSum::default(); Leaf::IN_SLOT];
         found[5] = sum(300);
         tree.replace(slot, &found, &before);
+
         assert_eq!(tree.leaves(slot)[5], HashSum { hash: 320, records: 2 });
         assert_eq!(tree.slot(slot), HashSum { hash: 320, records: 2 });
     }

@@ -1,4 +1,4 @@
-//! The log of recent results, and its index in memory.
+//! An append-only log of the results of recent idempotent writes, and its in-memory index.
 //!
 //! Result IDs are random, so in a sorted table each new result dirties a page of its own, and
 //! another one when it expires. In a log, all results of a commit share a page, and expiry deletes
@@ -16,15 +16,15 @@ use a3_types::{Hlc, ResultId, Slot, StoredResult};
 use parking_lot::RwLock;
 use rusqlite::{Connection, OptionalExtension as _, Row};
 
-use crate::tables::results::{self, intact};
+use crate::tables::results::{self, read_verified};
 
-/// The memory of an entry, including its share of the B-tree.
+/// The memory that an index entry uses, including B-tree overhead.
 pub(crate) const ENTRY_BYTES: usize = 32;
 const POSITIONS_PER_MS: i64 = 1 << 16;
 
-/// A slot and the first bytes of an ID, in the order of the IDs. Two results may share them.
+/// A slot followed by the leading bytes of an ID. Fingerprints sort like IDs, but may collide.
 pub(crate) type Fingerprint = u64;
-/// Each fingerprint with the position of its row.
+/// Pairs of a fingerprint and the position of its row in the log.
 pub(crate) type LogEntries = BTreeSet<(Fingerprint, i64)>;
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl ResultLog {
         self.0.read().len()
     }
 
-    pub(crate) fn committed(&self, added: LogEntries, removed: &LogEntries) {
+    pub(crate) fn on_commit(&self, added: LogEntries, removed: &LogEntries) {
         let mut entries = self.0.write();
         for entry in removed {
             entries.remove(entry);
@@ -49,9 +49,10 @@ impl ResultLog {
         entries.extend(added);
     }
 
-    /// Returns the rows that may have this ID, including those that a transaction has `added`.
+    /// Returns the positions of the rows that may have this ID, including the uncommitted ones in
+    /// `added`.
     pub(crate) fn positions(&self, slot: Slot, id: ResultId, added: &LogEntries) -> Vec<i64> {
-        let range = between(slot, id, id);
+        let range = entry_range(slot, id, id);
         self.0.read().range(range.clone()).chain(added.range(range)).map(|entry| entry.1).collect()
     }
 
@@ -63,24 +64,26 @@ impl ResultLog {
         after: Option<ResultId>,
         limit: usize,
     ) -> rusqlite::Result<Vec<StoredResult>> {
-        let range = between(slot, after.unwrap_or(ResultId(0)), ResultId(u128::MAX));
+        let range = entry_range(slot, after.unwrap_or(ResultId(0)), ResultId(u128::MAX));
         let entries: Vec<_> = self.0.read().range(range).copied().collect();
+
         let mut found = Vec::new();
         let mut fingerprints = 0;
-        for equal in entries.chunk_by(|a, b| a.0 == b.0) {
-            let before = found.len();
-            for (_, position) in equal {
-                found.extend(
-                    read(conn, slot, *position)?.flatten().filter(|(id, _)| Some(*id) > after),
-                );
+        for collisions in entries.chunk_by(|a, b| a.0 == b.0) {
+            let len_before = found.len();
+            for (_, position) in collisions {
+                let result = read(conn, slot, *position)?.flatten();
+                found.extend(result.filter(|(id, _)| Some(*id) > after));
             }
-            fingerprints += usize::from(found.len() > before);
+
+            fingerprints += usize::from(found.len() > len_before);
             if fingerprints >= limit {
                 break;
             }
         }
         found.extend(results::page(conn, slot, after, limit)?);
-        // An idempotency key may run again after its time. The later result then counts.
+
+        // An idempotency key can be reused after it expires, in which case the later result wins.
         found.sort_by_key(|(id, result)| (*id, std::cmp::Reverse(result.until_ms)));
         found.dedup_by_key(|(id, _)| *id);
         found.truncate(limit);
@@ -92,7 +95,7 @@ pub(crate) fn fingerprint(slot: Slot, id: ResultId) -> Fingerprint {
     u64::from(slot.0) << 56 | (id.0 >> 72) as u64
 }
 
-fn between(slot: Slot, first: ResultId, last: ResultId) -> RangeInclusive<(Fingerprint, i64)> {
+fn entry_range(slot: Slot, first: ResultId, last: ResultId) -> RangeInclusive<(Fingerprint, i64)> {
     (fingerprint(slot, first), i64::MIN)..=(fingerprint(slot, last), i64::MAX)
 }
 
@@ -102,12 +105,12 @@ pub(crate) fn entry_of(row: &Row<'_>) -> rusqlite::Result<(Fingerprint, i64)> {
     Ok((fingerprint(Slot(row.get(0).unwrap_or_default()), id), row.get(2)?))
 }
 
-/// Returns the first position of results that expire in this millisecond.
+/// Returns the lowest log position for a result that expires in this millisecond.
 pub(crate) fn position_at(ms: u64) -> i64 {
     (ms as i64).saturating_mul(POSITIONS_PER_MS)
 }
 
-/// Returns the row at a position, which is `None` inside if it is damaged.
+/// Returns `None` if there is no row at this position, and `Some(None)` if the row is damaged.
 pub(crate) fn read(
     conn: &Connection,
     slot: Slot,
@@ -117,10 +120,10 @@ pub(crate) fn read(
     let mut select = conn.prepare_cached(
         "SELECT id, result, checksum FROM result_log WHERE position = ?1 AND slot = ?2",
     )?;
-    select.query_row([position, slot.0.into()], |row| Ok(intact(slot, row))).optional()
+    select.query_row([position, slot.0.into()], |row| Ok(read_verified(slot, row))).optional()
 }
 
-/// Whether the log or the table has a result to delete.
+/// Whether the log or the table contains an expired result.
 pub(crate) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
     let mut select = conn.prepare_cached("SELECT 1 FROM result_log WHERE position < ?1")?;
     Ok(select.exists([position_at(now.ms() + 1)])? || results::any_due(conn, now)?)

@@ -1,4 +1,4 @@
-//! Long reads in parts, each with a short snapshot.
+//! Splits long reads into chunks and pages, so that no snapshot is held for long.
 
 use rusqlite::Connection;
 
@@ -10,7 +10,7 @@ pub(crate) trait ChunkedScan {
     fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool>;
 }
 
-/// A page ends at this many bytes of keys and contents.
+/// A page is full once its keys and contents reach this size.
 pub(crate) const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Collects the items of one page, up to its limits.
@@ -25,7 +25,7 @@ impl<T> PageBuilder<T> {
         Self { items: Vec::new(), bytes: 0, limit }
     }
 
-    pub(crate) fn full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.items.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX
     }
 

@@ -1,50 +1,56 @@
-//! The verified rows of a slot, by leaf. Anti-entropy compares them with a peer's. A scrub reads
-//! all leaves of a slot to find damage.
+//! Lists and verifies the records under a slot's Merkle leaves. Anti-entropy compares them with a
+//! peer's records, and a scrub reads all of a slot's leaves to find damage.
 //!
-//! A slot is read in chunks, each in a short snapshot, so that clients' reads are served in
-//! between. A row that changes meanwhile is listed in its old or its new state. A new row before
-//! the position reached is not listed.
+//! A slot is read in chunks, each with its own short snapshot, so that client reads can run in
+//! between. A row that changes during the scan appears in either its old or its new state, and one
+//! that is inserted behind the cursor is missed.
 
 use a3_ports::{LeafContents, RecordPage, StoreError};
-use a3_types::{Key, Leaf, Slot, TokenSeed};
+use a3_types::{Key, Leaf, Slot, Token, TokenSeed};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, params};
 
 use crate::index::counters::Counters;
-use crate::metrics::{Metrics, damaged};
+use crate::metrics::{Metrics, read_error};
 use crate::query::chunks::{ChunkedScan, PageBuilder};
 use crate::tables::record;
 use crate::tables::register;
 use crate::tables::row::{self, COLUMN_LARGE, LoadedRow};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
-/// Limit of rows in one chunk: one or two milliseconds of a connection's time.
-const ROWS_MAX: usize = 2048;
-/// Limit of verified bytes in one chunk.
-const BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// The maximum number of rows per chunk. Reading this many takes a millisecond or two.
+const CHUNK_ROWS_MAX: usize = 2048;
+/// A chunk also ends once it has verified this many bytes.
+const CHUNK_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Reads some leaves of one slot. If these are all leaves, it checks the registers, too.
+/// Reads selected leaves of one slot. If all leaves are selected, it also checks the registers.
 pub(crate) struct LeafScan {
     seed: TokenSeed,
     slot: Slot,
     leaves: [bool; Leaf::IN_SLOT],
     found: LeafContents,
-    /// The key after which to continue. Empty bytes are the start of the slot.
+    /// The key after which to continue. It is empty at the start of the slot.
     after: Vec<u8>,
-    /// Whether all records were read.
+    /// Whether the scan has finished the records and moved on to the registers.
     at_registers: bool,
 }
 
 impl LeafScan {
     /// Ignores leaves of other slots.
     pub(crate) fn new(seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> Self {
-        let mut wanted = [false; Leaf::IN_SLOT];
-        leaves
-            .iter()
-            .filter(|leaf| leaf.slot() == slot)
-            .for_each(|leaf| wanted[leaf.within_slot()] = true);
-        let (found, after) = (LeafContents::default(), Vec::new());
-        Self { seed, slot, leaves: wanted, found, after, at_registers: false }
+        let mut is_selected = [false; Leaf::IN_SLOT];
+        for leaf in leaves.iter().filter(|leaf| leaf.slot() == slot) {
+            is_selected[leaf.within_slot()] = true;
+        }
+
+        Self {
+            seed,
+            slot,
+            leaves: is_selected,
+            found: LeafContents::default(),
+            after: Vec::new(),
+            at_registers: false,
+        }
     }
 
     /// Returns the contents, sorted by token.
@@ -64,48 +70,65 @@ impl LeafScan {
         metrics: &Metrics,
     ) -> rusqlite::Result<Option<Vec<u8>>> {
         let slot = self.slot;
-        let (mut seen, mut bytes) = (0, 0);
+        let mut rows_read = 0;
+        let mut bytes = 0;
         let mut walk = SlotWalk::new(self.seed, slot, &self.after);
         let mut select = conn.prepare_cached(row::WALK_OUTLINES)?;
         let mut rows = select.query(params![slot.0, self.after])?;
+
         while let Some(row) = rows.next()? {
-            let place = walk.place(row)?;
-            let (stored_slot, name) = slot_walk::slot_and_key(row)?;
-            let token = match place {
+            let placement = walk.advance(row)?;
+            let (stored_slot, raw_key) = slot_walk::slot_and_key(row)?;
+            let token = match placement {
                 RowPlacement::End => break,
                 RowPlacement::Stray => {
-                    metrics.damaged(slot, &name.escape_ascii(), &"a key of another slot");
-                    self.found.strays.push((stored_slot, name.to_vec()));
+                    metrics.report_damaged_row(
+                        slot,
+                        &raw_key.escape_ascii(),
+                        &"key is in the wrong slot",
+                    );
+                    self.found.strays.push((stored_slot, raw_key.to_vec()));
                     continue;
                 }
                 RowPlacement::Here(token) => token,
             };
-            seen += 1;
-            let loaded = match (self.leaves[Leaf::of(token).within_slot()], Key::new(name.to_vec()))
-            {
-                (false, _) => None,
-                (true, Err(_)) => {
-                    metrics.damaged(slot, &name.escape_ascii(), &"key");
-                    self.found.strays.push((stored_slot, name.to_vec()));
-                    None
-                }
-                (true, Ok(key)) => load(conn, row, slot, &key)?.map(|loaded| (key, loaded)),
-            };
-            if let Some((key, LoadedRow { weight, stored, .. })) = loaded {
-                bytes += weight.bytes;
-                match stored {
-                    Some(stored) => self.found.add(token, key, &stored.record),
-                    None => {
-                        metrics.damaged(slot, &key, &"checksum");
-                        self.found.damaged.push(key);
-                    }
-                }
+
+            rows_read += 1;
+            if self.leaves[Leaf::of(token).within_slot()] {
+                bytes += self.add_row(conn, metrics, row, token, raw_key)?;
             }
-            if seen >= ROWS_MAX || bytes >= BYTES_MAX {
-                return Ok(Some(name.to_vec()));
+            if rows_read >= CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_MAX {
+                return Ok(Some(raw_key.to_vec()));
             }
         }
         Ok(None)
+    }
+
+    /// Verifies a row of this slot and adds it to the results. Returns the number of bytes read.
+    fn add_row(
+        &mut self,
+        conn: &Connection,
+        metrics: &Metrics,
+        row: &Row<'_>,
+        token: Token,
+        raw_key: &[u8],
+    ) -> rusqlite::Result<u64> {
+        let slot = self.slot;
+        let Ok(key) = Key::new(raw_key.to_vec()) else {
+            metrics.report_damaged_row(slot, &raw_key.escape_ascii(), &"invalid key");
+            self.found.strays.push((slot.0.into(), raw_key.to_vec()));
+            return Ok(0);
+        };
+        let Some(loaded) = load(conn, row, slot, &key)? else { return Ok(0) };
+
+        match loaded.record() {
+            Some(record) => self.found.add(token, key, record),
+            None => {
+                metrics.report_damaged_row(slot, &key, &"checksum mismatch");
+                self.found.damaged.push(key);
+            }
+        }
+        Ok(loaded.size.bytes)
     }
 
     /// Checks the next registers, like [`Self::read_records`].
@@ -114,10 +137,10 @@ impl LeafScan {
         conn: &Connection,
         metrics: &Metrics,
     ) -> rusqlite::Result<Option<Vec<u8>>> {
-        let before = self.found.lost.len();
-        let next = register::lost(conn, self.slot, &self.after, &mut self.found.lost)?;
-        for name in &self.found.lost[before..] {
-            metrics.damaged(self.slot, &name.escape_ascii(), &"a register");
+        let len_before = self.found.lost.len();
+        let next = register::find_lost(conn, self.slot, &self.after, &mut self.found.lost)?;
+        for raw_key in &self.found.lost[len_before..] {
+            metrics.report_damaged_row(self.slot, &raw_key.escape_ascii(), &"unreadable register");
         }
         Ok(next)
     }
@@ -130,16 +153,16 @@ impl ChunkedScan for LeafScan {
         } else {
             self.read_records(conn, metrics)
         }?;
+
         let registers_follow = !self.at_registers && self.leaves == [true; Leaf::IN_SLOT];
-        let more = next.is_some() || registers_follow;
+        let has_more = next.is_some() || registers_follow;
         self.at_registers |= next.is_none();
         self.after = next.unwrap_or_default();
-        Ok(more)
+        Ok(has_more)
     }
 }
 
-/// Returns the row at which the walk is, with its large value. Returns `None` if it
-/// was deleted meanwhile.
+/// Loads the walk's current row, including its large value. Returns `None` if it has been deleted.
 fn load(
     conn: &Connection,
     row: &Row<'_>,
@@ -153,7 +176,7 @@ fn load(
 }
 
 /// Returns the records of these keys up to the limits of a page, and how many keys were looked up.
-/// Damaged records are counted, but not returned.
+/// Damaged records are reported and skipped.
 pub(crate) fn records(
     conn: &Connection,
     metrics: &Metrics,
@@ -161,18 +184,22 @@ pub(crate) fn records(
 ) -> Result<RecordPage, StoreError> {
     let mut page = PageBuilder::new(usize::MAX);
     let mut looked_up = 0;
-    let damaged = |error| damaged(metrics, error);
+    let damaged = |error| read_error(metrics, error);
+
     for (slot, key) in keys {
-        if page.full() {
+        if page.is_full() {
             break;
         }
+
         looked_up += 1;
         match record::load(conn, *slot, key).map_err(damaged)? {
             None => {}
-            Some(LoadedRow { stored: Some(stored), weight, .. }) => {
-                page.add((key.clone(), stored.record), weight.bytes)
+            Some(LoadedRow { intact: Some(intact), size, .. }) => {
+                page.add((key.clone(), intact.record), size.bytes)
             }
-            Some(LoadedRow { stored: None, .. }) => metrics.damaged(*slot, key, &"checksum"),
+            Some(LoadedRow { intact: None, .. }) => {
+                metrics.report_damaged_row(*slot, key, &"checksum mismatch")
+            }
         }
     }
     Ok((page.items, looked_up))

@@ -1,4 +1,4 @@
-//! Reads over many rows, each row verified.
+//! Queries that read and verify many rows.
 
 pub(crate) mod chunks;
 pub(crate) mod leaf_contents;

@@ -1,20 +1,20 @@
-//! Scans: the keys of many slots in one order. A scan merges the records of the slots with the
-//! hints that are stored for them.
+//! Lists the keys of many slots in sorted order, by merging each slot's records with the hints
+//! stored for it.
 //!
-//! Each range is read in chunks, which are small at first. To skip many keys, a scan seeks to the
-//! next place. It runs in one snapshot; `protocol::listing` limits its size.
+//! Each of these ranges is read in chunks that start small and grow. To skip many keys, the scan
+//! seeks instead of reading them. It runs in one snapshot, and `protocol::listing` bounds its size.
 //!
 //! Damage:
-//! - A row with a wrong checksum is returned as damaged.
-//! - A slot is returned as doubtful if it may miss a key. Either a row does not belong to its slot,
-//!   or the row before the start of a range is damaged.
-//! - Rows out of order fail the whole scan, as they fail every walk.
+//! - A row with a bad checksum is reported as damaged.
+//! - A slot is reported as doubtful if the scan may have missed one of its keys, either because it
+//!   contains a stray row or because the row just outside the range is damaged.
+//! - Rows that are out of order fail the whole scan, as they do any walk.
 //!
-//! A scan may leave out tombstones, and then verifies only their order. A hint may be older than
-//! such a tombstone, so its key is looked up.
+//! A scan may omit tombstones, in which case it only verifies their order. Because an omitted
+//! tombstone may supersede a hint, a key that appears only in hints is looked up separately.
 //!
-//! Caveat: a large value is read only if values are requested. Otherwise its row is returned as its
-//! columns say, and verified only by the slot of its key.
+//! Caveat: a large value is read only if values are requested. Otherwise, the row's columns are
+//! taken at face value, and the only check is that its key hashes to its slot.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -25,17 +25,16 @@ use a3_types::{Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, T
 use bytes::Bytes;
 use rusqlite::{Connection, params};
 
-use crate::metrics::{Metrics, damaged};
+use crate::metrics::{Metrics, read_error};
 use crate::tables::record;
 use crate::tables::row::{self, AFTER_RECORD, LoadedRow, RowInfo, is_tombstone, key_of};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
-/// Limit of rows in a chunk.
-const CHUNK_MAX: usize = 64;
-/// Limit of tombstones that one scan leaves out in a slot. It keeps the scan short.
-const OMITTED_MAX: usize = 2_048;
+const CHUNK_ROWS_MAX: usize = 64;
+/// The maximum number of tombstones that a scan omits per slot, which keeps the scan short.
+const OMITTED_TOMBSTONES_MAX: usize = 2_048;
 
-/// Returns the page for this request. Without a seed there are no records.
+/// Returns one page of the scan. It is empty if the node has not joined a cluster (no `seed`).
 ///
 /// # Errors
 /// [`StoreError::Damaged`] if the page cannot be read.
@@ -47,28 +46,51 @@ pub(crate) fn page(
     scan: &ScanRequest,
 ) -> Result<ScanPage, StoreError> {
     let Some(seed) = seed else { return Ok(ScanPage::default()) };
-    let damaged = |error| damaged(metrics, error);
+    let damaged = |error| read_error(metrics, error);
+
     conn.execute_batch("BEGIN").map_err(damaged)?;
     let page = ScanMerge::new(conn, metrics, seed, targets, scan).run();
-    // SQLite does not commit after it met a damaged page, but it rolls back.
+    // Unlike a commit, a rollback succeeds even if the transaction hit a damaged page.
     conn.execute_batch("ROLLBACK").map_err(damaged)?;
     page.map_err(damaged)
 }
 
-/// The copy of a key in one range; `None` if it is damaged.
+/// A key's copy in one range, or `None` if the copy is damaged.
 type ScannedCopy = Option<RecordInfo>;
 
-/// One range: the records of a slot, or the hints for one node in it.
+/// An intact copy of a key, and where it is stored.
+struct Candidate {
+    info: RecordInfo,
+    hint_target: Option<NodeNum>,
+}
+
+/// Returns the newer of two copies. If either is damaged (`None`), there is no telling which is
+/// newer, so the result is damaged too.
+fn newer(current: Option<Candidate>, other: Option<Candidate>) -> Option<Candidate> {
+    let (current, other) = current.zip(other)?;
+    Some(if other.info.supersedes(&current.info) { other } else { current })
+}
+
+/// A key with its newest copy across all ranges.
+struct MergedKey {
+    key: Key,
+    copy: ScannedCopy,
+    /// Whether the key came from the records, as opposed to only from hints.
+    has_row: bool,
+}
+
+/// One sorted input of the merge: either a slot's records, or its hints for one target.
 struct ScanRange {
     slot: Slot,
-    hints_of: Option<NodeNum>,
-    read: VecDeque<(Key, ScannedCopy)>,
-    /// The place from which to continue; `None` at the end of the range.
+    hint_target: Option<NodeNum>,
+    buffer: VecDeque<(Key, ScannedCopy)>,
+    /// Where the next chunk starts, or `None` if the range is exhausted.
     next: Option<Bytes>,
-    /// The rows of the next chunk, and of all chunks before it.
-    chunk: usize,
+    /// The size of the next chunk.
+    chunk_rows: usize,
+    /// The combined size of all earlier chunks.
     rows_before: usize,
-    /// The tombstones that were left out, and how many may be.
+    /// The number of tombstones omitted so far.
     omitted: usize,
     omitted_max: usize,
 }
@@ -79,7 +101,7 @@ struct ScanMerge<'a> {
     seed: TokenSeed,
     scan: &'a ScanRequest,
     ranges: Vec<ScanRange>,
-    /// The first key of each range that has one, with the number of the range.
+    /// A min-heap of each range's next key, paired with the range's index.
     heads: BinaryHeap<Reverse<(Key, usize)>>,
     doubtful: SlotSet,
 }
@@ -93,27 +115,30 @@ impl<'a> ScanMerge<'a> {
         scan: &'a ScanRequest,
     ) -> Self {
         let from = scan.from.clone().max(scan.prefix.clone());
-        // Common prefixes are in every slot; other keys are spread evenly.
-        let expected = if scan.delimiter.is_empty() {
-            (scan.limit as usize / scan.slots.count().max(1)).min(CHUNK_MAX / 2)
+        // With a delimiter, every slot tends to contain the same common prefixes. Without one, the
+        // page's keys are spread evenly over the slots.
+        let expected_rows = if scan.delimiter.is_empty() {
+            (scan.limit as usize / scan.slots.count().max(1)).min(CHUNK_ROWS_MAX / 2)
         } else {
             1
         };
-        let range = |slot, hints_of, chunk| ScanRange {
+
+        let range = |slot, hint_target, chunk_rows| ScanRange {
             slot,
-            hints_of,
-            read: VecDeque::new(),
+            hint_target,
+            buffer: VecDeque::new(),
             next: Some(from.clone()),
-            chunk,
+            chunk_rows,
             rows_before: 0,
             omitted: 0,
-            omitted_max: OMITTED_MAX.min(scan.omitted_max as usize),
+            omitted_max: OMITTED_TOMBSTONES_MAX.min(scan.omitted_max as usize),
         };
-        let records = scan.slots.iter().map(|slot| range(slot, None, expected + 1));
+        let records = scan.slots.iter().map(|slot| range(slot, None, expected_rows + 1));
         let hints = targets
             .iter()
             .flat_map(|target| scan.slots.iter().map(|slot| range(slot, Some(*target), 2)));
         let ranges = records.chain(hints).collect();
+
         Self {
             conn,
             metrics,
@@ -126,169 +151,191 @@ impl<'a> ScanMerge<'a> {
     }
 
     fn run(mut self) -> rusqlite::Result<ScanPage> {
-        for number in 0..self.ranges.len() {
-            self.start_range(number)?;
+        for index in 0..self.ranges.len() {
+            self.start_range(index)?;
         }
+
         let mut builder = ScanPageBuilder::new(self.scan);
-        while let Some((key, copy, has_row)) = self.next()? {
-            // A slot has left out all that it may, so the scan has come as far as it should.
-            let is_last = self.scan.omitted_max > 0
-                && has_row
-                && copy.as_ref().is_some_and(|copy| copy.tombstone);
-            let next = is_last.then(|| behind(&key));
+        while let Some(MergedKey { key, copy, has_row }) = self.next()? {
+            // If tombstones are being omitted, seeing one means that its slot has reached the
+            // limit. End the page after it.
+            let is_tombstone = copy.as_ref().is_some_and(|copy| copy.tombstone);
+            let is_last = self.scan.omitted_max > 0 && has_row && is_tombstone;
+            let resume_at = is_last.then(|| behind(&key));
+
             match builder.tell(key, copy) {
-                ScanStep::On if is_last => {
-                    next.into_iter().for_each(|next| builder.cut(next));
-                    break;
+                ScanStep::On => {
+                    if let Some(resume_at) = resume_at {
+                        builder.cut(resume_at);
+                        break;
+                    }
                 }
-                ScanStep::On => {}
-                ScanStep::Skip(place) => self.seek(&place)?,
+                ScanStep::Skip(position) => self.seek(&position)?,
                 ScanStep::Stop => break,
             }
         }
+
         let has_omitted = self.ranges.iter().any(|range| range.omitted > 0);
         Ok(ScanPage { doubtful: self.doubtful, has_omitted, ..builder.finish() })
     }
 
-    /// Returns the next key with its newest copy, and whether a range of records had the key.
-    fn next(&mut self) -> rusqlite::Result<Option<(Key, ScannedCopy, bool)>> {
+    fn next(&mut self) -> rusqlite::Result<Option<MergedKey>> {
         let Some(Reverse((key, first))) = self.heads.pop() else { return Ok(None) };
         let slot = self.ranges[first].slot;
-        // Of equal keys, that of the records comes first.
-        let has_row = self.ranges[first].hints_of.is_none();
+        // Record ranges have the lowest indexes, so a key's record is popped before its hints.
+        let has_row = self.ranges[first].hint_target.is_none();
+
         let mut newest = self.take(first)?;
-        let mut merge = |copy: Option<(RecordInfo, _)>| {
-            let both = newest.take().zip(copy);
-            newest =
-                both.map(|(newest, copy)| if copy.0.supersedes(&newest.0) { copy } else { newest });
-        };
         while self.heads.peek().is_some_and(|Reverse((next, _))| *next == key) {
-            let Some(Reverse((_, number))) = self.heads.pop() else { break };
-            merge(self.take(number)?);
+            let Some(Reverse((_, index))) = self.heads.pop() else { break };
+            newest = newer(newest, self.take(index)?);
         }
+
+        // An omitted tombstone may supersede the hints.
         if !has_row
             && self.scan.omitted_max > 0
-            && let Some(omitted) = record::load(self.conn, slot, &key)?
+            && let Some(row) = record::load(self.conn, slot, &key)?
         {
-            merge(omitted.record().map(|record| (RecordInfo::of(record, true), None)));
+            let info = row.record().map(|record| RecordInfo::of(record, true));
+            newest = newer(newest, info.map(|info| Candidate { info, hint_target: None }));
         }
+
         let copy = match newest {
-            Some((info, hints_of)) => self.with_value(info, (slot, &key), hints_of)?,
+            Some(candidate) => self.with_value(candidate, slot, &key)?,
             None => None,
         };
-        Ok(Some((key, copy, has_row)))
+        Ok(Some(MergedKey { key, copy, has_row }))
     }
 
-    /// Returns the first copy of a range, and puts the range's next key among the heads.
-    fn take(&mut self, number: usize) -> rusqlite::Result<Option<(RecordInfo, Option<NodeNum>)>> {
-        let range = &mut self.ranges[number];
-        let (hints_of, first) = (range.hints_of, range.read.pop_front());
-        self.push_head(number)?;
-        Ok(first.and_then(|(_, copy)| copy).map(|info| (info, hints_of)))
+    /// Takes a range's first copy, or `None` if it is damaged, and pushes its next key onto the
+    /// heap.
+    fn take(&mut self, index: usize) -> rusqlite::Result<Option<Candidate>> {
+        let range = &mut self.ranges[index];
+        let hint_target = range.hint_target;
+        let copy = range.buffer.pop_front().and_then(|(_, copy)| copy);
+
+        self.push_head(index)?;
+        Ok(copy.map(|info| Candidate { info, hint_target }))
     }
 
-    /// Puts the first key of a range among the heads.
-    fn push_head(&mut self, number: usize) -> rusqlite::Result<()> {
-        if self.ranges[number].read.is_empty() {
-            self.read_chunk(number)?;
+    /// Pushes a range's first key onto the heap, reading another chunk if necessary.
+    fn push_head(&mut self, index: usize) -> rusqlite::Result<()> {
+        if self.ranges[index].buffer.is_empty() {
+            self.read_chunk(index)?;
         }
-        if let Some((key, _)) = self.ranges[number].read.front() {
-            self.heads.push(Reverse((key.clone(), number)));
+        if let Some((key, _)) = self.ranges[index].buffer.front() {
+            self.heads.push(Reverse((key.clone(), index)));
         }
         Ok(())
     }
 
-    /// Continues every range at this place.
-    fn seek(&mut self, place: &Bytes) -> rusqlite::Result<()> {
+    /// Advances every range to this position.
+    fn seek(&mut self, position: &Bytes) -> rusqlite::Result<()> {
         self.heads.clear();
-        for number in 0..self.ranges.len() {
-            let range = &mut self.ranges[number];
-            while range.read.front().is_some_and(|(key, _)| key.as_bytes() < &place[..]) {
-                range.read.pop_front();
+        for index in 0..self.ranges.len() {
+            let range = &mut self.ranges[index];
+            while range.buffer.front().is_some_and(|(key, _)| key.as_bytes() < &position[..]) {
+                range.buffer.pop_front();
             }
-            if range.read.is_empty() && range.next.as_ref().is_some_and(|next| next < place) {
-                range.next = Some(place.clone());
-                self.start_range(number)?;
+
+            if range.buffer.is_empty() && range.next.as_ref().is_some_and(|next| next < position) {
+                range.next = Some(position.clone());
+                self.start_range(index)?;
             } else {
-                self.push_head(number)?;
+                self.push_head(index)?;
             }
         }
         Ok(())
     }
 
-    /// Starts to read a range at its next place. The row before the place was not
-    /// read, so it is checked.
-    fn start_range(&mut self, number: usize) -> rusqlite::Result<()> {
-        let ScanRange { slot, hints_of, next, .. } = &self.ranges[number];
-        if let (None, Some(place)) = (hints_of, next)
-            && !slot_walk::is_intact_before(self.conn, self.seed, *slot, place)?
+    /// Starts reading a range after a seek. Also checks the preceding row, because if that row is
+    /// damaged, its real key could lie inside the range.
+    fn start_range(&mut self, index: usize) -> rusqlite::Result<()> {
+        let ScanRange { slot, hint_target, next, .. } = &self.ranges[index];
+        if hint_target.is_none()
+            && let Some(position) = next
+            && !slot_walk::is_intact_before(self.conn, self.seed, *slot, position)?
         {
-            self.metrics.damaged(*slot, &place.escape_ascii(), &"the row before that place");
+            self.metrics.report_damaged_row(
+                *slot,
+                &position.escape_ascii(),
+                &"the preceding row is damaged",
+            );
             self.doubtful.insert(*slot);
         }
-        self.push_head(number)
+        self.push_head(index)
     }
 
-    fn read_chunk(&mut self, number: usize) -> rusqlite::Result<()> {
-        let range = &mut self.ranges[number];
+    fn read_chunk(&mut self, index: usize) -> rusqlite::Result<()> {
+        let range = &mut self.ranges[index];
         let Some(from) = range.next.take() else { return Ok(()) };
-        match range.hints_of {
+
+        match range.hint_target {
             None => read_records(
                 self.conn,
                 self.metrics,
                 self.seed,
-                (range, &from),
+                range,
+                &from,
                 &self.scan.prefix,
                 &mut self.doubtful,
             )?,
             Some(target) => {
-                read_hints(self.conn, self.metrics, (range, target, &from), &self.scan.prefix)?
+                read_hints(self.conn, self.metrics, range, target, &from, &self.scan.prefix)?
             }
         }
-        // Half of the slots have more keys in a page than expected, but most of them only a few.
-        range.rows_before += range.chunk;
-        range.chunk = (range.rows_before / 2).clamp(2, CHUNK_MAX);
-        if let Some((last, _)) = range.read.back().filter(|_| range.next.is_some()) {
+
+        // Half of the slots contribute more keys than expected, but usually only a few more, so the
+        // chunks grow slowly.
+        range.rows_before += range.chunk_rows;
+        range.chunk_rows = (range.rows_before / 2).clamp(2, CHUNK_ROWS_MAX);
+        if range.next.is_some()
+            && let Some((last, _)) = range.buffer.back()
+        {
             range.next = Some(behind(last));
         }
         Ok(())
     }
 
-    /// Adds a large value, if values are requested, and verifies it with its record.
+    /// Loads and verifies the copy's large value if values were requested, and strips it otherwise.
     fn with_value(
         &self,
-        info: RecordInfo,
-        (slot, key): (Slot, &Key),
-        hints_of: Option<NodeNum>,
+        candidate: Candidate,
+        slot: Slot,
+        key: &Key,
     ) -> rusqlite::Result<ScannedCopy> {
+        let Candidate { info, hint_target } = candidate;
         if !self.scan.values {
             return Ok(Some(RecordInfo { value: None, ..info }));
         }
-        if info.tombstone || info.value.is_some() || self.scan.omits_huge && info.lacks_huge_value()
-        {
+        let is_omitted = self.scan.omits_huge && info.lacks_huge_value();
+        if info.tombstone || info.value.is_some() || is_omitted {
             return Ok(Some(info));
         }
-        let loaded = match hints_of {
+
+        let loaded = match hint_target {
             None => record::load(self.conn, slot, key)?,
             Some(target) => {
                 row::load_hint(&mut self.conn.prepare_cached(row::SELECT_HINT)?, target, slot, key)?
                     .map(|hint| hint.row)
             }
         };
-        let stored = loaded.and_then(|LoadedRow { stored, .. }| stored);
-        if stored.is_none() {
-            self.metrics.damaged(slot, key, &"checksum");
+
+        let intact = loaded.and_then(|LoadedRow { intact, .. }| intact);
+        if intact.is_none() {
+            self.metrics.report_damaged_row(slot, key, &"checksum mismatch");
         }
-        Ok(stored.map(|stored| RecordInfo::of(&stored.record, true)))
+        Ok(intact.map(|intact| RecordInfo::of(&intact.record, true)))
     }
 }
 
-/// Reads a chunk of a slot's records. `next` stays set if there may be more.
+/// Buffers a chunk of a slot's records, and sets `range.next` if there may be more.
 fn read_records(
     conn: &Connection,
     metrics: &Metrics,
     seed: TokenSeed,
-    (range, from): (&mut ScanRange, &Bytes),
+    range: &mut ScanRange,
+    from: &Bytes,
     prefix: &[u8],
     doubtful: &mut SlotSet,
 ) -> rusqlite::Result<()> {
@@ -296,41 +343,49 @@ fn read_records(
     let mut walk = SlotWalk::at(seed, slot, from);
     let mut select = conn.prepare_cached(row::SCAN_OUTLINES)?;
     let mut rows = select.query(params![slot.0, &from[..]])?;
+
     while let Some(row) = rows.next()? {
-        match walk.place(row)? {
+        match walk.advance(row)? {
             RowPlacement::Here(_) => {}
             RowPlacement::Stray => {
-                let (_, name) = slot_walk::slot_and_key(row)?;
-                metrics.damaged(slot, &name.escape_ascii(), &"a key of another slot");
+                let (_, raw_key) = slot_walk::slot_and_key(row)?;
+                metrics.report_damaged_row(
+                    slot,
+                    &raw_key.escape_ascii(),
+                    &"key is in the wrong slot",
+                );
                 doubtful.insert(slot);
                 continue;
             }
             RowPlacement::End => return Ok(()),
         }
+
         if range.omitted < range.omitted_max && walk.key().starts_with(prefix) && is_tombstone(row)?
         {
             range.omitted += 1;
             continue;
         }
+
         let Some(key) = key_of(row, AFTER_RECORD) else {
-            metrics.damaged(slot, &"unreadable", &"key");
+            metrics.report_damaged_row(slot, &"unreadable", &"invalid key");
             doubtful.insert(slot);
             continue;
         };
         if !key.as_bytes().starts_with(prefix) {
-            // If the key of this row is damaged, it may hide others, or have the prefix itself.
+            // If this row's key is damaged, it may hide later rows or really match the prefix.
             if !slot_walk::is_intact(row, seed)? {
-                metrics.damaged(slot, &key, &"the row after the prefix");
+                metrics.report_damaged_row(slot, &key, &"the row after the prefix is damaged");
                 doubtful.insert(slot);
             }
             return Ok(());
         }
-        let copy = read_copy(row, slot, &key, metrics, "checksum")?;
-        // The key of a damaged row may be too great, and hide the rows after it from this page. The
-        // next row shows that, as it is out of order.
-        let rows_max = if copy.is_some() { range.chunk } else { CHUNK_MAX + 1 };
-        range.read.push_back((key, copy));
-        if range.read.len() >= rows_max {
+
+        let copy = read_copy(row, slot, &key, metrics, "checksum mismatch")?;
+        // A damaged key may sort too high and hide the following rows from this page. Keep reading,
+        // because the next row would then be caught as out of order.
+        let rows_max = if copy.is_some() { range.chunk_rows } else { CHUNK_ROWS_MAX + 1 };
+        range.buffer.push_back((key, copy));
+        if range.buffer.len() >= rows_max {
             range.next = Some(from.clone());
             return Ok(());
         }
@@ -342,27 +397,32 @@ fn read_records(
 fn read_hints(
     conn: &Connection,
     metrics: &Metrics,
-    (range, target, from): (&mut ScanRange, NodeNum, &Bytes),
+    range: &mut ScanRange,
+    target: NodeNum,
+    from: &Bytes,
     prefix: &[u8],
 ) -> rusqlite::Result<()> {
     let mut select = conn.prepare_cached(row::SCAN_HINT_OUTLINES)?;
-    let mut rows = select.query(params![target.0, range.slot.0, &from[..], range.chunk as i64])?;
-    let mut seen = 0;
+    let mut rows =
+        select.query(params![target.0, range.slot.0, &from[..], range.chunk_rows as i64])?;
+
+    let mut rows_read = 0;
     while let Some(row) = rows.next()? {
-        seen += 1;
+        rows_read += 1;
         let Some(key) = key_of(row, AFTER_RECORD) else {
-            // Skipped, as by every read of hints: it cannot be delivered, and no
-            // result depends on it.
-            metrics.damaged(range.slot, &"unreadable", &"key of a hint");
+            // Every reader skips such a hint. It cannot be delivered, and no result depends on it.
+            metrics.report_damaged_row(range.slot, &"unreadable", &"invalid hint key");
             continue;
         };
         if !key.as_bytes().starts_with(prefix) {
             return Ok(());
         }
-        let copy = read_copy(row, range.slot, &key, metrics, "checksum of a hint")?;
-        range.read.push_back((key, copy));
+
+        let copy = read_copy(row, range.slot, &key, metrics, "hint checksum mismatch")?;
+        range.buffer.push_back((key, copy));
     }
-    range.next = (seen == range.chunk && !range.read.is_empty()).then(|| from.clone());
+
+    range.next = (rows_read == range.chunk_rows && !range.buffer.is_empty()).then(|| from.clone());
     Ok(())
 }
 
@@ -371,13 +431,13 @@ fn read_copy(
     slot: Slot,
     key: &Key,
     metrics: &Metrics,
-    what: &str,
+    damage_reason: &str,
 ) -> rusqlite::Result<ScannedCopy> {
     Ok(match row::read_info(row, key)? {
         RowInfo::Whole(record) => Some(RecordInfo::of(&record, true)),
-        RowInfo::Part(info) => Some(info),
+        RowInfo::Metadata(info) => Some(info),
         RowInfo::Damaged => {
-            metrics.damaged(slot, key, &what);
+            metrics.report_damaged_row(slot, key, &damage_reason);
             None
         }
     })

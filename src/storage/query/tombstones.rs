@@ -1,8 +1,8 @@
 //! The list of a slot's tombstones, and the scans that find what may be purged.
 //!
-//! A slot is read in chunks, each in a short snapshot, so that clients' reads are served in
-//! between. A scan may miss a write in the meantime. The rules of `protocol::repair::purge` allow
-//! for that: they only depend on what was written long before.
+//! A slot is read in chunks, each with its own short snapshot, so that client reads can run in
+//! between. A scan may therefore miss a concurrent write. This is safe, because the rules of
+//! `protocol::repair::purge` only depend on what was written long ago.
 //!
 //! Invariants:
 //! - The list changes in the same transaction as the record, and only if the old or the new record
@@ -26,24 +26,24 @@ use crate::tables::record;
 use crate::tables::register::{self, RegisterHead, RegisterReadError};
 use crate::tables::row::{self, LoadedRow};
 
-/// Limit of rows in one chunk: one or two milliseconds of a connection's time.
-const ROWS_MAX: usize = 2048;
-/// Limit of the values that one chunk reads, in bytes.
-const BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Limit of keys dropped in one transaction. Other writes are committed between two of them.
-pub(crate) const DROP_STEP: usize = 256;
+/// The maximum number of rows per chunk. Reading this many takes a millisecond or two.
+const CHUNK_ROWS_MAX: usize = 2048;
+/// A chunk also ends once it has read this many bytes of values.
+const CHUNK_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Keys are purged in small transactions, so that other writes can commit in between.
+pub(crate) const PURGE_BATCH_KEYS_MAX: usize = 256;
 
-const COUNT: &str = "SELECT count(*) FROM tombstones WHERE slot = ?1";
-const OLDEST: &str = "SELECT min(written) FROM tombstones WHERE slot = ?1";
-const LISTED: &str = "SELECT written, key FROM tombstones WHERE slot = ?1 AND (written, key) > (?2, ?3) \
-     AND written <= ?4 ORDER BY written, key LIMIT ?5";
-const REGISTERS: &str = "SELECT g.key, g.promised_hlc, r.slot IS NULL FROM registers g \
+const COUNT_TOMBSTONES: &str = "SELECT count(*) FROM tombstones WHERE slot = ?1";
+const SELECT_OLDEST: &str = "SELECT min(written) FROM tombstones WHERE slot = ?1";
+const SCAN_TOMBSTONES: &str = "SELECT written, key FROM tombstones \
+    WHERE slot = ?1 AND (written, key) > (?2, ?3) AND written <= ?4 ORDER BY written, key LIMIT ?5";
+const SCAN_REGISTERS: &str = "SELECT g.key, g.promised_hlc, r.slot IS NULL FROM registers g \
      LEFT JOIN records r ON r.slot = g.slot AND r.key = g.key \
      WHERE g.slot = ?1 AND g.key > ?2 ORDER BY g.key LIMIT ?3";
-const HINTS: &str = "SELECT target, slot, key, ifnull(written, hlc) FROM hints \
+const SCAN_HINTS: &str = "SELECT target, slot, key, ifnull(written, hlc) FROM hints \
      WHERE (target, slot, key) > (?1, ?2, ?3) ORDER BY target, slot, key LIMIT ?4";
 
-fn name_of(row: &Row<'_>, column: usize) -> rusqlite::Result<Vec<u8>> {
+fn raw_key_of(row: &Row<'_>, column: usize) -> rusqlite::Result<Vec<u8>> {
     Ok(row::bytes_of(row.get_ref(column)?).unwrap_or_default().to_vec())
 }
 
@@ -51,21 +51,35 @@ fn hlc_of(row: &Row<'_>, column: usize) -> rusqlite::Result<Hlc> {
     row.get::<_, i64>(column).map(|n| Hlc(n as u64))
 }
 
-/// The scan for a [`SlotSurvey`].
+/// Summarizes a slot's tombstones and registers in a [`SlotSurvey`].
 pub(crate) struct SurveyScan {
     pub(crate) found: SlotSurvey,
-    counted: bool,
+    has_tombstone_count: bool,
     after: Vec<u8>,
 }
 
 impl SurveyScan {
-    /// `tombstones` is the count in memory, if it is known.
+    /// Pass the in-memory count as `tombstones` if it is known, to avoid counting on disk.
     pub(crate) fn new(slot: Slot, floor: Floor, tombstones: Option<u64>) -> Self {
         let found = SlotSurvey {
             tombstones: tombstones.unwrap_or_default(),
             ..SlotSurvey::empty(slot, floor)
         };
-        Self { found, counted: tombstones.is_some(), after: Vec::new() }
+        Self { found, has_tombstone_count: tombstones.is_some(), after: Vec::new() }
+    }
+
+    fn survey_tombstones(&mut self, conn: &Connection) -> rusqlite::Result<()> {
+        let slot = self.found.slot;
+        let oldest: Option<i64> =
+            conn.prepare_cached(SELECT_OLDEST)?.query_row([slot.0], |row| row.get(0))?;
+        self.found.oldest = oldest.map(|n| Hlc(n as u64));
+
+        if !self.has_tombstone_count {
+            let count: i64 =
+                conn.prepare_cached(COUNT_TOMBSTONES)?.query_row([slot.0], |row| row.get(0))?;
+            self.found.tombstones = count as u64;
+        }
+        Ok(())
     }
 }
 
@@ -73,36 +87,33 @@ impl ChunkedScan for SurveyScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
         let slot = self.found.slot;
         if self.after.is_empty() {
-            let oldest: Option<i64> =
-                conn.prepare_cached(OLDEST)?.query_row([slot.0], |row| row.get(0))?;
-            self.found.oldest = oldest.map(|n| Hlc(n as u64));
-            if !self.counted {
-                let count: i64 =
-                    conn.prepare_cached(COUNT)?.query_row([slot.0], |row| row.get(0))?;
-                self.found.tombstones = count as u64;
-            }
+            self.survey_tombstones(conn)?;
         }
-        let mut select = conn.prepare_cached(REGISTERS)?;
-        let mut rows = select.query(params![slot.0, self.after, ROWS_MAX as i64])?;
-        let mut seen = 0;
+
+        let mut select = conn.prepare_cached(SCAN_REGISTERS)?;
+        let mut rows = select.query(params![slot.0, self.after, CHUNK_ROWS_MAX as i64])?;
+        let mut rows_read = 0;
         while let Some(row) = rows.next()? {
-            seen += 1;
+            rows_read += 1;
             let promised = hlc_of(row, 1)?;
             self.found.promised = self.found.promised.max(promised);
-            if row.get(2)? {
+
+            let is_orphan: bool = row.get(2)?;
+            if is_orphan {
                 self.found.orphans += 1;
-                self.found.oldest_orphan =
-                    self.found.oldest_orphan.into_iter().chain([promised]).min();
+                let oldest = self.found.oldest_orphan.unwrap_or(promised);
+                self.found.oldest_orphan = Some(oldest.min(promised));
             }
-            if seen == ROWS_MAX {
-                self.after = name_of(row, 0)?;
+
+            if rows_read == CHUNK_ROWS_MAX {
+                self.after = raw_key_of(row, 0)?;
             }
         }
-        Ok(seen == ROWS_MAX)
+        Ok(rows_read == CHUNK_ROWS_MAX)
     }
 }
 
-/// Finds the greatest version among a slot's tombstones that were written up to a time.
+/// Finds the highest version among a slot's tombstones written at or before `up_to`.
 pub(crate) struct GreatestTombstoneScan {
     pub(crate) found: Version,
     slot: Slot,
@@ -119,27 +130,31 @@ impl GreatestTombstoneScan {
 impl ChunkedScan for GreatestTombstoneScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
         let mut select = conn.prepare_cached(row::LISTED_TOMBSTONES)?;
-        let ((written, name), up_to) = (&self.after, self.up_to.0 as i64);
-        let mut rows = select.query(params![self.slot.0, written, name, up_to, ROWS_MAX as i64])?;
-        let mut seen = 0;
+        let (written, raw_key) = &self.after;
+        let up_to = self.up_to.0 as i64;
+        let mut rows =
+            select.query(params![self.slot.0, written, raw_key, up_to, CHUNK_ROWS_MAX as i64])?;
+
+        let mut rows_read = 0;
         while let Some(row) = rows.next()? {
-            seen += 1;
-            let name = name_of(row, row::AFTER_RECORD)?;
-            if let Ok(key) = Key::new(name.clone())
+            rows_read += 1;
+            let raw_key = raw_key_of(row, row::AFTER_RECORD)?;
+            if let Ok(key) = Key::new(raw_key.clone())
                 && let Some(record) = LoadedRow::of(row, &key)?.record()
                 && record.written <= self.up_to
             {
                 self.found = self.found.max(record.version);
             }
-            if seen == ROWS_MAX {
-                self.after = (row.get(row::AFTER_RECORD + 1)?, name);
+
+            if rows_read == CHUNK_ROWS_MAX {
+                self.after = (row.get(row::AFTER_RECORD + 1)?, raw_key);
             }
         }
-        Ok(seen == ROWS_MAX)
+        Ok(rows_read == CHUNK_ROWS_MAX)
     }
 }
 
-/// Finds the slots with hints that were written up to a time.
+/// Finds the slots that have hints written at or before `up_to`.
 pub(crate) struct HintedSlotsScan {
     pub(crate) found: SlotSet,
     up_to: Hlc,
@@ -154,27 +169,30 @@ impl HintedSlotsScan {
 
 impl ChunkedScan for HintedSlotsScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
-        let mut select = conn.prepare_cached(HINTS)?;
-        let (target, slot, name) = &self.after;
-        let mut rows = select.query(params![target, slot, name, ROWS_MAX as i64])?;
-        let (mut seen, mut last) = (0, None);
+        let mut select = conn.prepare_cached(SCAN_HINTS)?;
+        let (target, slot, raw_key) = &self.after;
+        let mut rows = select.query(params![target, slot, raw_key, CHUNK_ROWS_MAX as i64])?;
+
+        let mut rows_read = 0;
+        let mut last = None;
         while let Some(row) = rows.next()? {
-            seen += 1;
+            rows_read += 1;
             if hlc_of(row, 3)? <= self.up_to {
                 self.found.insert(row.get(1).map(Slot)?);
             }
-            if seen == ROWS_MAX {
-                last = Some((row.get(0)?, row.get(1)?, name_of(row, 2)?));
+            if rows_read == CHUNK_ROWS_MAX {
+                last = Some((row.get(0)?, row.get(1)?, raw_key_of(row, 2)?));
             }
         }
         drop(rows);
-        let more = last.is_some();
+
+        let has_more = last.is_some();
         self.after = last.unwrap_or_default();
-        Ok(more)
+        Ok(has_more)
     }
 }
 
-/// Finds the registers of a slot that a seal leaves unsettled.
+/// Finds the registers in a sealed slot that must be settled before its floor can be raised.
 pub(crate) struct UnsettledScan {
     pub(crate) found: SealResult,
     floor: SlotFloor,
@@ -186,7 +204,7 @@ impl UnsettledScan {
         Self { found: SealResult::empty(slot), floor, after: Vec::new() }
     }
 
-    /// Checks one register. Returns the bytes of the values that had to be read.
+    /// Adds the register to the results if it is unsettled. Returns the number of bytes read.
     fn check_register(
         &mut self,
         conn: &Connection,
@@ -194,23 +212,28 @@ impl UnsettledScan {
         head: RegisterHead,
     ) -> Result<u64, RegisterReadError> {
         let slot = self.found.slot;
-        let recent =
-            head.accepted.filter(|state| !purge::is_below_floor(state.ballot, &self.floor));
-        let Some(state) = recent.filter(|state| state.checksum.is_some()) else { return Ok(0) };
-        // Usually the record is the accepted one, and no value has to be read.
+        let Some(state) = head.accepted else { return Ok(0) };
+        if purge::is_below_floor(state.ballot, &self.floor) || state.checksum.is_none() {
+            return Ok(0);
+        }
+
+        // Usually the stored record is the accepted one, so no value has to be read.
         let stored = row::unverified_version(conn, slot, &key)?;
         if stored.map(|(_, checksum)| checksum) == state.checksum {
             return Ok(0);
         }
-        let accepted = register::accepted(conn, slot, &key, &state)?;
-        let is_reached = stored.is_some_and(|(version, _)| version >= accepted.version());
-        if is_reached && accepted.record.as_ref().is_some_and(is_stub) {
+
+        let accepted = register::load_accepted(conn, slot, &key, &state)?;
+        let row_is_current = stored.is_some_and(|(version, _)| version >= accepted.version());
+        if row_is_current && accepted.record.as_ref().is_some_and(is_stub) {
             return Ok(0);
         }
+
         let stored = record::verify(conn, slot, &key)?;
-        let bytes = stored.as_ref().map_or(0, |loaded| loaded.weight.bytes)
+        let bytes = stored.as_ref().map_or(0, |loaded| loaded.size.bytes)
             + accepted.record.as_ref().map_or(0, |record| record.content_bytes() as u64);
-        // A damaged record does not count as purged.
+
+        // Give a damaged record the lowest version, so that it is not mistaken for a purged one.
         let version = stored.map(|row| row.record().map(|r| r.version).unwrap_or_default());
         let register = Register { promised: head.promised, accepted: Some(accepted) };
         if purge::is_unsettled(&register, version.as_ref(), &self.floor) {
@@ -227,30 +250,36 @@ impl UnsettledScan {
 impl ChunkedScan for UnsettledScan {
     fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool> {
         let slot = self.found.slot;
-        let (mut seen, mut bytes) = (0, 0);
+        let mut rows_read = 0;
+        let mut bytes = 0;
         let mut select = conn.prepare_cached(register::SCAN_HEADS)?;
-        let mut rows =
-            select.query(params![slot.0, std::mem::take(&mut self.after), ROWS_MAX as i64])?;
+        let mut rows = select.query(params![
+            slot.0,
+            std::mem::take(&mut self.after),
+            CHUNK_ROWS_MAX as i64
+        ])?;
+
         while let Some(row) = rows.next()? {
-            seen += 1;
-            let name = name_of(row, 1)?;
-            let checked_bytes = match (RegisterHead::of(row), Key::new(name.clone())) {
+            rows_read += 1;
+            let raw_key = raw_key_of(row, 1)?;
+            let checked_bytes = match (RegisterHead::of(row), Key::new(raw_key.clone())) {
                 (Some(head), Ok(key)) => self.check_register(conn, key, head),
-                _ => Err(RegisterReadError::Damaged("a register")),
+                _ => Err(RegisterReadError::Damaged("unreadable register")),
             };
             match checked_bytes {
                 Ok(read) => bytes += read,
                 Err(RegisterReadError::Sqlite(error)) => return Err(error),
-                Err(RegisterReadError::Damaged(what)) => {
-                    metrics.damaged(slot, &name.escape_ascii(), &what);
+                Err(RegisterReadError::Damaged(reason)) => {
+                    metrics.report_damaged_row(slot, &raw_key.escape_ascii(), &reason);
                     self.found.damaged = true;
                 }
             }
+
             if self.found.damaged || self.found.more {
                 return Ok(false);
             }
-            if seen == ROWS_MAX || bytes >= BYTES_MAX {
-                self.after = name;
+            if rows_read == CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_MAX {
+                self.after = raw_key;
                 return Ok(true);
             }
         }
@@ -258,84 +287,94 @@ impl ChunkedScan for UnsettledScan {
     }
 }
 
-/// A key that may be dropped, as stored, and the time of its entry in the list.
+/// A raw key that may be purged, and the timestamp of its tombstone list entry, if it has one.
 pub(crate) type PurgeCandidate = (Vec<u8>, Option<Hlc>);
 
-/// Finds the keys that may be dropped. A chunk ends at [`DROP_STEP`] of them.
+/// Finds the keys that may be purged, at most [`PURGE_BATCH_KEYS_MAX`] per chunk.
 pub(crate) struct PurgeCandidateScan {
     pub(crate) found: Vec<PurgeCandidate>,
-    drop: DropRequest,
-    from: PurgeScanPosition,
+    request: DropRequest,
+    position: PurgeScanPosition,
 }
 
 enum PurgeScanPosition {
-    Listed(i64, Vec<u8>),
+    Tombstones(i64, Vec<u8>),
     Registers(Vec<u8>),
 }
 
 impl PurgeCandidateScan {
-    pub(crate) fn new(drop: DropRequest) -> Self {
-        Self { found: Vec::new(), drop, from: PurgeScanPosition::Listed(-1, Vec::new()) }
+    pub(crate) fn new(request: DropRequest) -> Self {
+        Self { found: Vec::new(), request, position: PurgeScanPosition::Tombstones(-1, Vec::new()) }
     }
 }
 
 impl ChunkedScan for PurgeCandidateScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
-        let next = match &self.from {
-            PurgeScanPosition::Listed(written, name) => {
-                listed(conn, &self.drop, (*written, name), &mut self.found)?
+        let next = match &self.position {
+            PurgeScanPosition::Tombstones(written, raw_key) => {
+                find_tombstones(conn, &self.request, *written, raw_key, &mut self.found)?
             }
             PurgeScanPosition::Registers(after) => {
-                orphans(conn, &self.drop, after, &mut self.found)?
+                find_orphans(conn, &self.request, after, &mut self.found)?
             }
         };
-        let more = next.is_some();
-        self.from = next.unwrap_or(PurgeScanPosition::Registers(Vec::new()));
-        Ok(more)
+
+        let has_more = next.is_some();
+        self.position = next.unwrap_or(PurgeScanPosition::Registers(Vec::new()));
+        Ok(has_more)
     }
 }
 
 /// Finds the tombstones after a position in the list. Returns the next position.
-fn listed(
+fn find_tombstones(
     conn: &Connection,
-    drop: &DropRequest,
-    (written, name): (i64, &[u8]),
+    request: &DropRequest,
+    after_written: i64,
+    after_key: &[u8],
     found: &mut Vec<PurgeCandidate>,
 ) -> rusqlite::Result<Option<PurgeScanPosition>> {
-    let mut select = conn.prepare_cached(LISTED)?;
-    let mut rows =
-        select.query(params![drop.slot.0, written, name, drop.up_to.0 as i64, DROP_STEP as i64])?;
-    let (mut seen, mut next) = (0, PurgeScanPosition::Registers(Vec::new()));
+    let up_to = request.up_to.0 as i64;
+    let limit = PURGE_BATCH_KEYS_MAX as i64;
+    let mut select = conn.prepare_cached(SCAN_TOMBSTONES)?;
+    let mut rows = select.query(params![request.slot.0, after_written, after_key, up_to, limit])?;
+
+    let mut rows_read = 0;
+    let mut next = PurgeScanPosition::Registers(Vec::new());
     while let Some(row) = rows.next()? {
-        seen += 1;
-        let (name, written) = (name_of(row, 1)?, hlc_of(row, 0)?);
-        if seen == DROP_STEP {
-            next = PurgeScanPosition::Listed(written.0 as i64, name.clone());
+        rows_read += 1;
+        let raw_key = raw_key_of(row, 1)?;
+        let written = hlc_of(row, 0)?;
+        if rows_read == PURGE_BATCH_KEYS_MAX {
+            next = PurgeScanPosition::Tombstones(written.0 as i64, raw_key.clone());
         }
-        found.push((name, Some(written)));
+        found.push((raw_key, Some(written)));
     }
     Ok(Some(next))
 }
 
-/// Finds the registers without a record after this key. Returns the next position, if there is one.
-fn orphans(
+/// Finds registers that have no record, starting after this key. Returns the next position, if any.
+fn find_orphans(
     conn: &Connection,
-    drop: &DropRequest,
+    request: &DropRequest,
     after: &[u8],
     found: &mut Vec<PurgeCandidate>,
 ) -> rusqlite::Result<Option<PurgeScanPosition>> {
-    let mut select = conn.prepare_cached(REGISTERS)?;
-    let mut rows = select.query(params![drop.slot.0, after, ROWS_MAX as i64])?;
-    let (mut seen, mut chosen) = (0, 0);
+    let mut select = conn.prepare_cached(SCAN_REGISTERS)?;
+    let mut rows = select.query(params![request.slot.0, after, CHUNK_ROWS_MAX as i64])?;
+
+    let mut rows_read = 0;
+    let mut candidates = 0;
     while let Some(row) = rows.next()? {
-        seen += 1;
-        let name = name_of(row, 0)?;
-        if row.get(2)? && hlc_of(row, 1)? <= drop.up_to {
-            chosen += 1;
-            found.push((name.clone(), None));
+        rows_read += 1;
+        let raw_key = raw_key_of(row, 0)?;
+        let is_orphan: bool = row.get(2)?;
+        if is_orphan && hlc_of(row, 1)? <= request.up_to {
+            candidates += 1;
+            found.push((raw_key.clone(), None));
         }
-        if seen == ROWS_MAX || chosen == DROP_STEP {
-            return Ok(Some(PurgeScanPosition::Registers(name)));
+
+        if rows_read == CHUNK_ROWS_MAX || candidates == PURGE_BATCH_KEYS_MAX {
+            return Ok(Some(PurgeScanPosition::Registers(raw_key)));
         }
     }
     Ok(None)

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Node, instance and generation never change.
-//! - The identity in memory is on disk, too.
+//! - The in-memory identity changes only after the update is on disk.
 
 use a3_ports::{IdentityUpdate, StoreError};
 use a3_types::Identity;
@@ -23,11 +23,13 @@ pub(crate) fn update(
     if let Some(error) = status.failure() {
         return Err(error);
     }
-    let now = current.lock().clone();
-    let mut identity = now.clone();
+
+    let old = current.lock().clone();
+    let mut identity = old.clone();
     update(&mut identity);
     let identity =
-        Identity { node: now.node, instance: now.instance, generation: now.generation, ..identity };
+        Identity { node: old.node, instance: old.instance, generation: old.generation, ..identity };
+
     match dir.save(&identity) {
         Ok(()) => {
             status.set_replaceable(identity.has_peers());
@@ -35,6 +37,6 @@ pub(crate) fn update(
             Ok(())
         }
         Err(e) if is_out_of_space(&e) => Err(StoreError::DiskFull),
-        Err(e) => Err(status.fail(format!("identity: {e}"))),
+        Err(e) => Err(status.fail(format!("cannot save the identity: {e}"))),
     }
 }

@@ -1,7 +1,8 @@
-//! The renewal of a node whose disk went back in time: records and hints stay, and all
-//! its promises are deleted.
+//! Renews a node whose disk was rolled back to an earlier state. Its records and hints are kept,
+//! but all of its promises are deleted.
 //!
-//! The identity file names the renewal until it is complete, so an interrupted start does it again.
+//! The identity file records a pending renewal, so an interrupted one is redone at the next
+//! startup.
 
 use std::path::Path;
 
@@ -26,22 +27,24 @@ pub(crate) fn forget_promises(
     keeps_instance_above: Option<u64>,
     only_copies: &[Slot],
 ) -> Result<(), OpenError> {
-    let failed = |e: rusqlite::Error| OpenError::sqlite(database, &e);
+    let sqlite_error = |e: rusqlite::Error| OpenError::sqlite(database, &e);
     let topology = match keeps_instance_above {
         Some(_) => singletons::topology(conn).map_err(|e| OpenError::damaged(database, &e))?,
         None => None,
     };
-    delete_promises(conn, &Kept { hints: true, only_copies, topology: topology.as_ref() })
-        .map_err(failed)?;
-    singletons::save_mark(conn, keeps_instance_above.unwrap_or_default()).map_err(failed)?;
-    // The identity file still says that there is a log, so the next start must find
-    // the log even after a kill.
-    connection::leave_log(conn);
+
+    let retention = Retention { hints: true, only_copies, topology: topology.as_ref() };
+    delete_promises(conn, &retention).map_err(sqlite_error)?;
+    singletons::save_mark(conn, keeps_instance_above.unwrap_or_default()).map_err(sqlite_error)?;
+
+    // The identity file still says that there is a log, so the next startup must find one even if
+    // this process is killed now.
+    connection::keep_log_on_close(conn);
     Ok(())
 }
 
 /// Returns the identity after its renewal is complete.
-pub(super) fn renewed(identity: Identity, entropy: &dyn Entropy) -> Identity {
+pub(super) fn renewed_identity(identity: Identity, entropy: &dyn Entropy) -> Identity {
     match identity.renewal {
         None => identity,
         Some(Renewal::Compare { mark }) => Identity {
@@ -65,35 +68,45 @@ pub(super) fn renewed(identity: Identity, entropy: &dyn Entropy) -> Identity {
 }
 
 /// The data that [`delete_promises`] keeps, besides records, tokens and the clock reservation.
-pub(crate) struct Kept<'a> {
+pub(crate) struct Retention<'a> {
     pub(crate) hints: bool,
     /// Slots that no other node has. Their registers and purge floors are kept.
     pub(crate) only_copies: &'a [Slot],
     pub(crate) topology: Option<&'a Topology>,
 }
 
-/// Deletes all that only the old instance could vouch for.
-pub(crate) fn delete_promises(conn: &Connection, kept: &Kept<'_>) -> rusqlite::Result<()> {
+/// Deletes everything that only the old instance could vouch for.
+pub(crate) fn delete_promises(
+    conn: &Connection,
+    retention: &Retention<'_>,
+) -> rusqlite::Result<()> {
     conn.pragma_update(None, "synchronous", "FULL")?;
     let transaction = conn.unchecked_transaction()?;
-    let clear = |table: &str, kept: &str| {
-        transaction.execute_batch(&format!(
-            "DELETE FROM large_values WHERE id IN (SELECT large FROM {table} WHERE slot NOT IN ({kept})); \
-             DELETE FROM {table} WHERE slot NOT IN ({kept});"
-        ))
-    };
-    if !kept.hints {
-        clear("hints", "")?;
+
+    if !retention.hints {
+        clear_table(&transaction, "hints", "")?;
     }
-    let only_copies: Vec<String> = kept.only_copies.iter().map(|slot| slot.0.to_string()).collect();
+
+    let only_copies: Vec<String> =
+        retention.only_copies.iter().map(|slot| slot.0.to_string()).collect();
     let only_copies = only_copies.join(",");
-    clear("registers", &only_copies)?;
+    clear_table(&transaction, "registers", &only_copies)?;
     transaction.execute_batch(&format!(
         "DELETE FROM floors WHERE slot NOT IN ({only_copies}); DELETE FROM sums;"
     ))?;
+
     singletons::forget_instance(&transaction)?;
-    if let Some(topology) = kept.topology {
+    if let Some(topology) = retention.topology {
         singletons::save_topology(&transaction, topology)?;
     }
     transaction.commit()
+}
+
+/// Deletes a table's rows and their large values, except in the comma-separated `kept_slots`.
+fn clear_table(conn: &Connection, table: &str, kept_slots: &str) -> rusqlite::Result<()> {
+    conn.execute_batch(&format!(
+        "DELETE FROM large_values WHERE id IN \
+         (SELECT large FROM {table} WHERE slot NOT IN ({kept_slots})); \
+         DELETE FROM {table} WHERE slot NOT IN ({kept_slots});"
+    ))
 }

@@ -1,4 +1,4 @@
-//! Implements the port [`HashTreeStore`].
+//! Implements the [`HashTreeStore`] port.
 
 use a3_ports::{HashTreeStore, LeafContents, RecordPage, StoreFuture};
 use a3_types::{HashSum, Key, Leaf, Slot};
@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use super::{SqliteStore, seed_of};
 use crate::engine::Mutation;
 use crate::query::leaf_contents::{self, LeafScan};
-use crate::writer::dropped;
+use crate::writer::dropped_row_count;
 
 impl HashTreeStore for SqliteStore {
     fn slot_sums(&self) -> Vec<Option<HashSum>> {
@@ -24,10 +24,12 @@ impl HashTreeStore for SqliteStore {
 
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents> {
         let Some(seed) = seed_of(&self.identity.lock()) else {
-            // Without a cluster there are no records.
+            // A node has no records until it joins a cluster.
             return std::future::ready(Ok(LeafContents::default())).boxed();
         };
-        let (pool, counters) = (self.pool.clone(), self.counters.clone());
+
+        let pool = self.pool.clone();
+        let counters = self.counters.clone();
         let scan = LeafScan::new(seed, slot, &leaves);
         async move { Ok(pool.run_in_chunks(scan).await?.finish(&counters)) }.boxed()
     }
@@ -36,7 +38,7 @@ impl HashTreeStore for SqliteStore {
         let Some(seed) = seed_of(&self.identity.lock()) else {
             return std::future::ready(Ok(0)).boxed();
         };
-        dropped(self.change(Mutation::Discard { seed, slot, rows }))
+        dropped_row_count(self.mutate(Mutation::DeleteDamaged { seed, slot, rows }))
     }
 
     fn set_aside(&self, damage: &str) {

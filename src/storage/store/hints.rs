@@ -1,4 +1,4 @@
-//! Implements the port [`HintStore`].
+//! Implements the [`HintStore`] port.
 
 use a3_ports::{Hint, HintStore, HintTotals, StoreFuture};
 use a3_types::{Key, NodeNum, Slot, Version};
@@ -7,10 +7,10 @@ use futures_util::FutureExt;
 use super::SqliteStore;
 use crate::engine::{Mutation, MutationOutcome};
 use crate::reader;
-use crate::writer::{change_through, done};
+use crate::writer::{ignore_outcome, submit_mutation};
 
-/// Hints dropped in one transaction. Other writes are committed between two transactions.
-const DROP_STEP: u64 = 1_000;
+/// Hints are dropped in small transactions, so that other writes can commit in between.
+const HINTS_PER_TRANSACTION: u64 = 1_000;
 
 impl HintStore for SqliteStore {
     fn hints(
@@ -23,16 +23,17 @@ impl HintStore for SqliteStore {
             reader::scan_hints(conn, metrics, target, after.as_ref(), limit)
         });
         let writes = self.writes.clone();
+
         async move {
             let (hints, damaged) = page.await?;
             if !damaged.is_empty() {
-                // `ForgetHints` deletes a damaged hint under any version, since it
-                // cannot be delivered.
-                let lost = damaged
+                // Damaged hints can never be delivered. `ForgetHints` deletes them whatever version
+                // it is given.
+                let undeliverable = damaged
                     .into_iter()
                     .map(|(slot, key)| (target, slot, key, Version::default()))
                     .collect();
-                change_through(&writes, Mutation::ForgetHints(lost)).await?;
+                submit_mutation(&writes, Mutation::ForgetHints(undeliverable)).await?;
             }
             Ok(hints)
         }
@@ -40,22 +41,26 @@ impl HintStore for SqliteStore {
     }
 
     fn forget_hints(&self, delivered: Vec<(NodeNum, Slot, Key, Version)>) -> StoreFuture<()> {
-        done(self.change(Mutation::ForgetHints(delivered)))
+        ignore_outcome(self.mutate(Mutation::ForgetHints(delivered)))
     }
 
     fn drop_hints_before(&self, kept_before_ms: u64) -> StoreFuture<u64> {
-        let (writes, metrics) = (self.writes.clone(), self.status.metrics.clone());
+        let writes = self.writes.clone();
+        let metrics = self.status.metrics.clone();
+
         async move {
-            let mut all = 0;
+            let mut total = 0;
             loop {
-                let step = Mutation::DropHints { kept_before_ms, limit: DROP_STEP };
-                let MutationOutcome::Dropped(dropped) = change_through(&writes, step).await? else {
-                    return Ok(all);
+                let step = Mutation::DropHints { kept_before_ms, limit: HINTS_PER_TRANSACTION };
+                let MutationOutcome::Dropped(dropped) = submit_mutation(&writes, step).await?
+                else {
+                    return Ok(total);
                 };
+
                 metrics.hints_dropped.increment(dropped);
-                all += dropped;
-                if dropped < DROP_STEP {
-                    return Ok(all);
+                total += dropped;
+                if dropped < HINTS_PER_TRANSACTION {
+                    return Ok(total);
                 }
             }
         }

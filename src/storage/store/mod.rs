@@ -1,5 +1,5 @@
-//! The [`SqliteStore`]: opens and closes the database and its threads. The files beside this one
-//! implement its ports: each request goes to the queue of the thread that serves it.
+//! [`SqliteStore`] opens and closes the database and its threads. The submodules implement its
+//! ports by queuing each request for the thread that serves it.
 
 mod hashtree;
 mod hints;
@@ -35,20 +35,19 @@ use super::startup::{self, Options, page_check};
 use super::status::StoreStatus;
 use super::tables::floors::FloorTable;
 use super::tables::singletons;
-use super::threads::{join, thread};
-use super::writer::{WriteQueue, WriterThread, change_through};
+use super::threads::{join, spawn};
+use super::writer::{WriteQueue, WriterThread, submit_mutation};
 
-/// Limit of reader threads.
 const READERS_MAX: usize = 4;
 
-/// Returns the number of readers: one for two processors. One reader serves more than the node's
-/// other threads can request. More readers would often sleep, and waking them costs time. The pool
-/// has as many connections, so that scans take at most half of the processors.
-fn readers() -> usize {
+/// Returns the number of reader threads: one for every two CPUs. A single reader can already
+/// outpace the node's other threads, so more would mostly sleep, and waking them takes time. The
+/// pool has the same number of connections, so that scans use at most half of the CPUs.
+fn reader_count() -> usize {
     std::thread::available_parallelism().map_or(1, |n| n.get() / 2).clamp(1, READERS_MAX)
 }
 
-/// The store of a node, with its threads.
+/// A node's database, and the threads that serve it.
 pub struct SqliteStore {
     pub(crate) writes: Arc<WriteQueue>,
     reads: Arc<ReadQueue>,
@@ -74,18 +73,20 @@ struct Threads {
     pool: JoinHandle<()>,
     counter: JoinHandle<()>,
     walker: Option<(InterruptHandle, JoinHandle<()>)>,
-    /// Returns the last connection, and whether the database has everything that is in the log.
+    /// Returns the last open connection, and whether the whole log was checkpointed.
     checkpointer: JoinHandle<(Connection, bool)>,
-    /// The database. It is closed after the last connection: see `disk_space::free_pages`.
+    /// The database file, which must be closed after the last connection
+    /// (`disk_space::free_pages`).
     file: Arc<File>,
-    /// Unlocked last.
+    /// Holds the directory lock, which is released last.
     dir: Arc<DataDir>,
 }
 
 impl SqliteStore {
-    /// Opens the directory, creates missing files and starts the store's threads.
-    /// Increments the identity's generation. Blocks for a few syncs. The metrics recorder
-    /// must be installed before.
+    /// Opens the data directory, creates any missing files, increments the identity's generation
+    /// and starts the store's threads.
+    ///
+    /// Blocks for a few syncs. The metrics recorder must already be installed.
     pub fn open(
         options: Options,
         clock: Arc<dyn Clock>,
@@ -97,27 +98,36 @@ impl SqliteStore {
         let mut engine = engine
             .with_cache(options.cache_bytes_max)
             .with_result_log(options.memory.result_index_bytes / result_log::ENTRY_BYTES);
-        let failed = |e| OpenError::migration(&database, e);
-        let connect = |role| connection::open(&database, role).map_err(failed);
+
+        let connect = |role| {
+            connection::open(&database, role).map_err(|e| OpenError::migration(&database, e))
+        };
         let conns = Connections {
-            readers: (0..readers()).map(|_| connect(pages.reader)).collect::<Result<_, _>>()?,
+            readers: (0..reader_count())
+                .map(|_| connect(pages.reader))
+                .collect::<Result<_, _>>()?,
             counter: connect(Role::UnmappedReader)?,
             checkpointer: connect(Role::Checkpointer)?,
             walker: if pages.are_checked { None } else { Some(connect(Role::UnmappedReader)?) },
         };
+
         let mark = singletons::mark(&engine.conn).map_err(|e| OpenError::damaged(&database, &e))?;
         let status = Arc::new(StoreStatus::new(clock, mark));
         status.set_replaceable(identity.has_peers());
-        let (counters, floors) = (engine.counters.clone(), engine.floors.clone());
+
+        let counters = engine.counters.clone();
         let changes = Arc::new(ChangeLog::new(entropy.u64()));
         engine.set_change_log(&changes);
+
         let disk = Disk::new(database.clone(), dir.wal(), options.wal_bytes_max);
         disk.measure(&engine.conn, &status);
         let checkpointer = Checkpointer::new(status.clone(), counters.clone(), disk);
+
         let io_error = |source| OpenError::Io { path: database.clone(), source };
         let (pool, pool_thread) =
-            ReadPool::new(database.clone(), pages.reader, readers(), status.clone())
+            ReadPool::new(database.clone(), pages.reader, reader_count(), status.clone())
                 .map_err(io_error)?;
+
         let store = Self {
             writes: Arc::new(WriteQueue::new(options.memory.write_queue_bytes)),
             values: ReadValues::new(options.memory.read_bytes),
@@ -125,7 +135,7 @@ impl SqliteStore {
             pool: Arc::new(pool),
             status,
             counters,
-            floors,
+            floors: engine.floors.clone(),
             cache: engine.cache.clone(),
             result_log: engine.result_log.clone(),
             observer: engine.observer.clone(),
@@ -135,13 +145,15 @@ impl SqliteStore {
             backups: Arc::default(),
             threads: Mutex::new(None),
         };
-        let threads =
-            store.start(engine, conns, pool_thread, dir, options.watermarks).map_err(io_error)?;
+
+        let threads = store
+            .start_threads(engine, conns, pool_thread, dir, options.watermarks)
+            .map_err(io_error)?;
         *store.threads.lock() = Some(threads);
         Ok(Arc::new(store))
     }
 
-    fn start(
+    fn start_threads(
         &self,
         engine: Engine,
         conns: Connections,
@@ -149,72 +161,86 @@ impl SqliteStore {
         dir: Arc<DataDir>,
         watermarks: PrefixRules<u8>,
     ) -> io::Result<Threads> {
-        let status = &self.status;
-        let mut readers = Vec::new();
-        for conn in conns.readers {
-            let (queue, counters, floors) =
-                (self.reads.clone(), self.counters.clone(), engine.floors.clone());
-            let (status, identity) = (self.status.clone(), self.identity.clone());
-            let (cache, values) = (self.cache.clone(), self.values.clone());
-            let reader =
-                ReaderThread { conn, queue, counters, floors, cache, values, status, identity };
-            readers.push(thread("a3-reader", &self.status, move || reader.run())?);
-        }
-        let pool = thread("a3-pool", status, move || pool.run())?;
-        let (counters, identity, counter_conn) =
-            (self.counters.clone(), self.identity.clone(), conns.counter);
-        let counter_status = status.clone();
-        let counter = thread("a3-counter", status, move || {
-            let failed = |error: &rusqlite::Error| {
-                counter_status.metrics.record_damage(error);
-                counter_status.stop_if_damaged(&counter_status.metrics);
-            };
-            recount::run(&counter_conn, &counters, || seed_of(&identity.lock()), failed);
-        })?;
-        let walk = |conn: Connection| {
-            let (interrupt, shared) = (conn.get_interrupt_handle(), status.clone());
-            thread("a3-walker", status, move || page_check::run(&conn, &shared))
-                .map(|walker| (interrupt, walker))
-        };
-        let walker = conns.walker.map(walk).transpose()?;
-        let (checkpointer, conn) = (self.checkpointer.clone(), conns.checkpointer);
+        let readers = conns.readers.into_iter().map(|conn| self.spawn_reader(conn));
+        let readers = readers.collect::<io::Result<_>>()?;
+        let pool = spawn("a3-pool", &self.status, move || pool.run())?;
+        let counter = self.spawn_counter(conns.counter)?;
+        let walker = conns.walker.map(|conn| self.spawn_walker(conn)).transpose()?;
+
         let file = Arc::new(File::options().read(true).write(true).open(dir.database())?);
-        let database = Arc::clone(&file);
-        let checkpointing = thread("a3-checkpointer", status, move || {
-            let checkpointed = checkpointer.run(&conn, &database);
-            (conn, checkpointed)
-        })?;
+        let checkpointer = self.spawn_checkpointer(conns.checkpointer, Arc::clone(&file))?;
+
         let writer = WriterThread {
             watermarks,
             engine,
             queue: self.writes.clone(),
             values: self.values.clone(),
-            status: status.clone(),
+            status: self.status.clone(),
             checkpointer: self.checkpointer.clone(),
         };
-        let writer = thread("a3-writer", status, move || writer.run())?;
-        Ok(Threads {
-            writer,
-            readers,
-            pool,
-            counter,
-            walker,
-            checkpointer: checkpointing,
-            file,
-            dir,
+        let writer = spawn("a3-writer", &self.status, move || writer.run())?;
+
+        Ok(Threads { writer, readers, pool, counter, walker, checkpointer, file, dir })
+    }
+
+    fn spawn_reader(&self, conn: Connection) -> io::Result<JoinHandle<()>> {
+        let reader = ReaderThread {
+            conn,
+            queue: self.reads.clone(),
+            counters: self.counters.clone(),
+            floors: self.floors.clone(),
+            cache: self.cache.clone(),
+            values: self.values.clone(),
+            status: self.status.clone(),
+            identity: self.identity.clone(),
+        };
+        spawn("a3-reader", &self.status, move || reader.run())
+    }
+
+    fn spawn_counter(&self, conn: Connection) -> io::Result<JoinHandle<()>> {
+        let counters = self.counters.clone();
+        let identity = self.identity.clone();
+        let status = self.status.clone();
+
+        spawn("a3-counter", &self.status, move || {
+            let on_error = |error: &rusqlite::Error| {
+                status.metrics.note_page_error(error);
+                status.stop_if_damaged(&status.metrics);
+            };
+            recount::run(&conn, &counters, || seed_of(&identity.lock()), on_error);
         })
     }
 
-    /// Finishes queued work, checkpoints the log, stops the threads and unlocks the
-    /// directory. Rejects later requests as not ready. Blocks until all of this is done; a
-    /// second call does nothing.
+    fn spawn_walker(&self, conn: Connection) -> io::Result<(InterruptHandle, JoinHandle<()>)> {
+        let interrupt = conn.get_interrupt_handle();
+        let status = self.status.clone();
+        let walker = spawn("a3-walker", &self.status, move || page_check::run(&conn, &status))?;
+        Ok((interrupt, walker))
+    }
+
+    fn spawn_checkpointer(
+        &self,
+        conn: Connection,
+        file: Arc<File>,
+    ) -> io::Result<JoinHandle<(Connection, bool)>> {
+        let checkpointer = self.checkpointer.clone();
+        spawn("a3-checkpointer", &self.status, move || {
+            let checkpointed = checkpointer.run(&conn, &file);
+            (conn, checkpointed)
+        })
+    }
+
+    /// Finishes queued work, checkpoints the log, stops the threads and unlocks the directory,
+    /// blocking until all of that is done. Later requests are rejected as not ready, and a second
+    /// call does nothing.
     pub fn close(&self) {
         let Some(threads) = self.threads.lock().take() else { return };
         self.status.set_fault(None);
         self.backups.close();
         self.writes.close();
         join(threads.writer);
-        // Later reads must miss, so that the closed queue rejects them.
+
+        // Later reads must miss the cache, so that the closed queue rejects them.
         self.cache.clear();
         self.reads.close();
         for reader in threads.readers {
@@ -222,46 +248,51 @@ impl SqliteStore {
         }
         self.pool.close();
         join(threads.pool);
+
         self.counters.stop_recounts();
         join(threads.counter);
         if let Some((interrupt, walker)) = threads.walker {
             interrupt.interrupt();
             join(walker);
         }
+
         self.checkpointer.close();
-        let last = join(threads.checkpointer);
+        let last_conn = join(threads.checkpointer);
         let damage = self.status.damage();
         if self.status.may_checkpoint() || damage.is_some() {
-            // If this is unknown, the next start treats the stop as unclean.
-            let checkpointed = last.as_ref().is_some_and(|(_, checkpointed)| *checkpointed);
-            if let Err(error) = threads.dir.closed(&self.identity.lock(), checkpointed, damage) {
-                log::warn!(%error, "cannot record the stop of the node on disk");
+            // Without a result from the checkpointer, the shutdown counts as unclean.
+            let checkpointed = last_conn.as_ref().is_some_and(|(_, checkpointed)| *checkpointed);
+            if let Err(error) =
+                threads.dir.record_close(&self.identity.lock(), checkpointed, damage)
+            {
+                log::warn!(%error, "cannot record the shutdown in the identity file");
             }
         }
-        // SQLite deletes the log here. The identity file must record the clean stop before that:
-        // otherwise a kill in between would look like a lost log.
-        drop(last);
+
+        // Closing the last connection deletes the log. The identity file must record the clean
+        // shutdown first, or a crash in between would look like a lost log.
+        drop(last_conn);
         drop(threads.file);
         drop(threads.dir);
     }
 
-    /// Returns the limit of large values that were read, which the mesh shares.
+    /// Returns the memory budget for large values being read, which is shared with the mesh.
     pub fn read_values(&self) -> Arc<ReadValues> {
         Arc::clone(&self.values)
     }
 
-    /// Gives the disk a fault of `a3 dev`, or ends it.
+    /// Injects or clears a disk fault for `a3 dev`.
     pub fn set_fault(&self, fault: Option<DiskFault>) {
         self.status.set_fault(fault);
     }
 
-    /// Reports all further changes of records and hints. Only the first call has an effect.
+    /// Reports all further changes to records and hints. Only the first call has any effect.
     pub fn observe(&self, observer: Arc<dyn CommitObserver>) {
         self.observer.get_or_init(|| observer);
     }
 
-    pub(crate) fn change(&self, change: Mutation) -> StoreFuture<MutationOutcome> {
-        change_through(&self.writes, change)
+    pub(crate) fn mutate(&self, mutation: Mutation) -> StoreFuture<MutationOutcome> {
+        submit_mutation(&self.writes, mutation)
     }
 }
 
@@ -269,11 +300,11 @@ struct Connections {
     readers: Vec<Connection>,
     counter: Connection,
     checkpointer: Connection,
-    /// `None` if all pages were checked at the start.
+    /// `None` if all pages were already checked at startup.
     walker: Option<Connection>,
 }
 
-/// Returns the seed of the store's tokens; `None` before the node belongs to a cluster.
+/// Returns the seed for hashing keys to tokens, or `None` until the node belongs to a cluster.
 pub(crate) fn seed_of(identity: &Identity) -> Option<TokenSeed> {
     identity.cluster.map(TokenSeed::of)
 }

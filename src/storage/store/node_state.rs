@@ -1,4 +1,4 @@
-//! Implements the port [`NodeStateStore`].
+//! Implements the [`NodeStateStore`] port.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::SqliteStore;
 use crate::engine::Mutation;
 use crate::startup::identity;
 use crate::tables::{singletons, tokens};
-use crate::writer::done;
+use crate::writer::ignore_outcome;
 
 impl NodeStateStore for SqliteStore {
     fn mark(&self) -> u64 {
@@ -27,8 +27,10 @@ impl NodeStateStore for SqliteStore {
         let Some(dir) = self.threads.lock().as_ref().map(|threads| threads.dir.clone()) else {
             return std::future::ready(Err(StoreError::Closing)).boxed();
         };
+
         let (caller, result) = oneshot::channel();
-        let (current, status) = (self.identity.clone(), self.status.clone());
+        let current = self.identity.clone();
+        let status = self.status.clone();
         self.writes.push_task(Box::new(move || {
             // The caller may have stopped waiting.
             let _ = caller.send(identity::update(&dir, &current, &status, update));
@@ -41,7 +43,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn save_topology(&self, topology: Arc<Topology>) -> StoreFuture<()> {
-        done(self.change(Mutation::Topology(topology)))
+        ignore_outcome(self.mutate(Mutation::Topology(topology)))
     }
 
     fn proposal(&self) -> StoreFuture<Option<Topology>> {
@@ -49,7 +51,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
-        done(self.change(Mutation::Proposal(topology)))
+        ignore_outcome(self.mutate(Mutation::Proposal(topology)))
     }
 
     fn vote(&self) -> StoreFuture<Option<Vote>> {
@@ -57,7 +59,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn save_vote(&self, vote: Vote) -> StoreFuture<()> {
-        done(self.change(Mutation::Vote(Box::new(vote))))
+        ignore_outcome(self.mutate(Mutation::Vote(Box::new(vote))))
     }
 
     fn access_list(&self) -> StoreFuture<AccessList> {
@@ -65,7 +67,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()> {
-        done(self.change(Mutation::Tokens(changes)))
+        ignore_outcome(self.mutate(Mutation::Tokens(changes)))
     }
 
     fn clock_reservation(&self) -> StoreFuture<Hlc> {
@@ -73,10 +75,10 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn reserve_clock(&self, until: Hlc) -> StoreFuture<()> {
-        done(self.change(Mutation::ReserveClock(until)))
+        ignore_outcome(self.mutate(Mutation::ReserveClock(until)))
     }
 
     fn release_clock(&self, last: Hlc) -> StoreFuture<()> {
-        done(self.change(Mutation::ReleaseClock(last)))
+        ignore_outcome(self.mutate(Mutation::ReleaseClock(last)))
     }
 }

@@ -1,4 +1,4 @@
-//! Implements the port [`PurgeStore`].
+//! Implements the [`PurgeStore`] port.
 
 use a3_ports::{NodeStateStore, PurgeStore, StoreFuture};
 use a3_protocol::repair::purge::RegisterAge;
@@ -12,7 +12,7 @@ use crate::engine::{Mutation, MutationOutcome};
 use crate::query::tombstones::{
     GreatestTombstoneScan, HintedSlotsScan, PurgeCandidateScan, SurveyScan, UnsettledScan,
 };
-use crate::writer::{change_through, done};
+use crate::writer::{ignore_outcome, submit_mutation};
 
 impl PurgeStore for SqliteStore {
     fn floor(&self, slot: Slot) -> SlotFloor {
@@ -20,16 +20,18 @@ impl PurgeStore for SqliteStore {
     }
 
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>> {
-        let (pool, floors, counters) =
-            (self.pool.clone(), self.floors.clone(), self.counters.clone());
+        let pool = self.pool.clone();
+        let floors = self.floors.clone();
+        let counters = self.counters.clone();
+
         async move {
-            let mut all = Vec::new();
+            let mut results = Vec::new();
             for slot in slots.iter() {
                 let survey =
                     SurveyScan::new(slot, floors.get(slot).floor, counters.tombstones(slot));
-                all.push(pool.run_in_chunks(survey).await?.found);
+                results.push(pool.run_in_chunks(survey).await?.found);
             }
-            Ok(all)
+            Ok(results)
         }
         .boxed()
     }
@@ -41,33 +43,40 @@ impl PurgeStore for SqliteStore {
     }
 
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet> {
-        // Hints that were acknowledged are in the counters by now.
+        // The counters already include every acknowledged hint.
         if self.counters.hint_targets().is_empty() {
             return std::future::ready(Ok(SlotSet::NONE)).boxed();
         }
+
         let pool = self.pool.clone();
         async move { Ok(pool.run_in_chunks(HintedSlotsScan::new(up_to)).await?.found) }.boxed()
     }
 
     fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>> {
         let seal = SlotFloor { sealed: up_to, ..SlotFloor::default() };
-        let sealed = self.change(Mutation::Raise(slots.iter().map(|slot| (slot, seal)).collect()));
-        let (pool, floors) = (self.pool.clone(), self.floors.clone());
+        let commit =
+            self.mutate(Mutation::RaiseFloors(slots.iter().map(|slot| (slot, seal)).collect()));
+        let pool = self.pool.clone();
+        let floors = self.floors.clone();
+
         async move {
-            sealed.await?;
-            let mut all = Vec::new();
+            commit.await?;
+
+            let mut results = Vec::new();
             for slot in slots.iter() {
                 let scan = UnsettledScan::new(slot, floors.get(slot));
-                all.push(pool.run_in_chunks(scan).await?.found);
+                results.push(pool.run_in_chunks(scan).await?.found);
             }
-            Ok(all)
+            Ok(results)
         }
         .boxed()
     }
 
     fn raise_floors(&self, floors: Vec<(Slot, Floor)>) -> StoreFuture<()> {
-        let raised = |(slot, floor)| (slot, SlotFloor { floor, ..SlotFloor::default() });
-        done(self.change(Mutation::Raise(floors.into_iter().map(raised).collect())))
+        let without_seal = |(slot, floor)| (slot, SlotFloor { floor, ..SlotFloor::default() });
+        ignore_outcome(
+            self.mutate(Mutation::RaiseFloors(floors.into_iter().map(without_seal).collect())),
+        )
     }
 
     fn drop_tombstones(
@@ -75,28 +84,28 @@ impl PurgeStore for SqliteStore {
         drops: Vec<DropRequest>,
         age: RegisterAge,
     ) -> StoreFuture<DropResult> {
-        let (pool, writes) = (self.pool.clone(), self.writes.clone());
+        let pool = self.pool.clone();
+        let writes = self.writes.clone();
         let seed = seed_of(&NodeStateStore::identity(self));
+
         async move {
-            let (mut dropped, Some(seed)) = (DropResult::default(), seed) else {
-                return Ok(DropResult::default());
-            };
+            let mut dropped = DropResult::default();
+            let Some(seed) = seed else { return Ok(dropped) };
+
             for drop in drops {
                 let mut scan = PurgeCandidateScan::new(drop);
-                loop {
-                    let more;
-                    (scan, more) = pool.next_chunk(scan).await?;
+                let mut has_more = true;
+                while has_more {
+                    (scan, has_more) = pool.next_chunk(scan).await?;
                     let keys = std::mem::take(&mut scan.found);
-                    if !keys.is_empty() {
-                        match change_through(&writes, Mutation::Purge { seed, drop, age, keys })
-                            .await?
-                        {
-                            MutationOutcome::Purged(step_result) => dropped += step_result,
-                            _ => break,
-                        }
+                    if keys.is_empty() {
+                        continue;
                     }
-                    if !more {
-                        break;
+
+                    let purge = Mutation::Purge { seed, drop, age, keys };
+                    match submit_mutation(&writes, purge).await? {
+                        MutationOutcome::Purged(step_result) => dropped += step_result,
+                        _ => break,
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! Implements the port [`RecordStore`].
+//! Implements the [`RecordStore`] port.
 
 use std::sync::Arc;
 
@@ -11,47 +11,51 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 
-use super::{SqliteStore, seed_of};
+use super::{SqliteStore, Threads, seed_of};
 use crate::backup::BackupSource;
 use crate::database::files;
 use crate::engine::expiry::any_due;
 use crate::engine::{Mutation, MutationOutcome, mutation_of};
 use crate::index::result_log;
-use crate::metrics::damaged;
+use crate::metrics::read_error;
 use crate::query::scan;
 use crate::reader::{PointRead, reply_from_cache};
-use crate::writer::{MutationJob, MutationReplyTo, change_through, dropped};
+use crate::writer::{MutationJob, MutationReplyTo, dropped_row_count, submit_mutation};
 
-/// Limit of queued mutations, and of queued reads. More are rejected as `Overloaded`.
-const WAITING_MAX: usize = 65_536;
+/// The capacity of both the write queue and the read queue. Excess requests are rejected as
+/// `Overloaded`.
+const QUEUE_LEN_MAX: usize = 65_536;
 
 impl RecordStore for SqliteStore {
     fn submit(&self, batch: Submissions) {
-        let (mut jobs, mut reads) =
-            (SmallVec::<[MutationJob; 1]>::new(), SmallVec::<[PointRead; 1]>::new());
+        let mut jobs = SmallVec::<[MutationJob; 1]>::new();
+        let mut reads = SmallVec::<[PointRead; 1]>::new();
+
         for Submission { token, request, reply_to, kind } in batch {
             if let ReplicaRequest::Read { key, part, hints } = request {
-                let (slot, now) = (token.slot(), self.status.hlc());
-                match reply_from_cache(&self.cache, &self.floors, now, (slot, &key), part, hints) {
+                let slot = token.slot();
+                let now = self.status.hlc();
+                match reply_from_cache(&self.cache, &self.floors, now, slot, &key, part, hints) {
                     Some(reply) => {
                         self.status.metrics.cache_hits.increment(1);
                         reply_to.send(Ok(reply));
                     }
                     None => reads.push(PointRead { slot, key, part, hints, reply_to }),
                 }
-            } else if let Some(change) = mutation_of(token, request) {
-                let answer = MutationReplyTo::Replica(reply_to);
-                jobs.push(MutationJob { change, answer, kind });
+            } else if let Some(mutation) = mutation_of(token, request) {
+                let reply_to = MutationReplyTo::Replica(reply_to);
+                jobs.push(MutationJob { mutation, reply_to, kind });
             }
         }
+
         if !reads.is_empty() {
             self.status.metrics.cache_misses.increment(reads.len() as u64);
-            for (read, refusal) in self.reads.push(reads.into_iter(), WAITING_MAX) {
+            for (read, refusal) in self.reads.push(reads.into_iter(), QUEUE_LEN_MAX) {
                 read.reply_to.send(Ok(ReplicaReply::Refused(refusal)));
             }
         }
         if !jobs.is_empty() {
-            self.writes.push(jobs.into_iter(), WAITING_MAX);
+            self.writes.push(jobs.into_iter(), QUEUE_LEN_MAX);
         }
     }
 
@@ -73,7 +77,8 @@ impl RecordStore for SqliteStore {
     }
 
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {
-        let (counters, identity) = (self.counters.clone(), self.identity.clone());
+        let counters = self.counters.clone();
+        let identity = self.identity.clone();
         self.pool.read(move |conn, metrics| {
             scan::page(conn, metrics, seed_of(&identity.lock()), &counters.hint_targets(), &scan)
         })
@@ -84,32 +89,33 @@ impl RecordStore for SqliteStore {
     }
 
     fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64> {
-        // Usually none is due, which a read finds out without the writer.
+        // Usually nothing has expired, so check with a read before involving the writer.
         let is_due = self.pool.read(move |conn, metrics| {
-            result_log::any_due(conn, now).map_err(|error| damaged(metrics, error))
+            result_log::any_due(conn, now).map_err(|error| read_error(metrics, error))
         });
         let writes = self.writes.clone();
+
         async move {
-            match is_due.await? {
-                true => {
-                    dropped(change_through(&writes, Mutation::ExpireResults { now, limit })).await
-                }
-                false => Ok(0),
+            if !is_due.await? {
+                return Ok(0);
             }
+            dropped_row_count(submit_mutation(&writes, Mutation::ExpireResults { now, limit }))
+                .await
         }
         .boxed()
     }
 
     fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
-        // Usually none is due, which a read finds out without the writer.
+        // Usually nothing has expired, so check with a read before involving the writer.
         let is_due = self.pool.read(move |conn, metrics| any_due(conn, metrics, now));
         let writes = self.writes.clone();
+
         async move {
             if !is_due.await? {
                 return Ok(Vec::new());
             }
-            match change_through(&writes, Mutation::ExpireDue { now, limit }).await? {
-                MutationOutcome::Ended(tombstones) => Ok(tombstones),
+            match submit_mutation(&writes, Mutation::ExpireDue { now, limit }).await? {
+                MutationOutcome::Expired(tombstones) => Ok(tombstones),
                 _ => Ok(Vec::new()),
             }
         }
@@ -118,11 +124,11 @@ impl RecordStore for SqliteStore {
 
     fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {
         let threads = self.threads.lock();
-        let Some((dir, file)) = threads.as_ref().map(|threads| (&threads.dir, &threads.file))
-        else {
-            return std::future::ready(Err(BackupError::NotReady("the store is closing".into())))
-                .boxed();
+        let Some(Threads { dir, file, .. }) = threads.as_ref() else {
+            let error = BackupError::NotReady("the store is closing".into());
+            return std::future::ready(Err(error)).boxed();
         };
+
         let source = BackupSource {
             pool: self.pool.clone(),
             checkpointer: self.checkpointer.clone(),
@@ -130,15 +136,15 @@ impl RecordStore for SqliteStore {
             copy: dir.backup(),
             identity: NodeStateStore::identity(self),
         };
-        self.backups.take(source, &self.status)
+        self.backups.start(source, &self.status)
     }
 
     fn failed(&self) -> BoxFuture<'static, StoreError> {
         let mut failure = self.status.subscribe();
         async move {
-            let seen =
+            let error =
                 failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());
-            match seen {
+            match error {
                 Some(error) => error,
                 // The store was dropped without a failure.
                 None => std::future::pending().await,

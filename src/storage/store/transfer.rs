@@ -1,4 +1,4 @@
-//! Implements the port [`TransferStore`].
+//! Implements the [`TransferStore`] port.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,51 +10,56 @@ use futures_util::future::join_all;
 
 use super::{SqliteStore, seed_of};
 use crate::engine::{Mutation, MutationOutcome, slot_transfer};
-use crate::metrics::damaged;
-use crate::writer::{WriteQueue, change_through, done, dropped};
+use crate::metrics::read_error;
+use crate::writer::{WriteQueue, dropped_row_count, ignore_outcome, submit_mutation};
 
-/// Limit of slots that are dropped at a time.
-const SLOTS_AT_ONCE: usize = 16;
+/// How many slots are dropped concurrently.
+const CONCURRENT_SLOTS: usize = 16;
 
-/// Drops these slots, step by step. Returns the number of dropped records and registers. Without a
-/// cluster there is nothing to drop.
+/// Drops these slots in steps, and returns the number of records and registers dropped. A node that
+/// has not joined a cluster (no `seed`) has nothing to drop.
 fn drop_slots(
     writes: Arc<WriteQueue>,
     seed: Option<TokenSeed>,
     slots: SlotSet,
 ) -> StoreFuture<u64> {
     async move {
-        let (mut all, Some(seed)) = (0, seed) else { return Ok(0) };
+        let Some(seed) = seed else { return Ok(0) };
+
+        let mut total = 0;
         let mut remaining: VecDeque<Slot> = slots.iter().collect();
         while !remaining.is_empty() {
-            // Most slots have few rows, or none: several share a transaction.
-            let batch: Vec<Slot> = remaining.drain(..remaining.len().min(SLOTS_AT_ONCE)).collect();
+            // Most slots have few rows or none, so let several share a transaction.
+            let batch: Vec<Slot> =
+                remaining.drain(..remaining.len().min(CONCURRENT_SLOTS)).collect();
             let steps = batch
                 .iter()
-                .map(|slot| change_through(&writes, Mutation::DropSlot { seed, slot: *slot }));
+                .map(|slot| submit_mutation(&writes, Mutation::DropSlot { seed, slot: *slot }));
+
             for (slot, step) in batch.iter().zip(join_all(steps).await) {
-                let MutationOutcome::DroppedPart(gone, more) = step? else { continue };
-                all += gone;
-                if more {
+                let MutationOutcome::DroppedPart(rows, has_more) = step? else { continue };
+                total += rows;
+                if has_more {
                     remaining.push_front(*slot);
                 }
             }
         }
-        Ok(all)
+        Ok(total)
     }
     .boxed()
 }
 
 impl TransferStore for SqliteStore {
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {
-        let (floors, seed) = (self.floors.clone(), seed_of(&self.identity.lock()));
+        let floors = self.floors.clone();
+        let seed = seed_of(&self.identity.lock());
         self.pool.read(move |conn, metrics| {
             slot_transfer::page(conn, metrics, seed, &floors, slot, after.as_ref())
         })
     }
 
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()> {
-        done(self.change(Mutation::MergeEntries(entries)))
+        ignore_outcome(self.mutate(Mutation::MergeEntries(entries)))
     }
 
     fn results(
@@ -65,16 +70,16 @@ impl TransferStore for SqliteStore {
     ) -> StoreFuture<Vec<StoredResult>> {
         let log = self.result_log.clone();
         self.pool.read(move |conn, metrics| {
-            log.page(conn, slot, after, limit).map_err(|error| damaged(metrics, error))
+            log.page(conn, slot, after, limit).map_err(|error| read_error(metrics, error))
         })
     }
 
     fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()> {
-        done(self.change(Mutation::Remember { slot, results }))
+        ignore_outcome(self.mutate(Mutation::Remember { slot, results }))
     }
 
     fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
-        dropped(self.change(Mutation::DropCovered { floor, keys }))
+        dropped_row_count(self.mutate(Mutation::DropCovered { floor, keys }))
     }
 
     fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64> {

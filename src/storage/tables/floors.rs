@@ -1,12 +1,12 @@
-//! The purge floor and the seal of each slot: on disk with a checksum, and in memory
-//! for every request.
+//! Each slot's purge floor and seal. They are stored on disk with a checksum, and cached in memory
+//! because every request needs them.
 //!
 //! Invariants:
 //! - The floors in memory are on disk, too. A batch sees the floors that it raises; everything else
 //!   sees them after the commit.
 //! - A floor or seal never decreases while this node is a home replica of the slot.
-//! - A damaged row counts as damage of the whole database: without its floor, a
-//!   deleted key could come back.
+//! - A damaged row makes the whole database count as damaged, because a deleted key could come back
+//!   without its floor.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ use parking_lot::RwLock;
 use rusqlite::{Connection, Row, params};
 use xxhash_rust::xxh3::xxh3_64;
 
-const SELECT: &str = "SELECT slot, written, hlc, writer, rmw, ballot_hlc, ballot_writer, sealed, checksum FROM floors ORDER BY slot";
+const SELECT: &str = "SELECT slot, written, hlc, writer, rmw, ballot_hlc, ballot_writer, sealed, \
+    checksum FROM floors ORDER BY slot";
 const PUT: &str = "REPLACE INTO floors VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
 
 /// The floors of all slots, shared by the store's threads.
@@ -32,6 +33,7 @@ impl FloorTable {
         let damaged = |e: rusqlite::Error| StoreError::Damaged(format!("the floors: {e}"));
         let mut select = conn.prepare(SELECT).map_err(damaged)?;
         let mut rows = select.query([]).map_err(damaged)?;
+
         while let Some(row) = rows.next().map_err(damaged)? {
             let (slot, floor) =
                 read(row).ok_or_else(|| StoreError::Damaged("a slot's floor".into()))?;
@@ -44,16 +46,18 @@ impl FloorTable {
         self.0.read()[slot.index()]
     }
 
-    /// Updates the floors in memory after their commit.
-    pub(crate) fn set(&self, raised: impl Iterator<Item = (Slot, SlotFloor)>) {
+    /// Updates the in-memory floors once the changes are committed.
+    pub(crate) fn set(&self, changes: impl Iterator<Item = (Slot, SlotFloor)>) {
         let mut floors = self.0.write();
-        raised.for_each(|(slot, floor)| floors[slot.index()] = floor);
+        for (slot, floor) in changes {
+            floors[slot.index()] = floor;
+        }
     }
 }
 
-/// Writes a slot's floor and seal over the previous ones.
-pub(crate) fn put(conn: &Connection, slot: Slot, kept: &SlotFloor) -> rusqlite::Result<()> {
-    let SlotFloor { floor: Floor { written, version, ballot }, sealed } = kept;
+/// Inserts or replaces a slot's floor and seal.
+pub(crate) fn put(conn: &Connection, slot: Slot, slot_floor: &SlotFloor) -> rusqlite::Result<()> {
+    let SlotFloor { floor: Floor { written, version, ballot }, sealed } = slot_floor;
     conn.prepare_cached(PUT)?.execute(params![
         slot.0,
         written.0 as i64,
@@ -63,7 +67,7 @@ pub(crate) fn put(conn: &Connection, slot: Slot, kept: &SlotFloor) -> rusqlite::
         ballot.hlc.0 as i64,
         ballot.writer.0,
         sealed.0 as i64,
-        checksum(slot, kept) as i64,
+        checksum(slot, slot_floor) as i64,
     ])?;
     Ok(())
 }
@@ -76,15 +80,19 @@ pub(crate) fn delete(conn: &Connection, slot: Slot) -> rusqlite::Result<()> {
 fn read(row: &Row<'_>) -> Option<(Slot, SlotFloor)> {
     let hlc = |column| row.get::<_, i64>(column).map(|n| Hlc(n as u64)).ok();
     let int = |column| row.get::<_, u32>(column).ok();
+
     let version = Version { hlc: hlc(2)?, writer: Writer(int(3)?), rmw: int(4)? };
     let ballot = Ballot { hlc: hlc(5)?, writer: Writer(int(6)?) };
-    let kept = SlotFloor { floor: Floor { written: hlc(1)?, version, ballot }, sealed: hlc(7)? };
+    let slot_floor =
+        SlotFloor { floor: Floor { written: hlc(1)?, version, ballot }, sealed: hlc(7)? };
     let slot = Slot(row.get(0).ok()?);
-    (row.get::<_, i64>(8).ok()? as u64 == checksum(slot, &kept)).then_some((slot, kept))
+
+    let stored_checksum = row.get::<_, i64>(8).ok()? as u64;
+    (stored_checksum == checksum(slot, &slot_floor)).then_some((slot, slot_floor))
 }
 
-fn checksum(slot: Slot, kept: &SlotFloor) -> u64 {
-    let SlotFloor { floor: Floor { written, version, ballot }, sealed } = kept;
+fn checksum(slot: Slot, slot_floor: &SlotFloor) -> u64 {
+    let SlotFloor { floor: Floor { written, version, ballot }, sealed } = slot_floor;
     let parts = [
         u64::from(slot.0),
         written.0,
@@ -95,9 +103,10 @@ fn checksum(slot: Slot, kept: &SlotFloor) -> u64 {
         ballot.writer.0.into(),
         sealed.0,
     ];
+
     let mut bytes = [0; 64];
-    for (place, part) in bytes.chunks_exact_mut(8).zip(parts) {
-        place.copy_from_slice(&part.to_le_bytes());
+    for (chunk, part) in bytes.chunks_exact_mut(8).zip(parts) {
+        chunk.copy_from_slice(&part.to_le_bytes());
     }
     xxh3_64(&bytes)
 }

@@ -1,5 +1,5 @@
-//! Reads the row of one key in two steps. A reader can thus find memory for a large value first,
-//! and SQLite makes no copy of that value.
+//! Reads a key's row in two steps: first the columns, then the large value, if there is one. This
+//! lets a reader reserve memory in between, and keeps SQLite from copying the value.
 
 use a3_types::limits::VALUE_BYTES_CEILING;
 use a3_types::{Content, Key, Record, RecordInfo, Slot};
@@ -9,17 +9,17 @@ use rusqlite::{Connection, MAIN_DB, OptionalExtension, params};
 
 use crate::tables::row::{self, AFTER_RECORD, IntactRow, LoadedRow, RowInfo};
 
-/// The bytes of a value that are verified at a time.
+/// Large values are verified in pieces of this size.
 const PIECE_BYTES: usize = 64 * 1024;
 
 pub(crate) struct FoundRow {
-    /// It counts as damaged while its value is unread.
+    /// The row, which counts as damaged until its value has been read and verified.
     row: LoadedRow,
-    /// The columns of the record, and the id of its value.
-    unread: Option<(RecordInfo, i64)>,
+    /// The record's metadata and the ID of its large value, if that has yet to be read.
+    unread_value: Option<(RecordInfo, i64)>,
 }
 
-/// Does both steps.
+/// Finds the key's row and reads its value.
 pub(crate) fn load(
     conn: &Connection,
     slot: Slot,
@@ -28,7 +28,7 @@ pub(crate) fn load(
     find(conn, slot, key)?.map(|found| found.load(conn, key)).transpose()
 }
 
-/// Returns a verified row for a write that replaces it. A value over 64 KiB is left empty.
+/// Verifies a row that is about to be replaced. A value over 64 KiB is checked but returned empty.
 pub(crate) fn verify(
     conn: &Connection,
     slot: Slot,
@@ -37,14 +37,15 @@ pub(crate) fn verify(
     find(conn, slot, key)?.map(|found| found.verify(conn, key)).transpose()
 }
 
-/// Whether the value under this id in `large_values` is that of the record.
+/// Whether the value with this ID in `large_values` matches the record's checksum.
 pub(crate) fn is_value_of(
     conn: &Connection,
     id: i64,
     key: &Key,
     record: &Record,
 ) -> rusqlite::Result<bool> {
-    let Some(blob) = open(conn, id)? else { return Ok(false) };
+    let Some(blob) = open_blob(conn, id)? else { return Ok(false) };
+
     let mut hash = record_of(RecordInfo::of(record, false), Bytes::new()).open_checksum(key);
     let mut buffer = vec![0; PIECE_BYTES.min(blob.len())];
     for offset in (0..blob.len()).step_by(PIECE_BYTES) {
@@ -75,11 +76,11 @@ fn find_by(
 ) -> rusqlite::Result<Option<FoundRow>> {
     let mut select = conn.prepare_cached(query)?;
     let found = select.query_row(params![slot.0, key.as_bytes()], |columns| {
-        let mut found = FoundRow { row: LoadedRow::of(columns, key)?, unread: None };
-        if found.row.stored.is_none()
-            && let RowInfo::Part(info) = row::read_info(columns, key)?
+        let mut found = FoundRow { row: LoadedRow::of(columns, key)?, unread_value: None };
+        if found.row.intact.is_none()
+            && let RowInfo::Metadata(info) = row::read_info(columns, key)?
         {
-            found.unread = columns.get::<_, i64>(AFTER_RECORD).ok().map(|id| (info, id));
+            found.unread_value = columns.get::<_, i64>(AFTER_RECORD).ok().map(|id| (info, id));
         }
         Ok(found)
     });
@@ -87,34 +88,36 @@ fn find_by(
 }
 
 impl FoundRow {
-    /// Returns the length of the value that [`Self::load`] reads. It is not verified.
+    /// Returns the unverified length of the value that [`Self::load`] will read.
     pub(crate) fn unread_bytes(&self) -> Option<usize> {
-        self.unread.as_ref().map(|(info, _)| VALUE_BYTES_CEILING.min(info.bytes as usize))
+        self.unread_value.as_ref().map(|(info, _)| VALUE_BYTES_CEILING.min(info.bytes as usize))
     }
 
     pub(crate) fn load(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
-        let Some((info, id)) = self.unread else { return Ok(self.row) };
-        let Some(blob) = open(conn, id)? else { return Ok(self.row) };
+        let Some((info, id)) = self.unread_value else { return Ok(self.row) };
+        let Some(blob) = open_blob(conn, id)? else { return Ok(self.row) };
+
         let mut bytes = vec![0; blob.len().min(VALUE_BYTES_CEILING)];
         blob.read_at_exact(&mut bytes, 0)?;
+
         let record = record_of(info, bytes.into());
-        let stored = record.is_intact(key).then_some(IntactRow { record, large: Some(id) });
-        Ok(LoadedRow { stored, ..self.row })
+        let intact = record.is_intact(key).then_some(IntactRow { record, large: Some(id) });
+        Ok(LoadedRow { intact, ..self.row })
     }
 
     fn verify(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
-        let Some((info, id)) = self.unread else { return Ok(self.row) };
+        let Some((info, id)) = self.unread_value else { return Ok(self.row) };
         let record = record_of(info, Bytes::new());
         let is_intact = is_value_of(conn, id, key, &record)?;
         Ok(LoadedRow {
-            stored: is_intact.then_some(IntactRow { record, large: Some(id) }),
+            intact: is_intact.then_some(IntactRow { record, large: Some(id) }),
             ..self.row
         })
     }
 }
 
-/// Returns `None` if damage has removed the value, or changed its type.
-fn open(conn: &Connection, id: i64) -> rusqlite::Result<Option<Blob<'_>>> {
+/// Returns `None` if the value is missing or has the wrong type, which indicates damage.
+fn open_blob(conn: &Connection, id: i64) -> rusqlite::Result<Option<Blob<'_>>> {
     match conn.blob_open(MAIN_DB, c"large_values", c"value", id, true) {
         Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::Unknown) => Ok(None),
         blob => blob.map(Some),

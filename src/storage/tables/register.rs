@@ -1,26 +1,27 @@
-//! How the register of a key is stored: its promise and its accepted state.
+//! How a key's Paxos register is stored: its promise and its accepted state.
 //!
 //! Why the table is laid out this way:
-//! - The promise and the accepted state share *one row*, since every prepare needs both. The
-//!   accepted value is stored like a record's: in the row if it is small, else in `large_values`.
-//!   So a promise rewrites less than half a page and never a large value.
-//! - The table is separate from `records`, so reads never touch it. A write looks here for a copy
-//!   that it makes needless (`engine::register_copies`).
-//! - The *seal* is an xxh3-64 hash of slot, key, promise, accepted ballot, `state`, and the
-//!   record's checksum and pointer to a large value. That checksum covers the record's other
-//!   columns. So a promise is verified without reading a value, and a pointer is trusted
-//!   only under a correct seal.
-//! - The *place* (xxh3-64 of slot and key alone) shows whose row it is, even if the seal is wrong.
+//! - The promise and the accepted state share *one row*, since every prepare needs both. As with a
+//!   record, a small value is stored inline and a large one in `large_values`. A promise therefore
+//!   rewrites less than half a page, and never a large value.
+//! - The table is separate from `records`, so plain reads never touch it. A write only looks here
+//!   for a copy of the value that it makes redundant (`engine::register_copies`).
+//! - The *head checksum* (column `seal`) is an xxh3-64 hash of the slot, key, promise, accepted
+//!   ballot, `state`, record checksum and large-value pointer. The record checksum in turn covers
+//!   the record's other columns. A promise can thus be verified without reading the value, and the
+//!   pointer is trusted only if the head checksum matches.
+//! - The *key checksum* (column `place`) covers only the slot and key. It identifies the row's
+//!   owner even if the rest of the row is damaged.
 //!
-//! `state` is the op id (16 bytes, little-endian), and then the results, oldest first. `results`
-//! has their layout. Another layout needs a migration.
+//! `state` holds the operation ID (16 bytes, little-endian) followed by the results, oldest first,
+//! in the encoding of [`results`]. Changing this layout requires a migration.
 //!
 //! Invariants:
-//! - A lost promise is never treated as none: a damaged row is an error.
-//! - A key without a row counts as new only if the rows on both sides certainly belong to other
-//!   keys, by seal or place. A row whose key was damaged is still at its old position, and the
-//!   search for its key ends beside it.
-//! - A new accepted state removes the large value of the previous one.
+//! - A damaged row is an error, so a lost promise is never mistaken for no promise.
+//! - A key without a row counts as new only if a checksum proves that both neighboring rows belong
+//!   to other keys. A row with a damaged key stays at its old position, so a search for the
+//!   original key ends next to it.
+//! - Storing a new accepted state removes the previous state's large value.
 
 use a3_types::{
     Accepted, Ballot, Hlc, IdempotencyHistory, Key, OpId, Record, Register, Slot, Writer,
@@ -34,7 +35,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::row::{self, LoadedRow, RecordColumns};
 use super::{record, results};
 
-/// Selects the columns that [`RegisterHead::of`] reads. The rest of the query follows them.
+/// Builds a query that selects the columns for [`RegisterHead::of`], followed by `$rest`.
 macro_rules! select_heads {
     ($rest:literal) => {
         concat!(
@@ -53,52 +54,59 @@ const HEAD_AFTER: &str =
     select_heads!(" FROM registers WHERE (slot, key) > (?1, ?2) ORDER BY slot, key LIMIT 1");
 pub(crate) const SCAN_HEADS: &str =
     select_heads!(" FROM registers WHERE slot = ?1 AND key > ?2 ORDER BY key LIMIT ?3");
-/// Rows after a place, across slots, with the length of the large value.
+/// Selects the rows after a position, across slots, along with the length of each large value.
 pub(crate) const WALK_HEADS: &str =
     select_heads!(", large_bytes FROM registers WHERE (slot, key) > (?1, ?2) ORDER BY slot, key");
-/// The first column of [`WALK_HEADS`] after those of a head.
+/// The index of the first extra column in [`WALK_HEADS`].
 pub(crate) const AFTER_HEAD: usize = 11;
-/// Limit of rows of one [`SCAN_HEADS`]: a few milliseconds of a connection's time.
-pub(crate) const SCAN_ROWS: usize = 2048;
-const PUT_PROMISE: &str = "INSERT INTO registers (slot, key, promised_hlc, promised_writer, seal, place) \
-     VALUES (?1, ?2, ?3, ?4, ?5, ?6) \
+/// The row limit for one [`SCAN_HEADS`] query, which then takes a few milliseconds.
+pub(crate) const SCAN_ROWS_MAX: usize = 2048;
+const PUT_PROMISE: &str = "INSERT INTO registers \
+    (slot, key, promised_hlc, promised_writer, seal, place) VALUES (?1, ?2, ?3, ?4, ?5, ?6) \
      ON CONFLICT DO UPDATE SET promised_hlc = ?3, promised_writer = ?4, seal = ?5, place = ?6";
 const PUT_ACCEPTED: &str = row::put_record!(
     "registers",
     "slot, key, promised_hlc, promised_writer, ballot_hlc, ballot_writer, state, seal, place",
     "?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9"
 );
-/// An accepted state without a record.
+/// Stores an accepted state that has no record.
 const PUT_ABSENT: &str = "REPLACE INTO registers \
      (slot, key, promised_hlc, promised_writer, ballot_hlc, ballot_writer, state, seal, place) \
      VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
 
+const INVALID_STATE: &str = "invalid register state";
+
 /// Why a register cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RegisterReadError {
-    /// The damaged part.
+    /// Describes which part of the register is damaged.
     #[error("{0}")]
     Damaged(&'static str),
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
 }
 
-/// Stores an accepted state with a promise. Its own ballot counts as promised, too.
+/// Stores an accepted state and a promise, which is raised to at least the accepted ballot.
 pub(crate) fn put_accepted(
     conn: &Connection,
     slot: Slot,
     key: &Key,
     accepted: &Accepted,
     promised: Ballot,
-    before: Option<AcceptedRow>,
+    previous: Option<AcceptedRow>,
 ) -> rusqlite::Result<()> {
     let Accepted { ballot, op, record, recent } = accepted;
-    let old = before.and_then(|state| state.large);
-    let columns =
-        record.as_ref().map(|record| RecordColumns::place(conn, key, record, old)).transpose()?;
-    if let (None, Some(id)) = (record, old) {
-        row::forget_large(conn, id)?;
+    let old_large_id = previous.and_then(|state| state.large);
+    let columns = record
+        .as_ref()
+        .map(|record| RecordColumns::store_value(conn, key, record, old_large_id))
+        .transpose()?;
+    if record.is_none()
+        && let Some(id) = old_large_id
+    {
+        row::delete_large_value(conn, id)?;
     }
+
     let state = AcceptedRow {
         ballot: *ballot,
         bytes: encode(*op, recent),
@@ -114,16 +122,18 @@ pub(crate) fn put_accepted(
         ballot.hlc.0 as i64,
         ballot.writer.0,
         state.bytes,
-        seal(slot.0.into(), key.as_bytes(), promised, Some(&state)) as i64,
-        place(slot.0.into(), key.as_bytes()) as i64,
+        head_checksum(slot.0.into(), key.as_bytes(), promised, Some(&state)) as i64,
+        key_checksum(slot.0.into(), key.as_bytes()) as i64,
     ];
+
     match columns {
         Some(columns) => columns.put(&mut conn.prepare_cached(PUT_ACCEPTED)?, head),
         None => conn.prepare_cached(PUT_ABSENT)?.execute(head).map(drop),
     }
 }
 
-/// Returns the key's row without its record. `None` does not prove that it has no row.
+/// Returns the key's register head. `None` may also mean that the row's key is damaged; use
+/// [`head`] to rule that out.
 pub(crate) fn find_head(
     conn: &Connection,
     slot: Slot,
@@ -131,11 +141,11 @@ pub(crate) fn find_head(
 ) -> Result<Option<RegisterHead>, RegisterReadError> {
     let mut select = conn.prepare_cached(SELECT_HEAD)?;
     let found = select.query_row(params![slot.0, key.as_bytes()], |row| Ok(RegisterHead::of(row)));
-    let damaged = RegisterReadError::Damaged("seal of a register");
+    let damaged = RegisterReadError::Damaged("register checksum mismatch");
     found.optional()?.map(|head| head.ok_or(damaged)).transpose()
 }
 
-/// Returns the key's row without its record, or the default if it certainly has no row.
+/// Returns the key's register head, or the default if the key definitely has no register.
 pub(crate) fn head(
     conn: &Connection,
     slot: Slot,
@@ -144,34 +154,38 @@ pub(crate) fn head(
     if let Some(head) = find_head(conn, slot, key)? {
         return Ok(head);
     }
-    let at = params![slot.0, key.as_bytes()];
-    for neighbour in [HEAD_BEFORE, HEAD_AFTER] {
-        let mut select = conn.prepare_cached(neighbour)?;
-        if select.query_row(at, |row| Ok(!is_another(row))).optional()? == Some(true) {
+
+    let primary_key = params![slot.0, key.as_bytes()];
+    for neighbor_query in [HEAD_BEFORE, HEAD_AFTER] {
+        let mut select = conn.prepare_cached(neighbor_query)?;
+        if select.query_row(primary_key, |row| Ok(has_intact_key(row))).optional()? == Some(false) {
             return Err(RegisterReadError::Damaged(
-                "a neighboring register that may belong to the key",
+                "a damaged neighboring register may belong to this key",
             ));
         }
     }
     Ok(RegisterHead::default())
 }
 
-pub(crate) fn accepted(
+/// Loads and verifies the record of an accepted state.
+pub(crate) fn load_accepted(
     conn: &Connection,
     slot: Slot,
     key: &Key,
     state: &AcceptedRow,
 ) -> Result<Accepted, RegisterReadError> {
-    let read = |_| {
-        let damage = "checksum of an accepted record";
-        intact_record(record::load_accepted(conn, slot, key)?, damage)?
-            .ok_or(RegisterReadError::Damaged(damage))
-    };
-    state.with_record(state.checksum.map(read).transpose()?)
+    if state.checksum.is_none() {
+        return state.with_record(None);
+    }
+
+    let damage = "checksum mismatch in the accepted record";
+    let record = intact_record(record::load_accepted(conn, slot, key)?, damage)?
+        .ok_or(RegisterReadError::Damaged(damage))?;
+    state.with_record(Some(record))
 }
 
-/// Returns the promise of a key's register, and the results of its state if it has one. `None` if
-/// the key certainly has no register.
+/// Returns the register's promise and, if it has an accepted state, the results stored with it.
+/// Returns `None` if the key definitely has no register.
 pub(crate) fn promise_and_results(
     conn: &Connection,
     slot: Slot,
@@ -180,7 +194,9 @@ pub(crate) fn promise_and_results(
     let RegisterHead { promised, accepted } = head(conn, slot, key)?;
     let results = match accepted {
         Some(state) => {
-            Some(decode(&state.bytes).ok_or(RegisterReadError::Damaged("state of a register"))?.1)
+            let (_, results) =
+                decode(&state.bytes).ok_or(RegisterReadError::Damaged(INVALID_STATE))?;
+            Some(results)
         }
         None if promised == Ballot::default() => return Ok(None),
         None => None,
@@ -188,47 +204,51 @@ pub(crate) fn promise_and_results(
     Ok(Some((promised, results)))
 }
 
-/// Deletes the register of a key, which must be intact.
+/// Deletes a key's register. It must be intact, because its large-value pointer is followed.
 pub(crate) fn remove(conn: &Connection, slot: Slot, key: &Key) -> rusqlite::Result<()> {
-    let at = params![slot.0, key.as_bytes()];
+    let primary_key = params![slot.0, key.as_bytes()];
     conn.prepare_cached(
-        "DELETE FROM large_values WHERE id IN (SELECT large FROM registers WHERE slot = ?1 AND key = ?2)",
+        "DELETE FROM large_values WHERE id IN \
+         (SELECT large FROM registers WHERE slot = ?1 AND key = ?2)",
     )?
-    .execute(at)?;
-    conn.prepare_cached("DELETE FROM registers WHERE slot = ?1 AND key = ?2")?.execute(at)?;
+    .execute(primary_key)?;
+    conn.prepare_cached("DELETE FROM registers WHERE slot = ?1 AND key = ?2")?
+        .execute(primary_key)?;
     Ok(())
 }
 
-/// Returns the register of a key; `None` if the key certainly has none.
-///
-/// # Errors
-/// The damaged part, as text.
-pub(crate) fn read(conn: &Connection, slot: Slot, key: &Key) -> Result<Option<Register>, String> {
-    let text = |error: RegisterReadError| error.to_string();
-    let RegisterHead { promised, accepted: state } = head(conn, slot, key).map_err(text)?;
-    let accepted =
-        state.map(|state| accepted(conn, slot, key, &state)).transpose().map_err(text)?;
+/// Returns a key's register, or `None` if the key definitely has none.
+pub(crate) fn read(
+    conn: &Connection,
+    slot: Slot,
+    key: &Key,
+) -> Result<Option<Register>, RegisterReadError> {
+    let RegisterHead { promised, accepted: state } = head(conn, slot, key)?;
+    let accepted = state.map(|state| load_accepted(conn, slot, key, &state)).transpose()?;
     let register = Register { promised, accepted };
     Ok((register != Register::default()).then_some(register))
 }
 
-/// Adds the keys of damaged registers in a part of a slot to `lost`, as they are stored. Returns
-/// the key after which to continue. No copy can repair them, since their promises are unknown.
-pub(crate) fn lost(
+/// Checks the next chunk of a slot's registers, and adds the raw keys of damaged ones to `lost`. No
+/// replica can repair those, since their promises are unknown. Returns the key after which to
+/// continue, if any.
+pub(crate) fn find_lost(
     conn: &Connection,
     slot: Slot,
     after: &[u8],
     lost: &mut Vec<Vec<u8>>,
 ) -> rusqlite::Result<Option<Vec<u8>>> {
-    let (mut seen, mut last) = (0, Vec::new());
+    let mut rows_read = 0;
+    let mut last_key = Vec::new();
     let mut select = conn.prepare_cached(SCAN_HEADS)?;
-    let mut rows = select.query(params![slot.0, after, SCAN_ROWS as i64])?;
+    let mut rows = select.query(params![slot.0, after, SCAN_ROWS_MAX as i64])?;
+
     while let Some(row) = rows.next()? {
-        seen += 1;
-        last = row::bytes_of(row.get_ref(1)?).unwrap_or_default().to_vec();
-        let intact = match (RegisterHead::of(row), Key::new(last.clone())) {
+        rows_read += 1;
+        last_key = row::bytes_of(row.get_ref(1)?).unwrap_or_default().to_vec();
+        let intact = match (RegisterHead::of(row), Key::new(last_key.clone())) {
             (Some(RegisterHead { accepted: Some(state), .. }), Ok(key)) => {
-                match accepted(conn, slot, &key, &state) {
+                match load_accepted(conn, slot, &key, &state) {
                     Ok(_) => true,
                     Err(RegisterReadError::Damaged(_)) => false,
                     Err(RegisterReadError::Sqlite(error)) => return Err(error),
@@ -237,10 +257,11 @@ pub(crate) fn lost(
             (head, key) => head.is_some() && key.is_ok(),
         };
         if !intact {
-            lost.push(last.clone());
+            lost.push(last_key.clone());
         }
     }
-    Ok((seen == SCAN_ROWS).then_some(last))
+
+    Ok((rows_read == SCAN_ROWS_MAX).then_some(last_key))
 }
 
 pub(crate) fn put_promise(
@@ -255,23 +276,24 @@ pub(crate) fn put_promise(
         key.as_bytes(),
         ballot.hlc.0 as i64,
         ballot.writer.0,
-        seal(slot.0.into(), key.as_bytes(), ballot, state) as i64,
-        place(slot.0.into(), key.as_bytes()) as i64,
+        head_checksum(slot.0.into(), key.as_bytes(), ballot, state) as i64,
+        key_checksum(slot.0.into(), key.as_bytes()) as i64,
     ])?;
     Ok(())
 }
 
-/// Returns the record of a row, if there is a row. A damaged row is an error.
+/// Extracts the record from an optional row, failing with `damage` if the row is damaged.
 pub(crate) fn intact_record(
     found: Option<LoadedRow>,
     damage: &'static str,
 ) -> Result<Option<Record>, RegisterReadError> {
-    found
-        .map(|loaded| loaded.stored.map(|s| s.record).ok_or(RegisterReadError::Damaged(damage)))
-        .transpose()
+    let Some(row) = found else { return Ok(None) };
+    let intact = row.intact.ok_or(RegisterReadError::Damaged(damage))?;
+    Ok(Some(intact.record))
 }
 
-/// A register's row without its record's contents: the part under the seal. The default is no row.
+/// The part of a register that the head checksum covers: everything but the record's contents. The
+/// default value stands for a key without a register.
 #[derive(Default)]
 pub(crate) struct RegisterHead {
     pub(crate) promised: Ballot,
@@ -280,7 +302,7 @@ pub(crate) struct RegisterHead {
 
 pub(crate) struct AcceptedRow {
     pub(crate) ballot: Ballot,
-    /// The column `state`, made by [`encode`].
+    /// The `state` column, as produced by [`encode`].
     bytes: Vec<u8>,
     /// The checksum of the record, if the state has one.
     pub(crate) checksum: Option<u64>,
@@ -292,14 +314,13 @@ impl AcceptedRow {
         &self,
         record: Option<Record>,
     ) -> Result<Accepted, RegisterReadError> {
-        let (op, recent) =
-            decode(&self.bytes).ok_or(RegisterReadError::Damaged("state of a register"))?;
+        let (op, recent) = decode(&self.bytes).ok_or(RegisterReadError::Damaged(INVALID_STATE))?;
         Ok(Accepted { ballot: self.ballot, op, record, recent })
     }
 }
 
 impl RegisterHead {
-    /// Returns `None` if the seal does not match the columns.
+    /// Returns `None` if the head checksum does not match.
     pub(crate) fn of(row: &Row<'_>) -> Option<Self> {
         let int = |column| row.get_ref(column).ok()?.as_i64_or_null().ok()?;
         let blob = |column| row.get_ref(column).ok()?.as_blob_or_null().ok()?;
@@ -309,6 +330,7 @@ impl RegisterHead {
                 writer: Writer(u32::try_from(int(writer)?).ok()?),
             })
         };
+
         let accepted = match blob(6) {
             Some(bytes) => Some(AcceptedRow {
                 ballot: ballot(4, 5)?,
@@ -319,37 +341,41 @@ impl RegisterHead {
             None => None,
         };
         let promised = ballot(2, 3)?;
-        let sealed = int(7)? as u64 == seal(int(0)?, blob(1)?, promised, accepted.as_ref());
-        sealed.then_some(Self { promised, accepted })
+
+        let checksum = head_checksum(int(0)?, blob(1)?, promised, accepted.as_ref());
+        (int(7)? as u64 == checksum).then_some(Self { promised, accepted })
     }
 }
 
-/// Whether slot and key in the row are as they were written. Then it is the row of another key.
-pub(crate) fn is_another(row: &Row<'_>) -> bool {
-    let placed = || {
-        let found = row.get_ref(10).ok()?.as_i64().ok()?;
-        let key = row.get_ref(1).ok()?.as_blob().ok()?;
-        Some(found as u64 == place(row.get_ref(0).ok()?.as_i64().ok()?, key))
-    };
-    placed() == Some(true) || RegisterHead::of(row).is_some()
+/// Whether either checksum proves that the row's slot and key are undamaged.
+pub(crate) fn has_intact_key(row: &Row<'_>) -> bool {
+    key_checksum_matches(row) == Some(true) || RegisterHead::of(row).is_some()
 }
 
-/// `slot` is as stored, since the column may be damaged, too.
-fn place(slot: i64, key: &[u8]) -> u64 {
+/// Returns `None` if a column has the wrong type.
+fn key_checksum_matches(row: &Row<'_>) -> Option<bool> {
+    let slot = row.get_ref(0).ok()?.as_i64().ok()?;
+    let key = row.get_ref(1).ok()?.as_blob().ok()?;
+    let checksum = row.get_ref(10).ok()?.as_i64().ok()?;
+    Some(checksum as u64 == key_checksum(slot, key))
+}
+
+/// Takes the raw slot column, because a damaged one may not be a valid [`Slot`].
+fn key_checksum(slot: i64, key: &[u8]) -> u64 {
     let mut bytes = SmallVec::<[u8; 128]>::new();
     bytes.extend_from_slice(&slot.to_le_bytes());
     bytes.extend_from_slice(key);
     xxh3_64(&bytes)
 }
 
-/// `slot` is as in [`place`].
-fn seal(slot: i64, key: &[u8], promised: Ballot, accepted: Option<&AcceptedRow>) -> u64 {
+fn head_checksum(slot: i64, key: &[u8], promised: Ballot, accepted: Option<&AcceptedRow>) -> u64 {
     let mut bytes =
         Vec::with_capacity(64 + key.len() + accepted.map_or(0, |state| state.bytes.len()));
     bytes.put_i64_le(slot);
     bytes.put_u32_le(key.len() as u32);
     bytes.put_slice(key);
     put_ballot(&mut bytes, promised);
+
     if let Some(state) = accepted {
         // The first byte says which parts exist. All parts but the last have fixed lengths, so two
         // different rows never give the same bytes.
@@ -367,14 +393,16 @@ fn put_ballot(bytes: &mut Vec<u8>, ballot: Ballot) {
     bytes.put_u32_le(ballot.writer.0);
 }
 
-/// Returns the bytes of the column `state`.
+/// Encodes the `state` column.
 fn encode(op: OpId, recent: &IdempotencyHistory) -> Vec<u8> {
     let mut bytes = op.0.as_u128().to_le_bytes().to_vec();
-    recent.entries().iter().for_each(|result| results::encode(result, &mut bytes));
+    for result in recent.entries() {
+        results::encode(result, &mut bytes);
+    }
     bytes
 }
 
-/// Returns `None` for bytes that [`encode`] never makes.
+/// Returns `None` if the bytes are malformed.
 fn decode(mut bytes: &[u8]) -> Option<(OpId, IdempotencyHistory)> {
     let op = OpId(Uuid::from_u128(bytes.try_get_u128_le().ok()?));
     let mut entries = Vec::new();
@@ -391,7 +419,7 @@ mod tests {
 
     use super::*;
 
-    fn remembered(seed: u128) -> IdempotencyRecord {
+    fn sample_result(seed: u128) -> IdempotencyRecord {
         let answers = [
             IdempotentResult::Created,
             IdempotentResult::Replaced,
@@ -421,13 +449,16 @@ mod tests {
             op: u128,
             seeds in prop::collection::vec(any::<u128>(), 0..=12),
         ) {
-            let recent = IdempotencyHistory::new(seeds.into_iter().map(remembered).collect());
+            let recent = IdempotencyHistory::new(seeds.into_iter().map(sample_result).collect());
             let bytes = encode(OpId(Uuid::from_u128(op)), &recent);
             let lengths = recent.entries().iter().map(|r| {
                 49 + 8 * (usize::from(r.until_ms > 0) + usize::from(r.answer.into_parts().1 != 0))
             });
             let mut ends = vec![16];
-            lengths.for_each(|length| ends.push(ends[ends.len() - 1] + length));
+            for length in lengths {
+                ends.push(ends[ends.len() - 1] + length);
+            }
+
             prop_assert_eq!(decode(&bytes), Some((OpId(Uuid::from_u128(op)), recent)));
             // A truncated state is valid only if it was cut between two results.
             for len in 0..bytes.len() {
@@ -447,10 +478,12 @@ mod tests {
     fn state_with_too_many_results_is_invalid() {
         let bytes = encode(
             OpId(Uuid::from_u128(1)),
-            &IdempotencyHistory::new((1..9).map(remembered).collect()),
+            &IdempotencyHistory::new((1..9).map(sample_result).collect()),
         );
-        let mut more = bytes.clone();
-        more.extend_from_slice(&bytes[16..65]);
-        assert!(decode(&bytes).is_some() && decode(&more).is_none());
+        let mut extended = bytes.clone();
+        extended.extend_from_slice(&bytes[16..65]);
+
+        assert!(decode(&bytes).is_some());
+        assert!(decode(&extended).is_none());
     }
 }

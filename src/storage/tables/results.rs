@@ -1,12 +1,13 @@
-//! The sorted table of results, and the bytes of one result. `protocol::register::results` has the
-//! rules, and [`crate::index::result_log`] has most of the results.
+//! The sorted `results` table, and the encoding of a result. The rules are in
+//! `protocol::register::results`, and most results live in [`crate::index::result_log`] instead.
 //!
-//! A result is little-endian: the hashes of key and request (16 bytes each), the answer (1) and the
-//! version (8, 4, 4). If the answer has the bit [`HAS_TIME`], the time follows (8). With the bit
-//! [`HAS_NUMBER`], the number of the answer comes last (8).
+//! A result is encoded in little-endian order: the hashes of the idempotency key and the request
+//! (16 bytes each), the kind of answer (1) and the version (8, 4, 4). If [`HAS_TIME`] is set in the
+//! kind byte, the expiry time follows (8). If [`HAS_NUMBER`] is set, the answer's number comes last
+//! (8).
 //!
-//! A damaged row rejects the prepares that ask for it, until its time has passed. A slot transfer
-//! leaves it out, as the slot is worth more than one result.
+//! Until a damaged row expires, any prepare that asks for it is rejected. A slot transfer skips
+//! such a row, because moving the slot matters more than one result.
 
 use a3_types::{
     Hlc, IdempotencyId, IdempotencyRecord, IdempotentResult, ResultId, Slot, StoredResult, Version,
@@ -20,11 +21,11 @@ const HAS_TIME: u8 = 0x80;
 const HAS_NUMBER: u8 = 0x40;
 
 const SELECT: &str = "SELECT id, result, checksum FROM results WHERE slot = ?1 AND id = ?2";
-const PAGE: &str =
+const SELECT_PAGE: &str =
     "SELECT id, result, checksum FROM results WHERE slot = ?1 AND id > ?2 ORDER BY id";
 pub(crate) const INSERT: &str =
     "INSERT INTO results VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT DO NOTHING";
-/// The same `Idempotency-Key` may run again after its time. The later result then counts.
+/// An `Idempotency-Key` can be reused after it expires, in which case the later result wins.
 pub(crate) const UPDATE: &str = "UPDATE results SET until_ms = ?3, result = ?4, checksum = ?5 \
      WHERE slot = ?1 AND id = ?2 AND until_ms < ?3";
 const ANY_DUE: &str = "SELECT EXISTS (SELECT 1 FROM results WHERE until_ms <= ?1)";
@@ -47,27 +48,31 @@ pub(crate) fn page(
     limit: usize,
 ) -> rusqlite::Result<Vec<StoredResult>> {
     let after = after.map_or_else(Vec::new, |id| id.0.to_be_bytes().to_vec());
-    let mut select = conn.prepare_cached(PAGE)?;
-    let rows = select.query_map(params![slot.0, after], |row| Ok(intact(slot, row)))?;
+    let mut select = conn.prepare_cached(SELECT_PAGE)?;
+    let rows = select.query_map(params![slot.0, after], |row| Ok(read_verified(slot, row)))?;
     rows.filter_map(Result::transpose).take(limit).collect()
 }
 
-/// Returns the row with this id, which is `None` inside if it is damaged.
+/// Returns `None` if no row has this ID, and `Some(None)` if the row is damaged.
 pub(crate) fn find(
     conn: &Connection,
     slot: Slot,
     id: ResultId,
 ) -> rusqlite::Result<Option<Option<StoredResult>>> {
     let mut select = conn.prepare_cached(SELECT)?;
-    select.query_row(params![slot.0, id.0.to_be_bytes()], |row| Ok(intact(slot, row))).optional()
+    select
+        .query_row(params![slot.0, id.0.to_be_bytes()], |row| Ok(read_verified(slot, row)))
+        .optional()
 }
 
 /// Returns `None` if the row is damaged.
-pub(crate) fn intact(slot: Slot, row: &Row<'_>) -> Option<StoredResult> {
-    let (id, mut bytes) = (row.get(0).ok()?, row.get_ref(1).ok()?.as_blob().ok()?);
+pub(crate) fn read_verified(slot: Slot, row: &Row<'_>) -> Option<StoredResult> {
+    let id = row.get(0).ok()?;
+    let mut bytes = row.get_ref(1).ok()?.as_blob().ok()?;
     if row.get::<_, i64>(2).ok()? != checksum(slot, &id, bytes) {
         return None;
     }
+
     Some((ResultId(u128::from_be_bytes(id)), decode(&mut bytes)?))
 }
 
@@ -82,6 +87,7 @@ pub(crate) fn checksum(slot: Slot, id: &[u8; 16], result: &[u8]) -> i64 {
 pub(crate) fn encode(result: &IdempotencyRecord, bytes: &mut Vec<u8>) {
     let IdempotencyRecord { request, answer, version, until_ms } = *result;
     let (kind, number) = answer.into_parts();
+
     bytes.put_u128_le(request.key);
     bytes.put_u128_le(request.request);
     let bit = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
@@ -89,6 +95,7 @@ pub(crate) fn encode(result: &IdempotencyRecord, bytes: &mut Vec<u8>) {
     bytes.put_u64_le(version.hlc.0);
     bytes.put_u32_le(version.writer.0);
     bytes.put_u32_le(version.rmw);
+
     if until_ms > 0 {
         bytes.put_u64_le(until_ms);
     }
@@ -97,7 +104,7 @@ pub(crate) fn encode(result: &IdempotencyRecord, bytes: &mut Vec<u8>) {
     }
 }
 
-/// Takes one result from the bytes. Returns `None` for bytes that [`encode`] never makes.
+/// Decodes one result and advances `bytes` past it. Returns `None` if the bytes are malformed.
 pub(crate) fn decode(bytes: &mut &[u8]) -> Option<IdempotencyRecord> {
     let request = IdempotencyId {
         key: bytes.try_get_u128_le().ok()?,
@@ -109,8 +116,10 @@ pub(crate) fn decode(bytes: &mut &[u8]) -> Option<IdempotencyRecord> {
         writer: Writer(bytes.try_get_u32_le().ok()?),
         rmw: bytes.try_get_u32_le().ok()?,
     };
+
     let until_ms = if kind & HAS_TIME == 0 { 0 } else { bytes.try_get_u64_le().ok()? };
     let number = if kind & HAS_NUMBER == 0 { 0 } else { bytes.try_get_i64_le().ok()? };
+
     let answer = IdempotentResult::from_parts(kind & !(HAS_TIME | HAS_NUMBER), number)?;
     Some(IdempotencyRecord { request, answer, version, until_ms })
 }

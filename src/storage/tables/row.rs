@@ -2,9 +2,10 @@
 //!
 //! Invariants:
 //! - Every row is verified when it is read. If the columns do not match the checksum, the row is
-//!   *damaged*. None of its columns is trusted then, least of all its pointer to a large value.
-//! - The totals count each row by its raw columns alone, damaged or not, and always
-//!   in the same way.
+//!   *damaged* and none of its columns is trusted, least of all its pointer to a large value.
+//! - A row's contribution to the totals depends only on its raw columns, damaged or not.
+//!
+//! An *outline* is a row that was selected without its large value.
 
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use a3_types::{
@@ -18,12 +19,28 @@ use rusqlite::{
 
 use crate::tables::slot_count::RowSize;
 
-/// Key, content type and value are stored in the row itself up to this many bytes together. A
-/// larger value has its own row in `large_values`. See docs/internals/09-storage.md.
+/// A value is stored inline if key, content type and value total at most this many bytes. A larger
+/// value gets its own row in `large_values`. See docs/internals/09-storage.md.
 pub(crate) const INLINE_BYTES_MAX: usize = 512;
 
-/// Selects the columns that [`LoadedRow::of`] reads, with `$large` as the large value. The rest of
-/// the query follows them. `r` is the row of the record.
+// Column indexes in the queries built by `select_columns`.
+const COLUMN_HLC: usize = 0;
+const COLUMN_WRITER: usize = 1;
+const COLUMN_RMW: usize = 2;
+const COLUMN_WRITTEN: usize = 3;
+const COLUMN_EXPIRES_AT: usize = 4;
+const COLUMN_CHECKSUM: usize = 5;
+const COLUMN_CONTENT_TYPE: usize = 6;
+const COLUMN_VALUE: usize = 7;
+/// The ID of the row in `large_values`, or NULL if there is no large value.
+pub(crate) const COLUMN_LARGE: usize = 8;
+const COLUMN_LARGE_BYTES: usize = 9;
+const COLUMN_LARGE_VALUE: usize = 10;
+/// The index of the first column that a query selects in addition to the record.
+pub(crate) const AFTER_RECORD: usize = 11;
+
+/// Builds a query that selects the columns for [`LoadedRow::of`], followed by `$rest`. `$large` is
+/// the expression for the large value, and the record's table must be aliased as `r`.
 macro_rules! select_columns {
     ($large:literal, $rest:literal) => {
         concat!(
@@ -34,13 +51,13 @@ macro_rules! select_columns {
         )
     };
 }
-/// Selects records with their large values, which are in `l`.
+/// Selects records with their large values. `large_values` must be joined as `l`.
 macro_rules! select_records {
     ($rest:literal) => {
         select_columns!("l.value", $rest)
     };
 }
-/// Selects records with their values up to 64 KiB. `tables::record` reads the others.
+/// Selects records with values of up to 64 KiB. `tables::record` reads larger ones separately.
 macro_rules! select_unless_large {
     ($rest:literal) => {
         select_columns!("CASE WHEN r.large_bytes > 65536 THEN NULL ELSE l.value END", $rest)
@@ -56,47 +73,56 @@ macro_rules! select_outlines {
 pub(crate) const SELECT_RECORD: &str = select_records!(
     " FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
-/// Like [`SELECT_RECORD`], without a value over 64 KiB.
+/// Like [`SELECT_RECORD`], but omits a value over 64 KiB.
 pub(crate) const SELECT_UNLESS_LARGE: &str = select_unless_large!(
-    ", l.id FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
+    ", l.id FROM records r LEFT JOIN large_values l ON l.id = r.large \
+     WHERE r.slot = ?1 AND r.key = ?2"
 );
 const SELECT_OUTLINE: &str = select_outlines!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
-/// Rows after a place, across slots, without large values. A row is complete if
+
+/// Selects the outlines after a position, across slots. An outline is the complete record if
 /// [`COLUMN_LARGE`] is NULL.
 pub(crate) const WALK_OUTLINES: &str = select_outlines!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key"
 );
-/// Like [`WALK_OUTLINES`], but including the row at the place itself.
+/// Like [`WALK_OUTLINES`], but includes the row at the starting position.
 pub(crate) const SCAN_OUTLINES: &str = select_outlines!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) >= (?1, ?2) ORDER BY r.slot, r.key"
 );
-/// A slot's tombstones from the list of tombstones, after a place in it and up to a time. The query
-/// walks the list, not the rows.
+/// Selects a slot's tombstones, starting after a position in the tombstone list and stopping at a
+/// cutoff time. `CROSS JOIN` makes SQLite walk the list instead of the records.
 pub(crate) const LISTED_TOMBSTONES: &str = select_outlines!(
-    ", t.key, t.written FROM tombstones t CROSS JOIN records r ON r.slot = t.slot AND r.key = t.key \
+    ", t.key, t.written FROM tombstones t \
+     CROSS JOIN records r ON r.slot = t.slot AND r.key = t.key \
      WHERE t.slot = ?1 AND (t.written, t.key) > (?2, ?3) AND t.written <= ?4 \
      AND r.value IS NULL AND r.large IS NULL ORDER BY t.written, t.key LIMIT ?5"
 );
-/// The last row before a place. [`OUTLINE_AFTER`] is the first one after it.
+/// Selects the last row before a position.
 pub(crate) const OUTLINE_BEFORE: &str = select_outlines!(
-    ", r.key, r.slot FROM records r WHERE (r.slot, r.key) < (?1, ?2) ORDER BY r.slot DESC, r.key DESC LIMIT 1"
+    ", r.key, r.slot FROM records r WHERE (r.slot, r.key) < (?1, ?2) \
+     ORDER BY r.slot DESC, r.key DESC LIMIT 1"
 );
+/// Selects the first row after a position.
 pub(crate) const OUTLINE_AFTER: &str = select_outlines!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key LIMIT 1"
 );
-/// All records in the order of slots and keys, and all hints, with their large values.
+/// Selects every record with its large value, ordered by slot and key.
 pub(crate) const ALL_RECORDS: &str = select_records!(
-    ", r.key, r.slot FROM records r LEFT JOIN large_values l ON l.id = r.large ORDER BY r.slot, r.key"
+    ", r.key, r.slot FROM records r LEFT JOIN large_values l ON l.id = r.large \
+     ORDER BY r.slot, r.key"
 );
-/// The records of a slot, forwards and backwards.
+/// Two queries for a slot's records: one in ascending key order, and one in descending order.
 pub(crate) const SLOT_FROM_BOTH_ENDS: [&str; 2] = [
     select_records!(
-        ", r.key FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 ORDER BY r.key"
+        ", r.key FROM records r LEFT JOIN large_values l ON l.id = r.large \
+         WHERE r.slot = ?1 ORDER BY r.key"
     ),
     select_records!(
-        ", r.key FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 ORDER BY r.key DESC"
+        ", r.key FROM records r LEFT JOIN large_values l ON l.id = r.large \
+         WHERE r.slot = ?1 ORDER BY r.key DESC"
     ),
 ];
+
 pub(crate) const ALL_HINTS: &str =
     select_records!(", r.key, r.slot FROM hints r LEFT JOIN large_values l ON l.id = r.large");
 pub(crate) const SELECT_HINT: &str = select_records!(
@@ -104,27 +130,28 @@ pub(crate) const SELECT_HINT: &str = select_records!(
      WHERE r.target = ?1 AND r.slot = ?2 AND r.key = ?3"
 );
 pub(crate) const SCAN_HINTS: &str = select_records!(
-    ", r.counted, r.kept_at_ms, r.slot, r.key FROM hints r LEFT JOIN large_values l ON l.id = r.large \
+    ", r.counted, r.kept_at_ms, r.slot, r.key FROM hints r \
+     LEFT JOIN large_values l ON l.id = r.large \
      WHERE r.target = ?1 AND (r.slot, r.key) > (?2, ?3) ORDER BY r.slot, r.key"
 );
-/// The hints of one node and slot from a key on, without large values.
+/// Selects the hints for one target and slot, starting at a key, without their large values.
 pub(crate) const SCAN_HINT_OUTLINES: &str = select_outlines!(
-    ", r.key FROM hints r WHERE r.target = ?1 AND r.slot = ?2 AND r.key >= ?3 ORDER BY r.key LIMIT ?4"
+    ", r.key FROM hints r WHERE r.target = ?1 AND r.slot = ?2 AND r.key >= ?3 \
+     ORDER BY r.key LIMIT ?4"
 );
-/// The number, age and bytes of the hints by target. The bytes are those of [`weight`].
+/// Selects each target's hint count, oldest timestamp and total size, measured as in [`row_size`].
 pub(crate) const HINT_TOTALS: &str = "SELECT target, count(*), min(kept_at_ms), \
-     sum(length(key) + ifnull(length(content_type), 0) + ifnull(length(value), ifnull(large_bytes, 0))) \
-     FROM hints GROUP BY target";
-/// The record that a key's register accepted.
-pub(crate) const SELECT_ACCEPTED: &str = select_unless_large!(
-    ", l.id FROM registers r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
-);
-/// The first column after those of a record.
-pub(crate) const AFTER_RECORD: usize = 11;
-/// The column with the pointer to a large value.
-pub(crate) const COLUMN_LARGE: usize = 8;
+    sum(length(key) + ifnull(length(content_type), 0) \
+        + ifnull(length(value), ifnull(large_bytes, 0))) \
+    FROM hints GROUP BY target";
 
-/// Puts a row with a record. `$columns` are the other columns of the table, and come first.
+/// Selects the record that a key's register has accepted.
+pub(crate) const SELECT_ACCEPTED: &str = select_unless_large!(
+    ", l.id FROM registers r LEFT JOIN large_values l ON l.id = r.large \
+     WHERE r.slot = ?1 AND r.key = ?2"
+);
+
+/// Builds a statement that writes a record to `$table`. The table's other `$columns` come first.
 macro_rules! put_record {
     ($table:literal, $columns:literal, $values:literal) => {
         concat!(
@@ -148,135 +175,143 @@ pub(crate) const PUT_HINT: &str =
     put_record!("hints", "target, slot, key, counted, kept_at_ms", "?1, ?2, ?3, ?4, ?5");
 
 pub(crate) struct LoadedRow {
-    pub(crate) weight: RowSize,
-    /// The version in the columns, even of a damaged row.
+    pub(crate) size: RowSize,
+    /// The unverified version, which may be readable even if the row is damaged.
     pub(crate) raw_version: Option<Version>,
     /// `None` if the row is damaged.
-    pub(crate) stored: Option<IntactRow>,
+    pub(crate) intact: Option<IntactRow>,
 }
 
 /// A row whose checksum is correct.
 pub(crate) struct IntactRow {
     pub(crate) record: Record,
-    /// The id of its row in `large_values`.
+    /// The ID of the value's row in `large_values`.
     pub(crate) large: Option<i64>,
 }
 
 impl LoadedRow {
     /// Reads the columns of `select_columns`, which come first in the row.
     pub(crate) fn of(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
-        let weight = weight(row, key.as_bytes())?;
-        let stored = columns(row).filter(|stored| stored.record.is_intact(key));
+        let size = row_size(row, key.as_bytes())?;
+        let intact = parse_unverified(row).filter(|intact| intact.record.is_intact(key));
         Ok(Self {
-            weight,
+            size,
             raw_version: version_and_checksum(row).map(|(version, _)| version),
-            stored,
+            intact,
         })
     }
 
     /// Returns the record, unless the row is damaged.
     pub(crate) fn record(&self) -> Option<&Record> {
-        self.stored.as_ref().map(|stored| &stored.record)
+        self.intact.as_ref().map(|intact| &intact.record)
     }
 
-    /// Returns the id of the large value, unless the row is damaged.
+    /// Returns the ID of the large value, unless the row is damaged.
     pub(crate) fn large(&self) -> Option<i64> {
-        self.stored.as_ref().and_then(|stored| stored.large)
+        self.intact.as_ref().and_then(|intact| intact.large)
     }
 }
 
-/// Returns what the row adds to the totals.
-pub(crate) fn weight(row: &Row<'_>, key: &[u8]) -> rusqlite::Result<RowSize> {
-    let content_type = row.get_ref(6)?;
-    let value = row.get_ref(7)?;
+/// Returns the row's contribution to the totals.
+pub(crate) fn row_size(row: &Row<'_>, key: &[u8]) -> rusqlite::Result<RowSize> {
+    let content_type = row.get_ref(COLUMN_CONTENT_TYPE)?;
+    let value = row.get_ref(COLUMN_VALUE)?;
     let large = row.get_ref(COLUMN_LARGE)?;
+
+    let length = |column| bytes_of(column).map_or(0, |bytes| bytes.len() as u64);
     let value_bytes = match value {
-        ValueRef::Null => row.get_ref(9)?.as_i64().map_or(0, |n| n.max(0) as u64),
-        value => bytes_of(value).map_or(0, |b| b.len() as u64),
+        ValueRef::Null => row.get_ref(COLUMN_LARGE_BYTES)?.as_i64().map_or(0, |n| n.max(0) as u64),
+        value => length(value),
     };
-    let bytes =
-        key.len() as u64 + bytes_of(content_type).map_or(0, |b| b.len() as u64) + value_bytes;
+    let bytes = key.len() as u64 + length(content_type) + value_bytes;
+
     let tombstone = matches!((value, large), (ValueRef::Null, ValueRef::Null));
     Ok(RowSize { tombstone, bytes })
 }
 
-/// Returns the version and checksum in the columns, unverified. Returns `None` if they are invalid.
+/// Returns the row's unverified version and checksum, or `None` if those columns are malformed.
 pub(crate) fn version_and_checksum(row: &Row<'_>) -> Option<(Version, u64)> {
     let int = |column| row.get_ref(column).ok()?.as_i64().ok();
-    let writer = Writer(u32::try_from(int(1)?).ok()?);
-    let version = Version { hlc: Hlc(int(0)? as u64), writer, rmw: u32::try_from(int(2)?).ok()? };
-    Some((version, int(5)? as u64))
+    let version = Version {
+        hlc: Hlc(int(COLUMN_HLC)? as u64),
+        writer: Writer(u32::try_from(int(COLUMN_WRITER)?).ok()?),
+        rmw: u32::try_from(int(COLUMN_RMW)?).ok()?,
+    };
+    Some((version, int(COLUMN_CHECKSUM)? as u64))
 }
 
 /// A row that was read without its large value.
 pub(crate) enum RowInfo {
     Whole(Record),
     /// The value is in `large_values` and was not verified.
-    Part(RecordInfo),
+    Metadata(RecordInfo),
     Damaged,
 }
 
 /// Reads a row whose large value was not selected.
 pub(crate) fn read_info(row: &Row<'_>, key: &Key) -> rusqlite::Result<RowInfo> {
-    if row.get_ref(COLUMN_LARGE)? == ValueRef::Null {
-        return Ok(LoadedRow::of(row, key)?
-            .stored
-            .map_or(RowInfo::Damaged, |stored| RowInfo::Whole(stored.record)));
-    }
-    let int = |column| row.get_ref(column).ok()?.as_i64_or_null().ok();
-    let part = || {
-        let (version, checksum) = version_and_checksum(row)?;
-        let content_type = content_type(row)?;
-        let (expires_at_ms, bytes) = (int(4)?.map(|ms| ms as u64), int(9)?? as u64);
-        let written = int(3)?.map_or(version.hlc, |written| Hlc(written as u64));
-        Some(RecordInfo {
-            version,
-            written,
-            tombstone: false,
-            checksum,
-            bytes,
-            content_type,
-            expires_at_ms,
-            value: None,
-        })
+    let info = if row.get_ref(COLUMN_LARGE)? == ValueRef::Null {
+        LoadedRow::of(row, key)?.intact.map(|intact| RowInfo::Whole(intact.record))
+    } else {
+        parse_metadata(row).map(RowInfo::Metadata)
     };
-    Ok(part().map_or(RowInfo::Damaged, RowInfo::Part))
+    Ok(info.unwrap_or(RowInfo::Damaged))
 }
 
-/// Whether a row has neither a small nor a large value. The row is not verified.
+/// Returns the unverified metadata of a row with a large value, or `None` if it is malformed.
+fn parse_metadata(row: &Row<'_>) -> Option<RecordInfo> {
+    let nullable_int = |column| row.get_ref(column).ok()?.as_i64_or_null().ok();
+    let (version, checksum) = version_and_checksum(row)?;
+
+    Some(RecordInfo {
+        version,
+        written: nullable_int(COLUMN_WRITTEN)?.map_or(version.hlc, |hlc| Hlc(hlc as u64)),
+        tombstone: false,
+        checksum,
+        bytes: nullable_int(COLUMN_LARGE_BYTES)?? as u64,
+        content_type: content_type(row)?,
+        expires_at_ms: nullable_int(COLUMN_EXPIRES_AT)?.map(|ms| ms as u64),
+        value: None,
+    })
+}
+
+/// Whether a row has neither an inline value nor a large one. The row is not verified.
 pub(crate) fn is_tombstone(row: &Row<'_>) -> rusqlite::Result<bool> {
-    Ok(row.get_ref(7)? == ValueRef::Null && row.get_ref(COLUMN_LARGE)? == ValueRef::Null)
+    Ok(row.get_ref(COLUMN_VALUE)? == ValueRef::Null && row.get_ref(COLUMN_LARGE)? == ValueRef::Null)
 }
 
 pub(crate) fn bytes_of(value: ValueRef<'_>) -> Option<&[u8]> {
     value.as_bytes_or_null().ok().flatten()
 }
 
-/// Returns `None` for bytes that are no content type.
+/// Returns `None` if the column is not a valid content type, and `Some(None)` if it is NULL.
 fn content_type(row: &Row<'_>) -> Option<Option<ContentType>> {
-    bytes_of(row.get_ref(6).ok()?).map(|text| ContentType::new(text.to_vec())).transpose().ok()
+    let text = bytes_of(row.get_ref(COLUMN_CONTENT_TYPE).ok()?);
+    text.map(|text| ContentType::new(text.to_vec())).transpose().ok()
 }
 
-/// Returns the record in the columns, unverified. Returns `None` if they are invalid.
-fn columns(row: &Row<'_>) -> Option<IntactRow> {
+/// Parses the row's record, or returns `None` if it is malformed. The caller verifies the checksum.
+fn parse_unverified(row: &Row<'_>) -> Option<IntactRow> {
     let int = |column| row.get_ref(column).ok()?.as_i64_or_null().ok()?;
     let blob = |column| row.get_ref(column).ok().and_then(bytes_of);
+
     let (version, checksum) = version_and_checksum(row)?;
-    let written = int(3).map_or(version.hlc, |ms| Hlc(ms as u64));
+    let written = int(COLUMN_WRITTEN).map_or(version.hlc, |hlc| Hlc(hlc as u64));
+
     let large = int(COLUMN_LARGE);
-    let value = if large.is_some() { Some(blob(10)?) } else { blob(7) };
+    let value = if large.is_some() { Some(blob(COLUMN_LARGE_VALUE)?) } else { blob(COLUMN_VALUE) };
     let content = match value {
         None => Content::Tombstone,
         Some(bytes) => Content::Value {
             bytes: bytes.to_vec().into(),
             content_type: content_type(row)?,
-            expires_at_ms: int(4).map(|ms| ms as u64),
+            expires_at_ms: int(COLUMN_EXPIRES_AT).map(|ms| ms as u64),
         },
     };
     Some(IntactRow { record: Record { version, written, content, checksum }, large })
 }
 
-/// Returns the version and the checksum in the row of a key, without reading a large value.
+/// Returns a key's stored version and checksum without reading its large value.
 pub(crate) fn unverified_version(
     conn: &Connection,
     slot: Slot,
@@ -288,7 +323,7 @@ pub(crate) fn unverified_version(
     Ok(found.optional()?.flatten())
 }
 
-/// Returns the length of a record's large value without reading it, or 0. It is not verified.
+/// Returns the unverified length of a record's large value without reading it, or 0 if it has none.
 pub(crate) fn large_bytes(conn: &Connection, slot: Slot, key: &Key) -> usize {
     conn.prepare_cached("SELECT large_bytes FROM records WHERE slot = ?1 AND key = ?2")
         .and_then(|mut select| {
@@ -297,7 +332,7 @@ pub(crate) fn large_bytes(conn: &Connection, slot: Slot, key: &Key) -> usize {
         .map_or(0, |bytes| bytes as usize)
 }
 
-/// Returns the summary of a record with a large value, without reading that. It is not verified.
+/// If the record has a large value, returns its unverified summary without reading the value.
 pub(crate) fn summary_if_large(
     conn: &Connection,
     slot: Slot,
@@ -306,7 +341,8 @@ pub(crate) fn summary_if_large(
 ) -> Option<RecordSummary> {
     let mut select = conn.prepare_cached(SELECT_OUTLINE).ok()?;
     let info = select.query_row(params![slot.0, key.as_bytes()], |row| read_info(row, key));
-    let Ok(RowInfo::Part(info)) = info else { return None };
+    let Ok(RowInfo::Metadata(info)) = info else { return None };
+
     let RecordInfo { version, written, tombstone, checksum, expires_at_ms, .. } = info;
     let live = expires_at_ms.is_none_or(|at| at > now.ms());
     Some(RecordSummary { version, written, live, tombstone, checksum })
@@ -346,13 +382,13 @@ pub(crate) struct RecordColumns<'a> {
     content_type: Option<&'a [u8]>,
     expires_at_ms: Option<i64>,
     inline: Option<&'a [u8]>,
-    /// The id of the value's row in `large_values`.
+    /// The ID of the value's row in `large_values`.
     pub(crate) large: Option<i64>,
     large_bytes: Option<i64>,
 }
 
 impl<'a> RecordColumns<'a> {
-    /// Returns the columns of a record without the id of its large value, and that value.
+    /// Splits a record into its columns and its large value, if any. The `large` ID is left unset.
     fn of(key: &Key, record: &'a Record) -> (Self, Option<&'a [u8]>) {
         let mut columns = Self {
             record,
@@ -362,6 +398,7 @@ impl<'a> RecordColumns<'a> {
             large: None,
             large_bytes: None,
         };
+
         let mut large_value = None;
         if let Content::Value { bytes, content_type, expires_at_ms } = &record.content {
             columns.content_type = content_type.as_ref().map(|c| &c.bytes()[..]);
@@ -373,18 +410,19 @@ impl<'a> RecordColumns<'a> {
                 large_value = Some(&bytes[..]);
             }
         }
+
         columns.large_bytes = large_value.map(|value| value.len() as i64);
         (columns, large_value)
     }
 
-    /// Returns the columns of a record whose large value is stored under this id already.
+    /// Returns the columns for a record whose large value is already stored under this ID.
     pub(crate) fn with_large(key: &Key, record: &'a Record, id: i64) -> Self {
         Self { large: Some(id), ..Self::of(key, record).0 }
     }
 
-    /// Returns the columns of a record. Writes a large value first, over the `old` one. Without a
-    /// large value, the old one is deleted.
-    pub(crate) fn place(
+    /// Stores the record's large value, if it has one, and returns the columns for its row. The
+    /// `old` large value is either overwritten or deleted.
+    pub(crate) fn store_value(
         conn: &Connection,
         key: &Key,
         record: &'a Record,
@@ -394,7 +432,7 @@ impl<'a> RecordColumns<'a> {
         columns.large = match (large_value, old) {
             (None, None) => None,
             (None, Some(id)) => {
-                forget_large(conn, id)?;
+                delete_large_value(conn, id)?;
                 None
             }
             (Some(value), _) if value.len() >= HUGE_VALUE_BYTES_MIN => {
@@ -413,11 +451,11 @@ impl<'a> RecordColumns<'a> {
         Ok(columns)
     }
 
-    /// Executes a statement of [`put_record`] with the `others` and these columns.
+    /// Executes a [`put_record`] statement, binding `leading_params` first and then these columns.
     pub(crate) fn put(
         &self,
         put: &mut CachedStatement<'_>,
-        others: &[&dyn ToSql],
+        leading_params: &[&dyn ToSql],
     ) -> rusqlite::Result<()> {
         let Record { version, written, checksum, .. } = self.record;
         let record = params![
@@ -432,20 +470,22 @@ impl<'a> RecordColumns<'a> {
             self.large,
             self.large_bytes,
         ];
-        put.execute(params_from_iter(others.iter().chain(record))).map(drop)
+        put.execute(params_from_iter(leading_params.iter().chain(record))).map(drop)
     }
 }
 
-/// Stores a value under this id or a new one. As a parameter, SQLite would copy it twice.
+/// Stores a value under this ID or a new one. Uses blob I/O, because SQLite would copy a bound
+/// parameter twice.
 fn put_huge(conn: &Connection, id: Option<i64>, value: &[u8]) -> rusqlite::Result<i64> {
     let mut put = conn.prepare_cached("REPLACE INTO large_values VALUES (?1, zeroblob(?2))")?;
     let id = put.insert(params![id, value.len() as i64])?;
+
     let mut blob = conn.blob_open(rusqlite::MAIN_DB, c"large_values", c"value", id, false)?;
     blob.write_at(value, 0)?;
     blob.close().map(|()| id)
 }
 
-pub(crate) fn forget_large(conn: &Connection, id: i64) -> rusqlite::Result<()> {
+pub(crate) fn delete_large_value(conn: &Connection, id: i64) -> rusqlite::Result<()> {
     conn.prepare_cached("DELETE FROM large_values WHERE id = ?1")?.execute([id])?;
     Ok(())
 }

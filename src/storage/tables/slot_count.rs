@@ -2,11 +2,11 @@
 
 use a3_types::{Key, Record};
 
-/// The share of one row in the totals.
+/// One row's contribution to the totals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RowSize {
     pub(crate) tombstone: bool,
-    /// Bytes of key, content type and value.
+    /// The combined size of the key, content type and value.
     pub(crate) bytes: u64,
 }
 

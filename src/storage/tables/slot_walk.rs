@@ -1,71 +1,72 @@
-//! Reads the rows of `records` in their stored order, and shows which of them are
-//! where they belong.
+//! Walks the `records` table in storage order, and checks that each row is where it belongs.
 //!
-//! A damaged row stays at its position in the B-tree, whatever its slot and key columns say now. So
-//! a slot ends only at a row whose key really *belongs* to another slot. A key is certainly absent
-//! only if the rows on both sides of its position are intact.
+//! A damaged row keeps its position in the B-tree, whatever its slot and key columns now say. A
+//! slot therefore ends only at a row whose key really hashes to another slot, and a key is known to
+//! be absent only if the rows on both sides of its position are intact.
 //!
-//! Invariant: rows out of order make the B-tree itself unreliable. A search may miss an intact row,
-//! and a write may store it twice. So this is reported like a damaged page (`SQLITE_CORRUPT`).
+//! Rows that are out of order make the B-tree itself unreliable: a search may miss an intact row,
+//! and a write may store it twice. They are reported like a damaged page (`SQLITE_CORRUPT`).
 //!
-//! Caveat: if a large value is not read, its row's key is only compared with the slot. One damaged
-//! key in 256 passes that, until a scrub reads the value.
+//! Caveat: a row whose large value is not read is only checked by hashing its key to the slot. One
+//! damaged key in 256 passes that check, and goes unnoticed until a scrub reads the value.
 
 use a3_types::{Key, Slot, Token, TokenSeed};
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 
 use crate::tables::row::{self, AFTER_RECORD, COLUMN_LARGE, LoadedRow};
 
-/// The place of a row in a walk through a slot.
+/// Where a row belongs, relative to the slot that is being walked.
 pub(crate) enum RowPlacement {
-    /// In the slot, with a key of this token.
+    /// The row belongs to the slot, and its key hashes to this token.
     Here(Token),
-    /// A stray: its slot and key do not belong together.
+    /// The row's key does not hash to its slot column, so one of the two is damaged.
     Stray,
-    /// After the slot.
+    /// The row belongs to a later slot, so the walk is over.
     End,
 }
 
-/// A walk through one slot. [`SlotWalk::place`] gets each row of [`row::WALK_OUTLINES`] in turn.
+/// A walk through one slot. Pass each row of [`row::WALK_OUTLINES`] to [`SlotWalk::advance`].
 pub(crate) struct SlotWalk {
     seed: TokenSeed,
     slot: Slot,
-    last: (i64, Vec<u8>),
-    /// The next row may be `last` itself.
-    included: bool,
+    last_slot: i64,
+    last_key: Vec<u8>,
+    /// Whether a row may equal the starting position.
+    is_inclusive: bool,
 }
 
 impl SlotWalk {
-    /// Starts after this key. Empty bytes are the start of the slot.
+    /// Starts after this key, or at the beginning of the slot if the key is empty.
     pub(crate) fn new(seed: TokenSeed, slot: Slot, after: &[u8]) -> Self {
-        Self { seed, slot, last: (slot.0.into(), after.to_vec()), included: false }
+        Self { seed, slot, last_slot: slot.0.into(), last_key: after.to_vec(), is_inclusive: false }
     }
 
     /// Starts at this key, and includes it.
     pub(crate) fn at(seed: TokenSeed, slot: Slot, from: &[u8]) -> Self {
-        Self { included: true, ..Self::new(seed, slot, from) }
+        Self { is_inclusive: true, ..Self::new(seed, slot, from) }
     }
 
-    /// Returns the key of the last row.
+    /// Returns the key of the most recent row.
     pub(crate) fn key(&self) -> &[u8] {
-        &self.last.1
+        &self.last_key
     }
 
-    /// Returns the place of the next row.
+    /// Advances to the next row, and returns where it belongs.
     ///
     /// # Errors
     /// If the row is out of order, or its key is invalid.
-    pub(crate) fn place(&mut self, row: &Row<'_>) -> rusqlite::Result<RowPlacement> {
-        let (slot, name) = slot_and_key(row)?;
-        let (last_slot, last) = &mut self.last;
-        let order = (*last_slot, &last[..]).cmp(&(slot, name));
-        if order.is_gt() || order.is_eq() && !std::mem::take(&mut self.included) {
-            return Err(unsound("rows of records are out of order"));
+    pub(crate) fn advance(&mut self, row: &Row<'_>) -> rusqlite::Result<RowPlacement> {
+        let (slot, raw_key) = slot_and_key(row)?;
+        let order = (self.last_slot, self.key()).cmp(&(slot, raw_key));
+        if order.is_gt() || order.is_eq() && !std::mem::take(&mut self.is_inclusive) {
+            return Err(corruption_error("rows in the records table are out of order"));
         }
-        *last_slot = slot;
-        last.clear();
-        last.extend_from_slice(name);
-        let token = self.seed.token(name);
+
+        self.last_slot = slot;
+        self.last_key.clear();
+        self.last_key.extend_from_slice(raw_key);
+
+        let token = self.seed.token(raw_key);
         Ok(if slot != i64::from(token.slot().0) {
             RowPlacement::Stray
         } else if token.slot() == self.slot {
@@ -76,58 +77,57 @@ impl SlotWalk {
     }
 }
 
-/// Returns slot and key as stored.
+/// Returns the row's unverified slot and key.
 pub(crate) fn slot_and_key<'a>(row: &'a Row<'_>) -> rusqlite::Result<(i64, &'a [u8])> {
-    let name = row.get_ref(AFTER_RECORD)?.as_blob();
+    let raw_key = row.get_ref(AFTER_RECORD)?.as_blob();
     let slot = row.get_ref(AFTER_RECORD + 1)?.as_i64();
-    slot.ok().zip(name.ok()).ok_or_else(|| unsound("the key of a record is invalid"))
+    slot.ok().zip(raw_key.ok()).ok_or_else(|| corruption_error("a record has an invalid key"))
 }
 
-fn unsound(what: &str) -> rusqlite::Error {
-    rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(what.to_owned()))
+fn corruption_error(reason: &str) -> rusqlite::Error {
+    rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(reason.to_owned()))
 }
 
-/// Whether a key that a search did not find is certainly absent. A row whose key was damaged is
-/// still at its old position, and a search for that key ends beside it.
+/// Whether a key that a lookup did not find is definitely absent. A row with a damaged key stays at
+/// its old position, so it would be one of the two neighbors.
 pub(crate) fn is_absent(
     conn: &Connection,
     seed: TokenSeed,
     slot: Slot,
     key: &Key,
 ) -> rusqlite::Result<bool> {
-    for neighbour in [row::OUTLINE_BEFORE, row::OUTLINE_AFTER] {
-        let mut select = conn.prepare_cached(neighbour)?;
-        if select
-            .query_row(params![slot.0, key.as_bytes()], |row| is_intact(row, seed))
-            .optional()?
-            == Some(false)
-        {
+    for neighbor_query in [row::OUTLINE_BEFORE, row::OUTLINE_AFTER] {
+        let mut select = conn.prepare_cached(neighbor_query)?;
+        let intact = select.query_row(params![slot.0, key.as_bytes()], |row| is_intact(row, seed));
+        if intact.optional()? == Some(false) {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-/// Whether the row before this place in the slot is intact, if there is one. Otherwise its real key
-/// may belong at or after the place.
+/// Whether the row before this position is intact or absent. If that row is damaged, its real key
+/// could be at or after the position.
 pub(crate) fn is_intact_before(
     conn: &Connection,
     seed: TokenSeed,
     slot: Slot,
-    place: &[u8],
+    position: &[u8],
 ) -> rusqlite::Result<bool> {
     let mut select = conn.prepare_cached(row::OUTLINE_BEFORE)?;
-    let intact = select.query_row(params![slot.0, place], |row| is_intact(row, seed)).optional()?;
+    let intact =
+        select.query_row(params![slot.0, position], |row| is_intact(row, seed)).optional()?;
     Ok(intact != Some(false))
 }
 
-/// Whether the row is intact, as far as that shows without reading its large value.
+/// Whether the row is intact, as far as can be told without reading its large value.
 pub(crate) fn is_intact(row: &Row<'_>, seed: TokenSeed) -> rusqlite::Result<bool> {
-    let (slot, name) = slot_and_key(row)?;
-    let Ok(key) = Key::new(name.to_vec()) else { return Ok(false) };
+    let (slot, raw_key) = slot_and_key(row)?;
+    let Ok(key) = Key::new(raw_key.to_vec()) else { return Ok(false) };
     if i64::from(key.token(seed).slot().0) != slot {
         return Ok(false);
     }
-    Ok(row.get_ref(COLUMN_LARGE)? != rusqlite::types::ValueRef::Null
-        || LoadedRow::of(row, &key)?.stored.is_some())
+
+    let has_large_value = row.get_ref(COLUMN_LARGE)? != rusqlite::types::ValueRef::Null;
+    Ok(has_large_value || LoadedRow::of(row, &key)?.intact.is_some())
 }

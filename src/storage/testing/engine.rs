@@ -6,7 +6,7 @@ use a3_types::{HashSum, Hlc, Key, Leaf, Slot, TokenSeed};
 
 use crate::engine::Engine;
 use crate::index::recount;
-use crate::metrics::damaged;
+use crate::metrics::read_error;
 use crate::query::chunks::ChunkedScan;
 use crate::query::leaf_contents::{self, LeafScan};
 use crate::reader::{self, ReadSource};
@@ -21,35 +21,41 @@ impl Engine {
         hints: bool,
     ) -> ReplicaReply {
         let Self { conn, metrics, cache, .. } = self;
-        let cached = reader::reply_from_cache(cache, &self.floors, now, (slot, key), part, hints);
+        let cached = reader::reply_from_cache(cache, &self.floors, now, slot, key, part, hints);
         if let Some(reply) = cached {
             return reply;
         }
+
         let targets = if hints { self.counters.hint_targets() } else { Default::default() };
         let values = &a3_ports::ReadValues::new(usize::MAX);
-        let source =
-            ReadSource { conn, metrics, seed: None, cache, values, seen: cache.last_commit() };
-        reader::reply_to_read(&source, &self.floors, now, (slot, key), part, &targets)
+        let source = ReadSource {
+            conn,
+            metrics,
+            seed: None,
+            cache,
+            values,
+            last_commit: cache.last_commit(),
+        };
+        reader::reply_to_read(&source, &self.floors, now, slot, key, part, &targets)
     }
 
-    /// Recounts the slots whose sums are unknown. After opening, these are all slots that no
-    /// clean stop saved; later, those where a damaged row was overwritten. A slot that
-    /// cannot be read stays unknown.
+    /// Recounts the slots whose sums are unknown, either because they were not saved at shutdown or
+    /// because a damaged row was overwritten. A slot that cannot be read stays unknown.
     pub fn recount_due(&self, seed: TokenSeed) {
         recount::run_due(&self.conn, &self.counters, Some(seed));
     }
 
-    /// Returns the hash sum of each slot, in order; `None` if it is unknown. Reads memory only.
+    /// Returns each slot's hash sum in order, or `None` where it is unknown. Does no I/O.
     pub fn slot_sums(&self) -> Vec<Option<HashSum>> {
         self.counters.slot_sums()
     }
 
-    /// Returns the hash sums of a slot's leaves, in order. Reads memory only.
+    /// Returns the hash sums of a slot's leaves, in order. Does no I/O.
     pub fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>> {
         self.counters.leaf_sums(slot)
     }
 
-    /// Returns the contents of these leaves of one slot, each row verified.
+    /// Returns the verified contents of these leaves of one slot.
     ///
     /// # Errors
     /// [`StoreError::Damaged`] if the slot cannot be read.
@@ -59,7 +65,7 @@ impl Engine {
         slot: Slot,
         leaves: &[Leaf],
     ) -> Result<LeafContents, StoreError> {
-        Ok(self.whole(LeafScan::new(seed, slot, leaves))?.finish(&self.counters))
+        Ok(self.run_scan(LeafScan::new(seed, slot, leaves))?.finish(&self.counters))
     }
 
     /// Returns the records of these keys up to about 1 MiB, and how many of the keys
@@ -71,10 +77,10 @@ impl Engine {
         leaf_contents::records(&self.conn, &self.metrics, keys)
     }
 
-    /// Runs all chunks of a scan at once.
-    pub(super) fn whole<S: ChunkedScan>(&self, mut scan: S) -> Result<S, StoreError> {
+    /// Runs a scan to completion.
+    pub(super) fn run_scan<S: ChunkedScan>(&self, mut scan: S) -> Result<S, StoreError> {
         let Self { conn, metrics, .. } = self;
-        while scan.read_chunk(conn, metrics).map_err(|error| damaged(metrics, error))? {}
+        while scan.read_chunk(conn, metrics).map_err(|error| read_error(metrics, error))? {}
         Ok(scan)
     }
 }

@@ -1,4 +1,4 @@
-//! The rows of a disk in the real engine. The simulator uses them, too.
+//! Implements [`Rows`] on top of the real engine, for tests and the simulator.
 #![allow(clippy::expect_used, clippy::panic, reason = "only tests use this")]
 
 pub(crate) mod engine;
@@ -36,7 +36,7 @@ impl SqlRows {
     fn drop_rows(&mut self, change: Mutation) -> u64 {
         match self.change(0, &[change]).remove(0) {
             MutationOutcome::Dropped(count) => count,
-            other => panic!("no count, but {other:?}"),
+            other => panic!("expected a row count, got {other:?}"),
         }
     }
 }
@@ -47,9 +47,10 @@ impl Rows for SqlRows {
             |(token, request): &(Token, ReplicaRequest)| mutation_of(*token, request.clone());
         let changes: Vec<Mutation> =
             batch.iter().map(change).collect::<Option<_>>().expect("only writes");
+
         let reply = |outcome| match outcome {
             MutationOutcome::Reply(reply) => reply,
-            other => panic!("no reply, but {other:?}"),
+            other => panic!("expected a reply, got {other:?}"),
         };
         self.change(wall_ms, &changes).into_iter().map(reply).collect()
     }
@@ -92,7 +93,7 @@ impl Rows for SqlRows {
         let Engine { conn, metrics, floors, .. } = &self.0;
         let page =
             slot_transfer::page(conn, metrics, Some(seed), floors, slot, None).expect(INTACT);
-        assert!(page.next.is_none(), "few keys are one page");
+        assert!(page.next.is_none(), "the slot should fit in one page");
         page.entries
     }
 
@@ -105,16 +106,16 @@ impl Rows for SqlRows {
     }
 
     fn drop_slot(&mut self, seed: TokenSeed, slot: Slot) -> u64 {
-        let mut all = 0;
+        let mut total = 0;
         loop {
             match self.change(0, &[Mutation::DropSlot { seed, slot }]).as_slice() {
-                [MutationOutcome::DroppedPart(gone, more)] => {
-                    all += gone;
-                    if !more {
-                        return all;
+                [MutationOutcome::DroppedPart(rows, has_more)] => {
+                    total += rows;
+                    if !has_more {
+                        return total;
                     }
                 }
-                other => panic!("no count, but {other:?}"),
+                other => panic!("expected a row count, got {other:?}"),
             }
         }
     }
@@ -125,8 +126,8 @@ impl Rows for SqlRows {
 
     fn expire_due(&mut self, _: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
         match self.change(0, &[Mutation::ExpireDue { now, limit }]).as_slice() {
-            [MutationOutcome::Ended(ended)] => ended.clone(),
-            other => panic!("no list, but {other:?}"),
+            [MutationOutcome::Expired(tombstones)] => tombstones.clone(),
+            other => panic!("expected tombstones, got {other:?}"),
         }
     }
 
@@ -160,30 +161,30 @@ impl Rows for SqlRows {
     }
 
     fn raise(&mut self, floors: &[(Slot, SlotFloor)]) {
-        self.change(0, &[Mutation::Raise(floors.to_vec())]);
+        self.change(0, &[Mutation::RaiseFloors(floors.to_vec())]);
     }
 
     fn survey(&self, _: TokenSeed, slot: Slot) -> SlotSurvey {
-        self.0.whole(SurveyScan::new(slot, self.kept(slot).floor, None)).expect(INTACT).found
+        self.0.run_scan(SurveyScan::new(slot, self.kept(slot).floor, None)).expect(INTACT).found
     }
 
     fn greatest_tombstone(&self, _: TokenSeed, slot: Slot, up_to: Hlc) -> Version {
-        self.0.whole(GreatestTombstoneScan::new(slot, up_to)).expect(INTACT).found
+        self.0.run_scan(GreatestTombstoneScan::new(slot, up_to)).expect(INTACT).found
     }
 
     fn hinted(&self, up_to: Hlc) -> SlotSet {
-        self.0.whole(HintedSlotsScan::new(up_to)).expect(INTACT).found
+        self.0.run_scan(HintedSlotsScan::new(up_to)).expect(INTACT).found
     }
 
     fn unsettled(&self, _: TokenSeed, slot: Slot) -> SealResult {
-        self.0.whole(UnsettledScan::new(slot, self.kept(slot))).expect(INTACT).found
+        self.0.run_scan(UnsettledScan::new(slot, self.kept(slot))).expect(INTACT).found
     }
 
     fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult {
-        let keys = self.0.whole(PurgeCandidateScan::new(*drop)).expect(INTACT).found;
+        let keys = self.0.run_scan(PurgeCandidateScan::new(*drop)).expect(INTACT).found;
         match self.change(0, &[Mutation::Purge { seed, drop: *drop, age, keys }]).as_slice() {
             [MutationOutcome::Purged(dropped)] => *dropped,
-            other => panic!("no count, but {other:?}"),
+            other => panic!("expected a purge result, got {other:?}"),
         }
     }
 }

@@ -32,18 +32,20 @@ fn topology(members: u16, rf: u8) -> Topology {
     )
 }
 
-/// A store with some of everything.
+/// Opens a store and fills it with every kind of row.
 pub(super) fn store(dir: &Path, members: u16, rf: u8) -> Arc<SqliteStore> {
     let store = open(dir);
     wait(store.save_topology(Arc::new(topology(members, rf))));
+
     for n in 0..200 {
-        ask(&*store, write(&format!("k{n}"), 5, format!("value {n}")));
+        call(&*store, write(&format!("k{n}"), 5, format!("value {n}")));
     }
-    ask(&*store, write("large", 5, vec![7; 5000]));
+    call(&*store, write("large", 5, vec![7; 5000]));
     let gone = key("gone");
     let record = record(&gone, 6, Content::Tombstone);
-    ask(&*store, ReplicaRequest::Write { key: gone, record });
-    ask(&*store, hint(2, "hinted", 5, vec![1; 3000], true));
+    call(&*store, ReplicaRequest::Write { key: gone, record });
+    call(&*store, hint(2, "hinted", 5, vec![1; 3000], true));
+
     let state = Some(super::record(&key("large"), 5, Content::value(vec![7; 5000])));
     let accepted = Accepted {
         ballot: ballot(7),
@@ -51,7 +53,7 @@ pub(super) fn store(dir: &Path, members: u16, rf: u8) -> Arc<SqliteStore> {
         record: state,
         recent: IdempotencyHistory::NONE,
     };
-    ask(
+    call(
         &*store,
         ReplicaRequest::Accept {
             key: key("large"),
@@ -59,6 +61,7 @@ pub(super) fn store(dir: &Path, members: u16, rf: u8) -> Arc<SqliteStore> {
             next: Ballot::default(),
         },
     );
+
     wait(store.raise_floors(vec![(slot("k0"), floor(3))]));
     wait(store.reserve_clock(Hlc::from_ms(77)));
     store
@@ -68,17 +71,18 @@ pub(super) fn slot(text: &str) -> a3_types::Slot {
     key(text).token(seed()).slot()
 }
 
-pub(super) fn floor(g: u64) -> Floor {
-    Floor { written: Hlc(g), version: version(g), ballot: Ballot::sealing(Hlc(g)) }
+pub(super) fn floor(hlc: u64) -> Floor {
+    Floor { written: Hlc(hlc), version: version(hlc), ballot: Ballot::sealing(Hlc(hlc)) }
 }
 
-/// Returns the whole backup, after a check of its length and checksum.
+/// Reads the whole backup, and checks its length and checksum.
 pub(super) fn bytes_of(backup: Backup) -> Vec<u8> {
     let Backup { bytes, sha256, mut chunks, .. } = backup;
     let mut all = Vec::new();
     while let Some(chunk) = chunks.blocking_recv() {
         all.extend_from_slice(&chunk.unwrap());
     }
+
     assert_eq!(all.len() as u64, bytes);
     assert_eq!(digest(&SHA256, &all).as_ref(), sha256);
     all
@@ -88,24 +92,24 @@ pub(super) fn backup_of(store: &SqliteStore) -> Vec<u8> {
     bytes_of(wait_for(RecordStore::backup(store)).unwrap())
 }
 
-pub(super) struct Kept {
+/// A backup saved in a temporary directory, with options for restoring it there.
+pub(super) struct BackupFile {
     pub(super) dir: tempfile::TempDir,
     pub(super) options: RestoreOptions,
 }
 
-impl Kept {
+impl BackupFile {
     pub(super) fn new(bytes: &[u8]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("n1.db");
         std::fs::write(&file, bytes).unwrap();
-        let (mesh_address, http_address) = ("127.0.0.1:50059".into(), "127.0.0.1:8009".into());
         let data_dir = dir.path().join("data");
         let options = RestoreOptions {
             file,
             data_dir,
             node: NodeNum(1),
-            mesh_address,
-            http_address,
+            mesh_address: "127.0.0.1:50059".into(),
+            http_address: "127.0.0.1:8009".into(),
             now_ms: 0,
             features_max: None,
         };
@@ -113,13 +117,14 @@ impl Kept {
     }
 
     pub(super) fn restore(&self) -> Result<Restored, RestoreError> {
-        restore(&self.options, &Distinct)
+        restore(&self.options, &TestEntropy)
     }
 
-    fn refused(&self) -> String {
+    /// Checks that the restore fails and leaves nothing behind. Returns the error message.
+    fn restore_error(&self) -> String {
         let error = self.restore().unwrap_err().to_string();
-        let left: Vec<_> = files(&self.options.data_dir);
-        assert!(left.iter().all(|name| name == "lock"), "{error}: {left:?}");
+        let leftovers: Vec<_> = files(&self.options.data_dir);
+        assert!(leftovers.iter().all(|name| name == "lock"), "{error}: {leftovers:?}");
         error
     }
 }
@@ -138,45 +143,51 @@ fn backup_during_writes_is_a_consistent_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 1, 1);
     let stop = std::sync::atomic::AtomicBool::new(false);
+
     let bytes = std::thread::scope(|scope| {
         // Two keys that are always written in one batch, and so in one transaction.
         scope.spawn(|| {
             let mut n = 10;
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
-                ask_all(
+                call_all(
                     &*store,
                     vec![write("left", n, n.to_string()), write("right", n, n.to_string())],
                 );
                 n += 1;
             }
         });
-        eventually("some writes are stored", || value_of(ask(&*store, read("left"))).is_some());
-        let taken: Vec<_> =
+
+        eventually("some writes are stored", || value_of(call(&*store, read("left"))).is_some());
+        let backups: Vec<_> =
             (0..3).map(|_| wait_for(RecordStore::backup(&*store)).map(bytes_of)).collect();
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
-        taken.into_iter().map(Result::unwrap).collect::<Vec<_>>()
+        backups.into_iter().map(Result::unwrap).collect::<Vec<_>>()
     });
+
     assert!(files(dir.path()).iter().all(|name| !name.starts_with("backup")));
     for bytes in bytes {
-        let kept = Kept::new(&bytes);
-        let restored = kept.restore().unwrap();
+        let backup_file = BackupFile::new(&bytes);
+        let restored = backup_file.restore().unwrap();
         assert_eq!(
             (restored.about.node, restored.about.cluster, restored.about.epoch),
             (NodeNum(1), cluster(), Epoch(1))
         );
-        let copy = open(&kept.options.data_dir);
-        let of = |text| value_of(ask(&*copy, read(text))).unwrap();
-        assert_eq!(of("left"), of("right"));
-        assert_eq!((of("k7"), of("large")), ("value 7".into(), vec![7; 5000].into()));
+
+        let copy = open(&backup_file.options.data_dir);
+        let lookup = |text| value_of(call(&*copy, read(text))).unwrap();
+        assert_eq!(lookup("left"), lookup("right"));
+        assert_eq!((lookup("k7"), lookup("large")), ("value 7".into(), vec![7; 5000].into()));
     }
 }
 
 /// Flips a bit in every copy of the text: pages may still contain rows that were moved elsewhere.
 fn flip(bytes: &mut [u8], text: &[u8], at: usize) {
-    let places: Vec<usize> =
-        (0..bytes.len()).filter(|place| bytes[*place..].starts_with(text)).collect();
-    assert!(!places.is_empty());
-    places.into_iter().for_each(|place| bytes[place + at] ^= 1);
+    let offsets: Vec<usize> =
+        (0..bytes.len()).filter(|offset| bytes[*offset..].starts_with(text)).collect();
+    assert!(!offsets.is_empty());
+    for offset in offsets {
+        bytes[offset + at] ^= 1;
+    }
 }
 
 #[test]
@@ -184,35 +195,45 @@ fn damaged_backups_are_rejected_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 3, 3);
     let good = backup_of(&store);
-    let with = |change: &dyn Fn(&mut Vec<u8>)| {
+    let error_after = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = good.clone();
         change(&mut bytes);
-        Kept::new(&bytes).refused()
+        BackupFile::new(&bytes).restore_error()
     };
-    let flipped = with(&|bytes| flip(bytes, b"value 77", 0));
-    assert!(flipped.contains("k77") && flipped.contains("checksum"), "{flipped}");
-    let hint = with(&|bytes| flip(bytes, &[1; 3000], 9));
+
+    let flipped = error_after(&|bytes| flip(bytes, b"value 77", 0));
+    assert!(flipped.contains("k77"), "{flipped}");
+    assert!(flipped.contains("checksum"), "{flipped}");
+
+    let hint = error_after(&|bytes| flip(bytes, &[1; 3000], 9));
     assert!(hint.contains("hint for hinted"), "{hint}");
-    let page = with(&|bytes| bytes[4096 * 3 + 3] ^= 0x55);
+
+    let page = error_after(&|bytes| bytes[4096 * 3 + 3] ^= 0x55);
     assert!(page.contains("not a valid backup"), "{page}");
+
     for len in [0, 50, 4096, good.len() - 4096] {
-        let cut = with(&|bytes| bytes.truncate(len));
+        let cut = error_after(&|bytes| bytes.truncate(len));
         assert!(cut.contains("not a valid backup"), "{len}: {cut}");
     }
-    let newer = with(&|bytes| bytes[63] += 1);
-    assert!(newer.contains("newer program"), "{newer}");
-    let text = with(&|bytes| {
+
+    let newer = error_after(&|bytes| bytes[63] += 1);
+    assert!(newer.contains("newer release"), "{newer}");
+
+    let text = error_after(&|bytes| {
         *bytes = b"no database at all, but long enough for a header of a hundred bytes".repeat(4)
     });
     assert!(text.contains("header"), "{text}");
-    let description = with(&|bytes| flip(bytes, b"taken_ms", 11));
+
+    let description = error_after(&|bytes| flip(bytes, b"taken_ms", 11));
     assert!(description.contains("its description is damaged"), "{description}");
+
     store.close();
-    let live = Kept::new(&std::fs::read(dir.path().join("a3.db")).unwrap()).refused();
-    assert!(live.contains("no description of a backup"), "{live}");
-    let mut other = Kept::new(&good);
+    let live = BackupFile::new(&std::fs::read(dir.path().join("a3.db")).unwrap()).restore_error();
+    assert!(live.contains("no backup description"), "{live}");
+
+    let mut other = BackupFile::new(&good);
     other.options.node = NodeNum(2);
-    assert!(other.refused().contains("of n1"), "{}", other.refused());
+    assert!(other.restore_error().contains("of n1"), "{}", other.restore_error());
 }
 
 #[test]
@@ -220,27 +241,31 @@ fn only_one_backup_runs_and_an_abandoned_one_is_cancelled() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 1, 1);
     for n in 0..40 {
-        ask(&*store, write(&format!("filler {n}"), 5, vec![9; 60_000]));
+        call(&*store, write(&format!("filler {n}"), 5, vec![9; 60_000]));
     }
+
     let first = wait_for(RecordStore::backup(&*store)).unwrap();
     assert_eq!(
         wait_for(RecordStore::backup(&*store)).err().unwrap(),
         BackupError::Busy,
         "another backup is being sent"
     );
+
     drop(first);
-    let again = || match wait_for(RecordStore::backup(&*store)) {
+    let try_backup = || match wait_for(RecordStore::backup(&*store)) {
         Ok(backup) => Some(backup),
         Err(BackupError::Busy) => None,
         Err(other) => panic!("{other}"),
     };
-    eventually("another backup can start", || again().is_some());
+    eventually("another backup can start", || try_backup().is_some());
+
     drop(RecordStore::backup(&*store));
-    eventually("a backup can start after an abandoned one", || again().is_some());
+    eventually("a backup can start after an abandoned one", || try_backup().is_some());
+
     // The store closes while a backup is sent.
     let mut sent = None;
     eventually("a third backup can start", || {
-        sent = again();
+        sent = try_backup();
         sent.is_some()
     });
     store.close();
@@ -254,35 +279,46 @@ fn damaged_store_refuses_a_backup_and_deletes_old_parts() {
     let store = store(dir.path(), 1, 1);
     store.close();
     drop(store);
+
     let file = dir.path().join("a3.db");
     let mut bytes = std::fs::read(&file).unwrap();
     flip(&mut bytes, b"value 77", 0);
     std::fs::write(&file, bytes).unwrap();
-    let left: [PathBuf; 2] = ["backup.tmp", "backup.tmp-journal"].map(|name| dir.path().join(name));
-    left.iter().for_each(|path| std::fs::write(path, "half of one").unwrap());
+    let leftovers: [PathBuf; 2] =
+        ["backup.tmp", "backup.tmp-journal"].map(|name| dir.path().join(name));
+    for path in &leftovers {
+        std::fs::write(path, "half of one").unwrap();
+    }
+
     let store = open(dir.path());
-    assert!(left.iter().all(|path| !path.exists()), "the start deletes old parts");
-    let refused = wait_for(RecordStore::backup(&*store)).err().unwrap();
-    assert!(matches!(&refused, BackupError::Damaged(what) if what.contains("k77")), "{refused}");
-    assert!(left.iter().all(|path| !path.exists()));
+    assert!(leftovers.iter().all(|path| !path.exists()), "startup deletes leftover files");
+
+    let error = wait_for(RecordStore::backup(&*store)).err().unwrap();
+    assert!(matches!(&error, BackupError::Damaged(reason) if reason.contains("k77")), "{error}");
+    assert!(leftovers.iter().all(|path| !path.exists()));
 }
 
 #[test]
 fn backup_is_exported_without_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 3, 3);
-    let odd = Key::new(vec![0xff, 0xfe]).unwrap();
+    let binary = Key::new(vec![0xff, 0xfe]).unwrap();
     let content = Content::Value {
         bytes: vec![0x80].into(),
         content_type: Some(a3_types::ContentType::new(b"image/png".to_vec()).unwrap()),
         expires_at_ms: Some(99),
     };
-    ask(&*store, ReplicaRequest::Write { key: odd.clone(), record: record(&odd, 5, content) });
-    let kept = Kept::new(&backup_of(&store));
+    call(
+        &*store,
+        ReplicaRequest::Write { key: binary.clone(), record: record(&binary, 5, content) },
+    );
+    let backup_file = BackupFile::new(&backup_of(&store));
+
     let mut out = Vec::new();
-    let about = export(&kept.options.file, &mut out).unwrap();
+    let about = export(&backup_file.options.file, &mut out).unwrap();
     assert_eq!(about.rows.records, 203);
-    assert_eq!(files(kept.dir.path()), ["n1.db"], "the export creates no other file");
+    assert_eq!(files(backup_file.dir.path()), ["n1.db"], "the export creates no other file");
+
     let lines: Vec<serde_json::Value> = out
         .split(|b| *b == b'\n')
         .filter(|l| !l.is_empty())
@@ -291,31 +327,42 @@ fn backup_is_exported_without_a_cluster() {
     assert_eq!(lines.len(), 205);
     let end = &lines[204]["end"];
     assert_eq!([&end["records"], &end["tombstones"], &end["hints"]], [203, 1, 1]);
-    // A write that this node stored for another one: acknowledged, and perhaps in no other backup.
+
+    // A hint is an acknowledged write that may not be in any other backup.
     let hinted = base64::Engine::encode(&base64::prelude::BASE64_STANDARD, [1; 3000]);
     assert_eq!(
         (&lines[203]["key"], &lines[203]["value_base64"]),
         (&"hinted".into(), &hinted.into())
     );
-    let of = |key: &str| lines.iter().find(|line| line["key"] == key).unwrap();
+
+    let lookup = |key: &str| lines.iter().find(|line| line["key"] == key).unwrap();
     assert_eq!(
-        (&of("k7")["value"], &of("k7")["version"]),
+        (&lookup("k7")["value"], &lookup("k7")["version"]),
         (&"value 7".into(), &version(5).to_string().into())
     );
     assert_eq!(
-        (&of("gone")["deleted"], &of("gone")["value"]),
+        (&lookup("gone")["deleted"], &lookup("gone")["value"]),
         (&true.into(), &serde_json::Value::Null)
     );
-    let odd = lines.iter().find(|line| line["key_base64"] == "//4=").unwrap();
-    assert_eq!((&odd["value_base64"], &odd["content_type"]), (&"gA==".into(), &"image/png".into()));
-    assert_eq!((&odd["expires_at_ms"], &odd["written"]), (&99.into(), &"0000000000000005".into()));
-    let bytes = std::fs::read(&kept.options.file).unwrap();
+
+    let binary = lines.iter().find(|line| line["key_base64"] == "//4=").unwrap();
+    assert_eq!(
+        (&binary["value_base64"], &binary["content_type"]),
+        (&"gA==".into(), &"image/png".into())
+    );
+    assert_eq!(
+        (&binary["expires_at_ms"], &binary["written"]),
+        (&99.into(), &"0000000000000005".into())
+    );
+
+    let bytes = std::fs::read(&backup_file.options.file).unwrap();
     for (text, found) in [(&b"value 77"[..], "k77"), (&[1; 3000], "a hint for hinted: checksum")] {
         let mut bytes = bytes.clone();
         flip(&mut bytes, text, 0);
-        std::fs::write(&kept.options.file, bytes).unwrap();
+        std::fs::write(&backup_file.options.file, bytes).unwrap();
+
         let mut out = Vec::new();
-        let error = export(&kept.options.file, &mut out).unwrap_err().to_string();
+        let error = export(&backup_file.options.file, &mut out).unwrap_err().to_string();
         assert!(error.contains(found), "{error}");
         assert!(!String::from_utf8(out).unwrap().contains("\"end\""));
     }
@@ -325,6 +372,7 @@ fn backup_is_exported_without_a_cluster() {
 fn next_backup_can_start_with_the_last_byte_of_the_previous_one() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 1, 1);
+
     for _ in 0..10 {
         let mut backup = wait_for(RecordStore::backup(&*store)).unwrap();
         // An HTTP client counts the bytes, and does not wait for the end of the channel.

@@ -1,4 +1,4 @@
-//! The change log has everything that was stored, in that order, and nothing else.
+//! The change log contains exactly the stored writes, in order.
 
 use a3_ports::{ChangeLog, RecordStore};
 use a3_types::{ChangeKind, KeyChange, LogPosition};
@@ -7,7 +7,9 @@ use super::*;
 
 fn changes_in(log: &ChangeLog) -> Vec<(String, u64, ChangeKind)> {
     let page = log.all(LogPosition { boot: log.head().boot, seq: 0 });
-    assert!(page.reaches && !page.more);
+    assert!(page.reaches);
+    assert!(!page.more);
+
     let row = |change: &KeyChange| (change.key.to_string(), change.version.hlc.0, change.kind);
     page.changes.iter().map(row).collect()
 }
@@ -16,37 +18,44 @@ fn changes_in(log: &ChangeLog) -> Vec<(String, u64, ChangeKind)> {
 fn change_log_contains_exactly_the_stored_writes() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let put = |key: &str, hlc, ends| (key.to_owned(), hlc, ChangeKind::Put { expires_at_ms: ends });
+    let put = |key: &str, hlc, expiry_ms| {
+        (key.to_owned(), hlc, ChangeKind::Put { expires_at_ms: expiry_ms })
+    };
     let deleted =
         ReplicaRequest::Write { key: key("a"), record: record(&key("a"), 7, Content::Tombstone) };
-    let ends = SystemClock.wall_ms() + 1;
+    let expiry_ms = SystemClock.wall_ms() + 1;
     let content =
-        Content::Value { bytes: "v".into(), content_type: None, expires_at_ms: Some(ends) };
-    let ending = ReplicaRequest::Write { key: key("c"), record: record(&key("c"), 4, content) };
+        Content::Value { bytes: "v".into(), content_type: None, expires_at_ms: Some(expiry_ms) };
+    let expiring = ReplicaRequest::Write { key: key("c"), record: record(&key("c"), 4, content) };
+
     let requests = vec![
         write("a", 5, "five"),
         write("a", 4, "dominated"),
         hint(2, "b", 3, "kept", true),
         hint(2, "b", 2, "older", true),
-        ending,
+        expiring,
         deleted,
         read("a"),
     ];
-    ask_all(&*store, requests);
+    call_all(&*store, requests);
+
     let log = store.changes();
-    let mut wanted = vec![
+    let mut expected = vec![
         put("a", 5, None),
         put("b", 3, None),
-        put("c", 4, Some(ends)),
+        put("c", 4, Some(expiry_ms)),
         ("a".into(), 7, ChangeKind::Delete),
     ];
-    assert_eq!(changes_in(&log), wanted);
-    assert_eq!(rare::wait(store.expire_due(Hlc::from_ms(ends), 10)).len(), 1);
-    wanted.push(("c".into(), 4, ChangeKind::Expire));
-    assert_eq!(changes_in(&log), wanted);
+    assert_eq!(changes_in(&log), expected);
+
+    assert_eq!(rare::wait(store.expire_due(Hlc::from_ms(expiry_ms), 10)).len(), 1);
+    expected.push(("c".into(), 4, ChangeKind::Expire));
+    assert_eq!(changes_in(&log), expected);
+
     let before = log.head();
     store.close();
     drop(store);
     let log = open(dir.path()).changes();
-    assert!(log.head().boot != before.boot && log.head().seq == 0, "a restart begins a new log");
+    assert_ne!(log.head().boot, before.boot, "a restart begins a new log");
+    assert_eq!(log.head().seq, 0);
 }

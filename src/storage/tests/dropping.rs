@@ -6,13 +6,12 @@ use a3_types::{Ballot, Floor, HashSum, Slot, SlotSet};
 use super::rare::{eventually, wait};
 use super::register::{accepted, ballot};
 use super::*;
-use crate::engine::drop_slots::ROWS_MAX;
+use crate::engine::drop_slots::STEP_ROWS_MAX;
 
-/// The slot that is dropped, and one that stays.
-const GOES: Slot = Slot(7);
-const STAYS: Slot = Slot(8);
+const DROPPED_SLOT: Slot = Slot(7);
+const KEPT_SLOT: Slot = Slot(8);
 
-/// The keys of a slot, in no order.
+/// Generates keys that hash to this slot, in no particular order.
 fn keys_of(slot: Slot) -> impl Iterator<Item = Key> {
     (0u32..).map(|n| key(&format!("k{n}"))).filter(move |key| key.token(seed()).slot() == slot)
 }
@@ -34,12 +33,12 @@ fn accept(key: &Key, size: usize) -> ReplicaRequest {
 /// registers with and without a record, and a hint.
 fn fill(store: &SqliteStore, slot: Slot) -> Vec<Key> {
     let keys: Vec<Key> = keys_of(slot).take(6).collect();
-    let ends =
+    let expiring =
         Content::Value { bytes: "v".into(), content_type: None, expires_at_ms: Some(1 << 40) };
     let requests = vec![
         put(&keys[0], Content::value("small")),
         put(&keys[1], Content::value(vec![slot.0; 5000])),
-        put(&keys[2], ends),
+        put(&keys[2], expiring),
         put(&keys[3], Content::Tombstone),
         accept(&keys[1], 3000),
         accept(&keys[4], 10),
@@ -51,7 +50,10 @@ fn fill(store: &SqliteStore, slot: Slot) -> Vec<Key> {
             counted: true,
         },
     ];
-    ask_all(store, requests).into_iter().for_each(|answer| assert!(answer.is_ok()));
+
+    for reply in call_all(store, requests) {
+        assert!(reply.is_ok());
+    }
     keys
 }
 
@@ -59,7 +61,7 @@ fn count(conn: &rusqlite::Connection, table: &str) -> u32 {
     conn.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
 }
 
-fn by_hand(dir: &Path) -> rusqlite::Connection {
+fn connect(dir: &Path) -> rusqlite::Connection {
     let conn = rusqlite::Connection::open(dir.join("a3.db")).unwrap();
     conn.busy_timeout(Duration::from_secs(20)).unwrap();
     conn
@@ -71,61 +73,74 @@ const TABLES: [&str; 6] = ["records", "registers", "large_values", "ends", "tomb
 fn dropping_a_slot_deletes_its_rows_and_no_others() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    fill(&store, STAYS);
+    fill(&store, KEPT_SLOT);
     eventually("the slots are counted", || store.totals().counted);
-    let conn = by_hand(dir.path());
+
+    let conn = connect(dir.path());
     let counts = || TABLES.map(|table| count(&conn, table));
-    let (stays, totals, sums) = (counts(), store.totals(), store.slot_sums());
-    let kept = wait(store.slot_page(STAYS, None));
-    let keys = fill(&store, GOES);
+    let baseline = counts();
+    let totals = store.totals();
+    let sums = store.slot_sums();
+    let kept = wait(store.slot_page(KEPT_SLOT, None));
+
+    let keys = fill(&store, DROPPED_SLOT);
     let floor = Floor { written: Hlc(3), version: version(3), ballot: ballot(3) };
-    wait(store.raise_floors(vec![(GOES, floor)]));
-    wait(store.seal(only(GOES), Hlc(3)));
-    assert_eq!(counts(), stays.map(|rows| 2 * rows));
+    wait(store.raise_floors(vec![(DROPPED_SLOT, floor)]));
+    wait(store.seal(only(DROPPED_SLOT), Hlc(3)));
+    assert_eq!(counts(), baseline.map(|rows| 2 * rows));
     let last_change = store.changes().head();
-    assert_eq!(wait(store.drop_slots(only(GOES))), 4 + 3);
-    let mut left = stays;
+
+    assert_eq!(wait(store.drop_slots(only(DROPPED_SLOT))), 4 + 3);
+
+    let mut remaining = baseline;
     // The hint and its large value stay.
-    (left[2], left[5]) = (left[2] + 1, left[5] + 1);
-    assert_eq!(counts(), left);
+    remaining[2] += 1;
+    remaining[5] += 1;
+    assert_eq!(counts(), remaining);
     let now = store.totals();
     assert_eq!(
         (now.keys, now.tombstones, now.bytes),
         (totals.keys, totals.tombstones, totals.bytes)
     );
     assert_eq!(store.slot_sums(), sums, "the sums change with the rows, without a recount");
-    assert_eq!(wait(store.slot_page(STAYS, None)), kept);
+    assert_eq!(wait(store.slot_page(KEPT_SLOT, None)), kept);
     assert_eq!(store.changes().head(), last_change, "a dropped slot is no change");
+
     let prepare =
         ReplicaRequest::Prepare { key: keys[5].clone(), ballot: ballot(1), results_of: Vec::new() };
     assert!(
-        matches!(ask(&*store, prepare), ReplicaReply::Promised(_)),
+        matches!(call(&*store, prepare), ReplicaReply::Promised(_)),
         "floor, seal and promise are deleted"
     );
-    assert_eq!(wait(store.drop_slots(only(GOES))), 1);
-    assert_eq!(wait(store.drop_slots(only(GOES))), 0);
+
+    assert_eq!(wait(store.drop_slots(only(DROPPED_SLOT))), 1);
+    assert_eq!(wait(store.drop_slots(only(DROPPED_SLOT))), 0);
     assert_eq!(wait(store.hints(NodeNum(2), None, 10)).len(), 2);
 }
 
-/// When the slot is back, read repair writes a value that is older than the slot's former floor.
+/// After the slot moves back, read repair may write a value that is older than its former floor.
 #[test]
 fn returned_slot_accepts_values_below_its_former_floor() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let key = keys_of(GOES).next().unwrap();
+    let key = keys_of(DROPPED_SLOT).next().unwrap();
     let floor = |at| Floor { written: Hlc(at), version: version(at), ballot: ballot(at) };
-    wait(store.raise_floors(vec![(GOES, floor(9)), (STAYS, floor(9))]));
+    wait(store.raise_floors(vec![(DROPPED_SLOT, floor(9)), (KEPT_SLOT, floor(9))]));
     let write = || put(&key, Content::value("old"));
-    assert!(matches!(ask(&*store, write()), ReplicaReply::BelowFloor { .. }));
-    wait(store.drop_slots(only(GOES)));
-    let floors =
-        |store: &SqliteStore| [GOES, STAYS].map(|slot| wait(store.survey(only(slot)))[0].floor);
+    assert!(matches!(call(&*store, write()), ReplicaReply::BelowFloor { .. }));
+
+    wait(store.drop_slots(only(DROPPED_SLOT)));
+    let floors = |store: &SqliteStore| {
+        [DROPPED_SLOT, KEPT_SLOT].map(|slot| wait(store.survey(only(slot)))[0].floor)
+    };
     assert_eq!(floors(&store), [Floor::default(), floor(9)]);
+
     drop(store);
     let store = open(dir.path());
     assert_eq!(floors(&store), [Floor::default(), floor(9)], "also on disk");
-    assert_eq!(ask(&*store, write()), ReplicaReply::Stored { replaced: None });
-    wait(store.raise_floors(vec![(GOES, floor(5))]));
+    assert_eq!(call(&*store, write()), ReplicaReply::Stored { replaced: None });
+
+    wait(store.raise_floors(vec![(DROPPED_SLOT, floor(5))]));
     assert_eq!(floors(&store), [floor(5), floor(9)], "the floor of the sources applies");
 }
 
@@ -133,63 +148,72 @@ fn returned_slot_accepts_values_below_its_former_floor() {
 fn many_rows_are_dropped_in_several_transactions() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let keys: Vec<Key> = keys_of(GOES).take(2 * ROWS_MAX + 3).collect();
-    let beside = keys_of(STAYS).take(3);
-    ask_all(
+    let keys: Vec<Key> = keys_of(DROPPED_SLOT).take(2 * STEP_ROWS_MAX + 3).collect();
+    let other_keys = keys_of(KEPT_SLOT).take(3);
+    call_all(
         &*store,
-        keys.iter().cloned().chain(beside).map(|key| put(&key, Content::value("v"))).collect(),
+        keys.iter().cloned().chain(other_keys).map(|key| put(&key, Content::value("v"))).collect(),
     );
     let prepare = |key: &Key| ReplicaRequest::Prepare {
         key: key.clone(),
         ballot: ballot(4),
         results_of: Vec::new(),
     };
-    ask_all(&*store, keys[..ROWS_MAX].iter().map(prepare).collect());
+    call_all(&*store, keys[..STEP_ROWS_MAX].iter().map(prepare).collect());
     eventually("the slots are counted", || store.totals().counted);
-    let step = || match wait(store.change(Mutation::DropSlot { seed: seed(), slot: GOES })) {
-        MutationOutcome::DroppedPart(gone, more) => {
-            (gone, more, store.totals().keys, store.slot_sums()[GOES.index()])
+
+    let step = || match wait(store.mutate(Mutation::DropSlot { seed: seed(), slot: DROPPED_SLOT }))
+    {
+        MutationOutcome::DroppedPart(dropped, more) => {
+            (dropped, more, store.totals().keys, store.slot_sums()[DROPPED_SLOT.index()])
         }
         other => panic!("{other:?}"),
     };
-    let (most, held) = (ROWS_MAX as u64, |sum: Option<HashSum>| sum.unwrap().records);
-    let (gone, more, keys_left, sum) = step();
+
+    let step_rows = STEP_ROWS_MAX as u64;
+    let record_count = |sum: Option<HashSum>| sum.unwrap().records;
+    let (dropped, more, keys_left, sum) = step();
     assert_eq!(
-        (gone, more, keys_left, held(sum)),
-        (most, true, most + 6, most + 3),
+        (dropped, more, keys_left, record_count(sum)),
+        (step_rows, true, step_rows + 6, step_rows + 3),
         "the sums are exact after each step"
     );
+
     // A few records are left, and as many registers as one transaction drops.
-    assert_eq!(wait(store.drop_slots(only(GOES))), most + 3 + most);
+    assert_eq!(wait(store.drop_slots(only(DROPPED_SLOT))), step_rows + 3 + step_rows);
     assert_eq!(store.totals().keys, 3);
-    assert_eq!(store.slot_sums()[GOES.index()], Some(HashSum::default()));
+    assert_eq!(store.slot_sums()[DROPPED_SLOT.index()], Some(HashSum::default()));
 }
 
 #[test]
 fn large_values_are_dropped_a_few_at_a_time() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    for key in keys_of(GOES).take(6) {
-        ask_all(&*store, vec![put(&key, Content::value(vec![1; 1 << 20])), accept(&key, 1 << 20)]);
+    for key in keys_of(DROPPED_SLOT).take(6) {
+        call_all(&*store, vec![put(&key, Content::value(vec![1; 1 << 20])), accept(&key, 1 << 20)]);
     }
-    let step = || wait(store.change(Mutation::DropSlot { seed: seed(), slot: GOES }));
+
+    let step = || wait(store.mutate(Mutation::DropSlot { seed: seed(), slot: DROPPED_SLOT }));
     let steps: Vec<_> = std::iter::repeat_with(step).take(3).collect();
+
     assert_eq!(
         steps,
         [(4, true), (2 + 4, true), (2, false)]
-            .map(|(gone, more)| MutationOutcome::DroppedPart(gone, more))
+            .map(|(dropped, more)| MutationOutcome::DroppedPart(dropped, more))
     );
-    assert_eq!(count(&by_hand(dir.path()), "large_values"), 0);
+    assert_eq!(count(&connect(dir.path()), "large_values"), 0);
 }
 
 #[test]
 fn damaged_rows_are_dropped_except_registers_of_unknown_keys() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let (keys, beside) = (fill(&store, GOES), fill(&store, STAYS));
+    let keys = fill(&store, DROPPED_SLOT);
+    let other_keys = fill(&store, KEPT_SLOT);
     eventually("the slots are counted", || store.totals().counted);
-    let stays = store.slot_sums()[STAYS.index()];
-    let conn = by_hand(dir.path());
+    let baseline = store.slot_sums()[KEPT_SLOT.index()];
+
+    let conn = connect(dir.path());
     let change = |sql: &str, key: &Key| {
         let of_slot = i64::from(key.token(seed()).slot().0);
         assert_eq!(
@@ -198,6 +222,7 @@ fn damaged_rows_are_dropped_except_registers_of_unknown_keys() {
             "{sql}"
         );
     };
+
     // A damaged value, a pointer to another row's large value, a damaged key, and a row whose slot
     // was changed to this one.
     change("UPDATE records SET value = x'00' WHERE slot = ?1 AND key = ?2", &keys[0]);
@@ -207,38 +232,42 @@ fn damaged_rows_are_dropped_except_registers_of_unknown_keys() {
         &keys[1],
     );
     change("UPDATE records SET key = x'ff' WHERE slot = ?1 AND key = ?2", &keys[3]);
-    change("UPDATE records SET slot = 7 WHERE slot = ?1 AND key = ?2", &beside[0]);
+    change("UPDATE records SET slot = 7 WHERE slot = ?1 AND key = ?2", &other_keys[0]);
     // A damaged promise, and a damaged key.
     change("UPDATE registers SET promised_hlc = 1 WHERE slot = ?1 AND key = ?2", &keys[4]);
     change("UPDATE registers SET key = x'ff' WHERE slot = ?1 AND key = ?2", &keys[5]);
-    assert_eq!(wait(store.drop_slots(only(GOES))), 5 + 2);
-    let left = |table| {
+
+    assert_eq!(wait(store.drop_slots(only(DROPPED_SLOT))), 5 + 2);
+
+    let remaining = |table| {
         conn.query_row(&format!("SELECT count(*) FROM {table} WHERE slot = 7"), [], |row| {
             row.get(0)
         })
     };
-    assert_eq!((left("records"), left("tombstones")), (Ok(0u32), Ok(0)));
-    assert_eq!(left("registers"), Ok(1), "it may belong to another slot");
+    assert_eq!((remaining("records"), remaining("tombstones")), (Ok(0u32), Ok(0)));
+    assert_eq!(remaining("registers"), Ok(1), "it may belong to another slot");
+
     let large =
-        ReplicaRequest::Read { key: beside[1].clone(), part: ReadPart::Record, hints: false };
+        ReplicaRequest::Read { key: other_keys[1].clone(), part: ReadPart::Record, hints: false };
     assert_eq!(
-        value_of(ask(&*store, large)).map(|value| value.len()),
+        value_of(call(&*store, large)).map(|value| value.len()),
         Some(5000),
         "a damaged row pointed to this value"
     );
+
     eventually("both slots are recounted", || {
         store.slot_sums().iter().all(Option::is_some) && store.totals().keys == 2
     });
-    assert_eq!(store.slot_sums()[GOES.index()], Some(HashSum::default()));
+    assert_eq!(store.slot_sums()[DROPPED_SLOT.index()], Some(HashSum::default()));
     assert_eq!(
-        store.slot_sums()[STAYS.index()].unwrap().records,
-        stays.unwrap().records - 1,
+        store.slot_sums()[KEPT_SLOT.index()].unwrap().records,
+        baseline.unwrap().records - 1,
         "one row was moved to another slot"
     );
 }
 
 #[test]
 fn dropping_a_slot_always_syncs() {
-    let drop = Mutation::DropSlot { seed: seed(), slot: GOES };
+    let drop = Mutation::DropSlot { seed: seed(), slot: DROPPED_SLOT };
     assert!(drop.always_syncs());
 }

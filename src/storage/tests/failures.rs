@@ -1,4 +1,4 @@
-//! The store's errors when the directory, the disk or a row is not as it should be.
+//! How the store handles problems with its directory, its disk or individual rows.
 
 use a3_ports::{CallKind, NodeStateStore, PeerError, RecordStore, Refusal, StoreError};
 use a3_types::{Identity, Token};
@@ -14,42 +14,44 @@ use crate::writer::{MutationJob, MutationReplyTo, WriteQueue, WriterThread};
 fn directory_opens_only_once_and_only_for_its_own_node() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let again = |options| SqliteStore::open(options, Arc::new(SystemClock), &Distinct);
-    assert!(matches!(again(options(dir.path())), Err(OpenError::Locked { .. })));
+    let reopen = |options| SqliteStore::open(options, Arc::new(SystemClock), &TestEntropy);
+    assert!(matches!(reopen(options(dir.path())), Err(OpenError::Locked { .. })));
+
     store.close();
     let other = Options { node: NodeNum(2), ..options(dir.path()) };
     assert!(matches!(
-        again(other),
+        reopen(other),
         Err(OpenError::OtherNode { found: NodeNum(1), wanted: NodeNum(2), .. })
     ));
-    again(options(dir.path())).unwrap();
+
+    reopen(options(dir.path())).unwrap();
 }
 
 #[test]
 fn member_without_its_database_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    ask(&*store, write("k", 1, "v"));
+    call(&*store, write("k", 1, "v"));
     let cluster = Some(ClusterId(Uuid::from_u128(1)));
     let member = Identity { cluster, ..store.identity() };
     save(&*store, &member).now_or_never();
     store.close();
     drop(store);
-    let (database, aside) = (dir.path().join("a3.db"), dir.path().join("aside.db"));
+
+    let database = dir.path().join("a3.db");
+    let aside = dir.path().join("aside.db");
     std::fs::rename(&database, &aside).unwrap();
     for _ in 0..2 {
-        let refused = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &Distinct);
-        let text = refused.unwrap_err().to_string();
-        assert!(
-            text.contains("a3.db: the database is missing")
-                && text.contains("put the database back"),
-            "{text}"
-        );
+        let result = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &TestEntropy);
+        let text = result.unwrap_err().to_string();
+        assert!(text.contains("a3.db: the database is missing"), "{text}");
+        assert!(text.contains("put the database back"), "{text}");
         assert!(!database.exists(), "no new file blocks the restored database");
     }
+
     std::fs::rename(&aside, &database).unwrap();
     let store = open(dir.path());
-    assert_eq!(value_of(ask(&*store, read("k"))), Some("v".into()));
+    assert_eq!(value_of(call(&*store, read("k"))), Some("v".into()));
     assert_eq!(store.identity(), Identity { generation: 2, ..member });
 }
 
@@ -59,19 +61,22 @@ fn shutdown_saves_the_commits_of_a_deleted_or_replaced_log() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("a3.db-wal");
         let store = open(dir.path());
-        ask(&*store, write("k", 1, "old"));
+        call(&*store, write("k", 1, "old"));
         let stale_log = std::fs::read(&log).unwrap();
-        ask(&*store, write("k", 2, "new"));
+        call(&*store, write("k", 2, "new"));
 
         std::fs::remove_file(&log).unwrap();
         if is_replaced {
             std::fs::write(&log, stale_log).unwrap();
         }
         damage::wait_for(store.failed());
-        assert_eq!(ask(&*store, write("k", 3, "late")), ReplicaReply::Refused(Refusal::NotWriting));
+        assert_eq!(
+            call(&*store, write("k", 3, "late")),
+            ReplicaReply::Refused(Refusal::NotWriting)
+        );
         store.close();
 
-        assert_eq!(value_of(ask(&*open(dir.path()), read("k"))), Some("new".into()));
+        assert_eq!(value_of(call(&*open(dir.path()), read("k"))), Some("new".into()));
     }
 }
 
@@ -82,7 +87,7 @@ fn shutdown_is_unclean_when_the_database_is_replaced_after_the_log_was_deleted()
     open(dir.path()).close();
     let stale_database = std::fs::read(&database).unwrap();
     let store = open(dir.path());
-    ask(&*store, write("k", 1, "v"));
+    call(&*store, write("k", 1, "v"));
 
     std::fs::remove_file(dir.path().join("a3.db-wal")).unwrap();
     damage::wait_for(store.failed());
@@ -90,7 +95,7 @@ fn shutdown_is_unclean_when_the_database_is_replaced_after_the_log_was_deleted()
     std::fs::write(&database, stale_database).unwrap();
     store.close();
 
-    let opened = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &Distinct);
+    let opened = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &TestEntropy);
     assert!(matches!(opened, Err(OpenError::Damaged { .. })), "{opened:?}");
 }
 
@@ -101,13 +106,16 @@ fn newer_schema_is_rejected() {
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     conn.pragma_update(None, "user_version", 999).unwrap();
     drop(conn);
-    // The newer program also records its schema. Otherwise the number itself would count as damage.
+
+    // A newer release also records its schema here. Otherwise, the mismatch would count as damage.
     let identity = dir.path().join("identity");
     let text = std::fs::read_to_string(&identity).unwrap();
-    let newer = text.replace(&format!("\"schema\": {}", migrations::KNOWN), "\"schema\": 999");
+    let newer =
+        text.replace(&format!("\"schema\": {}", migrations::SCHEMA_VERSION), "\"schema\": 999");
     assert_ne!(text, newer);
     std::fs::write(&identity, newer).unwrap();
-    let opened = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &Distinct);
+
+    let opened = SqliteStore::open(options(dir.path()), Arc::new(SystemClock), &TestEntropy);
     assert!(matches!(opened, Err(OpenError::NewerSchema { found: 999, .. })));
 }
 
@@ -117,9 +125,11 @@ fn closed_store_rejects_requests_and_can_be_reopened() {
     let store = open(dir.path());
     store.close();
     store.close();
-    assert_eq!(ask(&*store, write("k", 1, "v")), ReplicaReply::Refused(Refusal::NotReady));
-    assert_eq!(ask(&*store, read("k")), ReplicaReply::Refused(Refusal::NotReady));
+
+    assert_eq!(call(&*store, write("k", 1, "v")), ReplicaReply::Refused(Refusal::NotReady));
+    assert_eq!(call(&*store, read("k")), ReplicaReply::Refused(Refusal::NotReady));
     assert_eq!(store.topology().now_or_never(), Some(Err(StoreError::Closing)));
+
     drop(store);
     drop(open(dir.path()));
     open(dir.path());
@@ -131,35 +141,40 @@ fn flipped_bit_is_never_served_and_a_write_repairs_it() {
     let value: &[u8] = b"0123456789abcdef-the-value";
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    ask(&*store, write("k", 1, value));
-    ask(&*store, write("other", 1, "fine"));
+    call(&*store, write("k", 1, value));
+    call(&*store, write("other", 1, "fine"));
     store.close();
     drop(store);
+
     let file = dir.path().join("a3.db");
     let clean = std::fs::read(&file).unwrap();
     let at = clean.windows(value.len()).position(|window| window == value).unwrap();
-    // Before the value lie the cell's header (15 bytes), which SQLite itself may find
-    // damaged, and the other columns.
+
+    // The value is preceded by the cell's header (15 bytes), in which SQLite itself may detect
+    // damage, and by the other columns.
     for offset in at - 24..at + value.len() {
         let mut bytes = clean.clone();
         bytes[offset] ^= 0x10;
         std::fs::write(&file, bytes).unwrap();
+
         let store = open(dir.path());
-        match ask(&*store, read("k")) {
+        match call(&*store, read("k")) {
             ReplicaReply::Refused(Refusal::Damaged) | ReplicaReply::Record { record: None, .. } => {
             }
             reply => panic!("served {reply:?} with byte {offset} flipped"),
         }
-        match ask(&*store, write("k", 1, value)) {
+
+        match call(&*store, write("k", 1, value)) {
             ReplicaReply::Stored { replaced: None } => {
-                assert_eq!(value_of(ask(&*store, read("k"))), Some(value.into()));
+                assert_eq!(value_of(call(&*store, read("k"))), Some(value.into()));
             }
             ReplicaReply::Refused(Refusal::Damaged) if offset < at - 9 => {}
             reply => panic!("{reply:?} with byte {offset} flipped"),
         }
-        // Neither the writer nor a reader is still in the transaction that met the damage.
-        ask(&*store, write("elsewhere", 1, "v"));
-        assert_eq!(value_of(ask(&*store, read("elsewhere"))), Some("v".into()));
+
+        // Neither the writer nor a reader is stuck in the transaction that hit the damage.
+        call(&*store, write("elsewhere", 1, "v"));
+        assert_eq!(value_of(call(&*store, read("elsewhere"))), Some("v".into()));
         store.close();
     }
 }
@@ -177,11 +192,13 @@ fn damaged_row_rejects_older_records_only() {
             .unwrap()
             .remove(0)
     };
+
     apply(2, "acknowledged");
     rusqlite::Connection::open(dir.path().join("a3.db"))
         .unwrap()
         .execute("UPDATE records SET value = x'78'", [])
         .unwrap();
+
     assert_eq!(apply(1, "older"), MutationOutcome::Reply(ReplicaReply::Refused(Refusal::Damaged)));
     assert!(matches!(
         apply(2, "acknowledged"),
@@ -207,10 +224,12 @@ fn two_contents_of_one_version_converge() {
     let store = open(dir.path());
     let k = key("k");
     let tombstone = record(&k, 1, Content::Tombstone);
-    ask(&*store, write("k", 1, "v"));
-    let reply = ask(&*store, ReplicaRequest::Write { key: k.clone(), record: tombstone.clone() });
+    call(&*store, write("k", 1, "v"));
+
+    let reply = call(&*store, ReplicaRequest::Write { key: k.clone(), record: tombstone.clone() });
     assert!(matches!(reply, ReplicaReply::Stored { replaced: Some(_) }));
-    let reply = ask(&*store, write("k", 1, "v"));
+
+    let reply = call(&*store, write("k", 1, "v"));
     let checksum = tombstone.checksum;
     assert!(matches!(reply, ReplicaReply::Superseded { by } if by.checksum == checksum));
 }
@@ -223,8 +242,8 @@ fn fill(engine: &mut Engine, from: u64) -> (u64, BatchError) {
     for n in from.. {
         let key = key(&format!("k{n}"));
         let record = record(&key, 1, Content::value(vec![1; 3000]));
-        let change = Mutation::Write { token: Token(0), key, record };
-        if let Err(error) = engine.apply(BatchTime::default(), &[change]) {
+        let mutation = Mutation::Write { token: Token(0), key, record };
+        if let Err(error) = engine.apply(BatchTime::default(), &[mutation]) {
             return (n, error);
         }
     }
@@ -236,6 +255,7 @@ fn full_disk_rejects_whole_batches_until_space_is_free() {
     let dir = tempfile::tempdir().unwrap();
     let mut engine = engine(dir.path());
     engine.conn.pragma_update_and_check(None, "max_page_count", 64, |_| Ok(())).unwrap();
+
     let (stored, error) = fill(&mut engine, 0);
     assert_eq!(error, BatchError::Full);
     assert!(stored > 10);
@@ -244,16 +264,17 @@ fn full_disk_rejects_whole_batches_until_space_is_free() {
     };
     assert_eq!(rows(&engine).unwrap() as u64, stored);
     assert_eq!(engine.counters.totals(true).keys, stored, "rolled back writes are not counted");
+
     engine.conn.pragma_update_and_check(None, "max_page_count", 128, |_| Ok(())).unwrap();
     assert!(fill(&mut engine, stored).0 > stored, "writes succeed again");
 }
 
-const LIMITED: &str = "A3_TEST_LIMITED_DIRECTORY";
+const DIRECTORY_ENV_VAR: &str = "A3_TEST_LIMITED_DIRECTORY";
 
-/// The process in the next test whose files have a maximum size.
+/// Runs as a child of the next test, with a limit on file size.
 #[test]
 fn other_process_runs_out_of_its_quota() {
-    let Some(path) = std::env::var_os(LIMITED) else { return };
+    let Some(path) = std::env::var_os(DIRECTORY_ENV_VAR) else { return };
     let mut engine = engine(Path::new(&path));
     let (stored, error) = fill(&mut engine, 0);
     assert_eq!(error, BatchError::Full);
@@ -263,21 +284,23 @@ fn other_process_runs_out_of_its_quota() {
     println!("\nfull after {stored} writes");
 }
 
-/// SQLite reports an exhausted quota like a broken disk, and a file that may not grow in the same
-/// way.
+/// A file size limit stands in for a quota, because SQLite reports both as a generic I/O error.
 #[test]
 fn exhausted_quota_rejects_writes_like_a_full_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (_, module) = module_path!().split_once("::").unwrap();
+
     let output = std::process::Command::new("sh")
         .args(["-c", "trap '' XFSZ; ulimit -f 1024; exec \"$0\" \"$@\""])
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", "--nocapture", &format!("{module}::other_process_runs_out_of_its_quota")])
-        .env(LIMITED, dir.path())
+        .env(DIRECTORY_ENV_VAR, dir.path())
         .output()
         .unwrap();
+
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains("full after"), "{output:?}");
+    assert!(output.status.success(), "{output:?}");
+    assert!(text.contains("full after"), "{output:?}");
 }
 
 #[test]
@@ -287,24 +310,26 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     // A commit hook that returns `true` makes COMMIT fail, as a failed sync would.
     engine.conn.commit_hook(Some(|| true)).unwrap();
     let status = Arc::new(StoreStatus::new(Arc::new(SystemClock), 0));
-    let (database, wal) = (dir.path().join("a3.db"), dir.path().join("a3.db-wal"));
+    let database = dir.path().join("a3.db");
+    let wal = dir.path().join("a3.db-wal");
     let checkpointer = Arc::new(Checkpointer::new(
         status.clone(),
         engine.counters.clone(),
         disk_space::Disk::new(database, wal, 1 << 28),
     ));
+
     let queue = Arc::new(WriteQueue::new(usize::MAX));
-    let (sender, answers) = mpsc::channel();
-    let tray: Arc<dyn Inbox> = Arc::new(Tray(sender));
+    let (sender, replies) = mpsc::channel();
+    let inbox: Arc<dyn Inbox> = Arc::new(ChannelInbox(sender));
     let push = |tag| {
         let (key, record) = match write("k", tag, "v") {
             ReplicaRequest::Write { key, record } => (key, record),
             other => panic!("{other:?}"),
         };
-        let change = Mutation::Write { token: Token(0), key, record };
+        let mutation = Mutation::Write { token: Token(0), key, record };
         let job = MutationJob {
-            change,
-            answer: MutationReplyTo::Replica(ReplyTo::new(tray.clone(), tag)),
+            mutation,
+            reply_to: MutationReplyTo::Replica(ReplyTo::new(inbox.clone(), tag)),
             kind: CallKind::Client,
         };
         queue.push([job].into_iter(), 10);
@@ -318,31 +343,37 @@ fn store_accepts_no_writes_after_a_failed_commit() {
         status: status.clone(),
         checkpointer: checkpointer.clone(),
     };
+
     push(1);
     queue.close();
     writer(engine).run();
-    assert_eq!(answers.try_recv().unwrap(), (1, Err(PeerError::Lost)), "it may be on disk");
+
+    assert_eq!(replies.try_recv().unwrap(), (1, Err(PeerError::Lost)), "it may be on disk");
     assert!(!status.writable());
     assert!(matches!(status.failure(), Some(StoreError::Failed(_))));
 
-    let store_again =
+    let reopened_engine =
         Engine::open(&dir.path().join("a3.db"), NodeNum(1), SyncMode::Full, 1 << 30).unwrap();
     let queue = Arc::new(WriteQueue::new(usize::MAX));
     let (caller, result) = tokio::sync::oneshot::channel();
-    let change = Mutation::ReserveClock(Hlc(5));
+    let mutation = Mutation::ReserveClock(Hlc(5));
     queue.push(
-        [MutationJob { change, answer: MutationReplyTo::Caller(caller), kind: CallKind::Client }]
-            .into_iter(),
+        [MutationJob {
+            mutation,
+            reply_to: MutationReplyTo::Caller(caller),
+            kind: CallKind::Client,
+        }]
+        .into_iter(),
         10,
     );
     queue.close();
-    let refused = Arc::new(status.clone());
+
     WriterThread {
         watermarks: a3_types::PrefixRules::default(),
         values: a3_ports::ReadValues::new(0),
-        engine: store_again,
+        engine: reopened_engine,
         queue,
-        status: (*refused).clone(),
+        status,
         checkpointer,
     }
     .run();

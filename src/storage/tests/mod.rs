@@ -1,6 +1,5 @@
 //! Tests of the store through its port, on a real directory.
 
-use a3_ports::{CallKind, NodeStateStore, RecordStore};
 mod backup;
 mod changes;
 mod damage;
@@ -26,8 +25,8 @@ use std::time::Duration;
 
 use a3_ports::testing::Rows;
 use a3_ports::{
-    Clock, Inbox, ReadPart, RecordSummary, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo,
-    Store, StoreError, Submission,
+    CallKind, Clock, Inbox, NodeStateStore, ReadPart, RecordStore, RecordSummary, ReplicaReply,
+    ReplicaRequest, ReplicaResult, ReplyTo, Store, StoreError, Submission,
 };
 use a3_types::{
     ClusterId, Content, Hlc, Identity, Key, NodeNum, Record, TokenSeed, Version, Writer,
@@ -37,7 +36,7 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::*;
-use system::{Distinct, SystemClock};
+use system::{SystemClock, TestEntropy};
 
 fn options(dir: &Path) -> Options {
     Options {
@@ -58,11 +57,11 @@ fn open(dir: &Path) -> Arc<SqliteStore> {
 
 /// Opens a store that belongs to a cluster, as every node's store does before it has records.
 fn open_with(options: Options) -> Arc<SqliteStore> {
-    let store = SqliteStore::open(options, Arc::new(SystemClock), &Distinct).unwrap();
+    let store = SqliteStore::open(options, Arc::new(SystemClock), &TestEntropy).unwrap();
     let identity = store.identity();
     if identity.cluster.is_none() {
-        let named = store.update_identity(Box::new(|identity| identity.cluster = Some(cluster())));
-        futures_util::FutureExt::now_or_never(named);
+        let update = store.update_identity(Box::new(|identity| identity.cluster = Some(cluster())));
+        futures_util::FutureExt::now_or_never(update);
         // The writer thread runs the update.
         while store.identity().cluster.is_none() {
             std::thread::yield_now();
@@ -119,40 +118,42 @@ fn read(text: &str) -> ReplicaRequest {
     ReplicaRequest::Read { key: key(text), part: ReadPart::Record, hints: false }
 }
 
-struct Tray(mpsc::Sender<(u64, ReplicaResult)>);
+struct ChannelInbox(mpsc::Sender<(u64, ReplicaResult)>);
 
-impl Inbox for Tray {
-    fn deliver(&self, tag: u64, answer: ReplicaResult) {
-        let _ = self.0.send((tag, answer));
+impl Inbox for ChannelInbox {
+    fn deliver(&self, tag: u64, reply: ReplicaResult) {
+        let _ = self.0.send((tag, reply));
     }
 }
 
 /// Submits all requests in one batch. Returns the replies in the order of the requests.
-fn ask_all(store: &dyn Store, requests: Vec<ReplicaRequest>) -> Vec<ReplicaResult> {
+fn call_all(store: &dyn Store, requests: Vec<ReplicaRequest>) -> Vec<ReplicaResult> {
     let (sender, receiver) = mpsc::channel();
-    let tray: Arc<dyn Inbox> = Arc::new(Tray(sender));
-    let many = requests.len();
+    let inbox: Arc<dyn Inbox> = Arc::new(ChannelInbox(sender));
+    let count = requests.len();
+
     let batch = requests.into_iter().zip(0..).map(|(request, tag)| {
         let token = request.key().token(seed());
         Submission {
             token,
             request,
-            reply_to: ReplyTo::new(tray.clone(), tag),
+            reply_to: ReplyTo::new(inbox.clone(), tag),
             kind: CallKind::Client,
         }
     });
     store.submit(batch.collect::<SmallVec<_>>());
-    drop(tray);
-    let mut answers = BTreeMap::new();
-    while answers.len() < many {
-        let (tag, answer) = receiver.recv_timeout(Duration::from_secs(120)).expect("an answer");
-        assert!(answers.insert(tag, answer).is_none(), "two replies to one request");
+    drop(inbox);
+
+    let mut replies = BTreeMap::new();
+    while replies.len() < count {
+        let (tag, reply) = receiver.recv_timeout(Duration::from_secs(120)).expect("an answer");
+        assert!(replies.insert(tag, reply).is_none(), "two replies to one request");
     }
-    answers.into_values().collect()
+    replies.into_values().collect()
 }
 
-fn ask(store: &dyn Store, request: ReplicaRequest) -> ReplicaReply {
-    ask_all(store, vec![request]).remove(0).unwrap()
+fn call(store: &dyn Store, request: ReplicaRequest) -> ReplicaReply {
+    call_all(store, vec![request]).remove(0).unwrap()
 }
 
 fn value_of(reply: ReplicaReply) -> Option<bytes::Bytes> {
@@ -166,25 +167,27 @@ fn value_of(reply: ReplicaReply) -> Option<bytes::Bytes> {
 }
 
 #[test]
-fn writes_are_readable_at_once_and_after_a_restart() {
+fn writes_are_readable_immediately_and_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let large = vec![7u8; 1 << 20];
     {
         let store = open(dir.path());
         let stored = ReplicaReply::Stored { replaced: None };
-        assert_eq!(ask(&*store, write("small", 1, "v")), stored);
-        assert_eq!(ask(&*store, write("large", 1, large.clone())), stored);
-        assert_eq!(ask(&*store, write("empty", 1, "")), stored);
-        assert_eq!(value_of(ask(&*store, read("small"))), Some("v".into()));
-        assert_eq!(value_of(ask(&*store, read("large"))), Some(large.clone().into()));
+        assert_eq!(call(&*store, write("small", 1, "v")), stored);
+        assert_eq!(call(&*store, write("large", 1, large.clone())), stored);
+        assert_eq!(call(&*store, write("empty", 1, "")), stored);
+
+        assert_eq!(value_of(call(&*store, read("small"))), Some("v".into()));
+        assert_eq!(value_of(call(&*store, read("large"))), Some(large.clone().into()));
         store.close();
         assert!(!dir.path().join("a3.db-wal").exists(), "a clean stop leaves no log");
     }
+
     let store = open(dir.path());
-    assert_eq!(value_of(ask(&*store, read("small"))), Some("v".into()));
-    assert_eq!(value_of(ask(&*store, read("large"))), Some(large.into()));
-    assert_eq!(value_of(ask(&*store, read("empty"))), Some("".into()));
-    assert_eq!(value_of(ask(&*store, read("absent"))), None);
+    assert_eq!(value_of(call(&*store, read("small"))), Some("v".into()));
+    assert_eq!(value_of(call(&*store, read("large"))), Some(large.into()));
+    assert_eq!(value_of(call(&*store, read("empty"))), Some("".into()));
+    assert_eq!(value_of(call(&*store, read("absent"))), None);
     assert_eq!(store.identity().generation, 2);
 }
 
@@ -194,14 +197,13 @@ fn new_directory_is_accessible_only_to_its_owner() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("new");
     let store = open(&dir);
-    let others_may = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o077;
-    assert_eq!(others_may(&dir), 0);
+
+    let non_owner_bits = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o077;
+    assert_eq!(non_owner_bits(&dir), 0);
     let files: Vec<_> = std::fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()).collect();
-    assert!(
-        files.contains(&dir.join("a3.db")) && files.contains(&dir.join("a3.db-wal")),
-        "{files:?}"
-    );
-    assert!(files.iter().all(|file| others_may(file) == 0), "{files:?}");
+    assert!(files.contains(&dir.join("a3.db")), "{files:?}");
+    assert!(files.contains(&dir.join("a3.db-wal")), "{files:?}");
+    assert!(files.iter().all(|file| non_owner_bits(file) == 0), "{files:?}");
     store.close();
 }
 
@@ -209,7 +211,7 @@ fn new_directory_is_accessible_only_to_its_owner() {
 fn only_a_newer_version_replaces_the_stored_record() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    ask(&*store, write("k", 5, "five"));
+    call(&*store, write("k", 5, "five"));
     let five = RecordSummary {
         version: version(5),
         written: Hlc(5),
@@ -217,9 +219,10 @@ fn only_a_newer_version_replaces_the_stored_record() {
         tombstone: false,
         checksum: record(&key("k"), 5, Content::value("five")).checksum,
     };
-    assert_eq!(ask(&*store, write("k", 4, "four")), ReplicaReply::Superseded { by: five });
-    assert_eq!(ask(&*store, write("k", 5, "five")), ReplicaReply::Superseded { by: five });
-    assert_eq!(ask(&*store, write("k", 6, "six")), ReplicaReply::Stored { replaced: Some(five) });
+
+    assert_eq!(call(&*store, write("k", 4, "four")), ReplicaReply::Superseded { by: five });
+    assert_eq!(call(&*store, write("k", 5, "five")), ReplicaReply::Superseded { by: five });
+    assert_eq!(call(&*store, write("k", 6, "six")), ReplicaReply::Stored { replaced: Some(five) });
 }
 
 #[test]
@@ -230,15 +233,17 @@ fn expiry_follows_the_clock_of_the_node() {
     let key = key("k");
     let content = Content::Value { bytes: "v".into(), content_type: None, expires_at_ms: Some(at) };
     let record = record(&key, 1, content);
-    ask(&*store, ReplicaRequest::Write { key: key.clone(), record });
+    call(&*store, ReplicaRequest::Write { key: key.clone(), record });
+
     let live = || {
         let version =
             ReplicaRequest::Read { key: key.clone(), part: ReadPart::Version, hints: false };
-        match ask(&*store, version) {
+        match call(&*store, version) {
             ReplicaReply::Version { seen: Some(seen), .. } => seen.live,
             other => panic!("{other:?}"),
         }
     };
+
     assert!(live());
     store.set_time(Hlc::from_ms(at));
     assert!(!live());
@@ -251,8 +256,9 @@ fn acknowledged_write_is_visible_to_another_connection() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
+
     for n in 1..50 {
-        ask(&*store, write("k", n, "v"));
+        call(&*store, write("k", n, "v"));
         let stored: i64 = conn.query_row("SELECT hlc FROM records", [], |row| row.get(0)).unwrap();
         assert_eq!(stored as u64, n);
     }
@@ -262,6 +268,7 @@ fn acknowledged_write_is_visible_to_another_connection() {
 fn reads_see_earlier_acknowledged_writes_under_load() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
+
     std::thread::scope(|scope| {
         for worker in 0..8 {
             let store = &store;
@@ -269,14 +276,15 @@ fn reads_see_earlier_acknowledged_writes_under_load() {
                 let name = format!("k{worker}");
                 for n in 1..=200u64 {
                     assert!(matches!(
-                        ask(&**store, write(&name, n, n.to_string())),
+                        call(&**store, write(&name, n, n.to_string())),
                         ReplicaReply::Stored { .. }
                     ));
-                    assert_eq!(value_of(ask(&**store, read(&name))), Some(n.to_string().into()));
+                    assert_eq!(value_of(call(&**store, read(&name))), Some(n.to_string().into()));
                 }
             });
         }
     });
+
     assert_eq!(store.totals().keys, 8);
 }
 
@@ -284,9 +292,10 @@ fn reads_see_earlier_acknowledged_writes_under_load() {
 fn writes_to_one_key_keep_their_order_in_a_batch() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let answers = ask_all(&*store, (1..=3000).map(|n| write("k", n, "v")).collect());
-    for (n, answer) in answers.into_iter().enumerate() {
-        match answer.unwrap() {
+    let replies = call_all(&*store, (1..=3000).map(|n| write("k", n, "v")).collect());
+
+    for (n, reply) in replies.into_iter().enumerate() {
+        match reply.unwrap() {
             ReplicaReply::Stored { replaced } => {
                 assert_eq!(replaced.map_or(0, |s| s.version.hlc.0), n as u64)
             }
@@ -303,10 +312,12 @@ fn replaced_large_value_leaves_no_row_behind() {
     let large = || {
         conn.query_row("SELECT count(*) FROM large_values", [], |row| row.get::<_, u32>(0)).unwrap()
     };
-    ask(&*store, write("k", 1, vec![1; 5000]));
-    ask(&*store, write("k", 2, vec![2; 70000]));
+
+    call(&*store, write("k", 1, vec![1; 5000]));
+    call(&*store, write("k", 2, vec![2; 70000]));
     assert_eq!(large(), 1);
-    assert_eq!(value_of(ask(&*store, read("k"))), Some(vec![2; 70000].into()));
-    ask(&*store, write("k", 3, "small"));
+    assert_eq!(value_of(call(&*store, read("k"))), Some(vec![2; 70000].into()));
+
+    call(&*store, write("k", 3, "small"));
     assert_eq!(large(), 0);
 }

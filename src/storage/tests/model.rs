@@ -1,5 +1,5 @@
-//! The engine returns the same results as the model on which all other tests run, also after a
-//! restart.
+//! The engine behaves exactly like the in-memory model that the other crates test against, even
+//! across restarts.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ const HINT_BYTES_MAX: u64 = 3000;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Changes of one transaction.
+    /// Changes that share one transaction.
     Batch(Vec<Change>),
     Purge(DropRequest),
     Reopen,
@@ -29,15 +29,15 @@ enum Step {
 #[derive(Clone, Debug)]
 enum Change {
     Request(Token, ReplicaRequest),
-    Rare(Mutation),
+    Maintenance(Mutation),
 }
 
-/// Returns two keys of one slot, and one key of another slot. Few keys and versions make changes
-/// meet.
+/// Returns two keys in one slot and one key in another. Using few keys and versions makes conflicts
+/// likely.
 fn keys() -> [Key; 3] {
     let name = |n: u32| key(&format!("k{n}"));
-    let beside = |n: &u32| slot_of(&name(*n)) == slot_of(&name(0));
-    [0, (1..).find(beside).unwrap(), (1..).find(|n| !beside(n)).unwrap()].map(name)
+    let in_same_slot = |n: &u32| slot_of(&name(*n)) == slot_of(&name(0));
+    [0, (1..).find(in_same_slot).unwrap(), (1..).find(|n| !in_same_slot(n)).unwrap()].map(name)
 }
 
 fn slot_of(key: &Key) -> Slot {
@@ -57,7 +57,7 @@ fn any_version() -> impl Strategy<Value = Version> {
 }
 
 fn any_record(key: Key) -> impl Strategy<Value = Record> {
-    // On both sides of the limit for values in the row itself.
+    // Cover both sides of the limit for inline values.
     let sizes = prop_oneof![
         Just(None),
         Just(Some(0)),
@@ -118,7 +118,7 @@ fn any_request() -> impl Strategy<Value = Change> {
     request.prop_map(|request| Change::Request(request.key().token(seed()), request))
 }
 
-/// Returns what another replica may have of a key.
+/// Generates another replica's record and register for a key.
 fn any_entry() -> impl Strategy<Value = (Token, SlotEntry)> {
     let register = |key| {
         (0u64..8, prop::option::of(any_accepted(key))).prop_map(|(promised, accepted)| {
@@ -143,7 +143,7 @@ fn any_floor() -> impl Strategy<Value = Floor> {
 }
 
 fn any_change() -> impl Strategy<Value = Change> {
-    let rare = prop_oneof![
+    let maintenance = prop_oneof![
         2 => prop::collection::vec(any_entry(), 1..4).prop_map(Mutation::MergeEntries),
         2 => (2u16..4, any_key(), any_version()).prop_map(|(target, key, version)| {
             Mutation::ForgetHints(vec![(NodeNum(target), slot_of(&key), key, version)])
@@ -151,7 +151,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         1 => (0u64..20)
             .prop_map(|kept_before_ms| Mutation::DropHints { kept_before_ms, limit: 100 }),
         2 => (any_slot(), any_floor(), 0u64..4).prop_map(|(slot, floor, sealed)| {
-            Mutation::Raise(vec![(slot, SlotFloor { floor, sealed: Hlc(sealed) })])
+            Mutation::RaiseFloors(vec![(slot, SlotFloor { floor, sealed: Hlc(sealed) })])
         }),
         1 => any_floor().prop_map(|floor| {
             let keys = keys().map(|key| (key.token(seed()), key)).to_vec();
@@ -161,7 +161,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         1 => (0u64..8).prop_map(|ms| Mutation::ExpireResults { now: Hlc::from_ms(ms), limit: 100 }),
         2 => (0u64..8).prop_map(|ms| Mutation::ExpireDue { now: Hlc::from_ms(ms), limit: 2 }),
     ];
-    prop_oneof![3 => any_request(), 1 => rare.prop_map(Change::Rare)]
+    prop_oneof![3 => any_request(), 1 => maintenance.prop_map(Change::Maintenance)]
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -173,13 +173,13 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Applies a change to the model. Returns the outcome that the engine must have.
+/// Applies a change to the model, and returns the outcome that the engine must produce.
 fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome {
     match change {
         Change::Request(token, request) => {
             MutationOutcome::Reply(map.apply(wall_ms, &[(*token, request.clone())]).remove(0))
         }
-        Change::Rare(mutation) => match mutation.clone() {
+        Change::Maintenance(mutation) => match mutation.clone() {
             Mutation::ForgetHints(delivered) => {
                 map.forget_hints(delivered);
                 MutationOutcome::Done
@@ -188,7 +188,7 @@ fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome
                 map.merge_entries(&entries);
                 MutationOutcome::Done
             }
-            Mutation::Raise(floors) => {
+            Mutation::RaiseFloors(floors) => {
                 map.raise(&floors);
                 MutationOutcome::Done
             }
@@ -202,7 +202,7 @@ fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome
                 MutationOutcome::DroppedPart(map.drop_slot(seed, slot), false)
             }
             Mutation::ExpireDue { now, limit } => {
-                MutationOutcome::Ended(map.expire_due(seed(), now, limit))
+                MutationOutcome::Expired(map.expire_due(seed(), now, limit))
             }
             Mutation::ExpireResults { now, .. } => {
                 MutationOutcome::Dropped(map.expire_results(now))
@@ -212,13 +212,14 @@ fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome
     }
 }
 
-fn everything(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
+fn observable_state(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
     let keys = keys().map(|key| (slot_of(&key), key));
     let read = |(slot, key): &(Slot, Key)| {
         [ReadPart::Record, ReadPart::Version]
             .map(|part| [true, false].map(|hints| rows.read(*slot, key, part, hints)))
     };
     let reads = keys.each_ref().map(read);
+
     let hints = [2, 3].map(|n| rows.hints(NodeNum(n), None, 10));
     let after = rows.hints(NodeNum(2), Some(&keys[0]), 1);
     let totals = rows
@@ -226,6 +227,7 @@ fn everything(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
         .into_iter()
         .map(|(n, t)| (n, t.count, t.bytes, t.oldest_ms))
         .collect::<Vec<_>>();
+
     let slots: BTreeSet<Slot> = keys.iter().map(|(slot, _)| *slot).collect();
     let of_slot = |slot: Slot| {
         let leaves: Vec<Leaf> = Span::of_slot(slot).leaves().collect();
@@ -239,6 +241,7 @@ fn everything(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
         (rows.leaf_sums(seed(), slot), contents, entries, purge_mutation, tombstones)
     };
     let of_slots = slots.into_iter().map(of_slot).collect::<Vec<_>>();
+
     let scan = |delimiter: &'static str| ScanRequest {
         slots: Slot::all().collect(),
         prefix: "k".into(),
@@ -252,6 +255,7 @@ fn everything(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
         omits_huge: false,
     };
     let scans = ["", "1"].map(|delimiter| rows.scan(seed(), &scan(delimiter)));
+
     let sums = rows.slot_sums(seed());
     (
         reads,
@@ -262,7 +266,7 @@ fn everything(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<> {
     )
 }
 
-/// The tables have no row that nothing refers to.
+/// Checks that no rows have leaked.
 fn check_tables(map: &MapRows, engine: &Engine) {
     let rows = |table| -> i64 {
         engine
@@ -272,11 +276,12 @@ fn check_tables(map: &MapRows, engine: &Engine) {
     };
     assert_eq!(engine.results.get() as usize, map.results.len());
     assert_eq!(rows("registers") as usize, map.registers.len());
+
     let hinted = map.hints.values().map(|hint| (&hint.key, &hint.record));
     let accepted = map
         .registers
         .iter()
-        .filter_map(|(key, held)| Some((key, held.accepted.as_ref()?.record.as_ref()?)));
+        .filter_map(|(key, register)| Some((key, register.accepted.as_ref()?.record.as_ref()?)));
     let all = map.records.iter().chain(hinted).chain(accepted);
     let is_large = |(key, record): &(&Key, &Record)| {
         key.as_bytes().len() + record.content_bytes() > INLINE_BYTES_MAX
@@ -298,8 +303,10 @@ proptest! {
             SqlRows(engine.with_cache(1 << 20))
         };
         let hint_bytes_max = Some(HINT_BYTES_MAX);
-        let model = MapRows { hint_bytes_max, copy_bytes_max: INLINE_BYTES_MAX, ..MapRows::default() };
-        let (mut sql, mut map) = (open(), model);
+        let mut map =
+            MapRows { hint_bytes_max, copy_bytes_max: INLINE_BYTES_MAX, ..MapRows::default() };
+        let mut sql = open();
+
         for (wall_ms, step) in (1..).zip(steps) {
             match step {
                 Step::Batch(changes) => {
@@ -307,7 +314,7 @@ proptest! {
                         changes.iter().map(|change| expected(&mut map, wall_ms, change)).collect();
                     let mutation = |change| match change {
                         Change::Request(token, request) => mutation_of(token, request).unwrap(),
-                        Change::Rare(mutation) => mutation,
+                        Change::Maintenance(mutation) => mutation,
                     };
                     let mutations: Vec<_> = changes.into_iter().map(mutation).collect();
                     prop_assert_eq!(sql.change(wall_ms, &mutations), expected);
@@ -318,7 +325,8 @@ proptest! {
                 }
                 Step::Reopen => sql = open(),
             }
-            prop_assert_eq!(everything(&sql), everything(&map));
+
+            prop_assert_eq!(observable_state(&sql), observable_state(&map));
             check_tables(&map, &sql.0);
         }
     }

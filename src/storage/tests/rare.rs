@@ -1,4 +1,4 @@
-//! Everything but reads and writes of keys: hints, single values, totals, the log.
+//! Hints, singleton values, totals and the write-ahead log.
 
 use a3_ports::{HintStore, HintTotals, NodeStateStore, RecordStore, Refusal, StoreError};
 use a3_types::{Epoch, Features, InstanceId, Member, Slot, Token, Topology};
@@ -10,11 +10,11 @@ pub(super) fn wait<T>(future: BoxFuture<'static, Result<T, StoreError>>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future).unwrap()
 }
 
-/// Polls until a condition holds, for work in the background.
-pub(super) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let started = tokio::time::Instant::now();
-    while !holds() {
-        assert!(started.elapsed() < Duration::from_secs(120), "{what}");
+/// Polls until background work makes the condition true.
+pub(super) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    let started_at = tokio::time::Instant::now();
+    while !condition() {
+        assert!(started_at.elapsed() < Duration::from_secs(120), "{what}");
         std::thread::yield_now();
     }
 }
@@ -34,12 +34,14 @@ fn hints_are_listed_merged_into_reads_and_deleted() {
     let store = open(dir.path());
     let with_hints =
         |text| ReplicaRequest::Read { key: key(text), part: ReadPart::Record, hints: true };
-    assert_eq!(ask(&*store, hint(2, "a", 5, "old", false)), ReplicaReply::Hinted);
-    assert_eq!(ask(&*store, hint(3, "a", 6, "new", true)), ReplicaReply::Hinted);
-    assert_eq!(ask(&*store, hint(2, "b", 7, vec![1; 4000], true)), ReplicaReply::Hinted);
-    ask(&*store, write("a", 4, "own"));
-    assert_eq!(value_of(ask(&*store, with_hints("a"))), Some("new".into()));
-    assert_eq!(value_of(ask(&*store, read("a"))), Some("own".into()));
+
+    assert_eq!(call(&*store, hint(2, "a", 5, "old", false)), ReplicaReply::Hinted);
+    assert_eq!(call(&*store, hint(3, "a", 6, "new", true)), ReplicaReply::Hinted);
+    assert_eq!(call(&*store, hint(2, "b", 7, vec![1; 4000], true)), ReplicaReply::Hinted);
+    call(&*store, write("a", 4, "own"));
+
+    assert_eq!(value_of(call(&*store, with_hints("a"))), Some("new".into()));
+    assert_eq!(value_of(call(&*store, read("a"))), Some("own".into()));
     let before = totals(&store, 2);
     assert_eq!((before.count, before.bytes), (2, 1 + 3 + 1 + 4000));
     store.close();
@@ -52,9 +54,13 @@ fn hints_are_listed_merged_into_reads_and_deleted() {
     assert!(all.is_sorted_by_key(|h| (h.slot, h.key.clone())));
     let page = wait(store.hints(NodeNum(2), Some((all[0].slot, all[0].key.clone())), 10));
     assert_eq!(page, all[1..]);
-    let named = |h: &a3_ports::Hint, v| (h.target, h.slot, h.key.clone(), v);
+
+    let hint_id = |h: &a3_ports::Hint, v| (h.target, h.slot, h.key.clone(), v);
     wait(
-        store.forget_hints(vec![named(&all[0], version(1)), named(&all[1], all[1].record.version)]),
+        store.forget_hints(vec![
+            hint_id(&all[0], version(1)),
+            hint_id(&all[1], all[1].record.version),
+        ]),
     );
     assert_eq!(wait(store.hints(NodeNum(2), None, 10)), all[..1], "a newer hint stays");
     assert_eq!(totals(&store, 2).count, 1);
@@ -64,33 +70,38 @@ fn hints_are_listed_merged_into_reads_and_deleted() {
 fn hints_have_a_size_limit_and_old_uncounted_ones_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    assert_eq!(ask(&*store, hint(2, "a", 1, vec![0; 600_000], false)), ReplicaReply::Hinted);
+    assert_eq!(call(&*store, hint(2, "a", 1, vec![0; 600_000], false)), ReplicaReply::Hinted);
     let full = ReplicaReply::Refused(Refusal::HintsFull);
-    assert_eq!(ask(&*store, hint(3, "b", 1, vec![0; 600_000], true)), full);
+    assert_eq!(call(&*store, hint(3, "b", 1, vec![0; 600_000], true)), full);
+
     assert_eq!(
-        ask(&*store, hint(2, "a", 2, vec![0; 900_000], false)),
+        call(&*store, hint(2, "a", 2, vec![0; 900_000], false)),
         ReplicaReply::Hinted,
         "the new hint replaces the old one"
     );
-    ask(&*store, hint(2, "c", 1, "counted", true));
+
+    call(&*store, hint(2, "c", 1, "counted", true));
     assert_eq!(wait(store.drop_hints_before(1)), 0);
     assert_eq!(wait(store.drop_hints_before(u64::MAX / 2)), 1);
     let left = totals(&store, 2);
     assert_eq!((left.count, left.dropped, left.bytes), (1, 1, 8));
     assert!(left.oldest_ms > 0);
-    assert_eq!(ask(&*store, hint(3, "b", 1, vec![0; 600_000], true)), ReplicaReply::Hinted);
+
+    assert_eq!(call(&*store, hint(3, "b", 1, vec![0; 600_000], true)), ReplicaReply::Hinted);
 }
 
 #[test]
 fn damaged_hint_is_not_served_and_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    ask(&*store, hint(2, "a", 1, "aaaa", true));
-    ask(&*store, hint(2, "b", 1, "bbbb", true));
+    call(&*store, hint(2, "a", 1, "aaaa", true));
+    call(&*store, hint(2, "b", 1, "bbbb", true));
+
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     conn.execute("UPDATE hints SET value = x'62626263' WHERE value = x'62626262'", []).unwrap();
+
     let request = ReplicaRequest::Read { key: key("b"), part: ReadPart::Record, hints: true };
-    assert_eq!(ask(&*store, request), ReplicaReply::Refused(Refusal::Damaged));
+    assert_eq!(call(&*store, request), ReplicaReply::Refused(Refusal::Damaged));
     assert_eq!(wait(store.hints(NodeNum(2), None, 10)).len(), 1);
     assert_eq!(totals(&store, 2).count, 1);
 }
@@ -99,11 +110,12 @@ fn damaged_hint_is_not_served_and_is_deleted() {
 fn totals_are_exact_after_a_restart_and_during_a_recount() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    ask_all(&*store, (0..5000).map(|n| write(&format!("k{n}"), 1, "value")).collect());
+    call_all(&*store, (0..5000).map(|n| write(&format!("k{n}"), 1, "value")).collect());
     let large = key("large");
-    ask(&*store, write("large", 1, vec![0; 2000]));
+    call(&*store, write("large", 1, vec![0; 2000]));
     let tombstone = record(&large, 2, Content::Tombstone);
-    ask(&*store, ReplicaRequest::Write { key: large, record: tombstone });
+    call(&*store, ReplicaRequest::Write { key: large, record: tombstone });
+
     eventually("counted", || store.totals().counted);
     let before = store.totals();
     assert_eq!((before.keys, before.tombstones), (5000, 1));
@@ -112,7 +124,7 @@ fn totals_are_exact_after_a_restart_and_during_a_recount() {
 
     let store = open(dir.path());
     // These writes race the recount.
-    ask_all(&*store, (4000..6000).map(|n| write(&format!("k{n}"), 2, "other")).collect());
+    call_all(&*store, (4000..6000).map(|n| write(&format!("k{n}"), 2, "other")).collect());
     eventually("counted", || store.totals().counted);
     let after = store.totals();
     assert_eq!((after.keys, after.tombstones), (6000, 1));
@@ -148,9 +160,10 @@ fn saved_topology_and_clock_never_go_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut durable = options(dir.path());
     durable.durability = SyncMode::Normal;
-    let store = SqliteStore::open(durable, Arc::new(SystemClock), &Distinct).unwrap();
+    let store = SqliteStore::open(durable, Arc::new(SystemClock), &TestEntropy).unwrap();
     assert_eq!(wait(store.topology()), None);
     assert_eq!(wait(store.clock_reservation()), Hlc::ZERO);
+
     wait(store.save_proposal(topology(1)));
     assert_eq!(wait(store.proposal()).as_ref(), Some(&*topology(1)));
     wait(store.save_topology(topology(2)));
@@ -168,6 +181,7 @@ fn saved_topology_and_clock_never_go_back() {
     assert_eq!(wait(store.proposal()), None, "the proposal was committed");
     assert_eq!(wait(store.clock_reservation()), Hlc(10));
     assert_eq!(store.identity(), Identity { generation: 2, ..identity });
+
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     conn.execute("UPDATE facts SET checksum = checksum + 1", []).unwrap();
     let damaged =
@@ -180,15 +194,18 @@ fn log_stays_below_its_limit_and_is_checkpointed_when_idle() {
     let dir = tempfile::tempdir().unwrap();
     let wal_bytes_max = 24 << 20;
     let small = Options { wal_bytes_max, ..options(dir.path()) };
-    let store = SqliteStore::open(small, Arc::new(SystemClock), &Distinct).unwrap();
+    let store = SqliteStore::open(small, Arc::new(SystemClock), &TestEntropy).unwrap();
+
     for round in 0..60 {
-        ask_all(
+        call_all(
             &*store,
             (0..20).map(|n| write(&format!("k{n}"), round + 1, vec![0; 60_000])).collect(),
         );
     }
+
     let length = || std::fs::metadata(dir.path().join("a3.db-wal")).unwrap().len();
     assert!(length() <= wal_bytes_max + (2 << 20), "{} bytes of log for 72 MB written", length());
+
     // When the store is idle, everything is checkpointed: a copy of the database file is complete.
     eventually("the log is checkpointed", || {
         let copy = dir.path().join("copy.db");
@@ -203,32 +220,37 @@ fn log_stays_below_its_limit_and_is_checkpointed_when_idle() {
 fn open_transaction_of_another_reader_does_not_block_writes() {
     let dir = tempfile::tempdir().unwrap();
     let small = Options { wal_bytes_max: 4 << 20, ..options(dir.path()) };
-    let store = SqliteStore::open(small, Arc::new(SystemClock), &Distinct).unwrap();
+    let store = SqliteStore::open(small, Arc::new(SystemClock), &TestEntropy).unwrap();
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     conn.execute_batch("BEGIN; SELECT 1 FROM records").unwrap();
     let fill = |from: u64| {
         for round in from..from + 20 {
-            ask_all(
+            call_all(
                 &*store,
                 (0..10).map(|n| write(&format!("k{n}"), round, vec![0; 60_000])).collect(),
             );
         }
         std::fs::metadata(dir.path().join("a3.db-wal")).unwrap().len()
     };
+
     let pinned = fill(1);
     assert!(pinned > 8 << 20, "{pinned}");
+
     conn.execute_batch("COMMIT").unwrap();
     let length = || std::fs::metadata(dir.path().join("a3.db-wal")).unwrap().len();
     eventually("the log shrinks without a further write", || length() <= 4 << 20);
-    assert!(length() > 0 && fill(21) < pinned);
+    assert!(length() > 0);
+    assert!(fill(21) < pinned);
 }
 
 #[test]
 fn engine_works_in_memory() {
     let mut engine = Engine::open(Path::new(":memory:"), NodeNum(1), SyncMode::Full, 100).unwrap();
-    let (key, token) = (key("k"), Token(3 << 56));
+    let key = key("k");
+    let token = Token(3 << 56);
     let record = record(&key, 1, Content::value("v"));
     let change = Mutation::Write { token, key: key.clone(), record };
+
     let stored = MutationOutcome::Reply(ReplicaReply::Stored { replaced: None });
     assert_eq!(engine.apply(BatchTime::default(), &[change]).unwrap(), [stored]);
     assert_eq!(

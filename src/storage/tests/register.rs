@@ -17,14 +17,14 @@ pub(super) fn ballot(hlc: u64) -> Ballot {
     Ballot { hlc: Hlc(hlc), writer: Writer(3) }
 }
 
-pub(super) fn accepted(at: u64, record: Option<Record>, remembered: usize) -> Accepted {
+pub(super) fn accepted(at: u64, record: Option<Record>, result_count: usize) -> Accepted {
     let entry = |n: usize| IdempotencyRecord {
         request: IdempotencyId { key: n as u128, request: u128::MAX - n as u128 },
         answer: IdempotentResult::Replaced,
         version: version(at),
         until_ms: at,
     };
-    let recent = IdempotencyHistory::new((0..remembered).map(entry).collect());
+    let recent = IdempotencyHistory::new((0..result_count).map(entry).collect());
     Accepted { ballot: ballot(at), op: OpId(Uuid::from_u128(at.into())), record, recent }
 }
 
@@ -76,26 +76,29 @@ fn large_values(conn: &rusqlite::Connection) -> u32 {
 fn promises_and_accepted_states_survive_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let normal = Options { durability: SyncMode::Normal, ..options(dir.path()) };
-    let store = SqliteStore::open(normal, Arc::new(SystemClock), &Distinct).unwrap();
+    let store = SqliteStore::open(normal, Arc::new(SystemClock), &TestEntropy).unwrap();
     let small = accepted(5, value("small", 5, "v"), 2);
     let large = accepted(5, value("large", 5, vec![5; 1 << 20]), 8);
     let none = accepted(5, None, 0);
+
     for (text, state) in [("small", &small), ("large", &large), ("none", &none)] {
-        assert_eq!(ask(&*store, prepare(text, 5)), promised(None, None));
-        assert_eq!(ask(&*store, accept(text, state.clone())), ReplicaReply::Accepted);
-        assert_eq!(ask(&*store, prepare(text, 9)), promised(Some(state.clone()), None));
+        assert_eq!(call(&*store, prepare(text, 5)), promised(None, None));
+        assert_eq!(call(&*store, accept(text, state.clone())), ReplicaReply::Accepted);
+        assert_eq!(call(&*store, prepare(text, 9)), promised(Some(state.clone()), None));
     }
+
     // The files as a crash leaves them: the store is neither closed nor checkpointed.
     let crashed = tempfile::tempdir().unwrap();
     for file in ["a3.db", "a3.db-wal"] {
         std::fs::copy(dir.path().join(file), crashed.path().join(file)).unwrap();
     }
+
     let mut engine = engine(crashed.path());
     for (text, state) in [("small", small), ("large", large), ("none", none)] {
         let batch = vec![prepare(text, 8), accept(text, accepted(8, None, 0)), prepare(text, 10)];
-        let outbid = || MutationOutcome::Reply(ReplicaReply::Preempted { promised: ballot(9) });
+        let preempted = || MutationOutcome::Reply(ReplicaReply::Preempted { promised: ballot(9) });
         let expected = MutationOutcome::Reply(promised(Some(state), None));
-        assert_eq!(apply(&mut engine, batch), [outbid(), outbid(), expected], "{text}");
+        assert_eq!(apply(&mut engine, batch), [preempted(), preempted(), expected], "{text}");
     }
 }
 
@@ -110,31 +113,39 @@ fn ballot_promised_with_an_accept_is_prepared_without_a_write() {
     };
     let replies = apply(&mut engine(dir.path()), vec![accept]);
     assert_eq!(replies, [MutationOutcome::Reply(ReplicaReply::Accepted)]);
+
     let mut engine = engine(dir.path());
     let replies = apply(&mut engine, vec![prepare("k", 6)]);
     assert_eq!(replies, [MutationOutcome::Reply(ReplicaReply::Preempted { promised: ballot(7) })]);
+
     let log = || std::fs::metadata(dir.path().join("a3.db-wal")).unwrap().len();
     let before = log();
     let replies = apply(&mut engine, vec![prepare("k", 7)]);
     assert_eq!(replies, [MutationOutcome::Reply(promised(Some(state), None))]);
     assert_eq!(log(), before);
+
     apply(&mut engine, vec![prepare("k", 8)]);
     assert!(log() > before, "a new promise is written");
 }
 
 #[test]
 fn register_changes_always_sync() {
-    let step = |request| changes(vec![request]).remove(0).always_syncs();
-    assert!(step(prepare("k", 1)) && step(accept("k", accepted(1, None, 0))));
-    assert!(!step(write("k", 1, "v")) && !step(hint(2, "k", 1, "v", true)));
+    let syncs = |request| changes(vec![request]).remove(0).always_syncs();
+
+    assert!(syncs(prepare("k", 1)));
+    assert!(syncs(accept("k", accepted(1, None, 0))));
+    assert!(!syncs(write("k", 1, "v")));
+    assert!(!syncs(hint(2, "k", 1, "v", true)));
 }
 
 #[test]
 fn prepare_sees_earlier_writes_of_its_batch() {
     let dir = tempfile::tempdir().unwrap();
     let mut engine = engine(dir.path());
-    let (one, two) = (value("k", 1, "one"), value("k", 2, "two"));
+    let one = value("k", 1, "one");
+    let two = value("k", 2, "two");
     let state = accepted(3, value("k", 3, "three"), 0);
+
     let batch = vec![
         write("k", 1, "one"),
         prepare("k", 2),
@@ -144,6 +155,7 @@ fn prepare_sees_earlier_writes_of_its_batch() {
         prepare("k", 4),
     ];
     let replies = apply(&mut engine, batch);
+
     assert_eq!(replies[1], MutationOutcome::Reply(promised(None, one)));
     assert_eq!(
         replies[2],
@@ -152,8 +164,10 @@ fn prepare_sees_earlier_writes_of_its_batch() {
     );
     assert_eq!(replies[4], MutationOutcome::Reply(promised(Some(state), two.clone())));
     assert_eq!(replies[5], replies[4]);
+
     // Reads do not see the register.
-    let (key, slot) = (key("k"), key("k").token(seed()).slot());
+    let key = key("k");
+    let slot = key.token(seed()).slot();
     let read = engine.read(Hlc(9), slot, &key, ReadPart::Record, false);
     assert_eq!(read, ReplicaReply::Record { record: two, floor: Floor::default() });
 }
@@ -163,6 +177,7 @@ fn replaced_state_leaves_no_large_value_behind() {
     let dir = tempfile::tempdir().unwrap();
     let mut engine = engine(dir.path());
     apply(&mut engine, vec![write("k", 1, vec![1; 5000])]);
+
     for (at, bytes, kept) in [
         (1, Some(5000), 1),
         (2, Some(70_000), 2),
@@ -171,13 +186,15 @@ fn replaced_state_leaves_no_large_value_behind() {
         (5, None, 1),
         (6, Some(600), 2),
     ] {
-        let state = accepted(at, bytes.and_then(|many| value("k", at, vec![at as u8; many])), 0);
+        let state =
+            accepted(at, bytes.and_then(|length| value("k", at, vec![at as u8; length])), 0);
         let replies = apply(&mut engine, vec![accept("k", state.clone()), prepare("k", at + 1)]);
         let expected = promised(Some(state), value("k", 1, vec![1; 5000]));
         // The next state has the ballot that is promised here.
         assert_eq!(replies[1], MutationOutcome::Reply(expected));
         assert_eq!(large_values(&engine.conn), kept, "after {bytes:?}");
     }
+
     apply(&mut engine, vec![accept("k", accepted(4, None, 0)), write("k", 2, "small")]);
     assert_eq!(large_values(&engine.conn), 1, "a preempted accept deletes nothing");
 }
@@ -188,6 +205,7 @@ fn promise_does_not_rewrite_the_accepted_value() {
     let mut engine = engine(dir.path());
     apply(&mut engine, vec![accept("k", accepted(1, value("k", 1, vec![1; 1 << 20]), 8))]);
     engine.conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
+
     apply(&mut engine, vec![prepare("k", 2)]);
     let log = std::fs::metadata(dir.path().join("a3.db-wal")).unwrap().len();
     assert!((1..20_000).contains(&log), "{log} bytes of log for a promise");
@@ -203,17 +221,20 @@ fn flipped_bit_never_revokes_a_promise() {
     let slot = key(text).token(seed()).slot();
     let in_slot =
         |key: Key, ballot| Mutation::Prepare { slot, key, ballot, results_of: Vec::new() };
+
     let mut first = engine(dir.path());
     apply(&mut first, vec![accept(text, state.clone()), prepare(text, 9)]);
-    // Neighbours on both sides, in the same slot.
+    // Add a neighbor on each side, in the same slot.
     first
         .apply(BatchTime::default(), &[in_slot(key("a"), ballot(3)), in_slot(key("z"), ballot(3))])
         .unwrap();
     drop(first);
+
     let file = dir.path().join("a3.db");
     let clean = std::fs::read(&file).unwrap();
     let at = clean.windows(marker.len()).position(|window| window == marker).unwrap();
     let mut found = 0;
+
     // Before the key are the cell's header and the slot. After it are the other columns, up to the
     // end of the page: this was its first row.
     let flips = (at - 24..(at / 4096 + 1) * 4096)
@@ -222,8 +243,9 @@ fn flipped_bit_never_revokes_a_promise() {
         let mut bytes = clean.clone();
         bytes[offset] ^= bit;
         std::fs::write(&file, bytes).unwrap();
+
         let mut engine = engine(dir.path());
-        // The engine is opened a thousand times, and there is no power cut: syncs only take time.
+        // Skip the syncs, because the engine is opened a thousand times and never loses power.
         engine.conn.pragma_update(None, "synchronous", "OFF").unwrap();
         let mut send =
             |request| match apply(&mut engine, vec![request, write("other", 1, "v")]).remove(0) {
@@ -231,12 +253,14 @@ fn flipped_bit_never_revokes_a_promise() {
                 MutationOutcome::Damaged => DAMAGED,
                 other => panic!("{other:?}"),
             };
-        let outbid = ReplicaReply::Preempted { promised: ballot(9) };
+
+        let preempted = ReplicaReply::Preempted { promised: ballot(9) };
         let replies = [send(prepare(text, 8)), send(accept(text, accepted(8, None, 0)))];
         assert!(
-            replies.iter().all(|reply| *reply == outbid || *reply == DAMAGED),
+            replies.iter().all(|reply| *reply == preempted || *reply == DAMAGED),
             "{replies:?} with {bit:#x} of byte {offset} flipped"
         );
+
         let next_reply = send(prepare(text, 10));
         assert!(
             next_reply == DAMAGED || next_reply == promised(Some(state.clone()), None),
@@ -252,7 +276,7 @@ fn damaged_row_rejects_ballots_and_is_counted() {
     let dir = tempfile::tempdir().unwrap();
     let recorder = PrometheusBuilder::new().build_recorder();
     let mut engine = ::metrics::with_local_recorder(&recorder, || engine(dir.path()));
-    let counted = || {
+    let damaged_rows = || {
         let text = recorder.handle().render();
         let line =
             text.lines().find(|line| line.starts_with(STORE_DAMAGED.name)).map(str::to_owned);
@@ -272,7 +296,7 @@ fn damaged_row_rejects_ballots_and_is_counted() {
         MutationOutcome::Reply(ReplicaReply::Stored { replaced: None }),
         "the other requests of the batch succeed"
     );
-    assert_eq!((counted(), large_values(&engine.conn)), (2, 1));
+    assert_eq!((damaged_rows(), large_values(&engine.conn)), (2, 1));
     engine.conn.execute("UPDATE registers SET promised_hlc = 5", []).unwrap();
 
     // The key's record is damaged.
@@ -300,6 +324,7 @@ fn damaged_register_rejects_only_its_own_key_if_it_is_known() {
     // This is the only register, so every other key is beside it.
     apply(&mut engine, vec![accept("k", accepted(5, value("k", 5, "v"), 1))]);
     let refused = MutationOutcome::Reply(DAMAGED);
+
     engine.conn.execute("UPDATE registers SET promised_hlc = 0", []).unwrap();
     let replies = apply(&mut engine, vec![prepare("before", 1), prepare("k", 9), prepare("z", 1)]);
     assert_eq!(
@@ -310,7 +335,8 @@ fn damaged_register_rejects_only_its_own_key_if_it_is_known() {
             MutationOutcome::Reply(promised(None, None))
         ]
     );
-    // If its key or its place is damaged, the row may belong to any key that is looked up there.
+
+    // If the key checksum fails as well, the row could belong to any key that sorts next to it.
     for damage in ["key = x'6c'", "place = place + 1", "place = NULL", "slot = slot + 1"] {
         engine.conn.execute("DELETE FROM registers WHERE promised_hlc > 0", []).unwrap();
         engine.conn.execute(&format!("UPDATE registers SET {damage}"), []).unwrap();
@@ -331,12 +357,14 @@ fn damaged_page_fails_one_request_and_not_its_batch() {
     let mut first = engine(dir.path());
     apply(&mut first, vec![accept("k", accepted(5, value("k", 5, vec![7; 100_000]), 0))]);
     drop(first);
+
     let file = dir.path().join("a3.db");
     let mut bytes = std::fs::read(&file).unwrap();
     // An overflow page of the value begins with the number of the next one.
     let page = bytes.chunks(4096).position(|page| page[4..].iter().all(|b| *b == 7)).unwrap();
     bytes[page * 4096..][..4].fill(0xff);
     std::fs::write(&file, bytes).unwrap();
+
     let mut engine = engine(dir.path());
     let batch = vec![
         prepare("a", 1),
@@ -345,10 +373,12 @@ fn damaged_page_fails_one_request_and_not_its_batch() {
         write("c", 1, "v"),
     ];
     let replies = apply(&mut engine, batch);
+
     assert_eq!(replies[0], MutationOutcome::Reply(promised(None, None)));
     assert_eq!(replies[1], MutationOutcome::Damaged);
     assert_eq!(replies[2], MutationOutcome::Reply(ReplicaReply::Accepted));
     assert_eq!(replies[3], MutationOutcome::Reply(ReplicaReply::Stored { replaced: None }));
+
     let again = apply(&mut engine, vec![prepare("k", 4), prepare("a", 0)]);
     assert_eq!(
         again[0],
@@ -366,11 +396,13 @@ fn full_disk_stores_no_promise() {
     let limit = |engine: &Engine, pages: u32| {
         engine.conn.pragma_update_and_check(None, "max_page_count", pages, |_| Ok(())).unwrap();
     };
+
     limit(&engine, 20);
     let batch = || {
         changes(vec![prepare("k", 2), accept("k", accepted(2, value("k", 2, vec![2; 200_000]), 0))])
     };
     assert_eq!(engine.apply(BatchTime::default(), &batch()), Err(BatchError::Full));
+
     limit(&engine, 200);
     let replies = engine.apply(BatchTime::default(), &batch()).unwrap();
     assert_eq!(
@@ -391,7 +423,7 @@ fn accept_has_the_size_of_its_value() {
 }
 
 #[test]
-fn stored_results_survive_a_restart_and_end_with_their_time() {
+fn stored_results_survive_a_restart_until_they_expire() {
     let dir = tempfile::tempdir().unwrap();
     let state = accepted(5, None, 10);
     let overflow = state.recent.overflow().to_vec();
@@ -413,6 +445,7 @@ fn stored_results_survive_a_restart_and_end_with_their_time() {
         let expire = Mutation::ExpireResults { now: Hlc::from_ms(ms), limit: 100 };
         engine.apply(BatchTime::default(), &[expire]).unwrap().remove(0)
     };
+
     assert_eq!(engine.results.get(), 2);
     assert_eq!(expire(&mut engine, 4), MutationOutcome::Dropped(0));
     let results = found(&mut engine, "k");
@@ -431,6 +464,7 @@ fn damaged_result_is_never_treated_as_a_missing_one() {
     let mut engine = engine(dir.path());
     let results = accepted(5, None, 1).recent.entries().to_vec();
     apply(&mut engine, vec![ReplicaRequest::Remember { key: key("k"), results }]);
+
     engine.conn.execute("UPDATE results SET checksum = ~checksum", []).unwrap();
     let prepare = ReplicaRequest::Prepare { key: key("k"), ballot: ballot(6), results_of: vec![0] };
     assert_eq!(apply(&mut engine, vec![prepare]), [MutationOutcome::Reply(DAMAGED)]);
@@ -441,7 +475,7 @@ fn write_of(text: &str, record: Option<Record>) -> ReplicaRequest {
 }
 
 #[test]
-fn large_value_is_stored_once_and_goes_with_its_row() {
+fn large_value_is_stored_once_and_deleted_with_its_row() {
     let dir = tempfile::tempdir().unwrap();
     let mut engine = engine(dir.path());
     let large = value("k", 5, vec![5; 50_000]);
@@ -449,10 +483,12 @@ fn large_value_is_stored_once_and_goes_with_its_row() {
     apply(&mut engine, vec![accept("k", state.clone())]);
     assert!(engine.has_value_of(&changes(vec![write_of("k", large.clone())])[0]));
     assert!(!engine.has_value_of(&changes(vec![write_of("k", value("k", 5, "rival"))])[0]));
+
     let replies = apply(&mut engine, vec![write_of("k", large.clone()), prepare("k", 6)]);
     assert_eq!(replies[1], MutationOutcome::Reply(promised(Some(state), large.clone())));
     apply(&mut engine, vec![accept("k", accepted(7, large, 2))]);
     assert_eq!(large_values(&engine.conn), 1);
+
     apply(&mut engine, vec![write_of("k", Some(record(&key("k"), 8, Content::Tombstone)))]);
     assert_eq!(large_values(&engine.conn), 0);
 }
@@ -461,11 +497,14 @@ fn large_value_is_stored_once_and_goes_with_its_row() {
 fn damaged_copy_or_row_replaces_no_intact_value() {
     let large = value("k", 5, vec![5; 200_000]);
     let state = accepted(5, large.clone(), 0);
-    let (accept, write) = (accept("k", state), write_of("k", large));
+    let accept = accept("k", state);
+    let write = write_of("k", large);
+
     for (first, second) in [(accept.clone(), write.clone()), (write, accept)] {
         let dir = tempfile::tempdir().unwrap();
         let mut engine = engine(dir.path());
         apply(&mut engine, vec![first]);
+
         engine.conn.execute("UPDATE large_values SET value = zeroblob(200000)", []).unwrap();
         apply(&mut engine, vec![second]);
         engine.conn.execute("DELETE FROM large_values WHERE value = zeroblob(200000)", []).unwrap();
@@ -480,33 +519,40 @@ fn stub_promises_nothing_until_its_discarded_row_is_back() {
     let large = value("k", 5, vec![5; 50_000]);
     let state = accepted(5, large.clone(), 0);
     apply(&mut engine, vec![accept("k", state.clone()), write_of("k", large.clone())]);
+
     engine.conn.execute("DELETE FROM records", []).unwrap();
     let batch = vec![prepare("k", 6), write_of("k", large.clone()), prepare("k", 6)];
     let replies = apply(&mut engine, batch);
+
     assert_eq!(replies[0], MutationOutcome::Reply(DAMAGED));
     assert_eq!(replies[2], MutationOutcome::Reply(promised(Some(state), large)));
 }
 
 #[test]
-fn copies_of_an_older_release_go_unless_they_are_newer_than_their_rows() {
+fn legacy_copies_are_dropped_unless_newer_than_their_rows() {
     let dir = tempfile::tempdir().unwrap();
     let mut old = engine(dir.path());
     let state_of = |text: &str| accepted(5, value(text, 5, vec![5; 2000]), 1);
     let row_of = |text: &str, number: u64| value(text, 4 + number % 3, vec![5; 2000]);
+
     for number in 0..150 {
         let text = format!("k{number}");
         apply(&mut old, vec![write_of(&text, row_of(&text, number))]);
-        let (slot, state) = (key(&text).token(seed()).slot(), state_of(&text));
+        let slot = key(&text).token(seed()).slot();
+        let state = state_of(&text);
         put_accepted(&old.conn, slot, &key(&text), &state, ballot(7), None).unwrap();
     }
+
     old.conn
         .execute_batch("DROP TABLE old_copies; DROP TABLE result_log; PRAGMA user_version = 8")
         .unwrap();
     drop(old);
+
     let mut engine = engine(dir.path());
     while engine.has_old_copies() {
         engine.apply(BatchTime::default(), &[Mutation::DropOldCopies]).unwrap();
     }
+
     assert_eq!(large_values(&engine.conn), 150 + 50);
     for (text, number) in [("k0", 0), ("k1", 1)] {
         let preempted = ReplicaReply::Preempted { promised: ballot(7) };

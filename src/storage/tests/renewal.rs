@@ -1,4 +1,4 @@
-//! The marks of a disk that went back in time, and its renewal at the next start.
+//! Rollback marks, and how a node with a rolled-back disk is renewed at startup.
 
 use a3_ports::{HintStore, NodeStateStore};
 use a3_types::{Ballot, Renewal, Slot};
@@ -14,9 +14,11 @@ fn unconfirmed_mark_stays_until_a_member_has_compared_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     assert_eq!((store.mark(), store.identity().unconfirmed_mark), (0, Some(0)));
-    ask(&*store, write("k", 1, "v"));
-    ask(&*store, write("k", 2, "v"));
+
+    call(&*store, write("k", 1, "v"));
+    call(&*store, write("k", 2, "v"));
     assert_eq!(store.mark(), 1, "at most one mark a second");
+
     store.close();
     let store = open(dir.path());
     assert_eq!(
@@ -24,6 +26,7 @@ fn unconfirmed_mark_stays_until_a_member_has_compared_it() {
         (1, Some(0)),
         "the last start may have failed"
     );
+
     let first = store.update_identity(Box::new(|identity| identity.unconfirmed_mark = None));
     let second = store.update_identity(Box::new(|identity| {
         identity.known_addresses = vec!["127.0.0.1:1".into()]
@@ -35,17 +38,19 @@ fn unconfirmed_mark_stays_until_a_member_has_compared_it() {
         (None, 1),
         "both updates apply"
     );
+
     store.close();
     assert_eq!(open(dir.path()).identity().unconfirmed_mark, Some(1));
 }
 
-/// A closed member with a record, a hint and a promise. Its next start does this renewal.
-fn closed(dir: &Path, renewal: Renewal) -> Identity {
+/// Creates a stopped member with a record, a hint, a promise and this renewal pending.
+fn stopped_member(dir: &Path, renewal: Renewal) -> Identity {
     let store = open(dir);
-    ask(&*store, write("k", 1, "v"));
-    ask(&*store, prepare(9));
-    ask(&*store, hint(7, "hinted", 1, "v", true));
+    call(&*store, write("k", 1, "v"));
+    call(&*store, prepare(9));
+    call(&*store, hint(7, "hinted", 1, "v", true));
     assert_eq!(wait_for(store.save_topology(topology(1))), Ok(()));
+
     let known_addresses = vec!["127.0.0.1:1".to_owned()];
     let member =
         Identity { cluster: Some(topology(1).cluster_id), known_addresses, ..store.identity() };
@@ -57,12 +62,12 @@ fn closed(dir: &Path, renewal: Renewal) -> Identity {
     member
 }
 
-/// The same member after that start.
-fn renewed(dir: &Path, renewal: Renewal) -> (Identity, Arc<SqliteStore>) {
-    let member = closed(dir, renewal);
+/// Like [`stopped_member`], but then restarts the member, which carries out the renewal.
+fn renewed_member(dir: &Path, renewal: Renewal) -> (Identity, Arc<SqliteStore>) {
+    let member = stopped_member(dir, renewal);
     let store = open(dir);
     assert_eq!(store.identity().renewal, None);
-    assert_eq!(value_of(ask(&*store, read("k"))), Some("v".into()), "records stay");
+    assert_eq!(value_of(call(&*store, read("k"))), Some("v".into()), "records stay");
     assert_eq!(store.hint_totals().len(), 1, "the hint may be the only copy");
     (member, store)
 }
@@ -80,14 +85,15 @@ const FORGET: Renewal = Renewal::Forget { keeps_instance_above: None, only_copie
 #[test]
 fn rolled_back_disk_becomes_a_new_instance_without_promises() {
     let dir = tempfile::tempdir().unwrap();
-    let (old, store) = renewed(dir.path(), FORGET);
+    let (old, store) = renewed_member(dir.path(), FORGET);
+
     let new = store.identity();
     assert_eq!(
         (new.succeeds.as_slice(), new.rebuilding, new.cluster),
         (&[old.instance][..], true, old.cluster)
     );
     assert_eq!((wait_for(store.topology()), store.mark()), (Ok(None), 0));
-    assert!(matches!(ask(&*store, prepare(5)), ReplicaReply::Promised(_)));
+    assert!(matches!(call(&*store, prepare(5)), ReplicaReply::Promised(_)));
 }
 
 #[test]
@@ -95,7 +101,8 @@ fn one_of_two_members_keeps_its_instance_after_a_rollback() {
     let dir = tempfile::tempdir().unwrap();
     let renewal =
         Renewal::Forget { keeps_instance_above: Some(70), only_copies: Slot::all().collect() };
-    let (old, store) = renewed(dir.path(), renewal);
+    let (old, store) = renewed_member(dir.path(), renewal);
+
     let same = store.identity();
     assert_eq!(
         (same.instance, same.rebuilding, same.unconfirmed_mark),
@@ -103,7 +110,7 @@ fn one_of_two_members_keeps_its_instance_after_a_rollback() {
     );
     assert!(wait_for(store.topology()).unwrap().is_some());
     assert!(
-        matches!(ask(&*store, prepare(5)), ReplicaReply::Preempted { .. }),
+        matches!(call(&*store, prepare(5)), ReplicaReply::Preempted { .. }),
         "no other node has its registers"
     );
     assert_eq!(store.mark(), 71);
@@ -113,23 +120,26 @@ fn one_of_two_members_keeps_its_instance_after_a_rollback() {
 #[test]
 fn loss_found_while_serving_is_compared_at_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
-    let (old, store) = renewed(dir.path(), Renewal::Compare { mark: 3 });
+    let (old, store) = renewed_member(dir.path(), Renewal::Compare { mark: 3 });
+
     let same = store.identity();
     assert_eq!(
         (same.instance, same.unconfirmed_mark, same.awaits_member),
         (old.instance, Some(3), true)
     );
-    assert!(matches!(ask(&*store, prepare(5)), ReplicaReply::Preempted { .. }));
+    assert!(matches!(call(&*store, prepare(5)), ReplicaReply::Preempted { .. }));
 }
 
 #[test]
 fn damage_found_during_a_renewal_sets_the_database_aside() {
     let dir = tempfile::tempdir().unwrap();
     let renewal = Renewal::Forget { keeps_instance_above: Some(70), only_copies: Vec::new() };
-    let old = closed(dir.path(), renewal);
+    let old = stopped_member(dir.path(), renewal);
+
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     assert_eq!(conn.execute("UPDATE facts SET checksum = 0 WHERE name = 'topology'", []), Ok(1));
     drop(conn);
+
     let new = open(dir.path()).identity();
     assert_eq!((new.succeeds, new.rebuilding, new.renewal), (vec![old.instance], true, None));
 }
@@ -137,10 +147,12 @@ fn damage_found_during_a_renewal_sets_the_database_aside() {
 #[test]
 fn log_has_bytes_after_an_interrupted_renewal() {
     let dir = tempfile::tempdir().unwrap();
-    closed(dir.path(), FORGET);
+    stopped_member(dir.path(), FORGET);
+
     let database = dir.path().join("a3.db");
     let conn = connection::open(&database, Role::Writer(SyncMode::Full)).unwrap();
     forget_promises(&database, &conn, None, &[]).unwrap();
     drop(conn);
+
     assert!(std::fs::metadata(dir.path().join("a3.db-wal")).unwrap().len() > 0);
 }

@@ -1,10 +1,10 @@
-//! Restores of backups: each makes a new instance, and changes no directory with data.
+//! A restore always creates a new instance, and never touches a directory that contains data.
 
 use a3_ports::{HintStore, NodeStateStore, PurgeStore as _, RecordStore};
 use a3_protocol::access::{AccessEntries, ListedToken};
 use a3_types::{AccessId, Epoch, Floor, SlotSet};
 
-use super::backup::{Kept, backup_of, files, floor, slot, store};
+use super::backup::{BackupFile, backup_of, files, floor, slot, store};
 use super::rare::{eventually, wait};
 use super::register::ballot;
 use super::*;
@@ -13,12 +13,16 @@ use super::*;
 fn restored_single_node_keeps_its_data_in_the_next_epoch() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 1, 1);
-    let kept = Kept::new(&backup_of(&store));
-    let restored = kept.restore().unwrap();
-    assert!(!restored.rebuilding && restored.members == 1);
-    assert_eq!(files(&kept.options.data_dir), ["a3.db", "identity", "lock"]);
-    let copy = open(&kept.options.data_dir);
-    let (identity, topology) = (copy.identity(), wait(copy.topology()).unwrap());
+    let backup_file = BackupFile::new(&backup_of(&store));
+
+    let restored = backup_file.restore().unwrap();
+    assert!(!restored.rebuilding);
+    assert_eq!(restored.members, 1);
+    assert_eq!(files(&backup_file.options.data_dir), ["a3.db", "identity", "lock"]);
+
+    let copy = open(&backup_file.options.data_dir);
+    let identity = copy.identity();
+    let topology = wait(copy.topology()).unwrap();
     let member = topology.member(NodeNum(1)).unwrap();
     assert_eq!(
         (identity.instance, identity.rebuilding, identity.generation),
@@ -28,16 +32,17 @@ fn restored_single_node_keeps_its_data_in_the_next_epoch() {
     assert_eq!((topology.epoch, topology.next_writer), (Epoch(2), Writer(member.writer.0 + 1)));
     assert!(member.writer > Writer(1));
     assert_eq!(member.mesh_address, "127.0.0.1:50059");
+
     assert_eq!(
         wait(copy.clock_reservation()),
         Hlc::from_ms(77),
         "new timestamps exceed those in the backup"
     );
     assert!(
-        matches!(ask(&*copy, prepare("large", 6)), ReplicaReply::Preempted { .. }),
+        matches!(call(&*copy, prepare("large", 6)), ReplicaReply::Preempted { .. }),
         "registers are restored"
     );
-    assert_eq!(ask(&*copy, write("k0", 2, "old")), ask(&*store, write("k0", 2, "old")));
+    assert_eq!(call(&*copy, write("k0", 2, "old")), call(&*store, write("k0", 2, "old")));
     let survey = wait(copy.survey(SlotSet::from_iter([slot("k0")])));
     assert_eq!(survey[0].floor, floor(3));
     assert!(wait(copy.hints(NodeNum(2), None, 10)).is_empty());
@@ -51,13 +56,15 @@ fn restore_keeps_the_revocations_of_both_releases() {
     let saved = ["dropped", "new"].map(revoked).map(|(id, listed)| (id, Some(listed)));
     wait(store.save_tokens(saved.into()));
     wait(store.save_tokens(vec![(AccessId("dropped".into()), None)]));
-    let kept = Kept::new(&backup_of(&store));
-    let (conn, old) =
-        (rusqlite::Connection::open(&kept.options.file), br#"{"old":{"revoked":true}}"#);
+    let backup_file = BackupFile::new(&backup_of(&store));
+
+    let conn = rusqlite::Connection::open(&backup_file.options.file);
+    let old = br#"{"old":{"revoked":true}}"#;
     let row = rusqlite::params![&old[..], xxhash_rust::xxh3::xxh3_64(old) as i64];
     conn.unwrap().execute("INSERT INTO facts VALUES ('access', ?1, ?2)", row).unwrap();
-    kept.restore().unwrap();
-    let list = wait(open(&kept.options.data_dir).access_list());
+
+    backup_file.restore().unwrap();
+    let list = wait(open(&backup_file.options.data_dir).access_list());
     assert_eq!(*list.entries(), AccessEntries(["new", "old"].map(revoked).into()));
 }
 
@@ -67,15 +74,16 @@ fn two_restores_of_one_backup_have_different_writers() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = backup_of(&store(dir.path(), 1, 1));
     let writer = || {
-        let kept = Kept::new(&bytes);
-        kept.restore().unwrap();
-        let topology = wait(open(&kept.options.data_dir).topology()).unwrap();
+        let backup_file = BackupFile::new(&bytes);
+        backup_file.restore().unwrap();
+        let topology = wait(open(&backup_file.options.data_dir).topology()).unwrap();
         topology.member(NodeNum(1)).unwrap().writer
     };
+
     assert_ne!(writer(), writer());
 }
 
-/// All rows of the lists of expiry times and tombstones.
+/// Returns all rows of the expiry and tombstone lists.
 fn lists(database: &Path) -> Vec<(i64, i64, Vec<u8>)> {
     let conn = rusqlite::Connection::open(database).unwrap();
     let mut select = conn.prepare("SELECT * FROM ends UNION ALL SELECT * FROM tombstones").unwrap();
@@ -91,18 +99,24 @@ fn restore_rebuilds_the_expiry_and_tombstone_lists() {
         let content =
             Content::Value { bytes: bytes.into(), content_type: None, expires_at_ms: Some(99) };
         let record = record(&key(name), 5, content);
-        ask(&*store, ReplicaRequest::Write { key: key(name), record });
+        call(&*store, ReplicaRequest::Write { key: key(name), record });
     }
-    let kept = Kept::new(&backup_of(&store));
-    let whole = lists(&kept.options.file);
-    assert_eq!(whole.len(), 3);
+
+    let backup_file = BackupFile::new(&backup_of(&store));
+    let original = lists(&backup_file.options.file);
+    assert_eq!(original.len(), 3);
+
     // Neither list has a checksum.
-    let conn = rusqlite::Connection::open(&kept.options.file).unwrap();
-    conn.execute_batch("DELETE FROM ends; UPDATE tombstones SET written = 1; INSERT INTO ends VALUES (7, 7, x'77')")
-        .unwrap();
+    let conn = rusqlite::Connection::open(&backup_file.options.file).unwrap();
+    conn.execute_batch(
+        "DELETE FROM ends; UPDATE tombstones SET written = 1; \
+         INSERT INTO ends VALUES (7, 7, x'77')",
+    )
+    .unwrap();
     conn.close().unwrap();
-    kept.restore().unwrap();
-    assert_eq!(lists(&kept.options.data_dir.join("a3.db")), whole);
+
+    backup_file.restore().unwrap();
+    assert_eq!(lists(&backup_file.options.data_dir.join("a3.db")), original);
 }
 
 #[test]
@@ -110,43 +124,44 @@ fn restored_files_belong_to_the_owner_of_the_directory() {
     use std::os::unix::fs::{MetadataExt as _, PermissionsExt, chown};
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 1, 1);
-    let kept = Kept::new(&backup_of(&store));
-    std::fs::set_permissions(&kept.options.file, PermissionsExt::from_mode(0o444)).unwrap();
-    let data = &kept.options.data_dir;
+    let backup_file = BackupFile::new(&backup_of(&store));
+    std::fs::set_permissions(&backup_file.options.file, PermissionsExt::from_mode(0o444)).unwrap();
+    let data = &backup_file.options.data_dir;
     std::fs::create_dir(data).unwrap();
+
     // Only root can change the owner, so only root tests that part.
-    let of = |path: &Path| path.metadata().unwrap().uid();
-    let root = of(data) == 0;
+    let owner_of = |path: &Path| path.metadata().unwrap().uid();
+    let root = owner_of(data) == 0;
     if root {
         chown(data, Some(4321), Some(4321)).unwrap();
     }
-    kept.restore().unwrap();
+
+    backup_file.restore().unwrap();
     assert_eq!(data.join("a3.db").metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    assert!(files(data).iter().all(|name| of(&data.join(name)) == of(data)));
-    assert_eq!(of(data) == 4321, root);
+    assert!(files(data).iter().all(|name| owner_of(&data.join(name)) == owner_of(data)));
+    assert_eq!(owner_of(data) == 4321, root);
 }
 
 #[test]
 fn unusable_backup_paths_are_rejected_without_changes() {
     let dir = tempfile::tempdir().unwrap();
-    let mut kept = Kept::new(&backup_of(&store(dir.path(), 1, 1)));
-    for file in [kept.dir.path().to_owned(), "/dev/null".into()] {
-        kept.options.file = file;
-        let refused = kept.restore().unwrap_err().to_string();
-        assert!(
-            refused.starts_with(&*kept.options.file.to_string_lossy())
-                && refused.contains("not a file"),
-            "{refused}"
-        );
-        assert!(!kept.options.data_dir.exists());
+    let mut backup_file = BackupFile::new(&backup_of(&store(dir.path(), 1, 1)));
+
+    for file in [backup_file.dir.path().to_owned(), "/dev/null".into()] {
+        backup_file.options.file = file;
+        let error = backup_file.restore().unwrap_err().to_string();
+        assert!(error.starts_with(&*backup_file.options.file.to_string_lossy()), "{error}");
+        assert!(error.contains("not a file"), "{error}");
+        assert!(!backup_file.options.data_dir.exists());
     }
-    // A restore deletes what an unfinished one left, but not if the backup is among that.
-    std::fs::create_dir(&kept.options.data_dir).unwrap();
-    std::fs::write(kept.options.data_dir.join("restoring"), "").unwrap();
-    kept.options.file = kept.options.data_dir.join("a3.db.kept");
-    std::fs::rename(kept.dir.path().join("n1.db"), &kept.options.file).unwrap();
-    assert!(matches!(kept.restore(), Err(RestoreError::Inside { .. })));
-    assert_eq!(files(&kept.options.data_dir), ["a3.db.kept", "restoring"]);
+
+    // Leftovers from an unfinished restore are not deleted if the backup itself is among them.
+    std::fs::create_dir(&backup_file.options.data_dir).unwrap();
+    std::fs::write(backup_file.options.data_dir.join("restoring"), "").unwrap();
+    backup_file.options.file = backup_file.options.data_dir.join("a3.db.kept");
+    std::fs::rename(backup_file.dir.path().join("n1.db"), &backup_file.options.file).unwrap();
+    assert!(matches!(backup_file.restore(), Err(RestoreError::Inside { .. })));
+    assert_eq!(files(&backup_file.options.data_dir), ["a3.db.kept", "restoring"]);
 }
 
 fn prepare(text: &str, hlc: u64) -> ReplicaRequest {
@@ -158,30 +173,37 @@ fn restore_keeps_only_records_if_other_members_exist() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 3, 3);
     wait(store.save_vote(a3_types::Vote { epoch: Epoch(2), promised: ballot(9), accepted: None }));
-    let kept = Kept::new(&backup_of(&store));
-    let restored = kept.restore().unwrap();
-    assert!(restored.rebuilding && restored.members == 3);
-    let copy = open(&kept.options.data_dir);
+    let backup_file = BackupFile::new(&backup_of(&store));
+
+    let restored = backup_file.restore().unwrap();
+    assert!(restored.rebuilding);
+    assert_eq!(restored.members, 3);
+
+    let copy = open(&backup_file.options.data_dir);
     let identity = copy.identity();
-    assert!(identity.rebuilding && identity.succeeds.is_empty(), "the old instance may be alive");
+    assert!(identity.rebuilding);
+    assert!(identity.succeeds.is_empty(), "the old instance may be alive");
     assert_eq!(identity.known_addresses, ["127.0.0.1:50052", "127.0.0.1:50053"]);
+
     assert_eq!((wait(copy.topology()), wait(copy.vote())), (None, None));
     assert!(wait(copy.hints(NodeNum(2), None, 10)).is_empty());
     let survey = wait(copy.survey(SlotSet::from_iter([slot("k0")])));
     assert_eq!(survey[0].floor, Floor::default());
     assert!(
-        matches!(ask(&*copy, prepare("large", 1)), ReplicaReply::Promised(_)),
+        matches!(call(&*copy, prepare("large", 1)), ReplicaReply::Promised(_)),
         "no register is restored"
     );
+
     assert_eq!(
-        value_of(ask(&*copy, read("large"))),
+        value_of(call(&*copy, read("large"))),
         Some(vec![7; 5000].into()),
         "the value of the record is restored"
     );
     eventually("the records are counted", || copy.totals().counted);
     assert_eq!((copy.totals().keys, copy.totals().tombstones), (201, 1));
+
     copy.close();
-    let large: u32 = rusqlite::Connection::open(kept.options.data_dir.join("a3.db"))
+    let large: u32 = rusqlite::Connection::open(backup_file.options.data_dir.join("a3.db"))
         .unwrap()
         .query_row("SELECT count(*) FROM large_values", [], |row| row.get(0))
         .unwrap();
@@ -192,22 +214,31 @@ fn restore_keeps_only_records_if_other_members_exist() {
 fn restore_replaces_only_an_unfinished_restore() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 1, 1);
-    let kept = Kept::new(&backup_of(&store));
-    kept.restore().unwrap();
-    let before = std::fs::read(kept.options.data_dir.join("identity")).unwrap();
-    assert!(matches!(kept.restore(), Err(RestoreError::NotEmpty { .. })));
-    assert_eq!(std::fs::read(kept.options.data_dir.join("identity")).unwrap(), before);
-    let mut locked = Kept::new(&[]);
-    (locked.options.file, locked.options.data_dir) =
-        (kept.options.file.clone(), dir.path().to_owned());
+    let backup_file = BackupFile::new(&backup_of(&store));
+    backup_file.restore().unwrap();
+
+    let before = std::fs::read(backup_file.options.data_dir.join("identity")).unwrap();
+    assert!(matches!(backup_file.restore(), Err(RestoreError::NotEmpty { .. })));
+    assert_eq!(std::fs::read(backup_file.options.data_dir.join("identity")).unwrap(), before);
+
+    let mut locked = BackupFile::new(&[]);
+    locked.options.file = backup_file.options.file.clone();
+    locked.options.data_dir = dir.path().to_owned();
     assert!(matches!(locked.restore(), Err(RestoreError::Open(OpenError::Locked { .. }))));
+
     // After an unfinished restore no node starts, and the next restore starts over.
-    std::fs::write(kept.options.data_dir.join("restoring"), "").unwrap();
-    let start =
-        || SqliteStore::open(options(&kept.options.data_dir), Arc::new(SystemClock), &Distinct);
-    let refused = start().map(drop).unwrap_err().to_string();
-    assert!(refused.contains("a3 restore"), "{refused}");
-    kept.restore().unwrap();
+    std::fs::write(backup_file.options.data_dir.join("restoring"), "").unwrap();
+    let start = || {
+        SqliteStore::open(
+            options(&backup_file.options.data_dir),
+            Arc::new(SystemClock),
+            &TestEntropy,
+        )
+    };
+    let error = start().map(drop).unwrap_err().to_string();
+    assert!(error.contains("a3 restore"), "{error}");
+
+    backup_file.restore().unwrap();
     assert!(start().is_ok());
-    assert!(kept.dir.path().exists());
+    assert!(backup_file.dir.path().exists());
 }

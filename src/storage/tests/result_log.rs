@@ -64,7 +64,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn results_last_until_their_time_whatever_the_size_of_the_index(
+    fn results_are_kept_until_they_expire_regardless_of_index_size(
         size in 0..20usize,
         steps in vec((vec((0..24u128, 1..8u64), 0..8), any::<bool>()), 1..10),
     ) {
@@ -72,6 +72,7 @@ proptest! {
         let key = Key::new("k").unwrap();
         let mut engine = open(dir.path(), size);
         let mut expected = BTreeMap::<ResultId, IdempotencyRecord>::new();
+
         for ((new, restarts), step) in steps.into_iter().zip(1..) {
             let now = Hlc::from_ms(step * STEP_MS);
             let result = |(name, steps): (u128, u64)| IdempotencyRecord {
@@ -88,7 +89,8 @@ proptest! {
             }
             expected.retain(|_, result| result.until_ms > now.ms());
 
-            let (ballot, results_of) = (Ballot::sealing(now), (0..24).collect());
+            let ballot = Ballot::sealing(now);
+            let results_of = (0..24).collect();
             let batch = [
                 Mutation::ExpireResults { now, limit: 3 },
                 Mutation::Remember { slot: SLOT, results },
@@ -100,6 +102,7 @@ proptest! {
                 drop(engine);
                 engine = open(dir.path(), size);
             }
+
             let promised = promise.results.matches.into_iter().map(with_id).collect();
             for mut found in [promised, transferred(&engine)] {
                 found.retain(|_, result| result.until_ms > now.ms());
@@ -107,6 +110,7 @@ proptest! {
             }
             prop_assert!(engine.result_log.len() <= size);
         }
+
         let expire = Mutation::ExpireResults { now: Hlc::from_ms(20 * STEP_MS), limit: 100 };
         engine.apply(BatchTime::default(), &[expire]).unwrap();
         prop_assert_eq!((engine.result_log.len(), transferred(&engine).len()), (0, 0));

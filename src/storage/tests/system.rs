@@ -15,10 +15,10 @@ impl Clock for SystemClock {
     }
 }
 
-/// Returns no number twice in a test, and the same numbers whichever tests run beside it.
-pub(crate) struct Distinct;
+/// Never repeats a number within a test, and is unaffected by tests that run concurrently.
+pub(crate) struct TestEntropy;
 
-impl Entropy for Distinct {
+impl Entropy for TestEntropy {
     fn u64(&self) -> u64 {
         thread_local!(static NEXT: Cell<u64> = const { Cell::new(0) });
         xxh3_64(&NEXT.replace(NEXT.get() + 1).to_le_bytes())

@@ -31,30 +31,34 @@ fn leaves_of(slot: Slot) -> Vec<Leaf> {
 /// Compares the engine's sums and lists with these records.
 fn check(engine: &Engine, records: &BTreeMap<Key, Record>) {
     let mut leaves = vec![HashSum::default(); Leaf::COUNT];
-    records.iter().for_each(|(key, record)| {
-        leaves[Leaf::of(key.token(seed())).index()].add(sum_of(key, record))
-    });
+    for (key, record) in records {
+        leaves[Leaf::of(key.token(seed())).index()].add(sum_of(key, record));
+    }
     let slots: Vec<Option<HashSum>> =
         leaves.chunks(Leaf::IN_SLOT).map(|slot| Some(slot.iter().copied().sum())).collect();
     assert_eq!(engine.slot_sums(), slots);
+
     let used: BTreeSet<Slot> =
         records.keys().map(|key| key.token(seed()).slot()).chain([Slot(0)]).collect();
     for slot in used {
         let first = slot.index() * Leaf::IN_SLOT;
         assert_eq!(engine.leaf_sums(slot).unwrap(), leaves[first..first + Leaf::IN_SLOT]);
+
         let of_slot = records
             .iter()
             .map(|(key, record)| (LeafEntry::of(key.token(seed()), record), key.clone()));
         let mut intact: Vec<_> = of_slot.filter(|(entry, _)| entry.token.slot() == slot).collect();
         intact.sort();
-        let mut held = engine.leaf_contents(seed(), slot, &leaves_of(slot)).unwrap();
+
+        let mut contents = engine.leaf_contents(seed(), slot, &leaves_of(slot)).unwrap();
         let found = leaves_of(slot)
             .iter()
-            .map(|leaf| held.leaves.remove(leaf).unwrap_or_default())
+            .map(|leaf| contents.leaves.remove(leaf).unwrap_or_default())
             .collect::<Vec<_>>();
         assert_eq!(found, leaves[first..first + Leaf::IN_SLOT]);
-        assert_eq!(held, LeafContents { intact, ..LeafContents::default() });
+        assert_eq!(contents, LeafContents { intact, ..LeafContents::default() });
     }
+
     let totals = engine.counters.totals(true);
     let tombstones = records.values().filter(|record| record.is_tombstone()).count() as u64;
     assert_eq!((totals.keys, totals.tombstones), (records.len() as u64 - tombstones, tombstones));
@@ -65,7 +69,7 @@ fn check(engine: &Engine, records: &BTreeMap<Key, Record>) {
 enum Step {
     Batch(Vec<(u8, u64, Option<usize>)>),
     /// Recounts the slots that need it.
-    Sum,
+    Recount,
     CleanStop,
     Kill,
 }
@@ -75,7 +79,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         prop_oneof![Just(None), (0usize..20).prop_map(Some), (500usize..2000).prop_map(Some)];
     let step = prop_oneof![
         6 => prop::collection::vec((0u8..12, 1u64..9, size), 1..8).prop_map(Step::Batch),
-        2 => Just(Step::Sum),
+        2 => Just(Step::Recount),
         2 => Just(Step::CleanStop),
         1 => Just(Step::Kill),
     ];
@@ -91,6 +95,7 @@ proptest! {
         let open = || engine(dir.path(), SyncMode::Normal);
         let mut engine = open();
         let mut records: BTreeMap<Key, Record> = BTreeMap::new();
+
         for step in steps {
             match step {
                 Step::Batch(writes) => for (name, hlc, size) in writes {
@@ -104,7 +109,7 @@ proptest! {
                         records.insert(key, record);
                     }
                 },
-                Step::Sum => {
+                Step::Recount => {
                     engine.recount_due(seed());
                     check(&engine, &records);
                 }
@@ -118,13 +123,14 @@ proptest! {
                 }
             }
         }
+
         engine.recount_due(seed());
         check(&engine, &records);
     }
 }
 
 /// An engine with ten keys, all of them counted.
-fn filled(dir: &Path) -> (Engine, BTreeMap<Key, Record>) {
+fn filled_engine(dir: &Path) -> (Engine, BTreeMap<Key, Record>) {
     let mut engine = engine(dir, SyncMode::Full);
     let records: BTreeMap<Key, Record> = (0..10)
         .map(|n| {
@@ -138,7 +144,7 @@ fn filled(dir: &Path) -> (Engine, BTreeMap<Key, Record>) {
     (engine, records)
 }
 
-fn known(engine: &Engine) -> usize {
+fn known_slots(engine: &Engine) -> usize {
     engine.slot_sums().into_iter().flatten().filter(|sum| sum.records > 0).count()
 }
 
@@ -146,17 +152,20 @@ fn known(engine: &Engine) -> usize {
 fn saved_sums_are_used_once_and_only_if_complete() {
     let dir = tempfile::tempdir().unwrap();
     let open = || engine(dir.path(), SyncMode::Normal);
-    let (engine, records) = filled(dir.path());
-    let slots = known(&engine);
+    let (engine, records) = filled_engine(dir.path());
+    let slots = known_slots(&engine);
+
     engine.save_sums().unwrap();
     let engine = open();
-    assert_eq!(known(&engine), slots, "the saved sums are used");
+    assert_eq!(known_slots(&engine), slots, "the saved sums are used");
+
     drop(engine);
     let engine = open();
-    assert_eq!(known(&engine), 0, "the stop was not clean");
+    assert_eq!(known_slots(&engine), 0, "the stop was not clean");
     engine.recount_due(seed());
     check(&engine, &records);
     engine.save_sums().unwrap();
+
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     for damage in [
         "UPDATE sums SET keys = keys + 1 WHERE slot = (SELECT max(slot) FROM sums)",
@@ -166,7 +175,7 @@ fn saved_sums_are_used_once_and_only_if_complete() {
     ] {
         assert_eq!(conn.execute(damage, []).unwrap(), 1, "{damage}");
         let engine = open();
-        assert_eq!(known(&engine), 0, "{damage}");
+        assert_eq!(known_slots(&engine), 0, "{damage}");
         engine.recount_due(seed());
         check(&engine, &records);
         engine.save_sums().unwrap();
@@ -176,9 +185,10 @@ fn saved_sums_are_used_once_and_only_if_complete() {
 #[test]
 fn overwriting_a_damaged_row_recounts_its_slot() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut engine, mut records) = filled(dir.path());
+    let (mut engine, mut records) = filled_engine(dir.path());
     let damaged_key = key("k3");
     let slot = damaged_key.token(seed()).slot();
+
     for damage in ["hlc = hlc + 64", "value = x'00'", "checksum = checksum + 1", "writer = 1 << 40"]
     {
         let sums = engine.slot_sums();
@@ -187,12 +197,14 @@ fn overwriting_a_damaged_row_recounts_its_slot() {
             .execute(&format!("UPDATE records SET {damage} WHERE key = 'k3' OR key = x'6b33'"), []);
         assert_eq!(rows.unwrap(), 1);
         assert_eq!(engine.slot_sums(), sums, "damage on disk changes no sum");
-        let held = engine.leaf_contents(seed(), slot, &leaves_of(slot)).unwrap();
-        assert_eq!(held.damaged, std::slice::from_ref(&damaged_key), "{damage}");
-        assert!(held.intact.iter().all(|(_, key)| *key != damaged_key));
+
+        let contents = engine.leaf_contents(seed(), slot, &leaves_of(slot)).unwrap();
+        assert_eq!(contents.damaged, std::slice::from_ref(&damaged_key), "{damage}");
+        assert!(contents.intact.iter().all(|(_, key)| *key != damaged_key));
         let (found, looked_up) =
             engine.records(&[(slot, damaged_key.clone()), (slot, key("none"))]).unwrap();
         assert_eq!((found.len(), looked_up), (0, 2));
+
         let newer =
             record(&damaged_key, records[&damaged_key].version.hlc.0 + 65, Content::value("new"));
         put(&mut engine, &damaged_key, &newer);
@@ -202,6 +214,7 @@ fn overwriting_a_damaged_row_recounts_its_slot() {
             (None, None),
             "the sums are uncertain"
         );
+
         engine.recount_due(seed());
         check(&engine, &records);
     }
@@ -210,12 +223,13 @@ fn overwriting_a_damaged_row_recounts_its_slot() {
 #[test]
 fn slot_stays_uncertain_if_damage_appears_during_a_recount() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut engine, mut records) = filled(dir.path());
+    let (mut engine, mut records) = filled_engine(dir.path());
     let damaged_key = key("k3");
     let slot = damaged_key.token(seed()).slot();
     engine.counters.mark_uncertain(slot);
     assert_eq!(engine.counters.take_due(), Some(slot));
-    let booked = engine.counters.booked(slot);
+    let snapshot = engine.counters.snapshot(slot);
+
     // The recount reads the intact row. Then the row is damaged and overwritten.
     let mut leaves = vec![HashSum::default(); Leaf::IN_SLOT];
     leaves[Leaf::of(damaged_key.token(seed())).within_slot()] =
@@ -224,9 +238,11 @@ fn slot_stays_uncertain_if_damage_appears_during_a_recount() {
     let newer = record(&damaged_key, 100, Content::value("new"));
     put(&mut engine, &damaged_key, &newer);
     records.insert(damaged_key, newer);
+
     let found = SlotRecount { count: Default::default(), leaves: Some(leaves) };
-    engine.counters.apply_recount(slot, &found, &booked);
+    engine.counters.apply_recount(slot, &found, &snapshot);
     assert_eq!(engine.leaf_sums(slot), None);
+
     engine.recount_due(seed());
     check(&engine, &records);
 }
@@ -234,11 +250,11 @@ fn slot_stays_uncertain_if_damage_appears_during_a_recount() {
 #[test]
 fn slot_with_a_damaged_key_is_recounted_after_a_listing() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut engine, mut records) = filled(dir.path());
+    let (mut engine, mut records) = filled_engine(dir.path());
     let lost = key("k3");
     let slot = lost.token(seed()).slot();
-    // Changed in the file, as a failing disk would do it: SQL would move the row to
-    // its new position.
+
+    // Edit the file directly, like a failing disk. An SQL update would move the row.
     engine.conn.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
     drop(engine);
     let file = dir.path().join("a3.db");
@@ -247,20 +263,22 @@ fn slot_with_a_damaged_key_is_recounted_after_a_listing() {
     let at = bytes.windows(name.len()).position(|window| window == name).unwrap();
     bytes[at + 1] ^= 0x40;
     std::fs::write(&file, bytes).unwrap();
+
     engine = tree::engine(dir.path(), SyncMode::Full);
     engine.recount_due(seed());
     records.remove(&lost);
+
     // The recount left the row out. A tree that was only updated by writes would still have it,
     // until the slot is listed.
-    engine.counters.restore(slot, Default::default(), &{
-        let mut stale = vec![HashSum::default(); Leaf::IN_SLOT];
-        stale[7] = HashSum { hash: 1, records: 1 };
-        stale
-    });
-    let held = engine.leaf_contents(seed(), slot, &leaves_of(slot)).unwrap();
-    assert!(held.damaged.is_empty(), "the original key is unknown");
-    assert_eq!(held.strays, [(slot.0.into(), b"k\x73".to_vec())]);
+    let mut stale = vec![HashSum::default(); Leaf::IN_SLOT];
+    stale[7] = HashSum { hash: 1, records: 1 };
+    engine.counters.restore(slot, Default::default(), &stale);
+
+    let contents = engine.leaf_contents(seed(), slot, &leaves_of(slot)).unwrap();
+    assert!(contents.damaged.is_empty(), "the original key is unknown");
+    assert_eq!(contents.strays, [(slot.0.into(), b"k\x73".to_vec())]);
     assert_eq!(engine.leaf_sums(slot), None, "the slot needs a recount");
+
     engine.recount_due(seed());
     let left: Vec<_> = records.iter().filter(|(key, _)| key.token(seed()).slot() == slot).collect();
     let sum: HashSum = left.iter().map(|(key, record)| sum_of(key, record)).sum();
@@ -271,45 +289,52 @@ fn slot_with_a_damaged_key_is_recounted_after_a_listing() {
 fn sums_are_counted_during_writes_and_saved_at_a_clean_stop() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    ask_all(&*store, (0..5000).map(|n| write(&format!("k{n}"), 1, "value")).collect());
+    call_all(&*store, (0..5000).map(|n| write(&format!("k{n}"), 1, "value")).collect());
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
-    let marked = || {
+    let saved_checksums = || {
         conn.query_row("SELECT count(*) FROM facts WHERE name = 'sums'", [], |r| r.get::<_, u32>(0))
             .unwrap()
     };
-    let summed =
+    let exact_sums =
         |store: &SqliteStore| store.slot_sums().into_iter().collect::<Option<Vec<HashSum>>>();
-    eventually("summed", || summed(&store).is_some());
-    let before = summed(&store).unwrap();
+
+    eventually("summed", || exact_sums(&store).is_some());
+    let before = exact_sums(&store).unwrap();
     assert_eq!(before.iter().map(|sum| sum.records).sum::<u64>(), 5000);
+
     store.close();
-    assert_eq!(marked(), 1);
+    assert_eq!(saved_checksums(), 1);
     let store = open(dir.path());
-    assert_eq!(marked(), 0, "the mark is deleted before the first write");
-    assert_eq!(summed(&store), Some(before));
+    assert_eq!(saved_checksums(), 0, "the checksum is deleted before the first write");
+    assert_eq!(exact_sums(&store), Some(before));
     store.close();
-    // As after a kill: without their mark, the saved sums are not used. Writes race the recount.
+
+    // Imitate a crash by deleting the saved sums' checksum. The writes then race the recount.
     conn.execute("DELETE FROM facts WHERE name = 'sums'", []).unwrap();
     let store = open(dir.path());
-    ask_all(&*store, (4000..6000).map(|n| write(&format!("k{n}"), 2, "other")).collect());
-    eventually("summed", || summed(&store).is_some());
-    let sums = summed(&store).unwrap();
+    call_all(&*store, (4000..6000).map(|n| write(&format!("k{n}"), 2, "other")).collect());
+    eventually("summed", || exact_sums(&store).is_some());
+    let sums = exact_sums(&store).unwrap();
+
     let mut listed = 0;
     for slot in Slot::all() {
-        let held = wait(store.leaf_contents(slot, leaves_of(slot)));
-        assert!(held.intact.is_sorted() && held.damaged.is_empty());
+        let contents = wait(store.leaf_contents(slot, leaves_of(slot)));
+        assert!(contents.intact.is_sorted());
+        assert!(contents.damaged.is_empty());
+
         let keys: Vec<(Slot, Key)> =
-            held.intact.iter().map(|(_, key)| (slot, key.clone())).collect();
+            contents.intact.iter().map(|(_, key)| (slot, key.clone())).collect();
         let (records, looked_up) = wait(store.records(keys));
-        assert_eq!(looked_up, held.intact.len());
+        assert_eq!(looked_up, contents.intact.len());
         assert_eq!(
             records.iter().map(|(key, record)| sum_of(key, record)).sum::<HashSum>(),
             sums[slot.index()]
         );
-        let leaf = held.intact.first().map(|(entry, _)| Leaf::of(entry.token));
+
+        let leaf = contents.intact.first().map(|(entry, _)| Leaf::of(entry.token));
         let some = wait(store.leaf_contents(slot, leaf.into_iter().collect()));
         assert!(some.intact.iter().all(|(entry, _)| Some(Leaf::of(entry.token)) == leaf));
-        listed += held.intact.len();
+        listed += contents.intact.len();
     }
     assert_eq!(listed, 6000);
 }
@@ -318,21 +343,25 @@ fn sums_are_counted_during_writes_and_saved_at_a_clean_stop() {
 fn large_slot_is_listed_whole_and_its_records_in_pages() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    // All names have tokens of one slot, under the seed of the cluster.
+    // Pick keys that all hash to the same slot.
     let names: Vec<String> = (0u32..)
         .map(|n| format!("k{n}"))
         .filter(|k| key(k).token(seed()).slot() == Slot(5))
         .take(5000)
         .collect();
-    ask_all(&*store, names.iter().map(|name| write(name, 1, vec![1; 600])).collect());
-    let held = wait(store.leaf_contents(Slot(5), leaves_of(Slot(5))));
-    assert_eq!(held.intact.len(), names.len());
-    assert!(held.intact.is_sorted());
-    let keys: Vec<(Slot, Key)> = held.intact.into_iter().map(|(_, key)| (Slot(5), key)).collect();
+    call_all(&*store, names.iter().map(|name| write(name, 1, vec![1; 600])).collect());
+
+    let contents = wait(store.leaf_contents(Slot(5), leaves_of(Slot(5))));
+    assert_eq!(contents.intact.len(), names.len());
+    assert!(contents.intact.is_sorted());
+
+    let keys: Vec<(Slot, Key)> =
+        contents.intact.into_iter().map(|(_, key)| (Slot(5), key)).collect();
     let (records, looked_up) = wait(store.records(keys.clone()));
     assert_eq!(records.len(), looked_up);
     assert!((1600..2000).contains(&looked_up), "{looked_up}");
     assert!(records.iter().zip(&keys).all(|((found, _), (_, wanted))| found == wanted));
+
     assert_eq!(
         wait(store.leaf_contents(Slot(5), vec![Leaf::of(Token(0))])),
         LeafContents::default(),

@@ -1,5 +1,5 @@
-//! The data directory: one process at a time, one node for ever. Directory and files are private to
-//! their user (modes 0700 and 0600), since they contain values.
+//! The data directory, which belongs to one node forever and is used by one process at a time. It
+//! contains user data, so only its owner has access (modes 0700 and 0600).
 //!
 //! ```text
 //! lock                 locked while a process uses the directory; contains its process id
@@ -14,8 +14,8 @@
 //! ```
 //!
 //! Invariants:
-//! - The identity is replaced as a whole, by a synced file that is renamed over the old one.
-//! - The kernel releases the lock however the process ends.
+//! - The identity is replaced atomically, by renaming a synced file over the old one.
+//! - The kernel releases the lock no matter how the process exits.
 //! - A database without an identity is rejected: its records belong to an unknown instance.
 //! - An instance never starts if its database or log is lost or damaged. It would forget its
 //!   promises and its clock reservation, and issue timestamps twice. Instead, the rest is set
@@ -40,7 +40,8 @@ use crate::{OpenError, disk_space};
 
 metrics::table! {
     pub(crate) STORE_SET_ASIDE: Counter = "a3_store_set_aside_total",
-        "Databases set aside at startup because of lost or damaged data. When this happens, the node starts as a new instance.";
+        "Databases set aside at startup because of lost or damaged data. When this happens, the \
+         node starts as a new instance.";
 }
 
 pub(crate) const DATABASE: &str = "a3.db";
@@ -48,29 +49,31 @@ pub(crate) const LOCK: &str = "lock";
 const IDENTITY: &str = "identity";
 const WAL: &str = "a3.db-wal";
 const SHM: &str = "a3.db-shm";
-const LEFT: &str = "a3.db.left";
+const ARCHIVED_DATABASE: &str = "a3.db.left";
 /// Exists while a backup is being restored into the directory.
 pub(crate) const RESTORING: &str = "restoring";
-/// A backup in progress. The next start deletes one that a crash left.
+/// The temporary copy for a backup in progress. If a crash leaves it behind, startup deletes it.
 const BACKUP: &str = "backup.tmp";
 
-/// Programs that know this schema always write [`ShutdownMarks::logged`].
+/// Releases with at least this schema version always write [`LastRun::logged`].
 const SCHEMA_WITH_LOGGED: u32 = 7;
 
-/// How the last process in the directory ended, and what it left.
+/// How the last process to use the directory exited, and what state it left behind.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ShutdownMarks {
-    /// A process opened the database and has not closed it cleanly. Its log belongs to it.
+pub(super) struct LastRun {
+    /// Whether the database was opened and not closed cleanly. If so, it is incomplete without its
+    /// log.
     #[serde(default)]
     pub(super) running: bool,
-    /// Whether the log had bytes at the last opening. It keeps them until a clean stop, so an empty
-    /// log lost them. `None`: the program did not know [`SCHEMA_WITH_LOGGED`].
+    /// Whether the log was non-empty when the database was last opened. It is not emptied before a
+    /// clean shutdown, so an empty log means lost data. Releases older than [`SCHEMA_WITH_LOGGED`]
+    /// do not write this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) logged: Option<bool>,
-    /// The schema when the database was last opened. Any other one is damage.
+    /// The schema version when the database was last opened. Any other version indicates damage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) schema: Option<u32>,
-    /// The damage that was found while the database was served.
+    /// Any damage that was found while the node was serving.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) damage: Option<String>,
 }
@@ -80,7 +83,7 @@ struct IdentityFile {
     #[serde(flatten)]
     identity: Identity,
     #[serde(flatten)]
-    marks: ShutdownMarks,
+    last_run: LastRun,
 }
 
 /// Returns the identity of a directory, if it has one. Another process may be using the directory.
@@ -99,44 +102,38 @@ pub fn identity_of(dir: &Path) -> Result<Option<Identity>, OpenError> {
     }
 }
 
-/// Makes the directory of a former member that of a new node. Its database is set aside, because a
-/// recovery may have given up data that only it has. Returns the new path of the database.
-/// The new identity keeps the addresses of the members, so that it bootstraps no other cluster.
+/// Resets a former member's directory for use by a new node, and returns the old database's new
+/// path.
+///
+/// The database is set aside instead of deleted, because it may hold the only copy of data that a
+/// recovery gave up on. The new identity keeps the members' addresses, so that the node does not
+/// bootstrap a separate cluster.
 ///
 /// # Errors
-/// The directory is in use, or a file cannot be moved.
+/// If the directory is in use, or a file cannot be moved.
 pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, OpenError> {
     let dir = DataDir::open(path)?;
     let missing = || OpenError::Identity { path: dir.identity_path(), reason: "missing".into() };
     let Identity { node, known_addresses, .. } = identity_of(path)?.ok_or_else(missing)?;
-    let forget = || {
-        let (mut left, mut count) = (LEFT.to_owned(), 1);
-        while path.join(&left).try_exists()? || path.join(format!("{left}-wal")).try_exists()? {
-            count += 1;
-            left = format!("{LEFT}-{count}");
-        }
-        for suffix in ["-shm", "-wal", ""] {
-            dir.rename(&format!("{DATABASE}{suffix}"), &format!("{left}{suffix}"))?;
-        }
-        // In the other order, a power cut could give the old database to the new instance.
-        sync_directory(path)?;
-        dir.save(&Identity { known_addresses, ..fresh(node, entropy) })?;
-        Ok(path.join(left))
-    };
-    forget().map_err(|source| OpenError::Io { path: path.to_owned(), source })
+
+    let io_error = |source| OpenError::Io { path: path.to_owned(), source };
+    // Move the database first, or a power failure could leave it to the new instance.
+    let archive = dir.archive_database().map_err(io_error)?;
+    dir.save(&Identity { known_addresses, ..fresh(node, entropy) }).map_err(io_error)?;
+    Ok(archive)
 }
 
 /// A directory that this process has locked. Dropping it releases the lock.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
-    marks: Mutex<ShutdownMarks>,
+    last_run: Mutex<LastRun>,
     lock: File,
 }
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        // A child process that is just starting shares the file, so closing it may not unlock it.
+        // Unlock explicitly, because a newly forked child may still share the file descriptor.
         let _ = self.lock.unlock();
     }
 }
@@ -145,34 +142,37 @@ impl DataDir {
     /// Creates the directory if it is missing, and locks it. From then on, all files that this
     /// process creates (some by SQLite) are private to its user, since they contain values.
     pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
-        let failed = |source| OpenError::Io { path: path.to_owned(), source };
+        let io_error = |source| OpenError::Io { path: path.to_owned(), source };
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
-        fs::create_dir_all(path).map_err(failed)?;
-        for parent in path.canonicalize().map_err(failed)?.ancestors().skip(1) {
-            // Otherwise a power cut could remove a new directory with all acknowledged data. The
-            // process has created nothing in a parent that it may not open.
+        fs::create_dir_all(path).map_err(io_error)?;
+        for parent in path.canonicalize().map_err(io_error)?.ancestors().skip(1) {
+            // Sync the parents, or a power failure could lose a new directory with all its data.
+            // Errors are ignored, since we cannot have created anything in a parent that we cannot
+            // open.
             let _ = sync_directory(parent);
         }
+
         let lock_path = path.join(LOCK);
         let mut lock = OpenOptions::new()
             .create(true)
             .truncate(false)
             .write(true)
             .open(&lock_path)
-            .map_err(failed)?;
+            .map_err(io_error)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let holder = fs::read_to_string(&lock_path).unwrap_or_default().trim().to_owned();
                 return Err(OpenError::Locked { path: path.to_owned(), holder });
             }
-            Err(TryLockError::Error(source)) => return Err(failed(source)),
+            Err(TryLockError::Error(source)) => return Err(io_error(source)),
         }
+
         restrict_permissions(path);
-        disk_space::free_spare(&path.join(DATABASE));
-        // The id is for people only, so a full disk must not keep the node from starting.
+        disk_space::release_spare_file(&path.join(DATABASE));
+        // The PID is only informational, so a full disk must not keep the node from starting.
         let _ = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
-        Ok(Self { path: path.to_owned(), marks: Mutex::default(), lock })
+        Ok(Self { path: path.to_owned(), last_run: Mutex::default(), lock })
     }
 
     pub(crate) fn database(&self) -> PathBuf {
@@ -187,13 +187,15 @@ impl DataDir {
         self.path.join(BACKUP)
     }
 
-    pub(super) fn marks(&self) -> ShutdownMarks {
-        self.marks.lock().clone()
+    pub(super) fn last_run(&self) -> LastRun {
+        self.last_run.lock().clone()
     }
 
-    /// Returns the identity, with its generation incremented. An empty directory gets a new
-    /// instance. So does one whose database is lost or damaged; it is set aside under `now_ms`. The
-    /// identity is on disk when this returns, and only then may the database be created.
+    /// Loads the identity and increments its generation.
+    ///
+    /// An empty directory gets a new instance. So does one whose database is lost or damaged, after
+    /// the remains are set aside under a name containing `now_ms`. The identity is on disk when
+    /// this returns, and only then may the database be created.
     pub(super) fn start(
         &self,
         node: NodeNum,
@@ -201,24 +203,27 @@ impl DataDir {
         entropy: &dyn Entropy,
     ) -> Result<Identity, OpenError> {
         let path = self.identity_path();
-        let failed = |source| OpenError::Io { path: path.clone(), source };
-        if self.path.join(RESTORING).try_exists().map_err(failed)? {
-            let reason = "a restore into this directory did not finish; run a3 restore again, or empty the directory";
+        let io_error = |source| OpenError::Io { path: path.clone(), source };
+        if self.path.join(RESTORING).try_exists().map_err(io_error)? {
+            let reason = "a restore into this directory did not finish; run a3 restore again, or \
+                          empty the directory";
             return Err(OpenError::Identity { path, reason: reason.to_owned() });
         }
-        sweep(&self.backup());
-        let has_database = has_bytes(&self.database()).map_err(failed)?;
-        let IdentityFile { mut identity, marks } = match fs::read(&path) {
+        remove_temp_copy(&self.backup());
+
+        let has_database = has_bytes(&self.database()).map_err(io_error)?;
+        let IdentityFile { mut identity, last_run } = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|e| OpenError::Identity { path: path.clone(), reason: e.to_string() })?,
             Err(e) if e.kind() == io::ErrorKind::NotFound && !has_database => {
-                IdentityFile { identity: fresh(node, entropy), marks: ShutdownMarks::default() }
+                IdentityFile { identity: fresh(node, entropy), last_run: LastRun::default() }
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                let reason = "missing, but there is a database; to start anew, move the whole directory aside";
+                let reason = "it is missing, but there is a database; to start over, move the \
+                              whole directory aside";
                 return Err(OpenError::Identity { path, reason: reason.to_owned() });
             }
-            Err(e) => return Err(failed(e)),
+            Err(e) => return Err(io_error(e)),
         };
         if identity.node != node {
             return Err(OpenError::OtherNode {
@@ -227,21 +232,23 @@ impl DataDir {
                 wanted: node,
             });
         }
-        let damage = self.known_damage(&identity, &marks, has_database).map_err(failed)?;
-        *self.marks.lock() = marks;
+
+        let damage = self.known_damage(&identity, &last_run, has_database).map_err(io_error)?;
+        *self.last_run.lock() = last_run;
         if let Some(damage) = damage {
             return self.set_aside(identity, &damage, now_ms, entropy);
         }
+
         identity.generation += 1;
-        self.save(&identity).map_err(failed)?;
+        self.save(&identity).map_err(io_error)?;
         Ok(identity)
     }
 
-    /// Returns the damage that shows without opening the database.
+    /// Returns any damage that is evident without opening the database.
     fn known_damage(
         &self,
         identity: &Identity,
-        marks: &ShutdownMarks,
+        last_run: &LastRun,
         has_database: bool,
     ) -> io::Result<Option<String>> {
         if identity.generation == 0 {
@@ -250,24 +257,26 @@ impl DataDir {
         if !has_database {
             return Ok(Some("it is missing".into()));
         }
-        if let Some(damage) = &marks.damage {
+        if let Some(damage) = &last_run.damage {
             return Ok(Some(damage.clone()));
         }
-        let log_lost = match marks.logged {
+
+        let log_lost = match last_run.logged {
             Some(true) => !has_bytes(&self.wal())?,
-            // SQLite checkpointed and deleted the log when an older program rejected this database.
-            None if marks.schema >= Some(SCHEMA_WITH_LOGGED) => false,
+            // SQLite checkpointed and deleted the log when an older release rejected this database.
+            None if last_run.schema >= Some(SCHEMA_WITH_LOGGED) => false,
             Some(false) | None => !self.wal().try_exists()?,
         };
-        let log_lost = marks.running && log_lost;
+        let log_lost = last_run.running && log_lost;
         Ok(log_lost.then(|| "its write-ahead log is missing after an unclean stop".into()))
     }
 
     /// Sets the database aside for a new instance, whose identity is on disk when this returns.
     ///
     /// # Errors
-    /// [`OpenError::DatabaseLost`] and [`OpenError::Damaged`] if no other member has the records.
-    /// Then nothing is moved. A directory without a cluster has no records.
+    /// [`OpenError::DatabaseLost`] or [`OpenError::Damaged`] if no other member has the records, in
+    /// which case nothing is moved. This does not apply to a node that never joined a cluster,
+    /// since it has no records.
     pub(super) fn set_aside(
         &self,
         old: Identity,
@@ -275,21 +284,25 @@ impl DataDir {
         now_ms: u64,
         entropy: &dyn Entropy,
     ) -> Result<Identity, OpenError> {
-        let failed = |source| OpenError::Io { path: self.path.clone(), source };
-        let has_database = has_bytes(&self.database()).map_err(failed)?;
-        if let Some(cluster) = old.cluster.filter(|_| !old.has_peers()) {
+        let io_error = |source| OpenError::Io { path: self.path.clone(), source };
+        let has_database = has_bytes(&self.database()).map_err(io_error)?;
+        if let Some(cluster) = old.cluster
+            && !old.has_peers()
+        {
             return Err(if has_database {
                 OpenError::Damaged { path: self.database(), reason: damage.to_owned() }
             } else {
                 OpenError::DatabaseLost { path: self.database(), cluster }
             });
         }
+
         let new_name = format!("{DATABASE}.damaged-{now_ms}");
-        self.rename(DATABASE, &new_name).map_err(failed)?;
-        self.rename(WAL, &format!("{new_name}-wal")).map_err(failed)?;
-        // The index of the log, which SQLite rebuilds.
-        self.rename(SHM, &format!("{new_name}-shm")).map_err(failed)?;
-        sync_directory(&self.path).map_err(failed)?;
+        self.rename(DATABASE, &new_name).map_err(io_error)?;
+        self.rename(WAL, &format!("{new_name}-wal")).map_err(io_error)?;
+        // This file is only the log's index, which SQLite can rebuild.
+        self.rename(SHM, &format!("{new_name}-shm")).map_err(io_error)?;
+        sync_directory(&self.path).map_err(io_error)?;
+
         let identity = if old.cluster.is_some() {
             metrics::counter(STORE_SET_ASIDE, &[]).increment(1);
             old.successor(InstanceId(entropy.uuid()))
@@ -299,53 +312,75 @@ impl DataDir {
         log::error!(
             database = %self.database().display(), kept = %new_name, damage,
             was = %old.instance, instance = %identity.instance,
-            "the database cannot be used and was moved aside; {} continues as a new instance", old.node
+            "the database cannot be used and was moved aside; {} continues as a new instance",
+            old.node
         );
-        *self.marks.lock() = ShutdownMarks::default();
-        self.save(&identity).map_err(failed)?;
+
+        *self.last_run.lock() = LastRun::default();
+        self.save(&identity).map_err(io_error)?;
         Ok(identity)
     }
 
+    /// Durably renames the database to the first unused `a3.db.left` name, and returns that path.
+    fn archive_database(&self) -> io::Result<PathBuf> {
+        let exists = |name: &str| self.path.join(name).try_exists();
+        let mut name = ARCHIVED_DATABASE.to_owned();
+        let mut number = 1;
+        while exists(&name)? || exists(&format!("{name}-wal"))? {
+            number += 1;
+            name = format!("{ARCHIVED_DATABASE}-{number}");
+        }
+
+        for suffix in ["-shm", "-wal", ""] {
+            self.rename(&format!("{DATABASE}{suffix}"), &format!("{name}{suffix}"))?;
+        }
+        sync_directory(&self.path)?;
+        Ok(self.path.join(name))
+    }
+
+    /// Renames a file in the directory, if it exists.
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         match fs::rename(self.path.join(from), self.path.join(to)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            done => done,
+            result => result,
         }
     }
 
-    /// Notes on disk that the database is open with this schema. From now on its log belongs to it.
-    pub(super) fn opened(&self, identity: &Identity, schema: u32) -> io::Result<()> {
+    /// Records on disk that the database is open with this schema, and now depends on its log.
+    pub(super) fn record_open(&self, identity: &Identity, schema: u32) -> io::Result<()> {
         let logged = Some(has_bytes(&self.wal())?);
-        *self.marks.lock() =
-            ShutdownMarks { running: true, logged, schema: Some(schema), damage: None };
+        *self.last_run.lock() =
+            LastRun { running: true, logged, schema: Some(schema), damage: None };
         self.save(identity)
     }
 
-    /// Notes on disk that the database takes no more writes. Unless the log was fully
-    /// `checkpointed`, it still belongs to the database.
-    pub(crate) fn closed(
+    /// Records on disk that the database is closed. Unless it was fully `checkpointed`, it still
+    /// depends on its log.
+    pub(crate) fn record_close(
         &self,
         identity: &Identity,
         checkpointed: bool,
         damage: Option<String>,
     ) -> io::Result<()> {
         {
-            let mut marks = self.marks.lock();
-            marks.running = damage.is_some() || !checkpointed;
-            marks.damage = damage;
+            let mut last_run = self.last_run.lock();
+            last_run.running = damage.is_some() || !checkpointed;
+            last_run.damage = damage;
         }
         self.save(identity)
     }
 
     /// Replaces the identity on disk. After an error, the old one is still there.
     pub(crate) fn save(&self, identity: &Identity) -> io::Result<()> {
-        let contents = IdentityFile { identity: identity.clone(), marks: self.marks() };
+        let contents = IdentityFile { identity: identity.clone(), last_run: self.last_run() };
         let mut text = serde_json::to_vec_pretty(&contents)?;
         text.push(b'\n');
+
         let new = self.path.join("identity.new");
         let mut file = File::create(&new)?;
         file.write_all(&text)?;
         file.sync_all()?;
+
         fs::rename(&new, self.identity_path())?;
         sync_directory(&self.path)
     }
@@ -355,7 +390,7 @@ impl DataDir {
     }
 }
 
-/// Whether the file has any bytes: an empty file counts as missing.
+/// Whether the file exists and is not empty.
 fn has_bytes(path: &Path) -> io::Result<bool> {
     match fs::metadata(path) {
         Ok(meta) => Ok(meta.len() > 0),
@@ -364,38 +399,44 @@ fn has_bytes(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Closes the database files to other users. The first release left them readable, and SQLite gives
-/// a new log the mode of the database. Files of another owner stay as they are.
+/// Makes the database files private to their owner. The first release left them readable by others,
+/// and SQLite copies the database's mode to each new log. Files owned by another user are left
+/// unchanged.
 fn restrict_permissions(dir: &Path) {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    for entry in
-        entries.filter(|entry| entry.file_name().as_bytes().starts_with(DATABASE.as_bytes()))
-    {
-        let path = entry.path();
-        let closed = entry.metadata().map(|meta| meta.permissions().mode()).and_then(|mode| {
-            match mode & 0o077 {
-                0 => Ok(()),
-                _ => fs::set_permissions(&path, Permissions::from_mode(mode & 0o700)),
-            }
-        });
-        if let Err(error) = closed {
-            log::warn!(file = %path.display(), %error, "cannot restrict the permissions of this file: other users of this machine may be able to read it");
+    let Ok(entries) = fs::read_dir(dir) else { return };
+    for entry in entries.flatten() {
+        let is_database_file = entry.file_name().as_bytes().starts_with(DATABASE.as_bytes());
+        if is_database_file && let Err(error) = make_private(&entry) {
+            log::warn!(
+                file = %entry.path().display(), %error,
+                "cannot restrict the permissions of this file: other users of this machine may be \
+                 able to read it"
+            );
         }
     }
+}
+
+fn make_private(entry: &fs::DirEntry) -> io::Result<()> {
+    let mode = entry.metadata()?.permissions().mode();
+    if mode & 0o077 != 0 {
+        fs::set_permissions(entry.path(), Permissions::from_mode(mode & 0o700))?;
+    }
+    Ok(())
 }
 
 fn fresh(node: NodeNum, entropy: &dyn Entropy) -> Identity {
     Identity::fresh(node, InstanceId(entropy.uuid()))
 }
 
-/// Deletes a copy, and the journal that SQLite may have left beside it.
-pub(crate) fn sweep(copy: &Path) {
+/// Deletes a backup's temporary copy, and any journal that SQLite left next to it.
+pub(crate) fn remove_temp_copy(copy: &Path) {
     let mut journal = copy.as_os_str().to_owned();
     journal.push("-journal");
+
     for path in [copy, Path::new(&journal)] {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                log::warn!(%error, path = %path.display(), "cannot delete the remains of a backup");
+                log::warn!(%error, path = %path.display(), "cannot delete a temporary backup file");
             }
             _ => {}
         }

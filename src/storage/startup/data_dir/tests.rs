@@ -1,19 +1,21 @@
-//! The start of a directory in each state that a process, or the loss of a file, may leave.
+//! Starting from each state that a crash or a lost file can leave a data directory in.
 
 use a3_types::ClusterId;
 use uuid::Uuid;
 
 use super::*;
-use crate::tests::system::Distinct;
+use crate::tests::system::TestEntropy;
 
 #[test]
 fn second_open_is_rejected_with_path_and_process_id() {
     let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::open(dir.path()).unwrap();
-    let refused = DataDir::open(dir.path()).unwrap_err().to_string();
-    assert!(refused.contains(&dir.path().display().to_string()), "{refused}");
-    assert!(refused.contains(&std::process::id().to_string()), "{refused}");
-    drop(held);
+    let data_dir = DataDir::open(dir.path()).unwrap();
+
+    let error = DataDir::open(dir.path()).unwrap_err().to_string();
+    assert!(error.contains(&dir.path().display().to_string()), "{error}");
+    assert!(error.contains(&std::process::id().to_string()), "{error}");
+
+    drop(data_dir);
     DataDir::open(dir.path()).unwrap();
 }
 
@@ -25,7 +27,8 @@ fn readable_database_files_become_private_on_open() {
         fs::write(dir.path().join(name), "rows").unwrap();
         fs::set_permissions(dir.path().join(name), Permissions::from_mode(0o664)).unwrap();
     }
-    let _held = DataDir::open(dir.path()).unwrap();
+
+    let _data_dir = DataDir::open(dir.path()).unwrap();
     let mode = |name| fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777;
     assert_eq!(names.map(mode), [0o600; 3]);
 }
@@ -33,30 +36,31 @@ fn readable_database_files_become_private_on_open() {
 #[test]
 fn emptied_log_is_damage_only_if_it_had_bytes() {
     let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::open(dir.path()).unwrap();
-    let killed = member(&held);
-    File::create(held.wal()).unwrap();
-    let new = held.start(NodeNum(3), 0, &Distinct).unwrap();
+    let data_dir = DataDir::open(dir.path()).unwrap();
+    let killed = member(&data_dir);
+    File::create(data_dir.wal()).unwrap();
+    let new = data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap();
     assert_ne!(new.instance, killed.instance, "the log had bytes");
-    let stopped = member(&held);
-    held.closed(&stopped, true, None).unwrap();
-    assert_eq!(held.start(NodeNum(3), 0, &Distinct).unwrap().instance, stopped.instance);
-    // The first release does not record whether the log had bytes. An idle node's log had none.
-    let idle = member(&held);
-    *held.marks.lock() =
-        ShutdownMarks { running: true, schema: Some(2), ..ShutdownMarks::default() };
-    held.save(&idle).unwrap();
-    File::create(held.wal()).unwrap();
-    assert_eq!(held.start(NodeNum(3), 0, &Distinct).unwrap().instance, idle.instance);
+
+    let stopped = member(&data_dir);
+    data_dir.record_close(&stopped, true, None).unwrap();
+    assert_eq!(data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap().instance, stopped.instance);
+
+    // The first release does not record whether the log was empty, and an idle node's log is.
+    let idle = member(&data_dir);
+    *data_dir.last_run.lock() = LastRun { running: true, schema: Some(2), ..LastRun::default() };
+    data_dir.save(&idle).unwrap();
+    File::create(data_dir.wal()).unwrap();
+    assert_eq!(data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap().instance, idle.instance);
 }
 
 #[test]
 fn node_that_leaves_twice_keeps_both_databases() {
     let dir = tempfile::tempdir().unwrap();
     let kept = ["first", "second"].map(|rows| {
-        DataDir::open(dir.path()).unwrap().start(NodeNum(3), 0, &Distinct).unwrap();
+        DataDir::open(dir.path()).unwrap().start(NodeNum(3), 0, &TestEntropy).unwrap();
         fs::write(dir.path().join(DATABASE), rows).unwrap();
-        forget_cluster(dir.path(), &Distinct).unwrap()
+        forget_cluster(dir.path(), &TestEntropy).unwrap()
     });
     assert_eq!(kept.map(|path| fs::read_to_string(path).unwrap()), ["first", "second"]);
 }
@@ -64,91 +68,98 @@ fn node_that_leaves_twice_keeps_both_databases() {
 #[test]
 fn identity_survives_restarts_and_counts_them() {
     let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::open(dir.path()).unwrap();
-    let entropy = Distinct;
-    let mut first = held.start(NodeNum(3), 0, &entropy).unwrap();
-    fs::write(held.database(), "rows").unwrap();
+    let data_dir = DataDir::open(dir.path()).unwrap();
+    let entropy = TestEntropy;
+    let mut first = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
+    fs::write(data_dir.database(), "rows").unwrap();
     assert_eq!((first.node, first.cluster, first.generation), (NodeNum(3), None, 1));
+
     first.cluster = Some(ClusterId(Uuid::from_u128(7)));
-    held.save(&first).unwrap();
-    let second = held.start(NodeNum(3), 0, &entropy).unwrap();
+    data_dir.save(&first).unwrap();
+    let second = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
     assert_eq!(second, Identity { generation: 2, ..first });
 }
 
 #[test]
 fn start_fails_with_another_node_number_or_without_identity() {
     let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::open(dir.path()).unwrap();
-    let entropy = Distinct;
-    let identity = held.start(NodeNum(3), 0, &entropy).unwrap();
-    fs::write(held.database(), "rows").unwrap();
+    let data_dir = DataDir::open(dir.path()).unwrap();
+    let entropy = TestEntropy;
+    let identity = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
+    fs::write(data_dir.database(), "rows").unwrap();
+
     assert!(matches!(
-        held.start(NodeNum(4), 0, &entropy),
+        data_dir.start(NodeNum(4), 0, &entropy),
         Err(OpenError::OtherNode { found: NodeNum(3), .. })
     ));
-    assert_eq!(held.start(NodeNum(3), 0, &entropy).unwrap().instance, identity.instance);
-    fs::remove_file(held.identity_path()).unwrap();
-    assert!(matches!(held.start(NodeNum(3), 0, &entropy), Err(OpenError::Identity { .. })));
+    assert_eq!(data_dir.start(NodeNum(3), 0, &entropy).unwrap().instance, identity.instance);
+
+    fs::remove_file(data_dir.identity_path()).unwrap();
+    assert!(matches!(data_dir.start(NodeNum(3), 0, &entropy), Err(OpenError::Identity { .. })));
 }
 
 #[test]
 fn instance_never_starts_without_its_database() {
     let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::open(dir.path()).unwrap();
-    let entropy = Distinct;
-    let first = held.start(NodeNum(3), 0, &entropy).unwrap();
-    // It may have accepted a proposal: other members must see another instance.
-    let second = held.start(NodeNum(3), 0, &entropy).unwrap();
+    let data_dir = DataDir::open(dir.path()).unwrap();
+    let entropy = TestEntropy;
+    let first = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
+
+    // The first instance may have accepted a proposal, so the other members must see a new one.
+    let second = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
     assert_ne!(first.instance, second.instance);
     assert_eq!((second.generation, second.rebuilding), (1, false));
+
     let cluster = ClusterId(Uuid::from_u128(7));
     let alone = Identity { cluster: Some(cluster), ..second };
-    held.save(&alone).unwrap();
+    data_dir.save(&alone).unwrap();
     for _ in 0..2 {
-        let refused = held.start(NodeNum(3), 0, &entropy).unwrap_err();
+        let error = data_dir.start(NodeNum(3), 0, &entropy).unwrap_err();
         assert!(
-            matches!(&refused, OpenError::DatabaseLost { cluster: c, .. } if *c == cluster),
-            "{refused}"
+            matches!(&error, OpenError::DatabaseLost { cluster: c, .. } if *c == cluster),
+            "{error}"
         );
-        // A power cut may leave an empty file.
-        File::create(held.database()).unwrap();
+        // A power failure may leave an empty file.
+        File::create(data_dir.database()).unwrap();
     }
-    fs::write(held.database(), "rows").unwrap();
-    assert_eq!(held.start(NodeNum(3), 0, &entropy).unwrap(), Identity { generation: 2, ..alone });
+
+    fs::write(data_dir.database(), "rows").unwrap();
+    assert_eq!(
+        data_dir.start(NodeNum(3), 0, &entropy).unwrap(),
+        Identity { generation: 2, ..alone }
+    );
 }
 
-/// A member of a larger cluster, whose database is open.
-fn member(held: &DataDir) -> Identity {
-    let identity = held.start(NodeNum(3), 0, &Distinct).unwrap();
+/// Sets the directory up as a member of a larger cluster, with its database marked as open.
+fn member(data_dir: &DataDir) -> Identity {
+    let identity = data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap();
     let known_addresses = vec!["127.0.0.1:1".to_owned()];
     let member =
         Identity { cluster: Some(ClusterId(Uuid::from_u128(7))), known_addresses, ..identity };
-    fs::write(held.database(), "rows").unwrap();
-    fs::write(held.wal(), "log").unwrap();
-    held.opened(&member, 2).unwrap();
+    fs::write(data_dir.database(), "rows").unwrap();
+    fs::write(data_dir.wal(), "log").unwrap();
+    data_dir.record_open(&member, 2).unwrap();
     member
 }
 
 #[test]
-fn log_deleted_by_an_older_program_is_no_damage() {
+fn log_deleted_by_an_older_release_is_not_damage() {
     let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::open(dir.path()).unwrap();
-    let member = member(&held);
-    let marks = |logged| ShutdownMarks {
-        running: true,
-        logged,
-        schema: Some(SCHEMA_WITH_LOGGED),
-        damage: None,
-    };
-    fs::remove_file(held.wal()).unwrap();
-    let damage = |logged| held.known_damage(&member, &marks(logged), true).unwrap();
+    let data_dir = DataDir::open(dir.path()).unwrap();
+    let member = member(&data_dir);
+    let last_run =
+        |logged| LastRun { running: true, logged, schema: Some(SCHEMA_WITH_LOGGED), damage: None };
+    fs::remove_file(data_dir.wal()).unwrap();
+
+    let damage = |logged| data_dir.known_damage(&member, &last_run(logged), true).unwrap();
     assert_eq!(
         [Some(true), Some(false), None].map(|logged| damage(logged).is_some()),
         [true, true, false]
     );
-    let old = ShutdownMarks { schema: Some(6), ..marks(None) };
+
+    let old = LastRun { schema: Some(6), ..last_run(None) };
     assert!(
-        held.known_damage(&member, &old, true).unwrap().is_some(),
+        data_dir.known_damage(&member, &old, true).unwrap().is_some(),
         "an older schema has no such exception"
     );
 }
@@ -159,49 +170,54 @@ fn incomplete_database_is_set_aside_for_a_new_instance() {
         [(DATABASE, &["a3.db.damaged-5-wal"]), (WAL, &["a3.db.damaged-5"])];
     for (lost, kept) in losses {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::open(dir.path()).unwrap();
-        let member = member(&held);
+        let data_dir = DataDir::open(dir.path()).unwrap();
+        let member = member(&data_dir);
         fs::remove_file(dir.path().join(lost)).unwrap();
-        let new = held.start(NodeNum(3), 5, &Distinct).unwrap();
+
+        let new = data_dir.start(NodeNum(3), 5, &TestEntropy).unwrap();
         assert_ne!(new.instance, member.instance);
         assert_eq!(
             (new.succeeds.as_slice(), new.rebuilding, new.generation),
             (&[member.instance][..], true, 1)
         );
         assert_eq!((new.cluster, &new.known_addresses), (member.cluster, &member.known_addresses));
+
         let mut names: Vec<_> =
             fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
         names.retain(|name| name != "lock" && name != "identity");
         assert_eq!(names, kept, "{lost} was lost");
+
         // The new instance died before it had a database. The next one knows of both.
-        let newer = held.start(NodeNum(3), 6, &Distinct).unwrap();
+        let newer = data_dir.start(NodeNum(3), 6, &TestEntropy).unwrap();
         assert_eq!(newer.succeeds, [member.instance, new.instance]);
     }
 }
 
 #[test]
-fn missing_log_is_no_damage_after_a_clean_stop() {
+fn missing_log_is_not_damage_after_a_clean_shutdown() {
     let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::open(dir.path()).unwrap();
-    let member = member(&held);
-    held.closed(&member, true, None).unwrap();
-    fs::remove_file(held.wal()).unwrap();
-    assert_eq!(held.start(NodeNum(3), 0, &Distinct).unwrap().instance, member.instance);
-    fs::write(held.wal(), "log").unwrap();
-    held.closed(&member, false, None).unwrap();
-    fs::remove_file(held.wal()).unwrap();
-    let new = held.start(NodeNum(3), 0, &Distinct).unwrap();
+    let data_dir = DataDir::open(dir.path()).unwrap();
+    let member = member(&data_dir);
+    data_dir.record_close(&member, true, None).unwrap();
+    fs::remove_file(data_dir.wal()).unwrap();
+    assert_eq!(data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap().instance, member.instance);
+
+    fs::write(data_dir.wal(), "log").unwrap();
+    data_dir.record_close(&member, false, None).unwrap();
+    fs::remove_file(data_dir.wal()).unwrap();
+    let new = data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap();
     assert_ne!(new.instance, member.instance, "a log without a checkpoint belongs to the database");
 }
 
 #[test]
 fn database_found_damaged_is_set_aside_at_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::open(dir.path()).unwrap();
-    let member = member(&held);
-    held.closed(&member, true, Some("page 7".into())).unwrap();
-    let new = held.start(NodeNum(3), 9, &Distinct).unwrap();
+    let data_dir = DataDir::open(dir.path()).unwrap();
+    let member = member(&data_dir);
+    data_dir.record_close(&member, true, Some("page 7".into())).unwrap();
+
+    let new = data_dir.start(NodeNum(3), 9, &TestEntropy).unwrap();
     assert_ne!(new.instance, member.instance);
-    assert_eq!(held.marks(), ShutdownMarks::default());
+    assert_eq!(data_dir.last_run(), LastRun::default());
     assert_eq!(fs::read_to_string(dir.path().join("a3.db.damaged-9")).unwrap(), "rows");
 }

@@ -1,9 +1,9 @@
-//! A flipped bit anywhere in a member's database never causes a wrong value or an absent key. In
-//! the end, the copy is in sync with the others, or the database was set aside.
+//! A flipped bit anywhere in a member's database never produces a wrong value or a missing key.
+//! Eventually, either the replica is back in sync or its database is set aside.
 //!
-//! The test does what a node does. It opens the directory and reads. It compares hash sums with a
-//! peer and writes what differs (anti-entropy). Then it compares each slot's rows with its sums
-//! (the scrub). With `--ignored`, `A3_FLIPS=n` tries this many bits, after `A3_FLIPS_AFTER` others.
+//! The test imitates a node: it opens the directory, reads, runs anti-entropy against a peer, and
+//! scrubs each slot. When run with `--ignored`, it skips the first `A3_FLIPS_AFTER` bits of its
+//! random sequence and tries the next `A3_FLIPS`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, SeekFrom, Write as _};
@@ -46,11 +46,12 @@ fn content(n: usize) -> Content {
 fn member(dir: &Path) -> Identity {
     let store = open(dir);
     for (key, record) in truth() {
-        ask(&*store, ReplicaRequest::Write { key, record });
+        call(&*store, ReplicaRequest::Write { key, record });
     }
     for n in 0..20 {
-        ask(&*store, hint(2 + n % 2, &format!("k{n}"), 1, value(n.into()), n % 3 == 0));
+        call(&*store, hint(2 + n % 2, &format!("k{n}"), 1, value(n.into()), n % 3 == 0));
     }
+
     let ballot = Ballot { hlc: Hlc(1), writer: Writer(1) };
     for n in 0..10 {
         let key = key(&format!("k{n}"));
@@ -61,17 +62,19 @@ fn member(dir: &Path) -> Identity {
             record,
             recent: IdempotencyHistory::default(),
         };
-        ask(
+        call(
             &*store,
             ReplicaRequest::Accept { key, accepted: Box::new(accepted), next: Ballot::default() },
         );
     }
+
     wait(store.save_topology(topology(1)));
     wait(store.reserve_clock(Hlc(77)));
     let known_addresses = vec!["127.0.0.1:1".into()];
     let identity = Identity { cluster: Some(cluster()), known_addresses, ..store.identity() };
     assert_eq!(wait_for(save(&*store, &identity)), Ok(()));
     store.close();
+
     // Otherwise nearly all flips would hit the saved sums, which take most of the file.
     let conn = rusqlite::Connection::open(dir.join("a3.db")).unwrap();
     conn.execute_batch("DELETE FROM facts WHERE name = 'sums'; DELETE FROM sums; VACUUM").unwrap();
@@ -80,7 +83,7 @@ fn member(dir: &Path) -> Identity {
 
 /// The result of one flip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
+enum Outcome {
     NoDifference,
     Repaired,
     MovedAside,
@@ -88,7 +91,7 @@ enum End {
 
 struct Node {
     store: Arc<SqliteStore>,
-    was: InstanceId,
+    original: InstanceId,
     damaged: usize,
 }
 
@@ -97,13 +100,13 @@ struct Stopped;
 
 impl Node {
     fn is_new(&self) -> bool {
-        self.store.identity().instance != self.was
+        self.store.identity().instance != self.original
     }
 
     fn check(&self) -> Result<(), Stopped> {
         match self.store.failed().now_or_never() {
-            Some(StoreError::Failed(why)) => {
-                assert!(why.contains("moved aside"), "{why}");
+            Some(StoreError::Failed(reason)) => {
+                assert!(reason.contains("moved aside"), "{reason}");
                 Err(Stopped)
             }
             Some(other) => panic!("{other}"),
@@ -116,7 +119,7 @@ impl Node {
         for (key, record) in truth {
             let request =
                 ReplicaRequest::Read { key: key.clone(), part: ReadPart::Record, hints: false };
-            match ask(&*self.store, request) {
+            match call(&*self.store, request) {
                 ReplicaReply::Refused(Refusal::Damaged) => self.damaged += 1,
                 ReplicaReply::Record { record: found, .. } => {
                     assert_eq!(found.as_ref(), Some(record), "{key}")
@@ -131,7 +134,8 @@ impl Node {
     /// value is not verified by a scan, so it is not compared here.
     fn scan_all(&mut self, truth: &[(Key, Record)]) -> Result<(), Stopped> {
         let mut scan = every_slot();
-        let (mut scanned, mut doubtful) = (BTreeMap::new(), SlotSet::NONE);
+        let mut scanned = BTreeMap::new();
+        let mut doubtful = SlotSet::NONE;
         loop {
             let page = match wait_for(self.store.scan(scan.clone())) {
                 Ok(page) => page,
@@ -141,11 +145,14 @@ impl Node {
                 }
                 Err(other) => panic!("{other}"),
             };
-            page.doubtful.iter().for_each(|slot| doubtful.insert(slot));
+            for slot in page.doubtful.iter() {
+                doubtful.insert(slot);
+            }
             scanned.extend(page.entries.into_iter().map(|entry| (entry.key, entry.copy)));
             let Some(next) = page.next else { break };
             scan.from = next;
         }
+
         self.damaged += doubtful.count();
         for (key, record) in truth {
             let is_large = record.content_bytes() > 500;
@@ -159,6 +166,7 @@ impl Node {
                 }
             }
         }
+
         let known = |(key, copy): &(&Key, &Option<RecordInfo>)| {
             copy.is_none() || doubtful.contains(key.token(seed()).slot())
         };
@@ -169,7 +177,7 @@ impl Node {
 
     fn leaf_contents(&self, slot: Slot) -> Result<LeafContents, Stopped> {
         match wait_for(self.store.leaf_contents(slot, Span::of_slot(slot).leaves().collect())) {
-            Ok(held) => Ok(held),
+            Ok(contents) => Ok(contents),
             Err(error) => {
                 eventually("the reader reports the damage", || self.check().is_err());
                 assert!(matches!(error, StoreError::Damaged(_)));
@@ -188,7 +196,8 @@ impl Node {
 
     /// One anti-entropy round with a peer, for the slots whose sums differ.
     fn round(&mut self, truth: &[(Key, Record)]) -> Result<(), Stopped> {
-        let (ours, theirs) = (self.sums()?, sums_of(truth));
+        let ours = self.sums()?;
+        let theirs = sums_of(truth);
         for slot in Slot::all()
             .filter(|slot| ours[slot.index()] != theirs[slot.index()].values().copied().sum())
         {
@@ -199,15 +208,17 @@ impl Node {
 
     /// Writes the records that differ from the peer's. This side has nothing that the peer lacks.
     fn exchange(&mut self, slot: Slot, truth: &[(Key, Record)]) -> Result<(), Stopped> {
-        let held = self.leaf_contents(slot)?;
-        let ours: BTreeSet<&Key> = held.intact.iter().map(|(_, key)| key).collect();
-        assert_eq!(ours.len(), held.intact.len(), "a duplicate key");
+        let contents = self.leaf_contents(slot)?;
+        let ours: BTreeSet<&Key> = contents.intact.iter().map(|(_, key)| key).collect();
+        assert_eq!(ours.len(), contents.intact.len(), "a duplicate key");
+
         let theirs: Vec<_> =
             truth.iter().filter(|(key, _)| key.token(seed()).slot() == slot).collect();
         assert!(ours.iter().all(|key| theirs.iter().any(|(their, _)| their == *key)));
+
         for (key, record) in theirs.into_iter().filter(|(key, _)| !ours.contains(key)) {
             self.damaged += 1;
-            ask(&*self.store, ReplicaRequest::Write { key: key.clone(), record: record.clone() });
+            call(&*self.store, ReplicaRequest::Write { key: key.clone(), record: record.clone() });
         }
         self.check()
     }
@@ -215,21 +226,23 @@ impl Node {
     /// Does what `node/repair/anti_entropy/scrub.rs` does.
     fn scrub(&mut self, truth: &[(Key, Record)]) -> Result<(), Stopped> {
         for slot in Slot::all() {
-            let held = self.leaf_contents(slot)?;
+            let contents = self.leaf_contents(slot)?;
             let sums = self.store.leaf_sums(slot).unwrap_or_default();
-            let found = |leaf: Leaf| held.leaves.get(&leaf).copied().unwrap_or_default();
-            let off = Span::of_slot(slot).leaves().zip(sums).any(|(leaf, sum)| sum != found(leaf));
+            let found = |leaf: Leaf| contents.leaves.get(&leaf).copied().unwrap_or_default();
+            let sums_differ =
+                Span::of_slot(slot).leaves().zip(sums).any(|(leaf, sum)| sum != found(leaf));
             let damaged =
-                held.damaged.iter().map(|key| (i64::from(slot.0), key.as_bytes().to_vec()));
-            if !held.lost.is_empty() {
+                contents.damaged.iter().map(|key| (i64::from(slot.0), key.as_bytes().to_vec()));
+            if !contents.lost.is_empty() {
                 self.store.set_aside("a register");
                 return self.check();
             }
-            let rows: Vec<_> = damaged.chain(held.strays.iter().cloned()).collect();
-            if off || !rows.is_empty() {
+
+            let rows: Vec<_> = damaged.chain(contents.strays.iter().cloned()).collect();
+            if sums_differ || !rows.is_empty() {
                 self.damaged += 1;
                 self.exchange(slot, truth)?;
-                for key in held.suspects() {
+                for key in contents.suspects() {
                     self.exchange(key.token(seed()).slot(), truth)?;
                 }
                 wait(self.store.delete_damaged(slot, rows));
@@ -239,107 +252,118 @@ impl Node {
         self.check()
     }
 
-    fn live(&mut self, truth: &[(Key, Record)]) -> Result<End, Stopped> {
+    fn run(&mut self, truth: &[(Key, Record)]) -> Result<Outcome, Stopped> {
         self.read_all(truth)?;
         self.scan_all(truth)?;
         self.round(truth)?;
         self.scrub(truth)?;
         self.round(truth)?;
-        let end = if self.damaged == 0 { End::NoDifference } else { End::Repaired };
-        // Now the copy is in sync with its peers: by its rows, by its sums, and by every key.
+        let outcome = if self.damaged == 0 { Outcome::NoDifference } else { Outcome::Repaired };
+
+        // The replica must now agree with its peers on every row, sum and key.
         self.damaged = 0;
         self.read_all(truth)?;
-        // Damaged hints are deleted when they are to be delivered.
+        // Damaged hints are deleted when they are listed for delivery.
         for target in [2, 3] {
             wait(self.store.hints(NodeNum(target), None, 100));
         }
         self.scan_all(truth)?;
         assert_eq!(self.damaged, 0, "still refused");
+
         let theirs = sums_of(truth);
         for (slot, sum) in Slot::all().zip(self.sums()?) {
-            let held = self.leaf_contents(slot)?;
+            let contents = self.leaf_contents(slot)?;
             assert_eq!(
-                (&held.leaves, &held.damaged, &held.strays),
+                (&contents.leaves, &contents.damaged, &contents.strays),
                 (&theirs[slot.index()], &vec![], &vec![]),
                 "{slot}"
             );
-            assert_eq!(sum, held.leaves.values().copied().sum(), "{slot}");
+            assert_eq!(sum, contents.leaves.values().copied().sum(), "{slot}");
             assert!(wait_for(self.store.slot_page(slot, None)).is_ok(), "{slot}");
         }
-        Ok(end)
+        Ok(outcome)
     }
 }
 
 fn sums_of(truth: &[(Key, Record)]) -> Vec<BTreeMap<Leaf, HashSum>> {
     let mut slots = vec![LeafContents::default(); Slot::COUNT];
-    truth.iter().for_each(|(key, record)| {
+    for (key, record) in truth {
         let token = key.token(seed());
         slots[token.slot().index()].add(token, key.clone(), record);
-    });
-    slots.into_iter().map(|held| held.leaves).collect()
+    }
+    slots.into_iter().map(|contents| contents.leaves).collect()
 }
 
 /// Flips one bit in a copy of the directory, and runs a node on it.
-fn flip(origin: &Path, was: &Identity, truth: &[(Key, Record)], bit: usize) -> End {
+fn flip(origin: &Path, original: &Identity, truth: &[(Key, Record)], bit: usize) -> Outcome {
     let dir = tempfile::tempdir().unwrap();
     std::fs::copy(origin.join("identity"), dir.path().join("identity")).unwrap();
     let mut bytes = std::fs::read(origin.join("a3.db")).unwrap();
     bytes[bit / 8] ^= 1 << (bit % 8);
     std::fs::write(dir.path().join("a3.db"), bytes).unwrap();
-    let mut node = Node { store: open(dir.path()), was: was.instance, damaged: 0 };
+
+    let mut node = Node { store: open(dir.path()), original: original.instance, damaged: 0 };
     if node.is_new() {
-        return End::MovedAside;
+        return Outcome::MovedAside;
     }
-    match node.live(truth) {
-        Ok(end) => end,
+
+    match node.run(truth) {
+        Ok(outcome) => outcome,
         Err(Stopped) => {
             node.store.close();
             drop(node);
-            assert_ne!(open(dir.path()).identity().instance, was.instance);
-            End::MovedAside
+            assert_ne!(open(dir.path()).identity().instance, original.instance);
+            Outcome::MovedAside
         }
     }
 }
 
-/// The row is still between its neighbours in the B-tree, but it has another slot now. A
-/// scan of its own slot would end there, while a search finds the rows after it.
-/// `quick_check` does not report that.
+/// The row keeps its position in the B-tree, but its slot column has changed. A scan of the
+/// original slot would stop there, although lookups still find the rows after it. `quick_check`
+/// does not detect this.
 #[test]
 fn misordered_row_sets_the_database_aside() {
     let origin = tempfile::tempdir().unwrap();
-    let (was, truth) = (member(origin.path()), truth());
+    let original = member(origin.path());
+    let truth = truth();
     let clean = std::fs::read(origin.path().join("a3.db")).unwrap();
+
     // Slot and key are side by side in the row, before the version.
     let name = [b"k42".as_slice(), &1u64.to_be_bytes()[7..]].concat();
     let at = clean.windows(name.len()).position(|window| window == name).unwrap();
     assert_eq!(clean[at - 1], key("k42").token(seed()).slot().0);
-    assert_eq!(flip(origin.path(), &was, &truth, (at - 1) * 8 + 6), End::MovedAside);
-    // Here only the scrub finds it, as in a database that is too large for a check at its start.
+    assert_eq!(flip(origin.path(), &original, &truth, (at - 1) * 8 + 6), Outcome::MovedAside);
+
+    // Now only the scrub can find the damage, as in a database too large to check at startup.
     let dir = tempfile::tempdir().unwrap();
     std::fs::copy(origin.path().join("identity"), dir.path().join("identity")).unwrap();
     std::fs::write(dir.path().join("a3.db"), &clean).unwrap();
-    let mut node = Node { store: open(dir.path()), was: was.instance, damaged: 0 };
+    let mut node = Node { store: open(dir.path()), original: original.instance, damaged: 0 };
     node.sums().ok().unwrap();
+
     let mut file = std::fs::OpenOptions::new().write(true).open(dir.path().join("a3.db")).unwrap();
     file.seek(SeekFrom::Start(at as u64 - 1)).unwrap();
     file.write_all(&[clean[at - 1] ^ 64]).unwrap();
+
     assert!(node.scrub(&truth).is_err());
     node.store.close();
     drop(node);
-    assert_ne!(open(dir.path()).identity().instance, was.instance);
+    assert_ne!(open(dir.path()).identity().instance, original.instance);
 }
 
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
 fn flipped_bits_are_repaired_or_set_the_database_aside() {
     let origin = tempfile::tempdir().unwrap();
-    let was = member(origin.path());
+    let original = member(origin.path());
     let truth = truth();
     let bits = std::fs::metadata(origin.path().join("a3.db")).unwrap().len() as usize * 8;
     let flips = std::env::var("A3_FLIPS").ok().and_then(|n| n.parse().ok()).unwrap_or(FLIPS);
     let skip = std::env::var("A3_FLIPS_AFTER").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
+
     let mut random = 0x9e37_79b9_7f4a_7c15u64;
-    let (mut ends, mut failures) = (BTreeMap::new(), Vec::new());
+    let mut outcomes = BTreeMap::new();
+    let mut failures = Vec::new();
     for number in 0..skip + flips {
         random =
             random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -347,13 +371,15 @@ fn flipped_bits_are_repaired_or_set_the_database_aside() {
         if number < skip {
             continue;
         }
-        let tried = std::panic::catch_unwind(|| flip(origin.path(), &was, &truth, bit));
-        match tried {
-            Ok(end) => *ends.entry(end).or_insert(0) += 1,
+
+        let result = std::panic::catch_unwind(|| flip(origin.path(), &original, &truth, bit));
+        match result {
+            Ok(outcome) => *outcomes.entry(outcome).or_insert(0) += 1,
             Err(_) => failures.push(bit),
         }
     }
-    assert!(failures.is_empty(), "{} of {flips}: bits {failures:?}; {ends:?}", failures.len());
-    assert!(ends.len() == 3 || flips < FLIPS, "{ends:?}");
-    println!("{ends:?}");
+
+    assert!(failures.is_empty(), "{} of {flips}: bits {failures:?}; {outcomes:?}", failures.len());
+    assert!(outcomes.len() == 3 || flips < FLIPS, "{outcomes:?}");
+    println!("{outcomes:?}");
 }

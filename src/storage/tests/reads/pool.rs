@@ -6,21 +6,22 @@ use crate::tests::rare::{eventually, wait};
 use crate::tests::scan::every_slot;
 use crate::tests::*;
 
-const DEADLINE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns a read that holds its connection, a signal that it runs, and a sender that ends it.
-fn held_read() -> (impl FnOnce() + Send + 'static, mpsc::Receiver<()>, mpsc::Sender<()>) {
-    let ((runs, running), (release, released)) = (mpsc::channel(), mpsc::channel());
+/// Returns a read that blocks, a receiver that signals its start, and a sender that unblocks it.
+fn blocking_read() -> (impl FnOnce() + Send + 'static, mpsc::Receiver<()>, mpsc::Sender<()>) {
+    let (start_signal, running) = mpsc::channel();
+    let (release, released) = mpsc::channel();
     let read = move || {
-        runs.send(()).unwrap();
-        released.recv_timeout(DEADLINE).unwrap();
+        start_signal.send(()).unwrap();
+        released.recv_timeout(TIMEOUT).unwrap();
     };
     (read, running, release)
 }
 
 fn store_with_one_key(dir: &Path) -> Arc<SqliteStore> {
     let store = open(dir);
-    ask(&*store, write("a", 1, "value"));
+    call(&*store, write("a", 1, "value"));
     store
 }
 
@@ -28,13 +29,14 @@ fn store_with_one_key(dir: &Path) -> Arc<SqliteStore> {
 fn point_read_does_not_wait_for_a_scan() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_with_one_key(dir.path());
-    let (hold, running, release) = held_read();
+    let (hold, running, release) = blocking_read();
     let scan = store.pool.read(|_, _| {
         hold();
         Ok(())
     });
-    running.recv_timeout(DEADLINE).unwrap();
-    assert_eq!(value_of(ask(&*store, read("a"))), Some("value".into()));
+    running.recv_timeout(TIMEOUT).unwrap();
+
+    assert_eq!(value_of(call(&*store, read("a"))), Some("value".into()));
     release.send(()).unwrap();
     wait(scan);
 }
@@ -43,10 +45,11 @@ fn point_read_does_not_wait_for_a_scan() {
 fn scan_does_not_wait_for_a_detached_read() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_with_one_key(dir.path());
-    let (hold, running, release) = held_read();
+    let (hold, running, release) = blocking_read();
+
     std::thread::scope(|scope| {
         let detached = scope.spawn(|| store.pool.read_detached(|_| hold()));
-        running.recv_timeout(DEADLINE).unwrap();
+        running.recv_timeout(TIMEOUT).unwrap();
         assert_eq!(wait(store.scan(every_slot())).entries.len(), 1);
         release.send(()).unwrap();
         assert_eq!(detached.join().unwrap(), Ok(()));
@@ -70,8 +73,10 @@ fn close_finishes_queued_reads_and_leaves_no_log() {
             conn.query_row("SELECT count(*) FROM records", [], |row| row.get::<_, i64>(0))
         };
         assert_eq!(store.pool.read_detached(count), Ok(Ok(1)));
+
         let queued: Vec<_> = (0..10).map(|_| store.scan(every_slot())).collect();
         store.close();
+
         assert!(!dir.path().join("a3.db-wal").exists());
         for page in queued {
             assert_eq!(wait(page).entries.len(), 1);
@@ -84,13 +89,16 @@ fn close_finishes_queued_reads_and_leaves_no_log() {
 fn read_without_a_connection_fails_and_a_later_one_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_with_one_key(dir.path());
-    let (database, moved) = (dir.path().join("a3.db"), dir.path().join("moved"));
+    let database = dir.path().join("a3.db");
+    let moved = dir.path().join("moved");
+
     std::fs::rename(&database, &moved).unwrap();
     // Each detached read uses up one of the connections that are open.
     eventually("the pool has no connection", || {
         matches!(store.pool.read_detached(|_| ()), Err(StoreError::NoConnection(_)))
     });
     assert!(!database.exists(), "the pool creates no file");
+
     std::fs::rename(&moved, &database).unwrap();
     assert_eq!(wait(store.scan(every_slot())).entries.len(), 1);
     assert!(store.totals().writable);
@@ -111,6 +119,7 @@ fn damaged_schema_is_damage_for_a_new_connection() {
     let sql = "PRAGMA writable_schema = ON;
         UPDATE sqlite_schema SET sql = 'CREATE nonsense' WHERE name = 'hints'";
     rusqlite::Connection::open(dir.path().join("a3.db")).unwrap().execute_batch(sql).unwrap();
+
     eventually("the pool finds the damage", || {
         matches!(store.pool.read_detached(|_| ()), Err(StoreError::Damaged(_)))
     });
