@@ -1,8 +1,8 @@
 //! Three nodes with disks in memory. They reach each other without a network.
 
-mod crowds;
 mod shared;
 mod silence;
+mod slow_clients;
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
