@@ -1,10 +1,12 @@
-//! Keeps the list of access tokens equal at all members.
+//! Keeps the list of access tokens in sync across all members.
 //!
-//! A changed entry goes to all members at once. A member that misses it gets it when it compares
-//! lists: with every member after its start and in each new epoch, and regularly with a random one.
+//! A changed entry is pushed to every member immediately. A member that misses the push catches up
+//! by syncing: with every member at startup and in each new epoch, and periodically with a random
+//! one.
 //!
-//! A new instance lacks the revocations that the one before it had stored. Its identity has a mark
-//! until its list was complete and on disk once. Meanwhile no starting node relies on that list.
+//! A new instance lacks the revocations that its predecessor had stored. Its identity is therefore
+//! marked until it has saved a complete list, and starting nodes do not rely on its list until
+//! then.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,17 +22,18 @@ use tokio::time::sleep;
 
 use super::{AccessTokens, Informed};
 
-/// How often a node compares its list with that of another member.
-const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause before a member is asked again, while the list is incomplete.
+/// How often a node syncs its list with a random member.
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// How soon a sync is retried while this node's list is incomplete.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a member may take to reply while a client or the start waits.
+/// The timeout for requests that a client or the node's startup is waiting for.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a member may take otherwise. A full list has several megabytes.
+/// The timeout for background syncs. It is generous because a full list can be several megabytes.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl AccessTokens {
-    /// Marks a new instance in its identity, before it gets a topology.
+    /// Records in the identity that a new instance has no tokens yet. This must happen before the
+    /// instance saves its first topology.
     ///
     /// # Errors
     /// The store failed.
@@ -43,16 +46,17 @@ impl AccessTokens {
         Ok(())
     }
 
-    /// Asks all members once, and then keeps the list equal in the background.
+    /// Syncs with all members once, and then keeps syncing in the background.
     ///
-    /// The first round waits for more members than it needs. The node thus also learns of
-    /// revocations that found no majority.
+    /// The first round waits for every member rather than just a quorum, so that the node also
+    /// learns of revocations that never reached a majority.
     pub(crate) async fn start(self: &Arc<Self>) {
         let epoch = self.parts.routing.epoch();
-        let replies = self.compare_with_all().await;
+        let replies = self.sync_with_all().await;
         if epoch == self.parts.routing.epoch() {
-            self.complete_by(&replies);
+            self.update_completeness(&replies);
         }
+
         self.parts.spawn.spawn(Box::pin(Arc::clone(self).run()));
     }
 
@@ -62,172 +66,197 @@ impl AccessTokens {
             tokio::select! {
                 biased;
                 () = epoch.changed() => {}
-                _ = join(self.compare_with_each(), self.compare_regularly()) => {}
+                _ = join(self.sync_with_all_until_done(), self.sync_periodically()) => {}
             }
         }
     }
 
-    /// Compares the list with that of each member, until that has succeeded once.
-    async fn compare_with_each(&self) {
+    /// Syncs with every member, retrying each one until it succeeds.
+    async fn sync_with_all_until_done(&self) {
         let replies = &Mutex::new(self.own_reply());
-        let comparisons = self.others().into_iter().map(|member| async move {
+        let syncs = self.other_members().into_iter().map(|member| async move {
             loop {
-                let compared = self.compare(member.node, BACKGROUND_TIMEOUT).await;
-                if let Ok(counts) = compared {
-                    replies.lock().insert(member.instance, counts);
-                    self.complete_by(&replies.lock());
+                let result = self.sync_with(member.node, BACKGROUND_TIMEOUT).await;
+                if let Ok(is_reliable) = result {
+                    replies.lock().insert(member.instance, is_reliable);
+                    self.update_completeness(&replies.lock());
                 }
-                match (compared, self.is_complete()) {
+
+                match (result, self.is_complete()) {
                     (Ok(true), _) | (Ok(false), true) => return,
-                    (Err(_), true) => sleep(COMPARE_INTERVAL).await,
+                    (Err(_), true) => sleep(SYNC_INTERVAL).await,
                     (_, false) => sleep(RETRY_INTERVAL).await,
                 }
             }
         });
-        join_all(comparisons).await;
+        join_all(syncs).await;
+
         // A recovery may have left no other member.
-        self.complete_by(&replies.lock());
+        self.update_completeness(&replies.lock());
     }
 
-    /// Saves the list, and compares it with that of a random member, again and again.
-    async fn compare_regularly(&self) {
+    /// Periodically saves the list and syncs it with a random member.
+    async fn sync_periodically(&self) {
         loop {
             self.drop_expired();
             if let Err(error) = self.save_and_unmark().await {
                 log::debug!(%error, "cannot save the list of access tokens");
             }
-            sleep(self.parts.jittered(COMPARE_INTERVAL)).await;
-            let others = self.others();
-            let chosen = self.parts.entropy.below(others.len() as u64) as usize;
-            if let Some(Member { node, .. }) = others.get(chosen)
-                && let Err(error) = self.compare(*node, BACKGROUND_TIMEOUT).await
+            sleep(self.parts.jittered(SYNC_INTERVAL)).await;
+
+            let other_members = self.other_members();
+            let index = self.parts.entropy.below(other_members.len() as u64) as usize;
+            if let Some(Member { node, .. }) = other_members.get(index)
+                && let Err(error) = self.sync_with(*node, BACKGROUND_TIMEOUT).await
             {
-                log::debug!(%node, %error, "cannot compare the list of access tokens");
+                log::debug!(%node, %error, "cannot sync the list of access tokens");
             }
         }
     }
 
+    /// Saves the list, and clears the new-instance mark if the list is complete.
     async fn save_and_unmark(&self) -> Result<(), StoreError> {
-        let (store, is_complete) = (&self.parts.store, self.is_complete());
+        let is_complete = self.is_complete();
         self.save().await?;
+
+        let store = &self.parts.store;
         if is_complete && store.identity().lacks_tokens {
             store.update_identity(Box::new(|identity| identity.lacks_tokens = false)).await?;
         }
         Ok(())
     }
 
-    /// Passes the list on to a majority, before a join or a leave completes. Another majority
-    /// may have stored the revocations. Returns whether the change may complete.
+    /// Copies the list to a majority before a join or leave completes, because the revocations may
+    /// be stored on a different majority. Returns whether the change may complete.
     pub(crate) async fn hand_over(&self, topology: &Topology) -> bool {
         if !self.parts.options.needs_tokens || topology.transient_member().is_none() {
             return true;
         }
-        let is_handed_over = quorum::is_majority(topology, &self.compare_with_all().await)
-            && quorum::is_majority(topology, &self.spread(self.list()).await.replies);
-        // Members of release 0.1.0 store no tokens.
-        let waits = !is_handed_over && !self.may_have_old_members();
-        if waits {
-            log::warn!("the topology change waits until a majority stores the access tokens");
+
+        let is_handed_over = quorum::is_majority(topology, &self.sync_with_all().await)
+            && quorum::is_majority(topology, &self.replicate(self.list()).await.replies);
+
+        // Members that run release 0.1.0 cannot store tokens, so there is no point in waiting.
+        if is_handed_over || self.may_have_old_members() {
+            return true;
         }
-        !waits
+
+        log::warn!("the topology change is waiting for a majority to store the access tokens");
+        false
     }
 
-    fn complete_by(&self, replies: &Replies) {
-        if self.holds(quorum::has_every_revocation, replies) {
+    /// Marks the list as complete if `replies` are enough to have seen every revocation.
+    fn update_completeness(&self, replies: &Replies) {
+        if self.satisfies(quorum::has_every_revocation, replies) {
             let cluster = self.parts.routing.topology().map(|topology| topology.cluster_id);
             self.state.lock().complete_for = cluster;
         }
     }
 
-    /// Applies a rule of [`quorum`] to the topology of this moment.
-    pub(super) fn holds(&self, rule: fn(&Topology, &Replies) -> bool, replies: &Replies) -> bool {
+    /// Evaluates a [`quorum`] rule against the current topology.
+    pub(super) fn satisfies(
+        &self,
+        rule: fn(&Topology, &Replies) -> bool,
+        replies: &Replies,
+    ) -> bool {
         self.parts.routing.topology().is_some_and(|topology| rule(&topology, replies))
     }
 
     /// Whether the list has all revocations that this member has ever stored.
     fn is_reliable(&self) -> bool {
         let identity = self.parts.store.identity();
-        // No instance came before those of the first epoch.
+        // Instances of the first epoch have no predecessor whose revocations they could lack.
         let is_new = identity.lacks_tokens && self.parts.routing.epoch() != Epoch::FIRST;
-        self.is_complete() || !is_new && !identity.rebuilding
+        self.is_complete() || (!is_new && !identity.rebuilding)
     }
 
     fn own_reply(&self) -> Replies {
         Replies::from([(self.parts.store.identity().instance, self.is_reliable())])
     }
 
-    fn others(&self) -> Vec<Member> {
+    fn other_members(&self) -> Vec<Member> {
         let Some(topology) = self.parts.routing.topology() else { return Vec::new() };
         topology.members.iter().filter(|member| member.node != self.parts.me).cloned().collect()
     }
 
-    pub(super) async fn compare_with_all(&self) -> Replies {
-        let comparisons = self.others().into_iter().map(|member| async move {
-            Some((member.instance, self.compare(member.node, REPLY_TIMEOUT).await.ok()?))
+    pub(super) async fn sync_with_all(&self) -> Replies {
+        let syncs = self.other_members().into_iter().map(|member| async move {
+            let is_reliable = self.sync_with(member.node, REPLY_TIMEOUT).await.ok()?;
+            Some((member.instance, is_reliable))
         });
-        join_all(comparisons).await.into_iter().flatten().chain(self.own_reply()).collect()
+        join_all(syncs).await.into_iter().flatten().chain(self.own_reply()).collect()
     }
 
-    /// Merges the list of a member, and sends it what it lacks. Returns whether its list counts.
-    async fn compare(&self, node: NodeNum, timeout: Duration) -> Result<bool, PeerError> {
+    /// Merges a member's list into ours, and sends it what it lacks. Returns whether its list is
+    /// reliable.
+    async fn sync_with(&self, node: NodeNum, timeout: Duration) -> Result<bool, PeerError> {
         let digest = self.state.lock().list.digest();
         let request = PeerRequest::Access { digest, list: Bytes::new(), partial: false };
-        let (list, counts) = match self.ask(node, request, timeout).await {
-            // Release 0.1.0 does not know the call, and has no revocations.
+        let (list, is_reliable) = match self.call(node, request, timeout).await {
+            // Release 0.1.0 does not support this request, but it has no revocations either.
             Err(PeerError::Protocol(_)) if self.may_have_old_members() => return Ok(true),
             reply => reply?,
         };
-        if !list.is_empty() {
-            let theirs = AccessEntries::decode(&list).map_err(PeerError::Protocol)?;
-            self.merge(theirs.clone());
-            let lacking = self.state.lock().list.entries().without(&theirs);
-            // After a failure, the member fetches them by itself, and this node saves again.
-            if !lacking.0.is_empty() {
-                let _ = self.send(node, lacking.encode().into()).await;
-            }
-            let _ = self.save().await;
+        if list.is_empty() {
+            return Ok(is_reliable);
         }
-        Ok(counts)
+
+        let theirs = AccessEntries::decode(&list).map_err(PeerError::Protocol)?;
+        self.merge(theirs.clone());
+
+        // Errors can be ignored, because both nodes sync and save again periodically.
+        let missing = self.state.lock().list.entries().without(&theirs);
+        if !missing.0.is_empty() {
+            let _ = self.send(node, missing.encode().into()).await;
+        }
+        let _ = self.save().await;
+        Ok(is_reliable)
     }
 
     fn may_have_old_members(&self) -> bool {
         self.parts.routing.topology().is_some_and(|topology| topology.features.is_default())
     }
 
-    /// Has all members store these entries of the list, and merges their state of the same ones.
-    pub(super) async fn spread(&self, entries: AccessEntries) -> Informed {
+    /// Stores `entries` on all members, and merges back their versions of the same entries.
+    pub(super) async fn replicate(&self, entries: AccessEntries) -> Informed {
         let list = &Bytes::from(entries.encode());
-        let sent = self.others().into_iter().map(|member| async move {
-            let stored = self.send(member.node, list.clone()).await;
-            (member.node, member.instance, stored.map_err(ReplyError::Peer))
+        let requests = self.other_members().into_iter().map(|member| async move {
+            let result = self.send(member.node, list.clone()).await;
+            (member.node, member.instance, result.map_err(ReplyError::Peer))
         });
-        let (saved, sent) = join(self.ensure_saved(&entries), join_all(sent)).await;
-        let saved = saved
-            .map(|()| self.is_reliable())
-            .map_err(|error| ReplyError::Other(error.to_string()));
-        let own = (self.parts.me, self.parts.store.identity().instance, saved);
+        let (local, remote) = join(self.ensure_saved(&entries), join_all(requests)).await;
+
+        let local = match local {
+            Ok(()) => Ok(self.is_reliable()),
+            Err(error) => Err(ReplyError::Other(error.to_string())),
+        };
+        let local = (self.parts.me, self.parts.store.identity().instance, local);
+
         let mut informed = Informed::default();
-        for (node, instance, stored) in [own].into_iter().chain(sent) {
-            match stored {
-                Ok(counts) => {
+        for (node, instance, result) in [local].into_iter().chain(remote) {
+            match result {
+                Ok(is_reliable) => {
                     informed.members.push(node);
-                    informed.replies.insert(instance, counts);
+                    informed.replies.insert(instance, is_reliable);
                 }
-                Err(reason) => drop(informed.missing.insert(node, reason)),
+                Err(reason) => {
+                    informed.missing.insert(node, reason);
+                }
             }
         }
         informed
     }
 
-    /// Has one member store some entries. Returns whether its list counts.
+    /// Sends encoded entries for one member to store. Returns whether its list is reliable.
     async fn send(&self, node: NodeNum, list: Bytes) -> Result<bool, PeerError> {
         let request = PeerRequest::Access { digest: 0, list, partial: true };
-        let (list, counts) = self.ask(node, request, REPLY_TIMEOUT).await?;
+        let (list, is_reliable) = self.call(node, request, REPLY_TIMEOUT).await?;
         self.merge(AccessEntries::decode(&list).map_err(PeerError::Protocol)?);
-        Ok(counts)
+        Ok(is_reliable)
     }
 
-    async fn ask(
+    /// Returns the encoded entries in a member's reply, and whether its list is reliable.
+    async fn call(
         &self,
         node: NodeNum,
         request: PeerRequest,
@@ -235,33 +264,37 @@ impl AccessTokens {
     ) -> Result<(Bytes, bool), PeerError> {
         match self.parts.ask(node, request, timeout).await? {
             PeerReply::Access { list, unreliable } => Ok((list, !unreliable)),
-            _ => Err(PeerError::Protocol("a reply of the wrong kind".into())),
+            _ => Err(PeerError::Protocol("unexpected reply type".into())),
         }
     }
 
     /// Answers [`PeerRequest::Access`].
     ///
     /// # Errors
-    /// `Refused` if the entries of the request are not on disk.
+    /// `Refused` if the request's entries could not be saved.
     pub(crate) async fn answer(
         &self,
         from: Header,
         request: PeerRequest,
     ) -> Result<PeerReply, PeerError> {
         let PeerRequest::Access { digest, list, partial } = request else {
-            return Err(PeerError::Protocol("a request of the wrong kind".into()));
+            return Err(PeerError::Protocol("unexpected request type".into()));
         };
         let theirs = AccessEntries::decode(&list).map_err(PeerError::Protocol)?;
         self.merge(theirs.clone());
         self.ensure_saved(&theirs).await.map_err(|error| PeerError::Refused(error.to_string()))?;
-        // An instance that was replaced counts the members of an outdated topology.
-        let is_member = self.others().iter().any(|member| member.instance == from.instance);
+
+        // A replaced instance would count this reply toward a majority of an outdated topology.
+        let is_member = self.other_members().iter().any(|member| member.instance == from.instance);
         let unreliable = !is_member || !self.is_reliable();
+
         let ours = &self.state.lock().list;
-        let list = match partial {
-            true => ours.only(theirs.0.keys()).without(&theirs).encode(),
-            false if ours.digest() == digest => Vec::new(),
-            false => ours.entries().encode(),
+        let list = if partial {
+            ours.only(theirs.0.keys()).without(&theirs).encode()
+        } else if ours.digest() == digest {
+            Vec::new()
+        } else {
+            ours.entries().encode()
         };
         Ok(PeerReply::Access { list: list.into(), unreliable })
     }

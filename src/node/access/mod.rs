@@ -1,10 +1,10 @@
-//! The list of access tokens at this node: checks, new tokens and revocations. `exchange` keeps it
-//! equal at all members.
+//! This node's list of access tokens, used to validate, issue and revoke them. `exchange` keeps the
+//! list in sync across members.
 //!
 //! Invariants:
-//! - After a start, the node accepts only the tokens of commands until its list is complete.
-//! - A revocation takes effect in memory at once. The node counts as informed only when it is on
-//!   disk, and tries to save it until then.
+//! - After startup, the node accepts only the CLI's own tokens until its list is complete.
+//! - A revocation takes effect in memory immediately. The node acknowledges it only once it is on
+//!   disk, and keeps trying to save it until then.
 
 mod exchange;
 
@@ -20,26 +20,27 @@ use tokio::sync::watch;
 
 use super::parts::NodeParts;
 
-/// How often a stream checks its token, because the clock may be corrected.
+/// How often a streaming request rechecks its token. It polls because the clock may jump.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The reason why a request for a new token or a revocation failed.
+/// Why a token could not be created or revoked.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
     #[error("{0}")]
     Full(String),
     #[error("the node has not joined its cluster yet")]
     NotReady,
-    #[error("no member that replied knows a token with this id")]
+    #[error("no token with this id was found on any member that replied")]
     Unknown,
-    #[error("the token of the client {0}")]
+    #[error("the client's token {0}")]
     Creator(TokenRejection),
-    #[error("too few members replied to confirm that the token of the client is not revoked")]
+    #[error("too few members replied to confirm that the client's token has not been revoked")]
     Unconfirmed,
-    #[error("no member has stored the new token")]
+    #[error("the new token could not be stored on any member")]
     NotListed(Informed),
     #[error(
-        "no majority of the members has stored the revocation, so the token may work again; repeat the request"
+        "the revocation did not reach a majority of the members, so the token may work again; \
+         retry the request"
     )]
     NoMajority(Informed),
 }
@@ -48,13 +49,13 @@ pub enum AccessError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Informed {
     pub members: Vec<NodeNum>,
-    /// The other members, with the reason.
+    /// The members that have not stored it, and why.
     pub missing: BTreeMap<NodeNum, ReplyError>,
     replies: quorum::Replies,
 }
 
 impl Informed {
-    /// Returns how many members a majority has.
+    /// Returns how many members make up a majority.
     pub fn required(&self) -> usize {
         majority(self.members.len() + self.missing.len())
     }
@@ -65,16 +66,16 @@ struct AccessState {
     list: AccessList,
     /// The entries that differ from those on disk.
     unsaved: BTreeSet<AccessId>,
-    /// The node's cluster, once the list has all its revocations.
+    /// Set to the cluster's ID once the list is known to contain all of its revocations.
     complete_for: Option<ClusterId>,
 }
 
 pub struct AccessTokens {
     parts: NodeParts,
     state: Mutex<AccessState>,
-    /// Held during a save, so that the newest entry is saved last.
-    saving: tokio::sync::Mutex<()>,
-    /// Changes with the list.
+    /// Serializes saves, so that an older entry cannot overwrite a newer one on disk.
+    save_lock: tokio::sync::Mutex<()>,
+    /// Notified whenever the list changes.
     changed: watch::Sender<()>,
 }
 
@@ -83,13 +84,13 @@ impl AccessTokens {
         Arc::new(Self {
             parts: parts.clone(),
             state: Mutex::new(AccessState { list, ..AccessState::default() }),
-            saving: tokio::sync::Mutex::default(),
+            save_lock: tokio::sync::Mutex::default(),
             changed: watch::Sender::new(()),
         })
     }
 
-    /// Checks a token whose signature is valid. If the list has lost the token, it gets it again,
-    /// so that people see every token that is in use.
+    /// Checks a token whose signature is valid. A token that is missing from the list is added
+    /// back, so that administrators can see every token in use.
     ///
     /// # Errors
     /// The reason why the token is not accepted.
@@ -128,7 +129,7 @@ impl AccessTokens {
     /// Returns the list, merged with those of all members that reply.
     pub async fn list_of_all(&self) -> AccessEntries {
         if self.parts.options.needs_tokens {
-            self.compare_with_all().await;
+            self.sync_with_all().await;
         }
         self.list()
     }
@@ -147,13 +148,13 @@ impl AccessTokens {
         }
     }
 
-    /// Lists a new token of this cluster, and returns it as it is to be signed.
+    /// Adds a new token to the list, and returns it ready to be signed.
     ///
-    /// A new token outlives that of its `creator`. So the other members first confirm that the
-    /// creator's token is not revoked: this node may have missed that.
+    /// The new token stays valid if its `creator` is revoked. Since this node may have missed such
+    /// a revocation, it checks with the other members first.
     ///
     /// # Errors
-    /// The token must not be signed.
+    /// The token was not added, and must not be signed.
     pub async fn add(
         &self,
         mut token: AccessToken,
@@ -161,28 +162,31 @@ impl AccessTokens {
     ) -> Result<AccessToken, AccessError> {
         let topology = self.parts.routing.topology().ok_or(AccessError::NotReady)?;
         token.cluster = Some(topology.cluster_id);
-        self.confirm(creator).await?;
+        self.confirm_not_revoked(creator).await?;
         token.creator = (!creator.is_of_command()).then(|| creator.id.clone());
+
         let now_ms = self.parts.clock.wall_ms();
         self.state.lock().list.check_capacity(&token, now_ms).map_err(AccessError::Full)?;
         self.merge(AccessEntries::of(token.clone(), false));
-        let informed = self.spread(self.entry(&token.id)).await;
+
+        let informed = self.replicate(self.entry(&token.id)).await;
         if informed.members.is_empty() { Err(AccessError::NotListed(informed)) } else { Ok(token) }
     }
 
-    /// Lists the tokens of a backup, so that this cluster accepts those that were not revoked.
-    /// Returns them as they are listed.
+    /// Adds the tokens from a backup, so that this cluster accepts those that were not revoked.
+    /// Returns their entries after merging.
     ///
     /// # Errors
-    /// As [`Self::add`], or no majority has stored them. The request may be repeated.
+    /// Like [`Self::add`]. It also fails if no majority stored the tokens, and is safe to retry.
     pub async fn restore(
         &self,
         entries: AccessEntries,
         creator: &AccessToken,
     ) -> Result<AccessEntries, AccessError> {
         self.parts.routing.topology().ok_or(AccessError::NotReady)?;
-        self.confirm(creator).await?;
-        self.compare_with_all().await;
+        self.confirm_not_revoked(creator).await?;
+
+        self.sync_with_all().await;
         let entries = self.state.lock().list.as_known(entries);
         let now_ms = self.parts.clock.wall_ms();
         self.state
@@ -191,26 +195,29 @@ impl AccessTokens {
             .check_capacity_for_all(&entries, now_ms)
             .map_err(AccessError::Full)?;
         self.merge(entries.clone());
+
         let merged = self.state.lock().list.only(entries.0.keys());
-        let informed = self.spread(merged.clone()).await;
-        match self.holds(quorum::is_majority, &informed.replies) {
-            true => Ok(merged),
-            false => Err(AccessError::NoMajority(informed)),
+        let informed = self.replicate(merged.clone()).await;
+        if !self.satisfies(quorum::is_majority, &informed.replies) {
+            return Err(AccessError::NoMajority(informed));
         }
+        Ok(merged)
     }
 
-    /// Has the members confirm that a token is not revoked.
-    async fn confirm(&self, creator: &AccessToken) -> Result<(), AccessError> {
+    /// Checks with the other members that `creator` has not been revoked.
+    async fn confirm_not_revoked(&self, creator: &AccessToken) -> Result<(), AccessError> {
         if creator.is_of_command() {
             return Ok(());
         }
-        let asked = self.spread(self.entry(&creator.id)).await;
+
+        let informed = self.replicate(self.entry(&creator.id)).await;
         self.check(creator).map_err(AccessError::Creator)?;
-        let is_confirmed = self.holds(quorum::has_every_revocation, &asked.replies);
+        let is_confirmed = self.satisfies(quorum::has_every_revocation, &informed.replies);
         if is_confirmed { Ok(()) } else { Err(AccessError::Unconfirmed) }
     }
 
-    /// Revokes the token with this id. `token` is known if the client has sent its text.
+    /// Revokes a token. `token` is `Some` if the client sent the whole token rather than just its
+    /// ID.
     ///
     /// # Errors
     /// The token is unknown, or too few members have stored the revocation.
@@ -220,19 +227,21 @@ impl AccessTokens {
         token: Option<AccessToken>,
     ) -> Result<Informed, AccessError> {
         self.parts.routing.topology().ok_or(AccessError::NotReady)?;
+
         let is_unknown = || token.is_none() && self.entry(id).0.is_empty();
         if is_unknown() {
-            self.compare_with_all().await;
+            self.sync_with_all().await;
         }
         if is_unknown() {
             return Err(AccessError::Unknown);
         }
+
         self.merge(AccessEntries([(id.clone(), ListedToken { token, revoked: true })].into()));
-        let informed = self.spread(self.entry(id)).await;
-        match self.holds(quorum::is_majority, &informed.replies) {
-            true => Ok(informed),
-            false => Err(AccessError::NoMajority(informed)),
+        let informed = self.replicate(self.entry(id)).await;
+        if !self.satisfies(quorum::is_majority, &informed.replies) {
+            return Err(AccessError::NoMajority(informed));
         }
+        Ok(informed)
     }
 
     fn entry(&self, id: &AccessId) -> AccessEntries {
@@ -248,7 +257,8 @@ impl AccessTokens {
         }
     }
 
-    /// Drops expired tokens by the median clock, so that one wrong clock ends no revocation.
+    /// Drops expired tokens. It uses the median clock, so that a single fast clock cannot make the
+    /// cluster forget a revocation early.
     fn drop_expired(&self) {
         if self.parts.clock.is_compared() {
             let now_ms = self.parts.clock.median_time().earlier.ms();
@@ -259,7 +269,7 @@ impl AccessTokens {
     }
 
     async fn save(&self) -> Result<(), StoreError> {
-        let _saving = self.saving.lock().await;
+        let _guard = self.save_lock.lock().await;
         let changes: Vec<_> = {
             let AccessState { list, unsaved, .. } = &*self.state.lock();
             unsaved.iter().map(|id| (id.clone(), list.get(id).cloned())).collect()
@@ -267,7 +277,10 @@ impl AccessTokens {
         if changes.is_empty() {
             return Ok(());
         }
+
         self.parts.store.save_tokens(changes.clone()).await?;
+
+        // An entry that changed again during the save remains unsaved.
         let AccessState { list, unsaved, .. } = &mut *self.state.lock();
         for (id, _) in changes.iter().filter(|(id, saved)| list.get(id) == saved.as_ref()) {
             unsaved.remove(id);
@@ -275,12 +288,12 @@ impl AccessTokens {
         Ok(())
     }
 
-    /// Returns when these entries are on disk. Others need not be.
+    /// Saves the list. A failure is ignored if `entries` are already on disk.
     async fn ensure_saved(&self, entries: &AccessEntries) -> Result<(), StoreError> {
-        let is_saved = || {
-            let state = self.state.lock();
-            !entries.0.keys().any(|id| state.unsaved.contains(id))
-        };
-        self.save().await.or_else(|error| if is_saved() { Ok(()) } else { Err(error) })
+        let Err(error) = self.save().await else { return Ok(()) };
+
+        let state = self.state.lock();
+        let has_unsaved = entries.0.keys().any(|id| state.unsaved.contains(id));
+        if has_unsaved { Err(error) } else { Ok(()) }
     }
 }
