@@ -1,9 +1,13 @@
-//! The operations that clients request from a node. Each one calls the driver that executes it.
+//! The operations that a node offers to clients. Each one delegates to the responsible driver.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Backup, BackupError};
+use a3_protocol::topology::change::TopologyRequest;
+use a3_types::{Epoch, InstanceId, Key, Level, NodeNum, Topology};
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Node;
@@ -22,28 +26,23 @@ use super::topology::consensus::recover::RecoveryFailure;
 use super::topology::views::{ChangeView, PlanView, RecoveryView};
 #[cfg(doc)]
 use super::watch::Watches;
-use a3_ports::{Backup, BackupError};
-use a3_protocol::topology::change::TopologyRequest;
-use a3_types::{Epoch, InstanceId, Key, Level, NodeNum, Topology};
-use bytes::Bytes;
-
 use super::watch::{ActiveWatch, Cursor, WatchError};
 
 impl Node {
     /// Reads a key; see [`Coordinator::get`] and [`ConditionalWrites::get`].
     ///
     /// # Errors
-    /// As there, and [`FailureKind::NotReady`] while the node has no topology.
+    /// Too few replicas replied, or the node has no topology yet ([`FailureKind::NotReady`]).
     pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
         let deadline = get.deadline;
         self.get_waiting(get, || deadline).await
     }
 
-    /// Like [`Self::get`]. If replicas have no memory for the value, it calls `begin_wait` for a
-    /// new deadline. A caller can thus let other operations go first.
+    /// Like [`Self::get`], but calls `begin_wait` for a new deadline if the replicas lack the
+    /// memory for the value. This gives the caller a chance to let other operations go first.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     pub async fn get_waiting(
         &self,
         get: Get,
@@ -59,7 +58,7 @@ impl Node {
 
     async fn get_once(&self, get: Get) -> Result<ReadResult, Failure> {
         match get.level {
-            // Boxed, so that the futures of other reads need no memory for it.
+            // Boxed to keep the future small for reads at other levels.
             Level::Linearizable => Box::pin(self.conditional.get(get)).await,
             _ => self.coordinator.get(get).await,
         }
@@ -68,30 +67,32 @@ impl Node {
     /// Writes a key; see [`Coordinator::put`].
     ///
     /// # Errors
-    /// As there, and [`FailureKind::NotReady`] before the node has joined. Until its clock was
-    /// compared with the other members' clocks, a timestamp could be far ahead, and such a write
-    /// would stay.
+    /// Besides the coordinator's errors, it returns [`FailureKind::NotReady`] until the node has
+    /// joined. A clock that has not been compared with its peers could be far ahead, and would
+    /// produce a write that cannot be overwritten.
     pub async fn put(&self, put: Put) -> Result<Receipt, Failure> {
         self.check_joined(put.level)?;
         self.coordinator.put(put).await.map_err(|failure| self.with_outage(failure))
     }
 
-    /// Writes a key if a condition is true, or once for an `Idempotency-Key`; see
+    /// Writes a key if a condition holds, and at most once per `Idempotency-Key`; see
     /// [`ConditionalWrites::put`].
     ///
     /// # Errors
-    /// As there, and [`FailureKind::NotReady`] as for [`Self::put`].
+    /// Besides the proposer's errors, it returns [`FailureKind::NotReady`] like [`Self::put`].
     pub async fn put_if(&self, put: ConditionalPut) -> Result<Receipt, Failure> {
         self.check_joined(Level::Linearizable)?;
         self.conditional.put(put).await.map_err(|failure| self.with_outage(failure))
     }
 
-    /// Returns this node, and the home replica that serves such a request with the fewest hops: the
-    /// nearest one for a read, and the proposer for a write. `None` if none is reachable.
+    /// Returns this node's number and the best home replica for a request: the nearest one for a
+    /// read, or the proposer for a write. Returns `None` if no home replica is reachable.
     pub fn route(&self, key: &Key, is_read: bool) -> Option<(NodeNum, NodeNum)> {
-        let (ring, health) = (self.parts.routing.ring()?, &self.parts.health);
+        let ring = self.parts.routing.ring()?;
+        let health = &self.parts.health;
         let replicas = ring.placement(ring.token(key).slot()).home_replicas();
-        let homes = if is_read {
+
+        let candidates = if is_read {
             let mut live = replicas.to_vec();
             live.retain(|node| health.is_reachable(*node));
             health.view().order_for_reads(&mut live);
@@ -99,13 +100,13 @@ impl Node {
         } else {
             self.conditional.proposers(&replicas)
         };
-        Some((self.parts.me, *homes.first()?))
+        Some((self.parts.me, *candidates.first()?))
     }
 
     /// Returns a page of keys in order; see [`Lister::page`].
     ///
     /// # Errors
-    /// As there.
+    /// See [`ListingFailure`].
     pub async fn list(
         &self,
         request: ListRequest,
@@ -114,10 +115,10 @@ impl Node {
         self.lister.page(request, deadline).await
     }
 
-    /// Adds the huge value that a page with values ends with; see [`Lister::complete`].
+    /// Fetches the last value of a page if it was too large to be listed; see [`Lister::complete`].
     ///
     /// # Errors
-    /// As there.
+    /// The value could not be read.
     pub async fn complete_page(
         &self,
         page: &mut KeyPage,
@@ -129,7 +130,7 @@ impl Node {
     /// Starts a watch; see [`Watches::begin`].
     ///
     /// # Errors
-    /// As there.
+    /// See [`WatchError`].
     pub async fn watch(
         &self,
         client: &str,
@@ -140,26 +141,26 @@ impl Node {
         self.watches.begin(client, prefix, cursor, deadline).await
     }
 
-    /// Reads a key until `is_new` accepts the result, `until` has passed or the node stops; see
+    /// Reads a key until `is_new` accepts the result, `deadline` has passed or the node stops; see
     /// [`Watches::wait`]. `timeout` limits each read.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     pub async fn get_new(
         &self,
         get: Get,
         timeout: Duration,
         is_new: impl Fn(&ReadResult) -> bool,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<ReadResult, Failure> {
         let read = || self.get(Get { deadline: Instant::now() + timeout, ..get.clone() });
-        self.watches.wait(&get.key, (until, timeout), is_new, || self.is_stopping(), read).await
+        self.watches.wait(&get.key, deadline, timeout, is_new, || self.is_stopping(), read).await
     }
 
     /// Executes a plain or a conditional write.
     ///
     /// # Errors
-    /// As [`Self::put`] and [`Self::put_if`].
+    /// See [`Self::put`] and [`Self::put_if`].
     pub async fn write(&self, write: Write) -> Result<Receipt, Failure> {
         match write {
             Write::Plain(put) => self.put(put).await,
@@ -168,21 +169,21 @@ impl Node {
         }
     }
 
-    /// Returns a verified copy of this node's whole database. A node that may lack records gives no
-    /// backup: it is being rebuilt, or has no cluster yet.
+    /// Returns a verified copy of this node's whole database. A node that is being rebuilt or has
+    /// not joined yet refuses, because it may be missing records.
     ///
     /// # Errors
     /// See [`BackupError`]. A failed backup leaves no file.
     pub async fn backup(&self) -> Result<Backup, BackupError> {
         if !self.self_report.has_joined() {
-            let why =
+            let reason =
                 self.transfer.waiting().unwrap_or_else(|| "has not joined its cluster yet".into());
-            return Err(BackupError::NotReady(format!("the node {why}")));
+            return Err(BackupError::NotReady(format!("the node {reason}")));
         }
         self.parts.store.backup().await
     }
 
-    /// Returns what a topology change would move. Starts nothing.
+    /// Returns what a topology change would move, without starting it.
     ///
     /// # Errors
     /// The change is not possible now.
@@ -190,10 +191,10 @@ impl Node {
         self.change_driver.plan(request).await
     }
 
-    /// Starts a topology change, which then continues by itself.
+    /// Starts a topology change, which then continues in the background.
     ///
     /// # Errors
-    /// The reason why it did not start. [`ChangeFailure::Undecided`]: it may have started.
+    /// The change was not started, except that [`ChangeFailure::Undecided`] leaves this open.
     pub async fn begin_change(
         &self,
         request: TopologyRequest,
@@ -207,7 +208,7 @@ impl Node {
     /// Aborts the pending change: the slots return to their previous home replicas.
     ///
     /// # Errors
-    /// The reason why it was not aborted. [`ChangeFailure::Undecided`]: it may have been.
+    /// The change was not aborted, except that [`ChangeFailure::Undecided`] leaves this open.
     pub async fn abort_change(&self) -> Result<ChangeView, ChangeFailure> {
         if !self.self_report.has_joined() {
             return Err(ChangeFailure::NotReady);
@@ -220,23 +221,23 @@ impl Node {
         self.change_driver.view().await
     }
 
-    /// Returns what a recovery would do now. `None` before there is a topology. Asks all members,
-    /// which takes up to two seconds.
+    /// Returns what a recovery would do now, or `None` if there is no topology yet. It queries all
+    /// members, which takes up to two seconds.
     pub async fn recovery(&self) -> Option<RecoveryView> {
         self.consensus.recovery().await
     }
 
-    /// Removes these instances, which are permanently lost, so that the remaining members continue.
-    /// `epoch` is the topology that lists them.
+    /// Removes permanently lost instances, so that the remaining members can continue. `epoch`
+    /// identifies the topology that lists them.
     ///
     /// # Errors
-    /// The reason why nothing was changed.
+    /// The recovery is not possible. Nothing was changed.
     pub async fn recover(
         &self,
         epoch: Epoch,
-        given_up: &BTreeSet<InstanceId>,
+        lost_instances: &BTreeSet<InstanceId>,
     ) -> Result<Arc<Topology>, RecoveryFailure> {
-        self.consensus.recover(epoch, given_up).await
+        self.consensus.recover(epoch, lost_instances).await
     }
 
     /// Adds how long the failed replicas have been down, so that a client can tell a restart from
@@ -247,7 +248,7 @@ impl Node {
         Failure { down_for: outages.max(), ..failure }
     }
 
-    /// Rejects a write before the node's clock was compared with the other members' clocks.
+    /// Rejects writes until the node has joined, and has thus compared its clock with its peers.
     pub(crate) fn check_joined(&self, level: Level) -> Result<(), Failure> {
         if self.self_report.has_joined() {
             return Ok(());

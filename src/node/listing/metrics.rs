@@ -1,4 +1,4 @@
-//! The metrics of listings. Each page is an operation at `quorum`.
+//! Metrics for listings. Each page counts as one operation at `quorum`.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ impl Metrics {
         }
     }
 
-    pub(super) fn done(&self, took: Duration, failed: bool) {
-        self.seconds.record(took.as_secs_f64());
+    pub(super) fn record_page(&self, elapsed: Duration, failed: bool) {
+        self.seconds.record(elapsed.as_secs_f64());
         if failed {
             self.failures.increment(1);
         }

@@ -1,12 +1,12 @@
-//! Listings: keys in order over the whole cluster, page by page.
+//! Listings, which page through the cluster's keys in sorted order.
 //!
 //! This is the driver of `protocol::listing`: it sends scans and waits for replies. Nothing is kept
 //! between pages, so a slow client uses no memory here.
 //!
 //! Invariants:
-//! - A page has only keys that the state machine has settled. At the deadline the settled keys are
-//!   the page, even if it is short.
-//! - The memory of the node limits the pages that are built at a time; further requests wait.
+//! - A page contains only keys that the state machine has resolved. At the deadline, those keys are
+//!   returned even if the page is short.
+//! - The node's memory budget limits how many pages are built concurrently. Other requests wait.
 
 mod metrics;
 mod serve;
@@ -19,6 +19,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
+use a3_protocol::listing::{Coverage, ListingMachine, ListingState, ScanToSend};
+pub use a3_protocol::listing::{KeyPage, ListRequest, ListedKey};
+use a3_types::{Epoch, Key, Level, NodeNum, RecordInfo, Refusal, ReplyError, SlotSet};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
@@ -28,20 +31,16 @@ use super::kv::coordinator::Coordinator;
 use super::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
 use super::topology::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
-use a3_protocol::listing::{Coverage, ListingMachine, ListingState, ScanToSend};
-pub use a3_protocol::listing::{KeyPage, ListRequest, ListedKey};
-use a3_types::{Key, Level, NodeNum, RecordInfo, Refusal, ReplyError, SlotSet};
-
 use metrics::Metrics;
 
-/// Least timeout of a scan. A scan reads many rows and takes longer than a read.
+/// A scan reads many rows, so it needs a longer timeout than a single read.
 const TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
-/// Why a request got no page.
+/// Why a page could not be listed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListingFailure {
     pub kind: FailureKind,
-    /// The unavailable slots. If there are none, `Unavailable` means that the page got no permit.
+    /// The unavailable slots. `Unavailable` with no slots means that this node was too busy.
     pub slots: SlotSet,
     /// The nodes that did not reply, and why.
     pub failed: Vec<(NodeNum, String)>,
@@ -55,42 +54,42 @@ pub struct Lister {
     metrics: Metrics,
 }
 
-/// The number of a scan, the node that was asked, and its reply.
-type ScanAnswer = (usize, NodeNum, Result<PeerReply, PeerError>);
+struct ScanReply {
+    number: usize,
+    from: NodeNum,
+    result: Result<PeerReply, PeerError>,
+}
 
 #[derive(Default)]
 struct ScansInFlight {
-    scans: FuturesUnordered<BoxFuture<'static, ScanAnswer>>,
-    /// When each scan times out.
-    until: BTreeMap<usize, Instant>,
+    scans: FuturesUnordered<BoxFuture<'static, ScanReply>>,
+    /// When each scan times out, by scan number.
+    timeouts: BTreeMap<usize, Instant>,
 }
 
-enum ScanArrival {
-    Answer(ScanAnswer),
+enum ScanEvent {
+    Reply(ScanReply),
     Silence(usize),
     Deadline,
 }
 
 impl ScansInFlight {
-    async fn arrival(&mut self, deadline: Instant) -> ScanArrival {
-        let next_timeout = self
-            .until
-            .iter()
-            .min_by_key(|(_, until)| **until)
-            .map(|(number, until)| (*number, *until));
-        let wake = next_timeout.map_or(deadline, |(_, until)| until.min(deadline));
-        match (timeout_at(wake, self.scans.next()).await, next_timeout) {
+    async fn next_event(&mut self, deadline: Instant) -> ScanEvent {
+        let timeouts = self.timeouts.iter().map(|(number, at)| (*number, *at));
+        let next_timeout = timeouts.min_by_key(|(_, at)| *at);
+        let wake_at = next_timeout.map_or(deadline, |(_, at)| at.min(deadline));
+
+        match (timeout_at(wake_at, self.scans.next()).await, next_timeout) {
             (Ok(Some(reply)), _) => {
-                self.until.remove(&reply.0);
-                ScanArrival::Answer(reply)
+                self.timeouts.remove(&reply.number);
+                ScanEvent::Reply(reply)
             }
-            (Err(_), Some((number, until))) if until < deadline => {
-                self.until.remove(&number);
-                ScanArrival::Silence(number)
+            (Err(_), Some((number, at))) if at < deadline => {
+                self.timeouts.remove(&number);
+                ScanEvent::Silence(number)
             }
-            // No scan is open. This does not happen, as the state machine has then reported a
-            // failure.
-            (Ok(None) | Err(_), _) => ScanArrival::Deadline,
+            // `Ok(None)` cannot happen, because the state machine fails when it runs out of scans.
+            (Ok(None) | Err(_), _) => ScanEvent::Deadline,
         }
     }
 }
@@ -110,52 +109,56 @@ impl Lister {
         }
     }
 
-    /// Returns one page, read at `quorum`. A huge value ends its page and is left out, so that
-    /// the caller can wait for memory before [`Self::complete`] reads it.
+    /// Returns one page, read at `quorum`. The page stops at a huge value and omits it, so that the
+    /// caller can reserve memory before [`Self::complete`] reads it.
     ///
     /// # Errors
     /// A slot is unavailable and `partial` is false, or the deadline passes before any key is
-    /// settled.
+    /// resolved.
     pub async fn page(
         &self,
         request: ListRequest,
         deadline: Instant,
     ) -> Result<KeyPage, ListingFailure> {
-        let began = Instant::now();
-        let page = self.build(request, deadline).await;
-        self.metrics.done(began.elapsed(), page.is_err());
+        let started_at = Instant::now();
+        let page = self.build_page(request, deadline).await;
+        self.metrics.record_page(started_at.elapsed(), page.is_err());
         page
     }
 
-    /// Reads the value that a page with values lacks, if any.
+    /// Reads the huge value that [`Self::page`] omitted, if there is one.
     ///
     /// # Errors
-    /// The read has failed, and not because of damage.
+    /// The read failed for a reason other than corruption.
     pub async fn complete(&self, page: &mut KeyPage, deadline: Instant) -> Result<(), Failure> {
         let Some(ListedKey { key, .. }) = page.items.pop_if(|item| item.lacks_huge_value()) else {
             return Ok(());
         };
-        let (level, purpose) = (Level::Quorum, ReadPurpose::Value);
-        let read =
-            |deadline| self.coordinator.read(Get { key: key.clone(), level, deadline, purpose });
-        let is_damaged = |(_, why): &(_, _)| *why == ReplyError::Refused(Refusal::Damaged);
+
+        let read = |deadline| self.coordinator.read(quorum_read(&key, deadline));
+        let is_damaged = |(_, reason): &(_, _)| *reason == ReplyError::Refused(Refusal::Damaged);
         let outline = match self.coordinator.backpressure.read(read, deadline, || deadline).await {
             Ok(found) => {
                 page.strict &= found.strict;
                 page.covered &= self.coverage_of(&key, &found) >= Coverage::Covered;
-                let Some(record) = found.record.filter(|_| found.live) else { return Ok(()) };
-                Some(RecordInfo::of(&record, true))
+                match found.record {
+                    Some(record) if found.live => Some(RecordInfo::of(&record, true)),
+                    // The key was deleted or has expired since it was listed.
+                    _ => return Ok(()),
+                }
             }
             Err(failure) if !failure.is_overloaded(0) && failure.failed.iter().any(is_damaged) => {
                 None
             }
             Err(failure) => return Err(failure),
         };
+
         page.items.push(ListedKey { key, outline });
         Ok(())
     }
 
-    async fn build(
+    /// Feeds scan replies and timeouts to the state machine until it has a page.
+    async fn build_page(
         &self,
         request: ListRequest,
         deadline: Instant,
@@ -165,6 +168,7 @@ impl Lister {
         let Ok(Ok(_permit)) = timeout_at(deadline, self.permits.acquire()).await else {
             return Err(failure(FailureKind::Unavailable));
         };
+
         let ring = self.parts.routing.ring().ok_or_else(|| failure(FailureKind::NotReady))?;
         let mut epoch = ring.epoch();
         let mut machine = ListingMachine::new(
@@ -173,86 +177,96 @@ impl Lister {
             ring,
             self.parts.clock.median_time().earlier,
         );
-        let asking = |node| self.parts.health.reachability(node);
-        let mut flight = ScansInFlight::default();
-        let mut to_send = machine.start(&asking);
+        let reachability = |node| self.parts.health.reachability(node);
+        let mut in_flight = ScansInFlight::default();
+        let mut to_send = machine.start(&reachability);
+
         loop {
-            self.send(&mut flight, std::mem::take(&mut to_send), epoch, deadline);
+            self.send(&mut in_flight, std::mem::take(&mut to_send), epoch, deadline);
             match machine.state() {
                 ListingState::Met => return Ok(machine.into_page()),
-                // At the deadline, the open scans fail with timeouts.
-                ListingState::Failed if Instant::now() >= deadline => return settled_page(machine),
-                ListingState::Failed => return Err(failed(&machine, FailureKind::Unavailable)),
+                // Outstanding scans time out at the deadline, which is not a real failure.
+                ListingState::Failed if Instant::now() >= deadline => {
+                    return page_at_deadline(machine);
+                }
+                ListingState::Failed => {
+                    return Err(listing_failure(&machine, FailureKind::Unavailable));
+                }
                 ListingState::Unsure(key) => {
                     to_send = machine.on_read(self.read(key, deadline).await);
                     continue;
                 }
                 ListingState::Waiting => {}
             }
-            to_send = match flight.arrival(deadline).await {
-                ScanArrival::Answer((_, node, Ok(PeerReply::WrongEpoch { epoch: theirs })))
-                    if theirs > epoch =>
-                {
-                    if timeout_at(deadline, self.consensus.fetch_from(node)).await.is_err() {
-                        return settled_page(machine);
+
+            to_send = match in_flight.next_event(deadline).await {
+                // A replica has a newer topology, so fetch it and scan again.
+                ScanEvent::Reply(ScanReply {
+                    from,
+                    result: Ok(PeerReply::WrongEpoch { epoch: theirs }),
+                    ..
+                }) if theirs > epoch => {
+                    if timeout_at(deadline, self.consensus.fetch_from(from)).await.is_err() {
+                        return page_at_deadline(machine);
                     }
                     let ring = self.parts.routing.ring().filter(|ring| ring.epoch() > epoch);
-                    let ring = ring.ok_or_else(|| failed(&machine, FailureKind::NotReady))?;
+                    let ring =
+                        ring.ok_or_else(|| listing_failure(&machine, FailureKind::NotReady))?;
                     epoch = ring.epoch();
-                    flight = ScansInFlight::default();
-                    machine.restart(ring, &asking)
+                    in_flight = ScansInFlight::default();
+                    machine.restart(ring, &reachability)
                 }
-                ScanArrival::Answer((number, _, reply)) => {
-                    let reply = match reply {
+                ScanEvent::Reply(ScanReply { number, result, .. }) => {
+                    let reply = match result {
                         Ok(PeerReply::Scanned(page)) => Ok(page),
                         Ok(_) => Err("sent a reply of the wrong kind".to_owned()),
                         Err(error) => Err(error.to_string()),
                     };
-                    machine.on_answer(number, reply, &asking)
+                    machine.on_answer(number, reply, &reachability)
                 }
-                ScanArrival::Silence(number) => machine.on_silence(number, &asking),
-                ScanArrival::Deadline => return settled_page(machine),
+                ScanEvent::Silence(number) => machine.on_silence(number, &reachability),
+                ScanEvent::Deadline => return page_at_deadline(machine),
             };
         }
     }
 
     fn send(
         &self,
-        flight: &mut ScansInFlight,
+        in_flight: &mut ScansInFlight,
         to_send: Vec<ScanToSend>,
-        epoch: a3_types::Epoch,
+        epoch: Epoch,
         deadline: Instant,
     ) {
         for ScanToSend { number, to, scan } in to_send {
             let timeout = self.parts.health.timeout(to).max(TIMEOUT_MIN);
-            flight.until.insert(number, Instant::now() + timeout);
-            let reply = self.parts.peers.call(
-                Destination::Member(to),
-                PeerRequest::Scan { epoch, scan },
-                deadline,
-            );
-            flight.scans.push(Box::pin(async move { (number, to, reply.await) }));
+            in_flight.timeouts.insert(number, Instant::now() + timeout);
+
+            let request = PeerRequest::Scan { epoch, scan };
+            let call = self.parts.peers.call(Destination::Member(to), request, deadline);
+            let reply = async move { ScanReply { number, from: to, result: call.await } };
+            in_flight.scans.push(Box::pin(reply));
         }
     }
 
-    /// Reads a key whose copy is damaged or left out. The read repairs it.
+    /// Resolves a key whose scanned copy was corrupt or omitted. The quorum read also repairs it.
     async fn read(
         &self,
         key: Key,
         deadline: Instant,
     ) -> Result<(Option<RecordInfo>, Coverage), ()> {
-        let get =
-            Get { key: key.clone(), level: Level::Quorum, deadline, purpose: ReadPurpose::Value };
-        let found = self.coordinator.read(get).await.map_err(|_| ())?;
+        let found = self.coordinator.read(quorum_read(&key, deadline)).await.map_err(|_| ())?;
         let coverage = self.coverage_of(&key, &found);
         Ok((found.record.map(|record| RecordInfo::of(&record, true)), coverage))
     }
 
     fn coverage_of(&self, key: &Key, found: &ReadResult) -> Coverage {
-        let replied = |node| found.copies.iter().any(|(replica, _)| *replica == node);
+        if found.strict {
+            return Coverage::Strict;
+        }
+
+        let has_replied = |node| found.copies.iter().any(|(replica, _)| *replica == node);
         match self.parts.routing.ring() {
-            _ if found.strict => Coverage::Strict,
-            Some(ring) if ring.placement(ring.token(key).slot()).is_covered_by(replied) => {
+            Some(ring) if ring.placement(ring.token(key).slot()).is_covered_by(has_replied) => {
                 Coverage::Covered
             }
             _ => Coverage::Partial,
@@ -260,13 +274,22 @@ impl Lister {
     }
 }
 
-/// Returns the settled part of the page at the deadline, or a failure if there is none.
-fn settled_page(machine: ListingMachine) -> Result<KeyPage, ListingFailure> {
-    let failure =
-        ListingFailure { slots: SlotSet::NONE, ..failed(&machine, FailureKind::TimedOut) };
-    if machine.has_advanced() { Ok(machine.into_page()) } else { Err(failure) }
+fn quorum_read(key: &Key, deadline: Instant) -> Get {
+    Get { key: key.clone(), level: Level::Quorum, deadline, purpose: ReadPurpose::Value }
 }
 
-fn failed(machine: &ListingMachine, kind: FailureKind) -> ListingFailure {
+/// Returns the keys that were resolved by the deadline, or a failure if there was no progress.
+fn page_at_deadline(machine: ListingMachine) -> Result<KeyPage, ListingFailure> {
+    if machine.has_advanced() {
+        return Ok(machine.into_page());
+    }
+    Err(ListingFailure {
+        kind: FailureKind::TimedOut,
+        slots: SlotSet::NONE,
+        failed: machine.failed(),
+    })
+}
+
+fn listing_failure(machine: &ListingMachine, kind: FailureKind) -> ListingFailure {
     ListingFailure { kind, slots: machine.missing(), failed: machine.failed() }
 }

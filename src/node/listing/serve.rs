@@ -1,4 +1,4 @@
-//! Replies to the scans of other members.
+//! Serves the scans that other members send for their listings.
 
 use a3_ports::{PeerError, PeerReply, StoreError};
 use a3_types::{Epoch, NodeNum, ScanRequest};
@@ -6,8 +6,8 @@ use a3_types::{Epoch, NodeNum, ScanRequest};
 use super::Lister;
 
 impl Lister {
-    /// Returns the keys of these slots, for a member's listing. A node that is being rebuilt
-    /// rejects the scan, as it may lack some keys.
+    /// Returns this node's keys in the requested slots. A node that is being rebuilt rejects the
+    /// scan, because it may be missing keys.
     ///
     /// # Errors
     /// `Refused` if this node cannot scan the slots.
@@ -20,12 +20,17 @@ impl Lister {
         if let Err(result) = self.parts.routing.check_peer_epoch(self.parts.me, from, epoch) {
             return result;
         }
-        let refused = |why: &str| Err(PeerError::Refused(why.to_owned()));
-        let missed = self.parts.routing.topology().map(|now| self.parts.missed_slots(&now));
+
+        let refused = |reason: &str| Err(PeerError::Refused(reason.to_owned()));
+        let missed =
+            self.parts.routing.topology().map(|topology| self.parts.missed_slots(&topology));
         if missed.unwrap_or_default().iter().any(|slot| scan.slots.contains(slot)) {
-            return refused("the node has missed a purge, and transfers some of these slots");
+            return refused(
+                "the node missed a purge and is still transferring some of these slots",
+            );
         }
-        // Every member is a home replica or a fallback of every slot.
+
+        // No ownership check is needed: every member is a home replica or fallback of every slot.
         match self.parts.store.scan(scan).await {
             Ok(page) => Ok(PeerReply::Scanned(page)),
             Err(StoreError::Damaged(_)) => refused("the rows are damaged"),

@@ -1,4 +1,4 @@
-//! Three listers over disks in memory. They reach each other without a network.
+//! Tests listings on three nodes that have in-memory disks and call each other directly.
 
 use std::sync::OnceLock;
 
@@ -19,27 +19,27 @@ const TWO: NodeNum = NodeNum(2);
 
 /// How a node treats requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Mode {
     Silent,
     /// Replies after this time.
     Slow(Duration),
-    Gone,
-    /// Replies to scans, and to no read.
+    Down,
+    /// Replies to scans but not to reads.
     OnlyScans,
 }
 
 #[derive(Default)]
-struct Wire {
+struct Cluster {
     stores: BTreeMap<NodeNum, Arc<ModelStore<FakeStore>>>,
     listers: OnceLock<BTreeMap<NodeNum, Arc<Lister>>>,
-    fates: Mutex<BTreeMap<NodeNum, Fate>>,
+    modes: Mutex<BTreeMap<NodeNum, Mode>>,
     /// The nodes that scans were sent to.
     scans: Mutex<Vec<NodeNum>>,
 }
 
-impl Wiring for Wire {
+impl Wiring for Cluster {
     fn send(&self, _: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
-        if self.fates.lock().get(&to) == Some(&Fate::OnlyScans) {
+        if self.modes.lock().get(&to) == Some(&Mode::OnlyScans) {
             return reply_to.send(Err(PeerError::Unreachable));
         }
         reply_to.send(Ok(self.stores[&to].apply(call.request)));
@@ -53,49 +53,51 @@ impl Wiring for Wire {
         deadline: Instant,
     ) -> CallResult {
         let lister = &self.listers.get().unwrap()[&to];
-        let fate = self.fates.lock().get(&to).copied();
+        let mode = self.modes.lock().get(&to).copied();
         let PeerRequest::Scan { epoch, scan } = request else {
-            if let Some(Fate::Slow(by)) = fate {
-                sleep(by).await;
+            if let Some(Mode::Slow(delay)) = mode {
+                sleep(delay).await;
             }
             return Ok(PeerReply::Topology {
                 topology: lister.parts.routing.ring().map(|r| Arc::clone(r.topology())),
             });
         };
+
         self.scans.lock().push(to);
-        match fate {
-            Some(Fate::Gone) => return Err(PeerError::Unreachable),
-            Some(Fate::Silent) => {
+        match mode {
+            Some(Mode::Down) => return Err(PeerError::Unreachable),
+            Some(Mode::Silent) => {
                 tokio::time::sleep_until(deadline).await;
                 return Err(PeerError::TimedOut);
             }
-            Some(Fate::Slow(by)) => sleep(by).await,
-            Some(Fate::OnlyScans) | None => {}
+            Some(Mode::Slow(delay)) => sleep(delay).await,
+            Some(Mode::OnlyScans) | None => {}
         }
         lister.answer(from, epoch, scan).await
     }
 
     fn is_connected(&self, _: NodeNum, to: NodeNum) -> bool {
-        self.fates.lock().get(&to) != Some(&Fate::Gone)
+        self.modes.lock().get(&to) != Some(&Mode::Down)
     }
 }
 
-fn three(rf: u8) -> Arc<Wire> {
+fn three_nodes(rf: u8) -> Arc<Cluster> {
     let nodes = [1, 2, 3].map(NodeNum);
     let stores = nodes.map(|node| (node, FakeStore::of(node))).into();
-    let wire = Arc::new(Wire { stores, ..Wire::default() });
-    let listers = nodes.map(|me| (me, Arc::new(lister(me, rf, &wire))));
-    assert!(wire.listers.set(listers.into()).is_ok());
-    wire
+    let cluster = Arc::new(Cluster { stores, ..Cluster::default() });
+    let listers = nodes.map(|me| (me, Arc::new(lister(me, rf, &cluster))));
+    assert!(cluster.listers.set(listers.into()).is_ok());
+    cluster
 }
 
-fn lister(me: NodeNum, rf: u8, wire: &Arc<Wire>) -> Lister {
-    let (peers, wall) = (wire.peers_of(me), FakeClock::at(NOW_MS));
-    let parts = node_parts(peers, &wire.stores[&me], &wall, &Arc::default(), topology(1, 3, rf));
+fn lister(me: NodeNum, rf: u8, cluster: &Arc<Cluster>) -> Lister {
+    let peers = cluster.peers_of(me);
+    let wall = FakeClock::at(NOW_MS);
+    let parts = node_parts(peers, &cluster.stores[&me], &wall, &Arc::default(), topology(1, 3, rf));
     Lister::new(&parts, &Coordinator::new(&parts), &TopologyConsensus::new(&parts))
 }
 
-impl Wire {
+impl Cluster {
     fn lister(&self, node: NodeNum) -> &Arc<Lister> {
         &self.listers.get().unwrap()[&node]
     }
@@ -112,12 +114,18 @@ impl Wire {
         key
     }
 
-    fn fate(&self, node: NodeNum, fate: Fate) {
-        self.fates.lock().insert(node, fate);
+    fn put_all(&self, names: &[String]) {
+        for name in names {
+            self.put(name);
+        }
+    }
+
+    fn set_mode(&self, node: NodeNum, mode: Mode) {
+        self.modes.lock().insert(node, mode);
     }
 
     async fn list(&self, partial: bool) -> Result<(Vec<String>, KeyPage), ListingFailure> {
-        let question = ListRequest {
+        let request = ListRequest {
             prefix: Bytes::new(),
             delimiter: Bytes::new(),
             from: Bytes::new(),
@@ -125,7 +133,7 @@ impl Wire {
             values: false,
             partial,
         };
-        let page = self.lister(ONE).page(question, Instant::now() + Duration::from_secs(1)).await?;
+        let page = self.lister(ONE).page(request, Instant::now() + Duration::from_secs(1)).await?;
         Ok((page.items.iter().map(|item| item.key.to_string()).collect(), page))
     }
 }
@@ -136,51 +144,57 @@ fn names(count: usize) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn slow_replica_is_awaited_only_if_no_other_node_is_left() {
-    let wire = three(2);
-    names(20).iter().for_each(|name| drop(wire.put(name)));
-    wire.fate(TWO, Fate::Silent);
-    let began = Instant::now();
-    let (listed, page) = wire.list(false).await.unwrap();
+    let cluster = three_nodes(2);
+    cluster.put_all(&names(20));
+    cluster.set_mode(TWO, Mode::Silent);
+
+    let started_at = Instant::now();
+    let (listed, page) = cluster.list(false).await.unwrap();
     assert_eq!((listed, page.strict, page.next), (names(20), false, None));
-    assert!(began.elapsed() < TIMEOUT_MIN * 2, "{:?}", began.elapsed());
+    assert!(started_at.elapsed() < TIMEOUT_MIN * 2, "{:?}", started_at.elapsed());
 
     // With one node down, no other node can replace the slow one, which may still reply.
-    wire.fate(TWO, Fate::Slow(TIMEOUT_MIN * 2));
-    wire.fate(NodeNum(3), Fate::Gone);
-    let (listed, page) = wire.list(false).await.unwrap();
+    cluster.set_mode(TWO, Mode::Slow(TIMEOUT_MIN * 2));
+    cluster.set_mode(NodeNum(3), Mode::Down);
+    let (listed, page) = cluster.list(false).await.unwrap();
     assert_eq!((listed, page.strict), (names(20), false));
 }
 
 #[tokio::test(start_paused = true)]
 async fn page_times_out_when_replicas_are_silent() {
-    let wire = three(3);
-    wire.put("k");
-    wire.fate(TWO, Fate::Silent);
-    wire.fate(NodeNum(3), Fate::Silent);
-    let failure = wire.list(false).await.unwrap_err();
+    let cluster = three_nodes(3);
+    cluster.put("k");
+    cluster.set_mode(TWO, Mode::Silent);
+    cluster.set_mode(NodeNum(3), Mode::Silent);
+
+    let failure = cluster.list(false).await.unwrap_err();
     assert_eq!((failure.kind, failure.slots), (FailureKind::TimedOut, SlotSet::NONE));
 }
 
 #[tokio::test(start_paused = true)]
 async fn slots_without_a_majority_are_reported() {
-    let wire = three(2);
-    wire.put("k");
-    wire.fate(TWO, Fate::Gone);
-    wire.fate(NodeNum(3), Fate::Gone);
-    let failure = wire.list(false).await.unwrap_err();
+    let cluster = three_nodes(2);
+    cluster.put("k");
+    cluster.set_mode(TWO, Mode::Down);
+    cluster.set_mode(NodeNum(3), Mode::Down);
+
+    let failure = cluster.list(false).await.unwrap_err();
     assert_eq!((failure.kind, failure.slots.count()), (FailureKind::Unavailable, 256));
     assert_eq!(failure.failed.iter().map(|(node, _)| node.0).collect::<Vec<_>>(), [2, 3]);
-    assert_eq!(wire.list(true).await.unwrap().1.missing.count(), 256);
+    assert_eq!(cluster.list(true).await.unwrap().1.missing.count(), 256);
 }
 
 #[tokio::test(start_paused = true)]
 async fn rebuilding_replica_serves_no_scans() {
-    let wire = three(3);
-    names(20).iter().for_each(|name| drop(wire.put(name)));
-    wire.lister(TWO).parts.routing.set_rebuilding(true);
-    let (listed, page) = wire.list(false).await.unwrap();
+    let cluster = three_nodes(3);
+    cluster.put_all(&names(20));
+    cluster.lister(TWO).parts.routing.set_rebuilding(true);
+
+    let (listed, page) = cluster.list(false).await.unwrap();
     assert_eq!((listed, page.strict), (names(20), true), "the third replica has the keys");
-    assert!(wire.scans.lock().contains(&TWO) && wire.scans.lock().contains(&NodeNum(3)));
+    assert!(cluster.scans.lock().contains(&TWO));
+    assert!(cluster.scans.lock().contains(&NodeNum(3)));
+
     let scan = ScanRequest {
         slots: SlotSet::NONE,
         prefix: Bytes::new(),
@@ -193,52 +207,61 @@ async fn rebuilding_replica_serves_no_scans() {
         omitted_max: 0,
         omits_huge: false,
     };
-    let one = wire.lister(ONE);
+    let one = cluster.lister(ONE);
     let epoch = one.parts.routing.epoch();
     assert!(one.answer(TWO, epoch, scan.clone()).await.is_ok());
-    assert!(one.answer(NodeNum(9), epoch, scan.clone()).await.is_err(), "node 9 is no member");
-    wire.stores[&ONE].fail_with(Some(StoreError::Damaged("a page".into())));
+    assert!(one.answer(NodeNum(9), epoch, scan.clone()).await.is_err(), "n9 is not a member");
+
+    cluster.stores[&ONE].fail_with(Some(StoreError::Damaged("a page".into())));
     assert!(one.answer(TWO, epoch, scan).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
 async fn page_continues_after_fetching_a_newer_topology() {
-    let wire = three(3);
-    names(20).iter().for_each(|name| drop(wire.put(name)));
-    wire.lister(TWO).parts.routing.install(topology(2, 3, 3));
-    wire.lister(NodeNum(3)).parts.routing.install(topology(2, 3, 3));
-    assert_eq!(wire.list(false).await.unwrap().0, names(20));
-    assert_eq!(wire.lister(ONE).parts.routing.epoch().0, 2);
+    let cluster = three_nodes(3);
+    cluster.put_all(&names(20));
+
+    cluster.lister(TWO).parts.routing.install(topology(2, 3, 3));
+    cluster.lister(NodeNum(3)).parts.routing.install(topology(2, 3, 3));
+    assert_eq!(cluster.list(false).await.unwrap().0, names(20));
+    assert_eq!(cluster.lister(ONE).parts.routing.epoch().0, 2);
+
     // A node with an older topology serves scans, too.
-    wire.lister(ONE).parts.routing.install(topology(3, 3, 3));
-    assert_eq!(wire.list(false).await.unwrap().0, names(20));
+    cluster.lister(ONE).parts.routing.install(topology(3, 3, 3));
+    assert_eq!(cluster.list(false).await.unwrap().0, names(20));
 }
 
 #[tokio::test(start_paused = true)]
 async fn page_keeps_its_deadline_while_fetching_a_topology() {
-    let wire = three(3);
+    let cluster = three_nodes(3);
     for node in [TWO, NodeNum(3)] {
-        wire.lister(node).parts.routing.install(topology(2, 3, 3));
-        wire.fate(node, Fate::Slow(Duration::from_millis(600)));
+        cluster.lister(node).parts.routing.install(topology(2, 3, 3));
+        cluster.set_mode(node, Mode::Slow(Duration::from_millis(600)));
     }
-    let began = Instant::now();
-    let failure = wire.list(false).await.unwrap_err();
-    assert_eq!((failure.kind, began.elapsed()), (FailureKind::TimedOut, Duration::from_secs(1)));
+
+    let started_at = Instant::now();
+    let failure = cluster.list(false).await.unwrap_err();
+    assert_eq!(
+        (failure.kind, started_at.elapsed()),
+        (FailureKind::TimedOut, Duration::from_secs(1))
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn page_includes_keys_with_damaged_copies() {
-    let wire = three(3);
-    names(20).iter().for_each(|name| drop(wire.put(name)));
+    let cluster = three_nodes(3);
+    cluster.put_all(&names(20));
     let key = Key::new("k07").unwrap();
-    wire.stores[&TWO].rows().damaged.insert(key.clone());
-    let (listed, page) = wire.list(false).await.unwrap();
+
+    cluster.stores[&TWO].rows().damaged.insert(key.clone());
+    let (listed, page) = cluster.list(false).await.unwrap();
     assert_eq!(listed, names(20));
     assert!(page.items.iter().all(|item| item.outline.is_some()));
+
     // If every copy is damaged, the page still has the key.
-    wire.stores[&ONE].rows().damaged.insert(key.clone());
-    wire.stores[&NodeNum(3)].rows().damaged.insert(key.clone());
-    let (listed, page) = wire.list(false).await.unwrap();
+    cluster.stores[&ONE].rows().damaged.insert(key.clone());
+    cluster.stores[&NodeNum(3)].rows().damaged.insert(key.clone());
+    let (listed, page) = cluster.list(false).await.unwrap();
     assert_eq!(listed, names(20));
     assert_eq!(
         page.items
@@ -252,13 +275,16 @@ async fn page_includes_keys_with_damaged_copies() {
 
 #[tokio::test(start_paused = true)]
 async fn page_is_not_strict_if_the_read_of_a_key_counts_a_fallback() {
-    let wire = three(2);
-    let (key, ring) = (wire.put("k"), wire.lister(ONE).parts.routing.ring().unwrap());
+    let cluster = three_nodes(2);
+    let key = cluster.put("k");
+    let ring = cluster.lister(ONE).parts.routing.ring().unwrap();
     let homes = ring.placement(ring.token(&key).slot()).home_replicas();
     let other = homes.into_iter().find(|node| *node != ONE).unwrap();
-    wire.fate(other, Fate::OnlyScans);
-    assert!(wire.list(false).await.unwrap().1.strict);
-    wire.stores[&other].rows().damaged.insert(key);
-    let (_, page) = wire.list(false).await.unwrap();
+
+    cluster.set_mode(other, Mode::OnlyScans);
+    assert!(cluster.list(false).await.unwrap().1.strict);
+
+    cluster.stores[&other].rows().damaged.insert(key);
+    let (_, page) = cluster.list(false).await.unwrap();
     assert_eq!((page.items[0].outline.is_some(), page.strict), (true, false));
 }

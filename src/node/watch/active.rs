@@ -1,10 +1,11 @@
-//! One watch of a client, and where its changes come from:
+//! A client's watch. Over its lifetime, it may receive changes from several sources:
 //!
-//! 1. A reader of its own.
-//! 2. The shared feed, if the node has several watches.
-//! 3. A new reader, if the client has fallen behind or that feed has ended. Then the feed again.
+//! 1. It starts with a dedicated reader.
+//! 2. It switches to the shared feed if the node has several watches.
+//! 3. If the client falls behind or the shared feed closes, it catches up with a new dedicated
+//!    reader and then switches back.
 //!
-//! Invariant: a watch owns no change, only its cursor and its position in a feed.
+//! Invariant: a watch buffers no changes. It holds only its cursor and its position in a feed.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,23 +16,24 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::feed::{Feed, FeedEnd, Progress, Subscription};
-use super::memory::Counted;
-use super::own_reader::{Move, Overlap, OwnReader};
+use super::memory::CountGuard;
+use super::own_reader::{Handover, Overlap, OwnReader};
 use super::{Cursor, WatchEnd, WatchError, WatchUpdate, Watches};
 
-/// A watch that needs a new reader ends if none has begun after this time.
+/// A watch is closed if its replacement reader cannot start within this time.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct ActiveWatch {
     watches: Arc<Watches>,
     client: String,
     prefix: Bytes,
-    /// The last cursor that an update had.
+    /// The most recent cursor that was returned to the client.
     cursor: Arc<Cursor>,
     subscription: Subscription,
-    moved: oneshot::Receiver<Move>,
+    /// Receives the subscription to the shared feed once the dedicated reader has caught up.
+    handover: oneshot::Receiver<Handover>,
     overlap: Weak<Overlap>,
-    _open: Counted,
+    _open_guard: CountGuard,
 }
 
 impl ActiveWatch {
@@ -42,42 +44,49 @@ impl ActiveWatch {
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<Self, WatchError> {
-        let _open = watches.open.enter();
+        let _open_guard = watches.open_watches.enter();
         let reader = OwnReader::begin(watches, client, &prefix, cursor, deadline).await?;
-        let feed = Feed::new(Progress::at(reader.began_at.clone()), None);
-        let (cursor, subscription) = (feed.cursor(), feed.subscribe(&prefix));
-        let (sender, moved) = oneshot::channel();
+
+        let feed = Feed::new(Progress::at(reader.start_cursor.clone()), None);
+        let cursor = feed.cursor();
+        let subscription = feed.subscribe(&prefix);
+        let (sender, handover) = oneshot::channel();
         watches.parts.spawn.spawn(Box::pin(reader.run(feed, sender)));
-        let (watches, client, overlap) = (Arc::clone(watches), client.to_owned(), Weak::new());
-        Ok(Self { watches, client, prefix, cursor, subscription, moved, overlap, _open })
+
+        Ok(Self {
+            watches: Arc::clone(watches),
+            client: client.to_owned(),
+            prefix,
+            cursor,
+            subscription,
+            handover,
+            overlap: Weak::new(),
+            _open_guard,
+        })
     }
 
-    /// Returns the next changes, or none if there are none before `until`. The future may be
-    /// dropped at any time, without losing a change.
+    /// Waits for the next changes, or returns an empty update at the deadline. This method is
+    /// cancel safe.
     ///
     /// # Errors
     /// The watch has ended.
-    pub async fn next(&mut self, until: Instant) -> Result<WatchUpdate, WatchEnd> {
+    pub async fn next(&mut self, deadline: Instant) -> Result<WatchUpdate, WatchEnd> {
         loop {
-            let is_news = |change: &KeyChange| {
+            let is_new = |change: &KeyChange| {
                 self.overlap.upgrade().is_none_or(|overlap| overlap.reported.is_new(change))
             };
-            match self.subscription.next(until, is_news).await {
+            match self.subscription.next(deadline, is_new).await {
                 Ok(update) => {
-                    self.note(&update);
+                    self.record_update(&update);
                     return Ok(update);
                 }
-                Err(FeedEnd::Detached) => {
-                    let moved = self.moved.try_recv();
-                    (self.subscription, self.overlap) =
-                        moved.unwrap_or_else(|_| (self.resume(), Weak::new()));
-                }
-                Err(FeedEnd::Final(end)) => return Err(self.watches.counted(end)),
+                Err(FeedEnd::Detached) => self.switch_feed(),
+                Err(FeedEnd::Final(end)) => return Err(self.watches.record_end(end)),
             }
         }
     }
 
-    fn note(&mut self, update: &WatchUpdate) {
+    fn record_update(&mut self, update: &WatchUpdate) {
         self.watches.changes_sent.increment(update.changes.len() as u64);
         if let Some(cursor) = &update.cursor {
             self.cursor = Arc::clone(cursor);
@@ -87,15 +96,31 @@ impl ActiveWatch {
         }
     }
 
-    /// Starts a new reader at the cursor.
+    /// Continues on the shared feed if the reader has handed over to it, and otherwise on a new
+    /// reader.
+    fn switch_feed(&mut self) {
+        if let Ok(handover) = self.handover.try_recv() {
+            self.subscription = handover.subscription;
+            self.overlap = handover.overlap;
+        } else {
+            self.subscription = self.resume();
+            self.overlap = Weak::new();
+        }
+    }
+
+    /// Starts a new dedicated reader at the current cursor.
     fn resume(&mut self) -> Subscription {
         let feed = Feed::new(Progress::at(Cursor::clone(&self.cursor)), None);
-        let (subscription, (sender, moved)) = (feed.subscribe(&self.prefix), oneshot::channel());
-        self.moved = moved;
+        let subscription = feed.subscribe(&self.prefix);
+        let (sender, handover) = oneshot::channel();
+        self.handover = handover;
+
         let watches = Arc::clone(&self.watches);
-        let (client, prefix) = (self.client.clone(), self.prefix.clone());
+        let client = self.client.clone();
+        let prefix = self.prefix.clone();
         self.watches.parts.spawn.spawn(Box::pin(async move {
-            let (cursor, deadline) = (feed.cursor(), Instant::now() + RESUME_TIMEOUT);
+            let cursor = feed.cursor();
+            let deadline = Instant::now() + RESUME_TIMEOUT;
             match OwnReader::begin(&watches, &client, &prefix, Some(&cursor), deadline).await {
                 Ok(reader) => Box::pin(reader.run(feed, sender)).await,
                 Err(WatchError::Gone(gone)) => feed.end(FeedEnd::Final(WatchEnd::Gone(gone))),

@@ -1,10 +1,10 @@
-//! A feed: the last changes of one reader, for the watches that subscribe to it. A change wakes only
-//! the watches of its prefixes.
+//! A feed buffers a reader's recent changes for the watches that subscribe to it. A change wakes
+//! only the watches whose prefix it matches.
 //!
 //! Invariants:
-//! - A change is in memory once, however many prefixes it has. A subscriber has only a position.
-//! - A subscriber gets a cursor only after all its changes before that cursor.
-//! - A subscription ends if the feed has dropped a change that it has not taken.
+//! - A change is stored once, however many prefixes it matches. A subscriber holds only a position.
+//! - A subscriber receives a cursor only after all of its changes that precede that cursor.
+//! - A subscription is closed if the feed evicts a change that the subscriber has not read.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -21,20 +21,21 @@ use super::batch::{Batch, Entry};
 use super::{Changes, Cursor, WatchEnd, WatchUpdate};
 
 pub(super) struct Feed {
-    /// The limit of a shared feed. The reader of a single watch waits for that watch instead.
+    /// The capacity of a shared feed. A dedicated feed has none, because its reader waits for the
+    /// watch.
     bytes_max: Option<usize>,
     state: Mutex<FeedState>,
-    /// Wakes that reader: the watch has taken a batch, or has left.
-    taken: Notify,
-    is_read: AtomicBool,
+    /// Wakes a dedicated reader when its watch finishes a batch or unsubscribes.
+    wake_reader: Notify,
+    was_read: AtomicBool,
 }
 
-/// How far the reader of a feed is.
+/// How far a feed's reader has progressed.
 #[derive(Clone)]
 pub(super) struct Progress {
     pub(super) cursor: Arc<Cursor>,
     pub(super) busy_members: Vec<NodeNum>,
-    /// The number of its last report.
+    /// The sequence number of the last change that the reader reported.
     pub(super) reports: u64,
 }
 
@@ -55,24 +56,25 @@ pub(super) enum FeedEnd {
 struct FeedState {
     progress: Progress,
     end: Option<FeedEnd>,
-    /// The batches, their bytes, and the number of the first one.
     batches: VecDeque<Arc<Batch>>,
+    /// The total size of `batches`.
     bytes: usize,
-    first: u64,
-    /// The inboxes of each prefix, by the numbers of their subscriptions.
+    /// The sequence number of the oldest batch.
+    first_batch: u64,
+    /// The subscribers' inboxes, by prefix and subscription number.
     by_prefix: BTreeMap<Bytes, BTreeMap<u64, Arc<Inbox>>>,
-    /// The lengths of these prefixes, and of some earlier ones.
-    lengths: BTreeSet<usize>,
-    subscriptions: u64,
-    /// The number of the last report before the last subscription.
-    last_subscribed: u64,
+    /// The lengths of all prefixes that were ever subscribed to. Only these need to be looked up.
+    prefix_lengths: BTreeSet<usize>,
+    last_subscription_number: u64,
+    /// The value of [`Progress::reports`] when the newest subscription was created.
+    reports_at_last_subscribe: u64,
 }
 
 #[derive(Default)]
 struct Inbox {
     /// The numbers of the batches that may have changes for the subscriber.
     unread: Mutex<Range<u64>>,
-    filled: Notify,
+    wake_subscriber: Notify,
 }
 
 impl Feed {
@@ -82,25 +84,38 @@ impl Feed {
             end: None,
             batches: VecDeque::new(),
             bytes: 0,
-            first: 0,
+            first_batch: 0,
             by_prefix: BTreeMap::new(),
-            lengths: BTreeSet::new(),
-            subscriptions: 0,
-            last_subscribed: 0,
+            prefix_lengths: BTreeSet::new(),
+            last_subscription_number: 0,
+            reports_at_last_subscribe: 0,
         };
-        let (taken, is_read) = Default::default();
-        Arc::new(Self { bytes_max, state: Mutex::new(state), taken, is_read })
+        Arc::new(Self {
+            bytes_max,
+            state: Mutex::new(state),
+            wake_reader: Notify::new(),
+            was_read: AtomicBool::new(false),
+        })
     }
 
     pub(super) fn subscribe(self: &Arc<Self>, prefix: &Bytes) -> Subscription {
         let mut state = self.state.lock();
-        state.subscriptions += 1;
-        state.last_subscribed = state.progress.reports;
-        let (number, inbox) = (state.subscriptions, Arc::<Inbox>::default());
-        state.lengths.insert(prefix.len());
+        state.last_subscription_number += 1;
+        state.reports_at_last_subscribe = state.progress.reports;
+
+        let number = state.last_subscription_number;
+        let inbox = Arc::<Inbox>::default();
+        state.prefix_lengths.insert(prefix.len());
         state.by_prefix.entry(prefix.clone()).or_default().insert(number, Arc::clone(&inbox));
-        let (feed, prefix, began_at) = (Arc::clone(self), prefix.clone(), state.progress.clone());
-        Subscription { feed, prefix, number, inbox, next_entry: 0, began_at }
+
+        Subscription {
+            feed: Arc::clone(self),
+            prefix: prefix.clone(),
+            number,
+            inbox,
+            next_entry: 0,
+            start: state.progress.clone(),
+        }
     }
 
     pub(super) fn cursor(&self) -> Arc<Cursor> {
@@ -111,13 +126,14 @@ impl Feed {
         !self.state.lock().by_prefix.is_empty()
     }
 
-    /// Whether a subscriber has taken changes since the last call.
+    /// Whether a subscriber has read any changes since the previous call.
     pub(super) fn was_read(&self) -> bool {
-        self.is_read.swap(false, Ordering::Relaxed)
+        self.was_read.swap(false, Ordering::Relaxed)
     }
 
-    /// Passes changes on. `repeats` go only to the watches that subscribed after their first
-    /// report: such a write was on one replica when the watch began, and a listing may lack it.
+    /// Publishes a batch. `repeats` are changes that were reported before, and go only to watches
+    /// that subscribed after the first report. Such a write may have been on just one replica when
+    /// the watch started, so the client's initial listing may have missed it.
     pub(super) fn publish(
         &self,
         repeats: &[(KeyChange, u64)],
@@ -125,17 +141,26 @@ impl Feed {
         progress: Progress,
     ) {
         let mut state = self.state.lock();
-        let repeats = repeats.iter().filter(|(_, report)| *report <= state.last_subscribed);
+        let repeats =
+            repeats.iter().filter(|(_, report)| *report <= state.reports_at_last_subscribe);
         let repeats = repeats.map(|(change, report)| (change, Some(*report)));
-        let number = state.first + state.batches.len() as u64;
-        let entries: Box<[Entry]> = repeats
-            .chain(changes.iter().map(|change| (change, None)))
-            .filter(|(change, _)| state.announce(change, number))
-            .map(|(change, repeats)| Entry::new(change, repeats))
-            .collect();
+        let changes = changes.iter().map(|change| (change, None));
+
+        // Keep only the changes that somebody is watching.
+        let number = state.first_batch + state.batches.len() as u64;
+        let mut entries = Vec::new();
+        for (change, earlier_report) in repeats.chain(changes) {
+            if state.notify_subscribers(change, number) {
+                entries.push(Entry::new(change, earlier_report));
+            }
+        }
+
         if !entries.is_empty() {
-            let (cursor, is_shared) = (Arc::clone(&progress.cursor), self.bytes_max.is_some());
-            let batch = Batch { entries, cursor, is_shared };
+            let batch = Batch {
+                entries: entries.into(),
+                cursor: Arc::clone(&progress.cursor),
+                is_shared: self.bytes_max.is_some(),
+            };
             state.shrink_to(self.bytes_max.unwrap_or(usize::MAX).saturating_sub(batch.bytes()));
             state.bytes += batch.bytes();
             state.batches.push_back(Arc::new(batch));
@@ -143,46 +168,51 @@ impl Feed {
         state.progress = progress;
     }
 
-    /// Waits until the only subscriber has taken all changes, and drops them.
+    /// Waits until the sole subscriber has read all changes, and then frees them.
     pub(super) async fn drained(&self) {
         while self.state.lock().inboxes().any(|inbox| !inbox.unread.lock().is_empty()) {
-            self.taken.notified().await;
+            self.wake_reader.notified().await;
         }
         self.state.lock().shrink_to(0);
     }
 
-    /// Waits until the only subscriber has left.
+    /// Waits until the sole subscriber has unsubscribed.
     pub(super) async fn unused(&self) {
         while self.is_used() {
-            self.taken.notified().await;
+            self.wake_reader.notified().await;
         }
     }
 
-    /// Ends all subscriptions, and drops the changes.
+    /// Closes all subscriptions and frees the buffered changes.
     pub(super) fn end(&self, end: FeedEnd) {
         let mut state = self.state.lock();
         state.end = Some(end);
         state.shrink_to(0);
-        state.inboxes().for_each(|inbox| inbox.filled.notify_one());
+        for inbox in state.inboxes() {
+            inbox.wake_subscriber.notify_one();
+        }
     }
 }
 
 impl FeedState {
-    /// Notes a batch in the inboxes of a change. Returns whether there are any.
-    fn announce(&self, change: &KeyChange, batch: u64) -> bool {
-        let (key, mut is_watched) = (change.key.as_bytes(), false);
-        let lengths = self.lengths.range(..=key.len()).rev();
-        let prefixes = lengths.filter_map(|length| self.by_prefix.get(&key[..*length]));
+    /// Marks `batch` as unread for the subscribers that match `change`. Returns whether there are
+    /// any.
+    fn notify_subscribers(&self, change: &KeyChange, batch: u64) -> bool {
+        let key = change.key.as_bytes();
+        let prefix_lengths = self.prefix_lengths.range(..=key.len()).rev();
+        let prefixes = prefix_lengths.filter_map(|length| self.by_prefix.get(&key[..*length]));
+
+        let mut is_watched = false;
         for inbox in prefixes.flat_map(BTreeMap::values) {
             is_watched = true;
             let mut unread = inbox.unread.lock();
             if unread.end > batch {
-                // An earlier change had this prefix, and so all shorter ones.
+                // An earlier change in this batch matched this prefix, and thus all shorter ones.
                 break;
             }
-            let first = if unread.is_empty() { batch } else { unread.start };
-            *unread = first..batch + 1;
-            inbox.filled.notify_one();
+            let first_batch = if unread.is_empty() { batch } else { unread.start };
+            *unread = first_batch..batch + 1;
+            inbox.wake_subscriber.notify_one();
         }
         is_watched
     }
@@ -192,7 +222,7 @@ impl FeedState {
             && let Some(oldest) = self.batches.pop_front()
         {
             self.bytes -= oldest.bytes();
-            self.first += 1;
+            self.first_batch += 1;
         }
     }
 
@@ -201,7 +231,7 @@ impl FeedState {
     }
 }
 
-/// The changes of one prefix, from a moment on.
+/// A watch's position in a feed. It yields the changes to one prefix since it was created.
 pub(super) struct Subscription {
     feed: Arc<Feed>,
     prefix: Bytes,
@@ -209,12 +239,13 @@ pub(super) struct Subscription {
     inbox: Arc<Inbox>,
     /// The position in the first unread batch.
     next_entry: usize,
-    pub(super) began_at: Progress,
+    pub(super) start: Progress,
 }
 
 enum Unread {
     Batch(Arc<Batch>),
-    NothingBefore(Arc<Cursor>),
+    /// The subscriber has read everything up to this cursor.
+    CaughtUp(Arc<Cursor>),
 }
 
 impl Subscription {
@@ -222,25 +253,26 @@ impl Subscription {
         self.unread().is_err()
     }
 
-    /// Returns the next changes that are news, or at `until` none. The future may be dropped.
+    /// Waits for changes that pass `is_new`, or returns an empty update at the deadline. This
+    /// method is cancel safe.
     pub(super) async fn next(
         &mut self,
-        until: Instant,
-        is_news: impl Fn(&KeyChange) -> bool,
+        deadline: Instant,
+        is_new: impl Fn(&KeyChange) -> bool,
     ) -> Result<WatchUpdate, FeedEnd> {
         loop {
             match self.unread()? {
                 Unread::Batch(batch) => {
-                    let update = self.take(&batch, &is_news);
+                    let update = self.take(&batch, &is_new);
                     if !update.changes.is_empty() {
                         return Ok(update);
                     }
                 }
-                Unread::NothingBefore(cursor) if Instant::now() >= until => {
+                Unread::CaughtUp(cursor) if Instant::now() >= deadline => {
                     return Ok(WatchUpdate { changes: Changes::default(), cursor: Some(cursor) });
                 }
-                Unread::NothingBefore(_) => {
-                    let _ = timeout_at(until, self.inbox.filled.notified()).await;
+                Unread::CaughtUp(_) => {
+                    let _ = timeout_at(deadline, self.inbox.wake_subscriber.notified()).await;
                 }
             }
         }
@@ -248,29 +280,40 @@ impl Subscription {
 
     fn unread(&self) -> Result<Unread, FeedEnd> {
         let state = self.feed.state.lock();
-        state.end.map_or(Ok(()), Err)?;
+        if let Some(end) = state.end {
+            return Err(end);
+        }
+
         let unread = self.inbox.unread.lock();
         if unread.is_empty() {
-            return Ok(Unread::NothingBefore(Arc::clone(&state.progress.cursor)));
+            return Ok(Unread::CaughtUp(Arc::clone(&state.progress.cursor)));
         }
-        let at = unread.start.checked_sub(state.first).and_then(|at| usize::try_from(at).ok());
-        let batch = at.and_then(|at| state.batches.get(at)).ok_or(FeedEnd::Detached)?;
+
+        // If the batch has been evicted, the subscriber has fallen too far behind.
+        let index =
+            unread.start.checked_sub(state.first_batch).and_then(|i| usize::try_from(i).ok());
+        let batch = index.and_then(|index| state.batches.get(index)).ok_or(FeedEnd::Detached)?;
         Ok(Unread::Batch(Arc::clone(batch)))
     }
 
-    fn take(&mut self, batch: &Arc<Batch>, is_news: impl Fn(&KeyChange) -> bool) -> WatchUpdate {
+    fn take(&mut self, batch: &Arc<Batch>, is_new: impl Fn(&KeyChange) -> bool) -> WatchUpdate {
         let (changes, rest) = batch.take(self.next_entry, |entry| {
             entry.change.key.as_bytes().starts_with(&self.prefix)
-                && entry.repeats.is_none_or(|report| report <= self.began_at.reports)
-                && is_news(&entry.change)
+                && entry.earlier_report.is_none_or(|report| report <= self.start.reports)
+                && is_new(&entry.change)
         });
-        self.feed.is_read.store(true, Ordering::Relaxed);
-        self.next_entry = rest.unwrap_or(0);
-        if rest.is_none() {
-            self.inbox.unread.lock().start += 1;
-            self.feed.taken.notify_one();
+        self.feed.was_read.store(true, Ordering::Relaxed);
+
+        // The batch's cursor is only valid once the whole batch has been read.
+        if let Some(next_entry) = rest {
+            self.next_entry = next_entry;
+            return WatchUpdate { changes, cursor: None };
         }
-        WatchUpdate { changes, cursor: rest.is_none().then(|| Arc::clone(&batch.cursor)) }
+
+        self.next_entry = 0;
+        self.inbox.unread.lock().start += 1;
+        self.feed.wake_reader.notify_one();
+        WatchUpdate { changes, cursor: Some(Arc::clone(&batch.cursor)) }
     }
 }
 
@@ -283,6 +326,6 @@ impl Drop for Subscription {
                 by_prefix.remove(&self.prefix);
             }
         }
-        self.feed.taken.notify_one();
+        self.feed.wake_reader.notify_one();
     }
 }

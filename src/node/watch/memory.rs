@@ -1,4 +1,4 @@
-//! The memory of watches: the parts of one limit, and the turns that clients take for a reader.
+//! Divides the memory budget for watches between its uses, and shares it fairly between clients.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,17 +10,17 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const MIB: usize = 1024 * 1024;
-/// With less, too few watches could begin at a time. More would be of no use.
+/// The budget is clamped, because less would let too few watches start and more would go unused.
 const WATCH_BYTES_MIN: usize = 8 * MIB;
 const WATCH_BYTES_MAX: usize = 1024 * MIB;
-/// A page of changes, with the message that brought it.
+/// The size of a page of changes, including the message that carried it.
 const PAGE_BYTES: usize = CHANGES_BYTES_MAX + CHANGES_PAGE_MAX * 160;
-/// The reported versions that each reader may keep, however much the others have.
+/// The memory for reported versions that every reader is guaranteed.
 const REPORTED_BYTES_MIN: usize = 64 * 1024;
-/// A request of a member that waits for a change.
+/// The memory used by one request that is waiting for a change.
 const REQUEST_BYTES: usize = 2 * 1024;
 
-/// The parts of the limit, in sixteenths.
+// How the budget is divided, in sixteenths.
 const LOG_PART: usize = 6;
 const READERS_PART: usize = 4;
 const FEED_PART: usize = 3;
@@ -29,28 +29,30 @@ const REQUESTS_PART: usize = 1;
 
 pub(super) struct WatchMemory {
     sixteenth: usize,
-    /// Bytes for the watches' own readers, and for their reported versions above the minimum.
+    /// One permit per byte that is available to dedicated readers.
     readers: Arc<Semaphore>,
+    /// One permit per byte that is available for reported versions beyond the guaranteed minimum.
     reported: Arc<Semaphore>,
-    /// By the client's name, and whether it resumes. A new watch has nothing to catch up with, and
-    /// does not wait behind those that have.
-    lines: Mutex<BTreeMap<(String, bool), Weak<Line>>>,
-    waiting: Count,
+    /// Keyed by the client's name and whether it is resuming. A new watch has no backlog, so it
+    /// should not queue behind watches that are catching up.
+    queues: Mutex<BTreeMap<(String, bool), Weak<ClientQueue>>>,
+    waiters: LiveCount,
 }
 
-/// The readers of one client.
-struct Line {
-    /// Only its holder waits for the memory of all clients, so that clients take turns.
+/// The queue in which one client's readers wait for memory.
+struct ClientQueue {
+    /// Only the holder may wait for the global pool, so clients are served round-robin.
     permit: tokio::sync::Mutex<()>,
+    /// Limits how much of the pool this client may use.
     share: Arc<Semaphore>,
 }
 
-/// The memory of one reader. Dropping it gives it back.
+/// The memory reserved for one reader, which is released on drop.
 pub(super) struct ReaderMemory {
     fixed: OwnedSemaphorePermit,
     share: OwnedSemaphorePermit,
     reported: OwnedSemaphorePermit,
-    _line: Arc<Line>,
+    _queue: Arc<ClientQueue>,
 }
 
 impl WatchMemory {
@@ -60,8 +62,8 @@ impl WatchMemory {
             sixteenth,
             readers: Arc::new(Semaphore::new(READERS_PART * sixteenth)),
             reported: Arc::new(Semaphore::new(REPORTED_PART * sixteenth)),
-            lines: Mutex::default(),
-            waiting: Count::default(),
+            queues: Mutex::default(),
+            waiters: LiveCount::default(),
         }
     }
 
@@ -69,7 +71,8 @@ impl WatchMemory {
         LOG_PART * self.sixteenth
     }
 
-    /// Returns the limit of the changes in the shared feed: its part, less its reader.
+    /// Returns the shared feed's capacity, which is its part of the budget minus what its reader
+    /// uses.
     pub(super) fn feed_bytes(&self, members: usize) -> usize {
         let reader = members * PAGE_BYTES + REPORTED_BYTES_MAX;
         (FEED_PART * self.sixteenth).saturating_sub(reader).max(self.sixteenth)
@@ -88,43 +91,48 @@ impl WatchMemory {
         READERS_PART * self.sixteenth / 4 * 3
     }
 
-    /// One reader fits, however large the cluster is.
+    /// Returns the memory for one reader. It is capped so that a reader fits in any size of
+    /// cluster.
     fn reader_bytes(&self, members: usize) -> usize {
         (members * PAGE_BYTES + REPORTED_BYTES_MIN).min(self.share_bytes())
     }
 
-    /// Whether a watch waits for the memory of a reader.
-    pub(super) fn is_wanted(&self) -> bool {
-        self.waiting.get() > 0
+    /// Whether any watch is waiting for reader memory.
+    pub(super) fn has_waiters(&self) -> bool {
+        self.waiters.get() > 0
     }
 
-    /// Waits for the memory of a reader of so many logs.
-    pub(super) async fn for_reader(
+    /// Waits for enough memory to read the logs of `members` nodes.
+    pub(super) async fn reserve_for_reader(
         &self,
         client: &str,
-        resumes: bool,
+        is_resuming: bool,
         members: usize,
     ) -> Option<ReaderMemory> {
         let bytes = u32::try_from(self.reader_bytes(members)).ok()?;
-        let (line, _waiting) = (self.line((client.to_owned(), resumes)), self.waiting.enter());
-        let _permit = line.permit.lock().await;
+        let queue = self.queue((client.to_owned(), is_resuming));
+
+        let _waiting = self.waiters.enter();
+        let _permit = queue.permit.lock().await;
         Some(ReaderMemory {
-            share: Arc::clone(&line.share).acquire_many_owned(bytes).await.ok()?,
+            share: Arc::clone(&queue.share).acquire_many_owned(bytes).await.ok()?,
             fixed: Arc::clone(&self.readers).acquire_many_owned(bytes).await.ok()?,
             reported: Arc::clone(&self.reported).try_acquire_many_owned(0).ok()?,
-            _line: Arc::clone(&line),
+            _queue: Arc::clone(&queue),
         })
     }
 
-    fn line(&self, name: (String, bool)) -> Arc<Line> {
-        let mut lines = self.lines.lock();
-        lines.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let share = Arc::new(Semaphore::new(self.share_bytes()));
-            let line = Arc::new(Line { permit: tokio::sync::Mutex::default(), share });
-            lines.retain(|_, line| line.strong_count() > 0);
-            lines.insert(name, Arc::downgrade(&line));
-            line
-        })
+    fn queue(&self, key: (String, bool)) -> Arc<ClientQueue> {
+        let mut queues = self.queues.lock();
+        if let Some(queue) = queues.get(&key).and_then(Weak::upgrade) {
+            return queue;
+        }
+
+        let share = Arc::new(Semaphore::new(self.share_bytes()));
+        let queue = Arc::new(ClientQueue { permit: tokio::sync::Mutex::default(), share });
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        queues.insert(key, Arc::downgrade(&queue));
+        queue
     }
 
     #[cfg(test)]
@@ -135,35 +143,37 @@ impl WatchMemory {
 }
 
 impl ReaderMemory {
-    /// Takes the memory that these versions need. If there is none, drops the oldest ones.
+    /// Grows the reservation to cover `reported`. If the pool is exhausted, evicts its oldest
+    /// versions.
     pub(super) fn fit(&mut self, reported: &mut ReportedVersions) {
-        let taken = REPORTED_BYTES_MIN + self.reported.num_permits();
-        let more = u32::try_from(reported.bytes().saturating_sub(taken)).unwrap_or(u32::MAX);
-        match Arc::clone(self.reported.semaphore()).try_acquire_many_owned(more) {
-            Ok(more) => self.reported.merge(more),
-            Err(_) => reported.shrink_to(taken),
+        let reserved_bytes = REPORTED_BYTES_MIN + self.reported.num_permits();
+        let extra =
+            u32::try_from(reported.bytes().saturating_sub(reserved_bytes)).unwrap_or(u32::MAX);
+        match Arc::clone(self.reported.semaphore()).try_acquire_many_owned(extra) {
+            Ok(extra) => self.reported.merge(extra),
+            Err(_) => reported.shrink_to(reserved_bytes),
         }
     }
 
-    /// Gives back all but the memory of these versions.
+    /// Releases everything except the memory that `reported` needs.
     pub(super) fn keep_only(&mut self, reported: &ReportedVersions) {
-        let kept = reported.bytes().min(REPORTED_BYTES_MIN);
+        let kept_bytes = reported.bytes().min(REPORTED_BYTES_MIN);
         for permit in [&mut self.fixed, &mut self.share] {
-            drop(permit.split(permit.num_permits().saturating_sub(kept)));
+            drop(permit.split(permit.num_permits().saturating_sub(kept_bytes)));
         }
     }
 }
 
-/// The number of its entries that have not been dropped.
+/// Counts the live [`CountGuard`] guards.
 #[derive(Default)]
-pub(super) struct Count(Arc<AtomicUsize>);
+pub(super) struct LiveCount(Arc<AtomicUsize>);
 
-pub(super) struct Counted(Arc<AtomicUsize>);
+pub(super) struct CountGuard(Arc<AtomicUsize>);
 
-impl Count {
-    pub(super) fn enter(&self) -> Counted {
+impl LiveCount {
+    pub(super) fn enter(&self) -> CountGuard {
         self.0.fetch_add(1, Ordering::Relaxed);
-        Counted(Arc::clone(&self.0))
+        CountGuard(Arc::clone(&self.0))
     }
 
     pub(super) fn get(&self) -> usize {
@@ -171,7 +181,7 @@ impl Count {
     }
 }
 
-impl Drop for Counted {
+impl Drop for CountGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

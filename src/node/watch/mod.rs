@@ -1,11 +1,12 @@
 //! Watches: streams of changes, which any member can serve.
 //!
-//! This is the driver of [`protocol::watch`](a3_protocol::watch). A `reader` asks each member with
-//! watched keys for the changes in its log. It passes them through a `feed` to a watch (`active`).
-//! Each watch begins with an `own_reader`. On a node with several watches, they then move to the
-//! feed of the `shared_reader`. `memory` divides one limit among all these.
+//! This is the driver of [`protocol::watch`](a3_protocol::watch). A `reader` polls the change log
+//! of every member that stores watched keys, and passes the changes through a `feed` to the
+//! client's watch (`active`). Each watch starts with a dedicated reader (`own_reader`). When a node
+//! has many watches, they switch to the feed of a single `shared_reader`. All of these draw on one
+//! memory budget (`memory`).
 //!
-//! Invariant: only changes that are on a disk are reported.
+//! Invariant: a change is reported only after it has been written to disk.
 
 mod active;
 mod batch;
@@ -37,7 +38,7 @@ use super::topology::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
 pub use active::ActiveWatch;
 pub use batch::Changes;
-use memory::{Count, WatchMemory};
+use memory::{LiveCount, WatchMemory};
 use notifier::ChangeNotifier;
 use shared_reader::SharedReader;
 
@@ -47,7 +48,7 @@ pub enum WatchError {
     Gone(WatchGone),
     /// Too many other watches are starting or catching up.
     Busy,
-    /// Too few members are reachable for a watch that misses no change.
+    /// Too few members are reachable to guarantee that no change is missed.
     Failed {
         kind: FailureKind,
         slots: SlotSet,
@@ -60,7 +61,7 @@ pub enum WatchError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchEnd {
     Gone(WatchGone),
-    /// The watch could not begin at this node now. Its cursor stays valid.
+    /// This node cannot serve the watch right now, but its cursor remains valid.
     Stalled,
 }
 
@@ -68,7 +69,7 @@ pub enum WatchEnd {
 #[derive(Debug)]
 pub struct WatchUpdate {
     pub changes: Changes,
-    /// `None` if more changes come before the next cursor. An update without changes has one.
+    /// `None` in the middle of a batch. An update without changes always has a cursor.
     pub cursor: Option<Arc<Cursor>>,
 }
 
@@ -76,30 +77,33 @@ metrics::table! {
     WATCH_CHANGES: Counter = "a3_watch_changes_total",
         "Changes sent to clients by watches and long polls on this node.";
     WATCH_GONE: Counter = "a3_watch_gone_total",
-        "Watches that could not continue or resume because the changes they needed were no longer in memory or the topology had changed.";
+        "Watches that could not continue or resume because the changes they needed were no longer \
+         in memory or the topology had changed.";
 }
 
-/// The driver of watches. It also replies to the watches of other members.
+/// Runs this node's watches, and serves its change log to the watches of other members.
 pub struct Watches {
     parts: NodeParts,
     consensus: Arc<TopologyConsensus>,
     log: Arc<ChangeLog>,
     notifier: Arc<ChangeNotifier>,
-    /// Permits for the requests of members. Long polls cannot take those of watches.
+    /// Permits for incoming requests. The pools are separate so that long polls cannot starve
+    /// watches.
     key_requests: Semaphore,
     prefix_requests: Semaphore,
     memory: WatchMemory,
     shared: Mutex<SharedReader>,
-    open: Count,
+    open_watches: LiveCount,
     changes_sent: Counter,
-    gone: Counter,
+    watches_gone: Counter,
 }
 
 impl Watches {
     pub(crate) fn new(parts: &NodeParts, consensus: &Arc<TopologyConsensus>) -> Arc<Self> {
-        let (memory, log) =
-            (WatchMemory::new(parts.options.memory.watch_bytes), parts.store.changes());
+        let memory = WatchMemory::new(parts.options.memory.watch_bytes);
+        let log = parts.store.changes();
         log.limit_to(memory.log_bytes());
+
         Arc::new(Self {
             parts: parts.clone(),
             consensus: Arc::clone(consensus),
@@ -109,9 +113,9 @@ impl Watches {
             prefix_requests: Semaphore::new(memory.requests_max() / 4),
             memory,
             shared: Mutex::default(),
-            open: Count::default(),
+            open_watches: LiveCount::default(),
             changes_sent: metrics::counter(WATCH_CHANGES, &[]),
-            gone: metrics::counter(WATCH_GONE, &[]),
+            watches_gone: metrics::counter(WATCH_GONE, &[]),
         })
     }
 
@@ -119,9 +123,9 @@ impl Watches {
         self.parts.spawn.spawn(Box::pin(Arc::clone(&self.notifier).run(Arc::clone(&self.log))));
     }
 
-    /// Starts a watch from now on, or from a cursor. For every write that begins after this
-    /// returned and is acknowledged, the watch reports its version or a later one. Clients take
-    /// turns by their names.
+    /// Starts a watch at `cursor`, or at the present. For every acknowledged write that begins
+    /// after this call returns, the watch reports that write's version or a later one. `client`
+    /// identifies the caller, so that memory is shared fairly between clients.
     ///
     /// # Errors
     /// The cursor has become invalid, or too few members replied in time.
@@ -132,17 +136,22 @@ impl Watches {
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<ActiveWatch, WatchError> {
-        let begun = ActiveWatch::begin(self, client, prefix, cursor, deadline).await;
-        self.gone.increment(matches!(begun, Err(WatchError::Gone(_))).into());
-        begun
+        let result = ActiveWatch::begin(self, client, prefix, cursor, deadline).await;
+        if let Err(WatchError::Gone(_)) = result {
+            self.watches_gone.increment(1);
+        }
+        result
     }
 
-    fn counted(&self, end: WatchEnd) -> WatchEnd {
-        self.gone.increment(matches!(end, WatchEnd::Gone(_)).into());
+    /// Counts a finished watch in the metrics, and passes its reason through.
+    fn record_end(&self, end: WatchEnd) -> WatchEnd {
+        if let WatchEnd::Gone(_) = end {
+            self.watches_gone.increment(1);
+        }
         end
     }
 
-    fn members(&self) -> usize {
+    fn member_count(&self) -> usize {
         self.parts.routing.topology().map_or(1, |topology| topology.members.len())
     }
 }

@@ -1,8 +1,7 @@
-//! The notifier: wakes the requests on this node that wait for a change, each for its own keys
-//! only.
+//! Wakes the requests that are waiting on this node when one of their keys changes.
 //!
-//! One task follows the store's change log while any request waits. It gathers changes for a
-//! moment, so that many writes wake a request only once.
+//! A single task follows the store's change log while any request is waiting. It batches changes
+//! briefly, so that a burst of writes wakes each request only once.
 //!
 //! Invariant: the task checks every change. A request that was not woken has missed nothing up to
 //! the task's position in the log. A woken request has missed nothing before the changes that woke
@@ -13,37 +12,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::ChangeLog;
-use a3_types::{Key, KeyChange, WatchFilter};
+use a3_types::{Key, KeyChange, LogPosition, WatchFilter};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long changes are gathered before the waiting requests are woken.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// The signal that wakes one request.
 #[derive(Debug, Default)]
 struct WakeSignal {
     notify: Notify,
-    /// The log position up to which there was no matching change, set by the first signal since the
-    /// last wait.
-    before: Mutex<Option<u64>>,
+    /// The log position up to which nothing matched. The first wakeup after each wait sets it.
+    unmatched_up_to: Mutex<Option<u64>>,
 }
 
 impl WakeSignal {
-    fn wake(&self, before: u64) {
-        self.before.lock().get_or_insert(before);
+    fn wake(&self, unmatched_up_to: u64) {
+        self.unmatched_up_to.lock().get_or_insert(unmatched_up_to);
         self.notify.notify_one();
     }
 }
 
 #[derive(Debug, Default)]
 struct WaiterTable {
-    next: u64,
+    last_id: u64,
     keys: BTreeMap<Key, BTreeMap<u64, Arc<WakeSignal>>>,
     prefixes: BTreeMap<u64, (WatchFilter, Arc<WakeSignal>)>,
     /// The log position up to which every change was checked and its waiting requests were woken.
-    checked: u64,
+    checked_up_to: u64,
 }
 
 impl WaiterTable {
@@ -51,22 +49,27 @@ impl WaiterTable {
         self.keys.is_empty() && self.prefixes.is_empty()
     }
 
-    /// Wakes the requests that wait for this change. `before` is a log position before it.
-    fn wake(&self, change: &KeyChange, before: u64) {
+    /// Wakes the requests that match `change`. `unmatched_up_to` is a log position that precedes
+    /// it.
+    fn wake(&self, change: &KeyChange, unmatched_up_to: u64) {
         for signal in self.keys.get(&change.key).into_iter().flat_map(BTreeMap::values) {
-            signal.wake(before);
+            signal.wake(unmatched_up_to);
         }
-        for (watched, signal) in self.prefixes.values() {
-            if watched.matches(&change.key) {
-                signal.wake(before);
+        for (filter, signal) in self.prefixes.values() {
+            if filter.matches(&change.key) {
+                signal.wake(unmatched_up_to);
             }
         }
     }
 
     fn wake_all(&self) {
-        // It is unknown whether there were earlier changes.
-        self.keys.values().flat_map(BTreeMap::values).for_each(|signal| signal.wake(0));
-        self.prefixes.values().for_each(|(_, signal)| signal.wake(0));
+        // Position 0 makes no promise, so each request rereads the log from its own position.
+        for signal in self.keys.values().flat_map(BTreeMap::values) {
+            signal.wake(0);
+        }
+        for (_, signal) in self.prefixes.values() {
+            signal.wake(0);
+        }
     }
 }
 
@@ -74,96 +77,110 @@ impl WaiterTable {
 #[derive(Debug, Default)]
 pub(super) struct ChangeNotifier {
     waiters: Mutex<WaiterTable>,
-    /// Wakes the task because a request waits.
-    registered: Notify,
+    /// Wakes the task when a request is registered.
+    waiter_added: Notify,
 }
 
 /// A waiting request. Dropping it removes the request from the notifier.
 pub(super) struct ChangeWaiter {
     notifier: Arc<ChangeNotifier>,
-    number: u64,
-    watched: WatchFilter,
+    id: u64,
+    filter: WatchFilter,
     signal: Arc<WakeSignal>,
 }
 
 impl ChangeNotifier {
-    /// Registers a request. From now on, every change that matches `watched` wakes it.
-    pub(super) fn register(self: &Arc<Self>, watched: WatchFilter) -> ChangeWaiter {
+    /// Registers a request. From now on, every change that matches `filter` wakes it.
+    pub(super) fn register(self: &Arc<Self>, filter: WatchFilter) -> ChangeWaiter {
         let signal = Arc::<WakeSignal>::default();
+
         let mut waiters = self.waiters.lock();
-        waiters.next += 1;
-        let number = waiters.next;
-        match &watched {
+        waiters.last_id += 1;
+        let id = waiters.last_id;
+        match &filter {
             WatchFilter::One(key) => {
-                waiters.keys.entry(key.detached()).or_default().insert(number, Arc::clone(&signal));
+                waiters.keys.entry(key.detached()).or_default().insert(id, Arc::clone(&signal));
             }
             WatchFilter::Prefix(_) => {
-                drop(waiters.prefixes.insert(number, (watched.clone(), Arc::clone(&signal))))
+                waiters.prefixes.insert(id, (filter.clone(), Arc::clone(&signal)));
             }
         }
         drop(waiters);
-        self.registered.notify_one();
-        ChangeWaiter { notifier: Arc::clone(self), number, watched, signal }
+
+        self.waiter_added.notify_one();
+        ChangeWaiter { notifier: Arc::clone(self), id, filter, signal }
     }
 
     /// Follows the change log while any request waits. Never returns.
     pub(super) async fn run(self: Arc<Self>, log: Arc<ChangeLog>) {
         loop {
             while self.waiters.lock().is_empty() {
-                self.registered.notified().await;
+                self.waiter_added.notified().await;
             }
-            // A request that was registered before this reads the log itself, from its own
-            // position.
-            let mut seen = log.head();
+
+            // Start at the head. Requests that are already registered check the older changes
+            // themselves.
+            let mut position = log.head();
             {
                 let mut waiters = self.waiters.lock();
-                waiters.checked = seen.seq;
+                waiters.checked_up_to = position.seq;
                 waiters.wake_all();
             }
+
             while !self.waiters.lock().is_empty() {
                 tokio::select! {
                     biased;
-                    () = log.grown(seen.seq) => {}
-                    () = self.registered.notified() => continue,
+                    () = log.grown(position.seq) => {}
+                    () = self.waiter_added.notified() => continue,
                 }
-                sleep(GATHER).await;
-                loop {
-                    let page = log.all(seen);
-                    let mut waiters = self.waiters.lock();
-                    if !page.reaches {
-                        // More changes were stored meanwhile than the log keeps.
-                        waiters.wake_all();
-                    }
-                    page.changes.iter().for_each(|change| waiters.wake(change, seen.seq));
-                    seen = page.at;
-                    waiters.checked = seen.seq;
-                    if !page.more {
-                        break;
-                    }
-                }
+                sleep(BATCH_DELAY).await;
+                position = self.wake_matching(&log, position);
+            }
+        }
+    }
+
+    /// Wakes the requests that match any change after `position`. Returns the new log position.
+    fn wake_matching(&self, log: &ChangeLog, mut position: LogPosition) -> LogPosition {
+        loop {
+            let page = log.all(position);
+            let mut waiters = self.waiters.lock();
+            if !page.reaches {
+                // The log has already discarded some of the changes, and any of them might match.
+                waiters.wake_all();
+            }
+            for change in &page.changes {
+                waiters.wake(change, position.seq);
+            }
+
+            position = page.at;
+            waiters.checked_up_to = position.seq;
+            if !page.more {
+                return position;
             }
         }
     }
 }
 
 impl ChangeWaiter {
-    /// Waits for a matching change, at most until `until`. Returns the log position up to which
-    /// there was certainly none.
-    pub(super) async fn wait_for_change(&self, until: Instant) -> u64 {
-        let _ = timeout_at(until, self.signal.notify.notified()).await;
+    /// Waits for a matching change or the deadline. Returns a log position up to which nothing
+    /// matched.
+    pub(super) async fn wait_for_change(&self, deadline: Instant) -> u64 {
+        let _ = timeout_at(deadline, self.signal.notify.notified()).await;
         let waiters = self.notifier.waiters.lock();
-        self.signal.before.lock().take().unwrap_or(waiters.checked)
+        self.signal.unmatched_up_to.lock().take().unwrap_or(waiters.checked_up_to)
     }
 }
 
 impl Drop for ChangeWaiter {
     fn drop(&mut self) {
         let mut waiters = self.notifier.waiters.lock();
-        match &self.watched {
-            WatchFilter::Prefix(_) => drop(waiters.prefixes.remove(&self.number)),
+        match &self.filter {
+            WatchFilter::Prefix(_) => {
+                waiters.prefixes.remove(&self.id);
+            }
             WatchFilter::One(key) => {
                 if let Some(signals) = waiters.keys.get_mut(key) {
-                    signals.remove(&self.number);
+                    signals.remove(&self.id);
                     if signals.is_empty() {
                         waiters.keys.remove(key);
                     }

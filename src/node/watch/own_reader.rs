@@ -1,8 +1,9 @@
-//! The reader of one watch. It checks the cursor and catches up. If the node has several watches, it
-//! then moves its watch to the shared feed.
+//! A watch's dedicated reader, which validates the cursor and catches up. If the node has several
+//! watches, it then hands its watch over to the shared feed.
 //!
-//! Invariant: it is a task of its own, so a client that does not read cannot keep its memory. If
-//! others want that memory, such a watch is left with only its cursor.
+//! Invariant: the reader runs in its own task, so a client that stops reading cannot pin its
+//! memory. If another watch needs that memory, the reader exits and the slow watch keeps only its
+//! cursor.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -16,31 +17,31 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::feed::{Feed, FeedEnd, Progress, Subscription};
 use super::memory::ReaderMemory;
-use super::reader::{LogReader, WAIT};
+use super::reader::{LogReader, POLL_TIMEOUT};
 use super::{Cursor, WatchError, Watches};
 
-/// Up to so many watches keep their own readers. The members then send only the watched keys.
-const FEW_WATCHES: usize = 2;
-/// In a larger cluster, all changes are much work for one node, so more watches keep their readers.
-const FEW_MEMBERS: usize = 16;
-/// How long members wait for a change at first, for a watch that moves to the shared feed.
-const SHORT_WAIT: Duration = Duration::from_millis(10);
-/// A watch subscribes when the shared feed has passed the changes from before the watch, or after
-/// this many milliseconds.
-const SUBSCRIBED_AFTER_MS: u64 = 50;
-/// A subscription that the reader has not caught up with is renewed after this many milliseconds.
-/// A member that died is not busy any more then.
-const RENEWED_AFTER_MS: u64 = 2_000;
+/// Up to this many watches keep dedicated readers, so that members send only the watched keys.
+const DEDICATED_READERS_MAX: usize = 2;
+/// In clusters larger than this, reading every change is expensive, so more watches keep their
+/// readers.
+const SMALL_CLUSTER_MEMBERS_MAX: usize = 16;
+/// The initial poll timeout of a reader that is about to hand over to the shared feed.
+const HANDOVER_POLL_TIMEOUT: Duration = Duration::from_millis(10);
+/// A reader subscribes once the shared feed has passed its starting point, or after this delay.
+const SUBSCRIBE_DELAY_MS: u64 = 50;
+/// A subscription is replaced if the reader has not caught up with it by then. It may be waiting
+/// for a dead member, which a new subscription no longer lists as busy.
+const RESUBSCRIBE_INTERVAL_MS: u64 = 2_000;
 /// A client is slow once its reader has waited this much longer for it than for the members.
-const SLOW_AFTER: Duration = Duration::from_secs(3);
-/// It is also slow if it takes no change for this long.
-const UNREAD_AFTER: Duration = Duration::from_millis(300);
-/// Interval between checks whether others want the memory.
+const CLIENT_LAG_MAX: Duration = Duration::from_secs(3);
+/// A client also counts as slow if it reads nothing for this long.
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How often to check whether other watches are waiting for memory.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest time for which an [`Overlap`] is kept.
-const OVERLAP_MAX: Duration = Duration::from_secs(600);
+const OVERLAP_RETENTION_MAX: Duration = Duration::from_secs(600);
 
-/// The versions that a reader has reported. The shared feed may bring them again, or older ones.
+/// The versions that a dedicated reader has already reported. After the handover, they are used to
+/// filter out duplicates and older versions from the shared feed.
 pub(super) struct Overlap {
     pub(super) reported: ReportedVersions,
     cursor: Cursor,
@@ -48,31 +49,38 @@ pub(super) struct Overlap {
 }
 
 impl Overlap {
-    /// Notes that the watch has taken the changes of the shared feed up to this cursor.
+    /// Records that the watch has consumed the shared feed up to `cursor`.
     pub(super) fn on_cursor(&self, cursor: &Cursor) {
         self.is_passed.fetch_or(cursor.has_passed(&self.cursor), Ordering::Relaxed);
     }
 }
 
-/// With this, a watch continues at the shared feed.
-pub(super) type Move = (Subscription, Weak<Overlap>);
+/// Everything that a watch needs to continue on the shared feed.
+pub(super) struct Handover {
+    pub(super) subscription: Subscription,
+    pub(super) overlap: Weak<Overlap>,
+}
 
 pub(super) struct OwnReader {
     watches: Arc<Watches>,
     prefix: Bytes,
     reader: LogReader,
     memory: ReaderMemory,
-    pub(super) began_at: Cursor,
-    /// The subscription to move to, and its time by the clock of the reader.
-    next: Option<(Subscription, u64)>,
+    pub(super) start_cursor: Cursor,
+    /// The subscription that the reader is catching up with, and the reader's time when it was
+    /// made.
+    target: Option<(Subscription, u64)>,
 }
 
 impl Watches {
     /// Whether watches should move to the shared feed.
     fn should_share(&self) -> bool {
-        let members = self.members();
-        let half = self.memory.readers_max(members) / 2;
-        self.open.get() > if members <= FEW_MEMBERS { FEW_WATCHES.min(half) } else { half }
+        let members = self.member_count();
+        let mut dedicated_max = self.memory.readers_max(members) / 2;
+        if members <= SMALL_CLUSTER_MEMBERS_MAX {
+            dedicated_max = dedicated_max.min(DEDICATED_READERS_MAX);
+        }
+        self.open_watches.get() > dedicated_max
     }
 }
 
@@ -84,28 +92,39 @@ impl OwnReader {
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<Self, WatchError> {
-        let memory = watches.memory.for_reader(client, cursor.is_some(), watches.members());
+        let memory =
+            watches.memory.reserve_for_reader(client, cursor.is_some(), watches.member_count());
         let memory = timeout_at(deadline, memory).await.ok().flatten().ok_or(WatchError::Busy)?;
-        let wait = if watches.should_share() { SHORT_WAIT } else { WAIT };
-        let watched = (WatchFilter::Prefix(prefix.clone()), wait);
-        let reader = LogReader::begin(watches, watched, cursor, deadline).await?;
-        let began_at = cursor.cloned().unwrap_or_else(|| reader.machine.cursor());
-        let (watches, prefix) = (Arc::clone(watches), prefix.clone());
-        Ok(Self { watches, prefix, reader, memory, began_at, next: None })
+
+        let wait = if watches.should_share() { HANDOVER_POLL_TIMEOUT } else { POLL_TIMEOUT };
+        let filter = WatchFilter::Prefix(prefix.clone());
+        let reader = LogReader::begin(watches, filter, wait, cursor, deadline).await?;
+        let start_cursor = cursor.cloned().unwrap_or_else(|| reader.machine.cursor());
+
+        Ok(Self {
+            watches: Arc::clone(watches),
+            prefix: prefix.clone(),
+            reader,
+            memory,
+            start_cursor,
+            target: None,
+        })
     }
 
-    /// Passes changes to the feed of its watch, and ends that feed.
+    /// Publishes changes to the watch's feed until the reader hands over or fails, and then closes
+    /// it.
     pub(super) fn run(
         mut self,
         feed: Arc<Feed>,
-        moved: oneshot::Sender<Move>,
+        handover: oneshot::Sender<Handover>,
     ) -> impl Future<Output = ()> {
-        // The first update of the watch has these changes, even if the task has not run yet.
+        // Publish these right away, so that the first update has them even if the task has not run.
         let early = self.reader.take_early_changes();
         feed.publish(&[], &early, Progress::at(self.reader.machine.cursor()));
+
         async move {
             match self.follow(&feed).await {
-                Ok(subscription) => self.move_to(subscription, &feed, moved).await,
+                Ok(subscription) => self.hand_over(subscription, &feed, handover).await,
                 Err(end) => feed.end(end),
             }
         }
@@ -120,28 +139,34 @@ impl OwnReader {
             if let Some(subscription) = self.try_to_share() {
                 return Ok(subscription);
             }
-            let asked = Instant::now();
+
+            let polled_at = Instant::now();
             let changes = tokio::select! {
                 biased;
                 () = feed.unused() => return Err(FeedEnd::Detached),
-                changes = self.reader.next(asked + WAIT) => changes.map_err(FeedEnd::Final)?,
+                changes = self.reader.next(polled_at + POLL_TIMEOUT) => {
+                    changes.map_err(FeedEnd::Final)?
+                }
             };
-            lag = lag.saturating_sub(asked.elapsed());
+            lag = lag.saturating_sub(polled_at.elapsed());
             feed.publish(&[], &changes, Progress::at(self.reader.machine.cursor()));
         }
     }
 
+    /// Waits until the client has consumed the feed. Gives up on a slow client if other watches
+    /// need the memory.
     async fn wait_for_client(&mut self, feed: &Feed, lag: &mut Duration) -> Result<(), FeedEnd> {
         let mut read_at = Instant::now();
         loop {
-            let began = Instant::now();
+            let started_at = Instant::now();
             let is_drained = timeout(CHECK_INTERVAL, feed.drained()).await.is_ok();
-            *lag = SLOW_AFTER.min(*lag + began.elapsed());
+            *lag = CLIENT_LAG_MAX.min(*lag + started_at.elapsed());
             if feed.was_read() {
                 read_at = Instant::now();
             }
-            let is_slow = *lag == SLOW_AFTER || read_at.elapsed() >= UNREAD_AFTER;
-            if is_slow && self.watches.memory.is_wanted() {
+
+            let is_slow = *lag == CLIENT_LAG_MAX || read_at.elapsed() >= CLIENT_IDLE_TIMEOUT;
+            if is_slow && self.watches.memory.has_waiters() {
                 return Err(FeedEnd::Detached);
             }
             if is_drained {
@@ -153,51 +178,76 @@ impl OwnReader {
     /// Subscribes to the shared feed. Returns the subscription once the reader has caught up.
     fn try_to_share(&mut self) -> Option<Subscription> {
         if !self.watches.should_share() {
-            (self.reader.wait, self.next) = (WAIT, None);
+            self.reader.wait = POLL_TIMEOUT;
+            self.target = None;
             return None;
         }
+
+        // The longer the handover takes, the less often the reader polls.
         let now_ms = self.reader.now_ms();
-        // A watch that cannot move yet polls less and less often.
-        self.reader.wait = Duration::from_millis(now_ms / 10).clamp(SHORT_WAIT, WAIT / 4);
-        self.next.take_if(|(next, at_ms)| next.has_ended() || now_ms >= *at_ms + RENEWED_AFTER_MS);
-        if self.next.is_none() {
-            let feed = self.watches.shared_feed()?;
-            let is_due = now_ms >= SUBSCRIBED_AFTER_MS || feed.cursor().has_passed(&self.began_at);
-            self.next = is_due.then(|| (feed.subscribe(&self.prefix), now_ms));
+        self.reader.wait =
+            Duration::from_millis(now_ms / 10).clamp(HANDOVER_POLL_TIMEOUT, POLL_TIMEOUT / 4);
+
+        if let Some((subscription, since_ms)) = &self.target
+            && (subscription.has_ended() || now_ms >= since_ms + RESUBSCRIBE_INTERVAL_MS)
+        {
+            self.target = None;
         }
-        let machine = &self.reader.machine;
-        let has_caught_up = |(next, since_ms): &mut (Subscription, u64)| {
-            let Progress { cursor, busy_members: busy, .. } = &next.began_at;
-            cursor.epoch == machine.epoch()
-                && (machine.has_passed(cursor, busy) || machine.has_caught_up(*since_ms, busy))
-        };
-        self.next.take_if(has_caught_up).map(|(subscription, _)| subscription)
+        if self.target.is_none() {
+            let feed = self.watches.shared_feed()?;
+            if now_ms >= SUBSCRIBE_DELAY_MS || feed.cursor().has_passed(&self.start_cursor) {
+                self.target = Some((feed.subscribe(&self.prefix), now_ms));
+            }
+        }
+
+        if !self.has_reached_target() {
+            return None;
+        }
+        self.target.take().map(|(subscription, _)| subscription)
     }
 
-    /// Moves the watch, and keeps the overlap. Until the watch has passed it, the overlap keeps
-    /// versions in order. Later it stops the old copies of late replicas: the shared feed knows
-    /// nothing of the versions from before its start.
-    async fn move_to(self, subscription: Subscription, own: &Feed, moved: oneshot::Sender<Move>) {
+    /// Whether the reader has reported everything that precedes the target subscription.
+    fn has_reached_target(&self) -> bool {
+        let Some((subscription, since_ms)) = &self.target else { return false };
+        let Progress { cursor, busy_members, .. } = &subscription.start;
+        let machine = &self.reader.machine;
+
+        cursor.epoch == machine.epoch()
+            && (machine.has_passed(cursor, busy_members)
+                || machine.has_caught_up(*since_ms, busy_members))
+    }
+
+    /// Hands the watch over to the shared feed, and keeps the overlap alive while it is useful. At
+    /// first, the overlap keeps versions in order. Later, it filters out old copies from lagging
+    /// replicas, because the shared feed does not know the versions from before it started.
+    async fn hand_over(
+        self,
+        subscription: Subscription,
+        own_feed: &Feed,
+        handover: oneshot::Sender<Handover>,
+    ) {
         let Self { watches, mut reader, mut memory, .. } = self;
-        let (cursor, reported) =
-            (reader.machine.cursor(), std::mem::take(reader.machine.reported_mut()));
+        let cursor = reader.machine.cursor();
+        let reported = std::mem::take(reader.machine.reported_mut());
         drop(reader);
         memory.keep_only(&reported);
+
         let overlap = Arc::new(Overlap { reported, cursor, is_passed: AtomicBool::new(false) });
-        drop(moved.send((subscription, Arc::downgrade(&overlap))));
-        own.end(FeedEnd::Detached);
-        let since = Instant::now();
+        drop(handover.send(Handover { subscription, overlap: Arc::downgrade(&overlap) }));
+        own_feed.end(FeedEnd::Detached);
+
+        let handed_over_at = Instant::now();
         while overlap.reported.bytes() > 0 && Arc::weak_count(&overlap) > 0 {
             let is_passed = overlap.is_passed.load(Ordering::Relaxed);
-            let kept_for = match (is_passed, watches.memory.is_wanted()) {
+            let retention = match (is_passed, watches.memory.has_waiters()) {
                 (true, true) => Duration::ZERO,
                 (false, true) => Duration::from_millis(IN_FLIGHT_MS),
-                (_, false) => OVERLAP_MAX,
+                (_, false) => OVERLAP_RETENTION_MAX,
             };
-            if since.elapsed() >= kept_for {
+            if handed_over_at.elapsed() >= retention {
                 return;
             }
-            sleep((since.elapsed() / 10).clamp(CHECK_INTERVAL, 10 * CHECK_INTERVAL)).await;
+            sleep((handed_over_at.elapsed() / 10).clamp(CHECK_INTERVAL, 10 * CHECK_INTERVAL)).await;
         }
     }
 }

@@ -1,10 +1,10 @@
-//! A reader of the members' logs. It repeatedly asks each member with watched keys for the changes
-//! after a position in its log. A member without such changes waits for one before it replies.
+//! Reads the members' change logs. A reader long-polls every member that stores watched keys for
+//! the changes after its last position in that member's log.
 //!
 //! Invariants:
-//! - A reader pulls changes. It requests one page at a time from each member, and none while its
-//!   changes are not taken. So it keeps at most a page of each member in memory.
-//! - A reader ends if it falls behind the members' logs, or if too few members reply.
+//! - A reader requests one page at a time from each member, and stops requesting while nobody
+//!   consumes its changes. It therefore holds at most one page per member in memory.
+//! - A reader fails if it falls behind the members' logs, or if too few members reply.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,44 +22,48 @@ use super::{Cursor, WatchEnd, WatchError, WatchGone, Watches};
 use crate::kv::request::FailureKind;
 
 /// How long a member waits for a change before it replies that there is none.
-pub(super) const WAIT: Duration = Duration::from_secs(2);
+pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member is silent if the reader has waited this long without a page from it.
-const SILENT_AFTER: Duration = Duration::from_secs(6);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Interval between checks for silent members.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How much longer its reply may take.
+/// How much longer than the poll's wait time a reply may take.
 const REPLY_MARGIN: Duration = Duration::from_secs(5);
-/// Pause before a member that could not be asked is asked again.
-const PAUSE: Duration = Duration::from_millis(500);
-/// How long a watch that could start waits for further members. It then starts with the members
-/// that have replied, and the others count later.
-const START_WAIT: Duration = Duration::from_millis(250);
+/// The delay before a failed request is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Once enough members have replied, a new watch waits this long for the rest. Slower members are
+/// added after it has started.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) struct LogReader {
     watches: Arc<Watches>,
     watched: WatchFilter,
     pub(super) machine: WatchMachine,
-    requests: FuturesUnordered<BoxFuture<'static, ChangesAnswer>>,
-    /// The start of the watch. Its times are relative to this moment.
-    since: Instant,
-    /// How long a member may wait for a change; at most [`WAIT`].
+    requests: FuturesUnordered<BoxFuture<'static, ChangesReply>>,
+    /// The origin of the times that are passed to the state machine.
+    started_at: Instant,
+    /// How long a member may wait for a change; at most [`POLL_TIMEOUT`].
     pub(super) wait: Duration,
-    /// Changes that arrived before the watch was active: at most one page of each member.
+    /// Changes that arrived before the watch was active, at most one page per member.
     early_changes: Vec<KeyChange>,
-    /// How long the reader has waited for replies. The time for its client does not count.
-    listened: Duration,
-    /// That time at the last page of each member.
-    heard: BTreeMap<NodeNum, Duration>,
-    /// Members that sent a page before the watch was active. They are asked again once it is.
-    /// `None` from then on.
-    paused: Option<Vec<NodeNum>>,
+    /// The total time spent waiting for replies, excluding time spent waiting for the client.
+    polling_time: Duration,
+    /// The value of `polling_time` when each member's latest page arrived.
+    last_page_at: BTreeMap<NodeNum, Duration>,
+    /// Members that have sent a page and are not polled again until the watch is active. It is
+    /// `None` after activation.
+    paused_members: Option<Vec<NodeNum>>,
 }
 
-/// The member, when it was asked (in milliseconds since the start of the watch), and its reply.
-type ChangesAnswer = (NodeNum, u64, Result<PeerReply, PeerError>);
+struct ChangesReply {
+    from: NodeNum,
+    /// When the request was sent, in milliseconds since the reader started.
+    sent_ms: u64,
+    result: Result<PeerReply, PeerError>,
+}
 
 impl LogReader {
-    /// Creates a reader, which has asked no member yet.
+    /// Creates a reader, and queues an initial request to each member.
     fn new(
         watches: &Arc<Watches>,
         watched: WatchFilter,
@@ -75,86 +79,106 @@ impl LogReader {
             watched,
             machine: WatchMachine::new(ring, slots, cursor)?,
             requests: FuturesUnordered::new(),
-            since: Instant::now(),
-            wait: WAIT,
+            started_at: Instant::now(),
+            wait: POLL_TIMEOUT,
             early_changes: Vec::new(),
-            listened: Duration::ZERO,
-            heard: BTreeMap::new(),
-            paused: Some(Vec::new()),
+            polling_time: Duration::ZERO,
+            last_page_at: BTreeMap::new(),
+            paused_members: Some(Vec::new()),
         };
-        reader.machine.members().for_each(|node| reader.ask(node, Duration::ZERO, Duration::ZERO));
+
+        for node in reader.machine.members() {
+            reader.request_changes(node, Duration::ZERO, Duration::ZERO);
+        }
         Ok(reader)
     }
 
-    /// Starts a reader; see [`Watches::begin`]. Members may wait this long for a change.
+    /// Starts a reader; see [`Watches::begin`]. Members hold each request for up to `wait`.
     pub(super) async fn begin(
         watches: &Arc<Watches>,
-        (watched, wait): (WatchFilter, Duration),
+        watched: WatchFilter,
+        wait: Duration,
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<Self, WatchError> {
-        let (kind, slots) = (FailureKind::NotReady, SlotSet::NONE);
-        let ring = watches.parts.routing.ring();
-        let ring = ring.ok_or(WatchError::Failed { kind, slots, failed: Vec::new() })?;
-        let reader = Self::new(watches, watched, ring, cursor);
-        let mut reader = Self { wait, ..reader.map_err(WatchError::Gone)? };
+        let Some(ring) = watches.parts.routing.ring() else {
+            let kind = FailureKind::NotReady;
+            return Err(WatchError::Failed { kind, slots: SlotSet::NONE, failed: Vec::new() });
+        };
+
+        let mut reader = Self::new(watches, watched, ring, cursor).map_err(WatchError::Gone)?;
+        reader.wait = wait;
         reader.activate(cursor.is_some(), deadline).await?;
         Ok(reader)
     }
 
-    /// Returns the changes that arrived while the reader began. Only one with a cursor has any.
+    /// Returns the changes that arrived during startup, which only happens when resuming from a
+    /// cursor.
     pub(super) fn take_early_changes(&mut self) -> Vec<KeyChange> {
         std::mem::take(&mut self.early_changes)
     }
 
-    /// Returns the changes of the next reply. Without a reply, it returns none at `until` or
-    /// earlier. The future may be dropped at any time, without losing a change.
+    /// Returns the changes in the next reply. If none arrives, it returns an empty list, possibly
+    /// before the deadline. This method is cancel safe.
     ///
     /// # Errors
-    /// The watch may have missed a change, or would not learn of one.
-    pub(super) async fn next(&mut self, until: Instant) -> Result<Vec<KeyChange>, WatchEnd> {
+    /// The watch may have missed a change, or can no longer hear from enough members.
+    pub(super) async fn next(&mut self, deadline: Instant) -> Result<Vec<KeyChange>, WatchEnd> {
         if self.has_silent_member()
-            && !self.machine.can_continue_with(|node| self.hears(node)).map_err(WatchEnd::Gone)?
+            && !self
+                .machine
+                .can_continue_with(|node| self.is_responsive(node))
+                .map_err(WatchEnd::Gone)?
         {
             return Err(WatchEnd::Stalled);
         }
-        let began = Instant::now();
-        let answered = timeout_at(until.min(began + CHECK_INTERVAL), self.requests.next()).await;
-        // Any longer time is a pause of this process.
-        self.listened += began.elapsed().min(CHECK_INTERVAL);
-        let Ok(Some(answered)) = answered else { return Ok(Vec::new()) };
-        self.take(answered).map_err(WatchEnd::Gone)
+
+        let started_at = Instant::now();
+        let wake_at = deadline.min(started_at + CHECK_INTERVAL);
+        let reply = timeout_at(wake_at, self.requests.next()).await;
+        // If the wait took longer, this process was suspended, and the members are not to blame.
+        self.polling_time += started_at.elapsed().min(CHECK_INTERVAL);
+
+        let Ok(Some(reply)) = reply else { return Ok(Vec::new()) };
+        self.on_reply(reply).map_err(WatchEnd::Gone)
     }
 
     pub(super) fn has_silent_member(&self) -> bool {
-        !self.machine.members().all(|node| self.hears(node))
+        !self.machine.members().all(|node| self.is_responsive(node))
     }
 
-    fn hears(&self, node: NodeNum) -> bool {
-        self.listened < self.heard.get(&node).copied().unwrap_or_default() + SILENT_AFTER
+    fn is_responsive(&self, node: NodeNum) -> bool {
+        self.polling_time
+            < self.last_page_at.get(&node).copied().unwrap_or_default() + SILENCE_TIMEOUT
     }
 
-    /// Waits until enough members have replied, and activates the watch. A new watch briefly waits
-    /// for the other reachable members, too, as its cursor needs their positions.
-    async fn activate(&mut self, resumes: bool, deadline: Instant) -> Result<(), WatchError> {
-        let (mut failed, mut until) = (BTreeMap::new(), deadline);
+    /// Waits until enough members have replied, and activates the watch. A new watch also waits
+    /// briefly for the other reachable members, because its cursor needs their positions.
+    async fn activate(
+        &mut self,
+        is_resuming: bool,
+        mut deadline: Instant,
+    ) -> Result<(), WatchError> {
+        let mut failed = BTreeMap::new();
         while self.machine.has_pending_members() {
             if self.machine.is_covered() {
-                if resumes || !self.expects_member() {
+                if is_resuming || !self.is_awaiting_member() {
                     break;
                 }
-                until = until.min(Instant::now() + START_WAIT);
+                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
             }
-            let Ok(Some(answered)) = timeout_at(until, self.requests.next()).await else { break };
-            if let (node, _, Err(error)) = &answered {
-                failed.insert(*node, error.to_string());
+
+            let Ok(Some(reply)) = timeout_at(deadline, self.requests.next()).await else { break };
+            if let Err(error) = &reply.result {
+                failed.insert(reply.from, error.to_string());
             }
-            let changes = self.take(answered).map_err(WatchError::Gone)?;
+            let changes = self.on_reply(reply).map_err(WatchError::Gone)?;
             self.early_changes.extend(changes);
         }
+
         if !self.machine.is_covered() {
-            if !self.expects_member() {
-                let has_replied = |node| self.heard.contains_key(&node);
+            if !self.is_awaiting_member() {
+                let has_replied = |node| self.last_page_at.contains_key(&node);
                 self.machine.can_continue_with(has_replied).map_err(WatchError::Gone)?;
             }
             let kind =
@@ -162,79 +186,87 @@ impl LogReader {
             let slots = self.machine.uncovered();
             return Err(WatchError::Failed { kind, slots, failed: failed.into_iter().collect() });
         }
+
         self.machine.activate();
-        for node in self.paused.take().unwrap_or_default() {
-            self.ask(node, Duration::ZERO, self.wait);
+        for node in self.paused_members.take().unwrap_or_default() {
+            self.request_changes(node, Duration::ZERO, self.wait);
         }
         Ok(())
     }
 
-    /// Whether a reachable member has sent no page yet.
-    fn expects_member(&self) -> bool {
+    /// Whether any reachable member has yet to send its first page.
+    fn is_awaiting_member(&self) -> bool {
         let health = &self.watches.parts.health;
         self.machine
             .members()
-            .any(|node| !self.heard.contains_key(&node) && health.is_reachable(node))
+            .any(|node| !self.last_page_at.contains_key(&node) && health.is_reachable(node))
     }
 
-    /// Processes a reply, and asks the member again.
-    fn take(
-        &mut self,
-        (node, asked_ms, reply): ChangesAnswer,
-    ) -> Result<Vec<KeyChange>, WatchGone> {
-        let (changes, pause) = match reply {
+    /// Passes a reply to the state machine, and polls the member again.
+    fn on_reply(&mut self, reply: ChangesReply) -> Result<Vec<KeyChange>, WatchGone> {
+        let ChangesReply { from: node, sent_ms, result } = reply;
+        let (changes, delay) = match result {
             Ok(PeerReply::Changed(page)) => {
-                self.heard.insert(node, self.listened);
-                (self.machine.on_page(node, page, (asked_ms, self.now_ms()))?, Duration::ZERO)
+                self.last_page_at.insert(node, self.polling_time);
+                (self.machine.on_page(node, page, (sent_ms, self.now_ms()))?, Duration::ZERO)
             }
-            _ => (Vec::new(), PAUSE),
+            _ => (Vec::new(), RETRY_DELAY),
         };
-        if let Some(ring) =
-            self.watches.parts.routing.ring().filter(|ring| ring.epoch() != self.machine.epoch())
+
+        if let Some(ring) = self.watches.parts.routing.ring()
+            && ring.epoch() != self.machine.epoch()
         {
             self.machine.move_to(ring)?;
         }
-        match &mut self.paused {
-            Some(paused) if self.heard.contains_key(&node) => paused.push(node),
-            _ => self.ask(node, pause, self.wait),
+
+        match &mut self.paused_members {
+            Some(paused_members) if self.last_page_at.contains_key(&node) => {
+                paused_members.push(node)
+            }
+            _ => self.request_changes(node, delay, self.wait),
         }
         Ok(changes)
     }
 
-    /// Asks a member, after a pause, for the changes after its last position. The member may wait
-    /// for a change as long as `wait`.
-    fn ask(&self, node: NodeNum, pause: Duration, wait: Duration) {
-        let (watches, epoch, since) = (Arc::clone(&self.watches), self.machine.epoch(), self.since);
-        // `wait` is at most `WAIT`, so it fits.
+    /// Queues a request for a member's next changes, to be sent after `delay`. The member holds the
+    /// request for up to `wait` if it has none.
+    fn request_changes(&self, node: NodeNum, delay: Duration, wait: Duration) {
+        let watches = Arc::clone(&self.watches);
+        let epoch = self.machine.epoch();
+        let started_at = self.started_at;
+        // `wait` is at most `POLL_TIMEOUT`, so it fits.
         let wait_ms = wait.as_millis() as u32;
-        let ask = ChangesRequest {
+        let request = ChangesRequest {
             watched: self.watched.clone(),
             from: self.machine.place(node),
             wait_ms,
         };
+
         self.requests.push(Box::pin(async move {
-            if !pause.is_zero() {
-                sleep(pause).await;
+            if !delay.is_zero() {
+                sleep(delay).await;
             }
-            let asked_ms = since.elapsed().as_millis() as u64;
+
+            let sent_ms = started_at.elapsed().as_millis() as u64;
             let deadline = Instant::now() + wait + REPLY_MARGIN;
             let reply = if node == watches.parts.me {
                 // This node reads its own log directly, even if it can reach no peer.
-                timeout_at(deadline, watches.answer(node, epoch, ask))
+                timeout_at(deadline, watches.answer(node, epoch, request))
                     .await
                     .unwrap_or(Err(PeerError::TimedOut))
             } else {
-                let request = PeerRequest::Changes { epoch, ask };
+                let request = PeerRequest::Changes { epoch, ask: request };
                 watches.parts.peers.call(Destination::Member(node), request, deadline).await
             };
+
             if let Ok(PeerReply::WrongEpoch { .. }) = reply {
                 watches.consensus.fetch_from(node).await;
             }
-            (node, asked_ms, reply)
+            ChangesReply { from: node, sent_ms, result: reply }
         }));
     }
 
     pub(super) fn now_ms(&self) -> u64 {
-        self.since.elapsed().as_millis() as u64
+        self.started_at.elapsed().as_millis() as u64
     }
 }

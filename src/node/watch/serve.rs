@@ -1,4 +1,4 @@
-//! Replies to the watches of other members.
+//! Serves this node's change log to the watches of other members.
 
 use std::time::Duration;
 
@@ -9,36 +9,40 @@ use tokio::time::Instant;
 use super::Watches;
 
 impl Watches {
-    /// Returns the changes that this node stored after a log position, for a member's watch. If
-    /// there are none, it waits for one, at most as long as the request allows.
+    /// Returns the changes that this node stored after the requested log position. If there are
+    /// none, it waits for one for as long as the request allows.
     ///
     /// # Errors
-    /// `Refused` if this node cannot reply, `Overloaded` if too many requests wait.
+    /// `Refused` if this node cannot serve its log, or `Overloaded` if too many requests are
+    /// waiting.
     pub async fn answer(
         &self,
         from: NodeNum,
         epoch: Epoch,
-        ask: ChangesRequest,
+        request: ChangesRequest,
     ) -> Result<PeerReply, PeerError> {
         if let Err(result) = self.parts.routing.check_peer_epoch(self.parts.me, from, epoch) {
             return result;
         }
-        let permits = match ask.watched {
+
+        let permits = match request.watched {
             WatchFilter::One(_) => &self.key_requests,
             WatchFilter::Prefix(_) => &self.prefix_requests,
         };
         let _permit = permits.try_acquire().map_err(|_| PeerError::Overloaded)?;
-        let until = Instant::now() + Duration::from_millis(ask.wait_ms.into());
-        let waiter = self.notifier.register(ask.watched.clone());
-        let mut from = ask.from;
+
+        let deadline = Instant::now() + Duration::from_millis(request.wait_ms.into());
+        let waiter = self.notifier.register(request.watched.clone());
+        let mut position = request.from;
         loop {
-            let page = self.log.page(from, &ask.watched);
+            let page = self.log.page(position, &request.watched);
             let must_reply = !page.reaches || page.more || !page.changes.is_empty();
-            if must_reply || Instant::now() >= until {
+            if must_reply || Instant::now() >= deadline {
                 return Ok(PeerReply::Changed(page));
             }
-            let unchanged_to = waiter.wait_for_change(until).await;
-            from = Some(LogPosition { seq: page.at.seq.max(unchanged_to), ..page.at });
+
+            let checked_up_to = waiter.wait_for_change(deadline).await;
+            position = Some(LogPosition { seq: page.at.seq.max(checked_up_to), ..page.at });
         }
     }
 }

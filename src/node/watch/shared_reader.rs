@@ -1,7 +1,7 @@
-//! The one reader of all keys whose feed the watches of a node share. A change then costs the
-//! members the same, however many watches there are.
+//! A single reader of all keys, whose feed is shared by the node's watches. It makes the load on
+//! the members independent of the number of watches.
 //!
-//! Invariant: it runs only while watches use it or ask for it, and never waits for a client.
+//! Invariant: it runs only while watches need it, and never waits for a client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::feed::{Feed, FeedEnd, Progress};
-use super::reader::{LogReader, WAIT};
+use super::reader::{LogReader, POLL_TIMEOUT};
 use super::{WatchEnd, Watches};
 
-/// Under load, changes are gathered for this long. Each batch costs each of its watches a write.
-const GATHER: Duration = Duration::from_millis(20);
-/// The reader ends when its feed has had no subscriber for this long.
-const UNUSED_FOR: Duration = Duration::from_secs(10);
-/// How long it may take to begin.
+/// Under load, changes are batched for this long, because each batch costs a socket write per
+/// watch.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// The reader stops once its feed has had no subscribers for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub(super) enum SharedReader {
 }
 
 impl Watches {
-    /// Returns the shared feed. Returns `None` until it is active, and starts it.
+    /// Returns the shared feed if it is running. Otherwise, starts it and returns `None` for now.
     pub(super) fn shared_feed(self: &Arc<Self>) -> Option<Arc<Feed>> {
         let mut shared = self.shared.lock();
         match &*shared {
@@ -46,43 +46,54 @@ impl Watches {
     }
 
     async fn run_shared_reader(self: Arc<Self>) {
-        let everything = (WatchFilter::Prefix(Bytes::new()), WAIT);
+        let all_keys = WatchFilter::Prefix(Bytes::new());
         let deadline = Instant::now() + START_TIMEOUT;
-        if let Ok(mut reader) = LogReader::begin(&self, everything, None, deadline).await {
+        if let Ok(mut reader) =
+            LogReader::begin(&self, all_keys, POLL_TIMEOUT, None, deadline).await
+        {
             reader.machine.keep_repeats();
-            let feed = Feed::new(progress(&reader), Some(self.memory.feed_bytes(self.members())));
+            let bytes_max = self.memory.feed_bytes(self.member_count());
+            let feed = Feed::new(progress(&reader), Some(bytes_max));
             *self.shared.lock() = SharedReader::Running(Arc::clone(&feed));
-            feed.end(match follow(reader, &feed).await {
+
+            feed.end(match publish_changes(reader, &feed).await {
                 Err(WatchEnd::Stalled) => FeedEnd::Final(WatchEnd::Stalled),
-                // Each watch finds out by its own cursor whether it can continue.
+                // Each watch uses its own cursor to find out whether it can continue.
                 Ok(()) | Err(WatchEnd::Gone(_)) => FeedEnd::Detached,
             });
         }
+
         *self.shared.lock() = SharedReader::Stopped;
     }
 }
 
-/// Passes on the changes of the reader, until it ends or no watch is left.
-async fn follow(mut reader: LogReader, feed: &Feed) -> Result<(), WatchEnd> {
-    let (mut changes, mut repeats) = (Vec::new(), Vec::new());
-    let (mut used, mut next_batch) = (Instant::now(), Instant::now());
-    while used.elapsed() < UNUSED_FOR {
-        let until = if changes.is_empty() { Instant::now() + WAIT } else { next_batch };
-        changes.extend(reader.next(until).await?);
+/// Publishes the reader's changes in batches, until it fails or no watch is left.
+async fn publish_changes(mut reader: LogReader, feed: &Feed) -> Result<(), WatchEnd> {
+    let mut changes = Vec::new();
+    let mut repeats = Vec::new();
+    let mut last_used_at = Instant::now();
+    let mut next_batch_at = Instant::now();
+
+    while last_used_at.elapsed() < IDLE_TIMEOUT {
+        let deadline =
+            if changes.is_empty() { Instant::now() + POLL_TIMEOUT } else { next_batch_at };
+        changes.extend(reader.next(deadline).await?);
         repeats.extend(reader.machine.take_repeats());
-        let gathered = changes.iter().chain(repeats.iter().map(|(change, _)| change));
-        let key_bytes: usize = gathered.map(|change| change.key.as_bytes().len()).sum();
+
+        let pending = changes.iter().chain(repeats.iter().map(|(change, _)| change));
+        let key_bytes: usize = pending.map(|change| change.key.as_bytes().len()).sum();
         let is_full = key_bytes >= CHANGES_BYTES_MAX || changes.len() >= CHANGES_PAGE_MAX;
-        if changes.is_empty() || is_full || Instant::now() >= next_batch {
+        if changes.is_empty() || is_full || Instant::now() >= next_batch_at {
             if !changes.is_empty() {
-                next_batch = Instant::now() + GATHER;
+                next_batch_at = Instant::now() + BATCH_INTERVAL;
             }
             feed.publish(&repeats, &changes, progress(&reader));
             changes.clear();
             repeats.clear();
         }
+
         if feed.is_used() {
-            used = Instant::now();
+            last_used_at = Instant::now();
         }
     }
     Ok(())
