@@ -1,14 +1,14 @@
-//! The drivers: async code that sends requests and waits for replies. The state machines in
-//! [`a3_protocol`] decide.
+//! The drivers: async code that sends requests and waits for replies, while the state machines in
+//! [`a3_protocol`] make the decisions.
 //!
 //! [`Node`] connects the drivers. Clients use it through `service` and the views of `report`. Peers
 //! use it through [`PeerHandler`].
 //!
 //! Begin with the scripts in `scenarios/`, then [`kv::coordinator`] and [`kv::conditional`].
-//! [`parts`] and [`shared`] have what all drivers use.
+//! [`parts`] and [`shared`] contain the state that all drivers use.
 //!
 //! Invariants, so that a simulation can be replayed from its seed:
-//! - A node starts its tasks through [`Spawn`](a3_ports::Spawn), and they end with the node.
+//! - A node starts its tasks through [`Spawn`](a3_ports::Spawn), so they stop when it stops.
 //! - This layer never iterates over a hash map, never blocks a thread and reads time only from its
 //!   ports and tokio.
 
@@ -44,7 +44,7 @@ use a3_ports::{
     Deliveries, Header, NodeState, PeerError, PeerHandler, PeerReply, PeerRequest, StoreError,
 };
 use a3_protocol::topology::bootstrap::JoinMode;
-use a3_types::{ClusterId, Identity, InstanceId, Level, NodeNum, Topology};
+use a3_types::{ClusterId, Hlc, Identity, InstanceId, Level, NodeNum, Topology};
 use futures_util::future::{BoxFuture, join};
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -72,7 +72,7 @@ use topology::consensus::TopologyConsensus;
 use topology::transfer::SlotTransfer;
 use watch::Watches;
 
-/// The tables of all files of this layer that record metrics.
+/// The definitions of all metrics that this crate records.
 pub const METRIC_TABLES: &[&[Metric]] = &[
     kv::coordinator::metrics::METRICS,
     kv::conditional::metrics::METRICS,
@@ -112,30 +112,34 @@ pub struct Node {
     callers: Callers,
     last_majority_check: LastMajorityCheck,
     was_transient: AtomicBool,
-    /// The cluster's id, cached because every message needs it. It never changes once it is set.
+    /// Cached because every message needs it. It never changes once it is set.
     cluster: OnceLock<ClusterId>,
 }
 
 impl Node {
-    /// Creates a node over its ports and starts its tasks. Clients are served only after
-    /// [`Self::join_cluster`] returned.
+    /// Creates a node and starts its background tasks. It does not serve clients until
+    /// [`Self::join_cluster`] has returned.
     ///
     /// # Errors
-    /// The store could not read how far the clock is reserved. Nothing was written.
+    /// The clock reservation or the access tokens could not be read. Nothing was written.
     pub async fn start(options: Options, ports: Ports) -> Result<Arc<Self>, StoreError> {
         let reserved = ports.store.clock_reservation().await?;
         let access = ports.store.access_list().await?;
         let parts = NodeParts::new(options, ports, reserved);
+
         let coordinator = Coordinator::new(&parts);
         let conditional = ConditionalWrites::new(&parts, &coordinator);
         let self_report = SelfReport::new(&parts, &coordinator);
         let replica = Replica::new(&parts);
         let anti_entropy = AntiEntropy::new(&parts);
         let consensus = TopologyConsensus::new(&parts);
-        let drained = Arc::clone(&replica);
-        let transfer = SlotTransfer::new(&parts, &consensus, move || drained.drain_older_epochs());
+        let transfer = SlotTransfer::new(&parts, &consensus, {
+            let replica = Arc::clone(&replica);
+            move || replica.drain_older_epochs()
+        });
         let report = Arc::clone(&self_report);
         let access = AccessTokens::new(&parts, access);
+
         let node = Arc::new(Self {
             identity: parts.store.identity(),
             lister: Lister::new(&parts, &coordinator, &consensus),
@@ -160,6 +164,7 @@ impl Node {
             cluster: OnceLock::new(),
             parts,
         });
+
         node.start_tasks();
         Ok(node)
     }
@@ -167,6 +172,7 @@ impl Node {
     fn start_tasks(&self) {
         let NodeParts { spawn, store, clock, .. } = &self.parts;
         spawn.spawn(Box::pin(Arc::clone(clock).keep_reserved(Arc::clone(store))));
+
         spawn.spawn(Box::pin(Handoff::new(&self.parts).run()));
         spawn.spawn(Box::pin(Arc::clone(&self.rollback).keep_identity()));
         spawn.spawn(Box::pin(Arc::clone(&self.rollback).keep_reporting()));
@@ -174,12 +180,14 @@ impl Node {
         spawn.spawn(Box::pin(Arc::clone(&self.purge).run()));
         let report = Arc::clone(&self.self_report);
         spawn.spawn(Box::pin(repair::expiry::run(self.parts.clone(), move || report.has_joined())));
+
         spawn.spawn(Box::pin(Arc::clone(&self.consensus).run()));
         spawn.spawn(Box::pin(Arc::clone(&self.self_report).sample_rates()));
         let consensus = Arc::clone(&self.consensus);
-        spawn.spawn(Box::pin(Arc::clone(&self.replica).keep_redelivering(consensus)));
+        spawn.spawn(Box::pin(Arc::clone(&self.replica).run_redelivery(consensus)));
         spawn.spawn(Box::pin(Arc::clone(&self.change_driver).run()));
         spawn.spawn(Box::pin(peers::monitor::run(self.parts.clone())));
+
         self.coordinator.start();
         self.watches.start();
     }
@@ -187,7 +195,7 @@ impl Node {
     /// Finds the node's cluster, or bootstraps a new one. From then on the node serves clients.
     ///
     /// # Errors
-    /// The start needs an operator, or the store failed.
+    /// The node cannot join without an operator's intervention, or the store failed.
     pub async fn join_cluster(&self) -> Result<(), BootstrapError> {
         self.join_cluster_as(JoinMode::Any).await
     }
@@ -196,7 +204,7 @@ impl Node {
     /// replacement of the member with this node's number.
     ///
     /// # Errors
-    /// As [`Self::join_cluster`], and if the cluster does not accept the node in this role.
+    /// Like [`Self::join_cluster`]. It also fails if the cluster rejects the node in this role.
     pub async fn join_cluster_as(&self, mode: JoinMode) -> Result<(), BootstrapError> {
         if self.parts.options.needs_tokens {
             self.access.mark_new_instance().await?;
@@ -204,11 +212,17 @@ impl Node {
         self.rollback.compare_disk().await?;
         self.bootstrap.run(mode).await?;
         self.gossip.start();
-        // The node must know that its clock is wrong before it gives any write a timestamp.
+
+        // Find out whether our clock is wrong before any write is given a timestamp.
         join(self.parts.clock.compare(), self.coordinator.measure_peers()).await;
+
         if self.parts.routing.is_rebuilding() {
-            self.note("is a new instance: it transfers its slots from the other members before it serves clients");
+            self.note(
+                "is a new instance, and will serve clients once it has copied its slots from the \
+                 other members",
+            );
         }
+
         if self.parts.options.needs_tokens {
             // Tokens may have been revoked while this node was down.
             self.access.start().await;
@@ -216,23 +230,24 @@ impl Node {
         self.transfer.run().await?;
         self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).follow_topology()));
         self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).follow_floors()));
+
         self.self_report.set_state(NodeState::Serving);
         self.note("serves clients");
         self.gossip.refresh();
         Ok(())
     }
 
-    /// Reports the node as not ready, and serves for the drain time. Load balancers turn to other
-    /// nodes meanwhile.
+    /// Reports the node as not ready but keeps serving for the drain time, so that load balancers
+    /// can shift their traffic to other nodes.
     pub async fn drain(&self) {
-        let time = self.parts.options.drain_time;
-        if !time.is_zero() && self.self_report.has_joined() {
+        let drain_time = self.parts.options.drain_time;
+        if !drain_time.is_zero() && self.self_report.has_joined() {
             self.self_report.start_drain();
-            tokio::time::sleep(time).await;
+            tokio::time::sleep(drain_time).await;
         }
     }
 
-    /// Announces that the node stops: it is no longer ready, and gossip informs the other members.
+    /// Marks the node as stopping, and tells the other members through gossip.
     pub async fn announce_leave(&self) {
         self.note("is stopping: it takes no new requests");
         self.self_report.set_state(NodeState::Draining);
@@ -240,11 +255,11 @@ impl Node {
         self.gossip.leave().await;
     }
 
-    /// Releases the clock reservation, as the last step of a clean stop, when no task runs any
-    /// more. The next start then need not begin above the reserved time.
+    /// Releases the unused part of the clock reservation, so that the next start does not have to
+    /// skip past it. This is the last step of a clean shutdown, after all tasks have stopped.
     ///
     /// # Errors
-    /// The store could not save this. The next start then begins up to two seconds ahead.
+    /// The store failed. The hybrid clock will then restart up to two seconds ahead.
     pub async fn close(&self) -> Result<(), StoreError> {
         self.parts.store.release_clock(self.parts.clock.close()).await
     }
@@ -265,8 +280,8 @@ impl Node {
         }
     }
 
-    /// Whether the node was leaving or joining in its last topology before [`Self::replaced`]
-    /// resolved. It has then witnessed its removal.
+    /// Whether the node was joining or leaving in its last topology before [`Self::replaced`]
+    /// resolved. If so, its removal was part of a change that it knew about.
     pub fn was_transient(&self) -> bool {
         self.was_transient.load(Ordering::Relaxed)
     }
@@ -276,7 +291,7 @@ impl Node {
         self.rollback.start_again().await;
     }
 
-    /// Whether the topology is of the same cluster as the current one.
+    /// Whether `topology` belongs to this node's cluster.
     fn is_same_cluster(&self, topology: &Topology) -> bool {
         self.parts
             .routing
@@ -300,14 +315,16 @@ impl Node {
     }
 
     fn cluster_id(&self) -> Option<ClusterId> {
-        self.cluster.get().copied().or_else(|| {
-            let cluster = self.parts.store.identity().cluster?;
-            Some(*self.cluster.get_or_init(|| cluster))
-        })
+        if let Some(cluster) = self.cluster.get() {
+            return Some(*cluster);
+        }
+
+        let cluster = self.parts.store.identity().cluster?;
+        Some(*self.cluster.get_or_init(|| cluster))
     }
 }
 
-fn refused(failure: kv::request::Failure) -> PeerError {
+fn to_peer_error(failure: kv::request::Failure) -> PeerError {
     PeerError::Refused(failure.kind.to_string())
 }
 
@@ -329,11 +346,13 @@ impl PeerHandler for Node {
         if to.is_some_and(|instance| instance != self.identity.instance) {
             return Err(PeerError::WrongRecipient);
         }
-        if let (Some(ours), Some(theirs)) = (self.cluster_id(), from.cluster)
+        if let Some(ours) = self.cluster_id()
+            && let Some(theirs) = from.cluster
             && ours != theirs
         {
             return Err(PeerError::ForeignCluster(theirs));
         }
+
         self.rollback.receive(from, to)?;
         match from.known_mark {
             Some(_) => self.parts.clock.follow(from.hlc, from.wall_ms),
@@ -344,10 +363,10 @@ impl PeerHandler for Node {
         Ok(())
     }
 
-    fn hear_clock(&self, from: &Header, asked: Instant) {
+    fn hear_clock(&self, from: &Header, sent_at: Instant) {
         // The seeds may include this node's own address.
         if from.node != self.identity.node {
-            self.parts.clock.observe_wall(from.node, from.wall_ms, asked.elapsed());
+            self.parts.clock.observe_wall(from.node, from.wall_ms, sent_at.elapsed());
         }
     }
 
@@ -369,21 +388,23 @@ impl PeerHandler for Node {
             if from.node != self.parts.me {
                 self.parts.health.on_call();
             }
+
             match request {
                 PeerRequest::Gossip(packet) => Ok(self.answer_gossip(&from, &packet)),
                 PeerRequest::NodeInfo { digest } => {
                     Ok(self.gossip.answer_node_info(from.node, &digest))
                 }
                 PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers } => {
-                    self.check_joined(Level::Linearizable).map_err(refused)?;
-                    self.conditional
-                        .check_recent(from.hlc.max(a3_types::Hlc::from_ms(from.wall_ms)))?;
+                    self.check_joined(Level::Linearizable).map_err(to_peer_error)?;
+                    let sent_at = from.hlc.max(Hlc::from_ms(from.wall_ms));
+                    self.conditional.check_proposal_age(sent_at)?;
+
                     let span = trace::span(trace.as_deref());
                     let trace = trace::within(&span, trace);
                     let timeout = Duration::from_millis(timeout_ms);
-                    let answer = self.conditional.answer(*proposal, followers, timeout);
+                    let reply = self.conditional.answer(*proposal, followers, timeout);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
-                    trace::recorded(trace, recorder, answer).instrument(span).await
+                    trace::recorded(trace, recorder, reply).instrument(span).await
                 }
                 PeerRequest::GetChunkHash { epoch, left_out, spans } => {
                     self.anti_entropy.answer_chunk_hash(from.node, epoch, left_out, &spans)
@@ -420,10 +441,11 @@ impl PeerHandler for Node {
                 }
                 PeerRequest::Replace { epoch, newcomer, succeeds } => {
                     if (from.node, from.instance) != newcomer.node_instance() {
-                        let why = "the request is on behalf of another node than its sender";
-                        return Err(PeerError::Protocol(why.into()));
+                        let reason =
+                            "a node cannot request a replacement on behalf of another node";
+                        return Err(PeerError::Protocol(reason.into()));
                     }
-                    self.check_joined(Level::Linearizable).map_err(refused)?;
+                    self.check_joined(Level::Linearizable).map_err(to_peer_error)?;
                     self.consensus.answer_replace(epoch, newcomer, succeeds).await
                 }
                 PeerRequest::Founded { topology } if self.is_same_cluster(&topology) => {

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 
 use crate::parts::NodeParts;
 
-/// The members that serve no requests.
+/// The members that are not serving requests.
 #[derive(Default)]
 pub(crate) struct MemberStates {
     pub down: Vec<NodeNum>,
@@ -27,7 +27,7 @@ impl NodeParts {
         (info.stamp.instance == member.instance).then_some(info.state)
     }
 
-    /// Finds the members that serve no requests, without asking them.
+    /// Finds the members that are not serving requests, based on their last reports.
     pub(crate) fn member_states(
         &self,
         members: &[Member],
@@ -44,7 +44,7 @@ impl NodeParts {
         states
     }
 
-    /// Updates the reported states of these peers by asking them. Returns those that replied.
+    /// Asks `members` for their current state and records it. Returns those that replied.
     pub(crate) async fn refresh_states(
         &self,
         members: Vec<&Member>,
@@ -61,7 +61,7 @@ impl NodeParts {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Asks a peer for its current report about itself.
+    /// Fetches a peer's current self-report.
     pub(crate) async fn fetch_info(&self, node: NodeNum, timeout: Duration) -> Option<NodeInfo> {
         let request = PeerRequest::NodeInfo { digest: self.directory.digest() };
         match self.ask(node, request, timeout).await.ok()? {

@@ -1,4 +1,4 @@
-//! The options of a node.
+//! A node's configuration.
 
 use std::time::Duration;
 
@@ -7,19 +7,20 @@ use a3_types::memory::MemoryPlan;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Mesh addresses (`host:port`) of any members. Without seeds the node bootstraps a cluster
-    /// alone.
+    /// The mesh addresses (`host:port`) of some members. Without seeds, the node bootstraps a
+    /// cluster on its own.
     pub seeds: Vec<String>,
     /// Number of instances that bootstrap the cluster together.
     pub cluster_size: u16,
-    /// Copies of each key. Used only when the cluster is bootstrapped.
+    /// The replication factor. It is used only when the cluster is bootstrapped.
     pub rf: u8,
-    /// The failure zone of this node. The copies of a key are spread over zones.
+    /// This node's failure zone. A key's replicas are spread across zones.
     pub zone: Option<String>,
     /// This node's share of the slots, relative to the other members' weights.
     pub weight: u32,
-    /// The mesh address for peers, `host:port`. `http_address` is the one for clients.
+    /// The address (`host:port`) at which peers reach this node.
     pub mesh_address: String,
+    /// The address at which clients reach this node.
     pub http_address: String,
     /// Interval between gossip probes of a member. A crash is detected within about eight
     /// intervals.
@@ -30,19 +31,19 @@ pub struct Options {
     pub hint_window: Duration,
     /// Interval between anti-entropy rounds with each peer.
     pub anti_entropy_interval: Duration,
-    /// Whether clients need access tokens. The node then keeps their list.
+    /// Whether clients need access tokens. If so, the node maintains the token list.
     pub needs_tokens: bool,
     /// Grace period: tombstones are kept at least this long.
     pub gc_grace: Duration,
     /// The result of a request with an `Idempotency-Key` is kept at least this long.
     pub results_kept: Duration,
-    /// How long the node serves without being ready, before it stops or leaves.
+    /// How long the node keeps serving after reporting itself not ready, before it stops or leaves.
     pub drain_time: Duration,
-    /// The features that the program of this node supports.
+    /// The feature level that this node's binary supports.
     pub features: Features,
-    /// The node keeps its cluster from rising above this level.
+    /// If set, this node prevents the cluster from upgrading beyond this feature level.
     pub features_max: Option<Features>,
-    /// A hash of this node's rules by prefix. Members report it, so that differences show.
+    /// A hash of this node's prefix rules. Members exchange it to detect mismatched configurations.
     pub prefix_rules: u64,
     pub memory: MemoryPlan,
 }
@@ -74,7 +75,7 @@ impl Options {
         }
     }
 
-    /// Returns the highest level to which this node lets its cluster rise.
+    /// Returns the highest feature level that this node allows the cluster to use.
     pub(crate) fn features_offered(&self) -> Features {
         self.features.at_most(self.features_max)
     }

@@ -50,8 +50,10 @@ impl NodeParts {
     /// `reserved` is the clock reservation in the store: see [`NodeClock::among`].
     pub fn new(options: Options, ports: Ports, reserved: Hlc) -> Self {
         let Ports { peers, store, clock: wall, entropy, spawn } = ports;
-        let (me, routing) = (store.identity().node, Arc::<Routing>::default());
+        let me = store.identity().node;
+        let routing = Arc::<Routing>::default();
         let events = EventLog::new(Arc::clone(&wall));
+
         Self {
             me,
             clock: NodeClock::among(Arc::clone(&routing), wall, options.clock_skew_max, reserved),
@@ -69,23 +71,23 @@ impl NodeParts {
         }
     }
 
-    /// Returns the slots that this replica must not serve under that topology.
+    /// Returns the slots that this replica must not serve, because it has missed a purge.
     pub fn missed_slots(&self, topology: &Topology) -> SlotSet {
         self.missed.slots(topology, &*self.store)
     }
 
-    /// Returns all addresses that the seeds stand for.
+    /// Returns all addresses that the seeds resolve to.
     pub fn seed_addresses(&self) -> Vec<String> {
         self.options.seeds.iter().flat_map(|seed| self.peers.addresses_of(seed)).collect()
     }
 
-    /// Returns the interval, plus or minus a fifth at random.
+    /// Returns `interval` with up to 20% of random jitter in either direction.
     pub fn jittered(&self, interval: Duration) -> Duration {
         let random_ms = self.entropy.below(interval.as_millis() as u64 * 2 / 5);
         interval * 4 / 5 + Duration::from_millis(random_ms)
     }
 
-    /// Sends a request to a member, which has this long to reply.
+    /// Sends a request to a member, and waits up to `timeout` for its reply.
     pub fn ask(
         &self,
         node: NodeNum,
@@ -95,7 +97,7 @@ impl NodeParts {
         self.peers.call(Destination::Member(node), request, Instant::now() + timeout)
     }
 
-    /// Like [`Self::ask`], for any node that listens at that address.
+    /// Like [`Self::ask`], but calls whichever node is listening at `address`.
     pub fn ask_at(
         &self,
         address: &str,

@@ -1,4 +1,4 @@
-//! Tests of a whole node over fake ports.
+//! Tests a whole node with fake ports.
 
 use a3_ports::{
     CallKind, Delivery, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, Spawn,
@@ -11,23 +11,27 @@ use super::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, topology}
 use super::testing::parts::options;
 use super::testing::world::{Seeded, Tasks};
 use super::*;
-use crate::clock::COMPARE_WAIT;
+use crate::clock::PEER_CLOCK_TIMEOUT;
 
-const WALL: u64 = 1_700_000_000_000;
+const NOW_MS: u64 = 1_700_000_000_000;
 
 /// Node 1 of three. It has its topology and receives no messages.
 async fn node(tasks: &Arc<Tasks>) -> Arc<Node> {
-    node_among(tasks, FakePeers::new(), Duration::ZERO).await
+    node_with_peers(tasks, FakePeers::new(), Duration::ZERO).await
 }
 
-async fn node_among(tasks: &Arc<Tasks>, peers: Arc<FakePeers>, drain_time: Duration) -> Arc<Node> {
+async fn node_with_peers(
+    tasks: &Arc<Tasks>,
+    peers: Arc<FakePeers>,
+    drain_time: Duration,
+) -> Arc<Node> {
     let disk = new_disk(1, 1);
     disk.lock().topology = Some(topology(1, 3, 2));
     let options = Options { cluster_size: 3, drain_time, ..options() };
     let ports = Ports {
         peers,
         store: FakeStore::on(&disk),
-        clock: FakeClock::at(WALL),
+        clock: FakeClock::at(NOW_MS),
         entropy: Seeded::new(1),
         spawn: Arc::clone(tasks) as Arc<dyn Spawn>,
     };
@@ -44,33 +48,40 @@ async fn node_rejects_writes_until_it_has_compared_its_clock() {
         level: Level::Quorum,
         deadline: Instant::now() + Duration::from_millis(100),
     };
+
     let joining = node.join_cluster();
     tokio::pin!(joining);
     assert!(
-        tokio::time::timeout(COMPARE_WAIT / 2, &mut joining).await.is_err(),
+        tokio::time::timeout(PEER_CLOCK_TIMEOUT / 2, &mut joining).await.is_err(),
         "the node waits for a peer's clock"
     );
-    assert!(node.ring().is_some() && !node.readiness().ready);
+    assert!(node.ring().is_some());
+    assert!(!node.readiness().ready);
+
     let failure = node.put(put()).await.unwrap_err();
     assert_eq!((failure.kind, failure.outcome), (FailureKind::NotReady, Some(Outcome::NotApplied)));
+
     joining.await.unwrap();
     assert_ne!(node.put(put()).await.unwrap_err().kind, FailureKind::NotReady);
     tasks.crash();
 }
 
 #[tokio::test(start_paused = true)]
-async fn repair_waits_for_a_peer_that_is_unreachable_only_at_its_turn() {
-    let (tasks, peers) = (Arc::new(Tasks::default()), FakePeers::new());
+async fn repair_waits_for_a_peer_that_becomes_unreachable_midway() {
+    let tasks = Arc::new(Tasks::default());
+    let peers = FakePeers::new();
     peers.set(NodeNum(3), |_| Err(PeerError::Lost));
-    let node = node_among(&tasks, Arc::clone(&peers), Duration::ZERO).await;
+    let node = node_with_peers(&tasks, Arc::clone(&peers), Duration::ZERO).await;
     node.join_cluster().await.unwrap();
     assert!(node.parts.health.is_reachable(NodeNum(3)));
+
     let id = node.repair(Default::default()).unwrap().id;
     let has_ended_after = async |seconds| {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         node.operation(id).unwrap().ended_ms.is_some()
     };
     assert!(!has_ended_after(1).await, "the repair waits for n2");
+
     peers.remove(NodeNum(3));
     assert!(!has_ended_after(6).await, "the repair waits for n3");
     assert!(has_ended_after(4).await, "each wait has a limit");
@@ -81,15 +92,17 @@ async fn repair_waits_for_a_peer_that_is_unreachable_only_at_its_turn() {
 async fn clock_far_ahead_is_not_followed_from_the_previous_release() {
     let tasks = Arc::new(Tasks::default());
     let node = node(&tasks).await;
-    let ahead = Hlc::from_ms(WALL + 3_600_000);
+    let ahead = Hlc::from_ms(NOW_MS + 3_600_000);
     let header = Header {
         node: NodeNum(2),
         instance: InstanceId(uuid::Uuid::from_u128(2)),
         hlc: ahead,
         ..node.header(None)
     };
+
     node.admit(&header, None).unwrap();
     assert!(node.header(None).hlc < ahead);
+
     node.admit(&Header { known_mark: Some(0), ..header }, None).unwrap();
     assert_eq!(node.header(None).hlc, ahead);
     tasks.crash();
@@ -100,8 +113,10 @@ async fn node_ignores_its_own_clock_when_it_compares_clocks() {
     let tasks = Arc::new(Tasks::default());
     let node = node(&tasks).await;
     node.parts.routing.install(topology(1, 3, 2));
+
     node.hear_clock(&node.header(None), Instant::now());
     assert!(!node.parts.clock.is_compared());
+
     node.hear_clock(&Header { node: NodeNum(2), ..node.header(None) }, Instant::now());
     assert!(node.parts.clock.is_compared());
     tasks.crash();
@@ -112,27 +127,37 @@ async fn node_stays_ready_until_most_clocks_contradict_its_own() {
     let tasks = Arc::new(Tasks::default());
     let node = node(&tasks).await;
     node.join_cluster().await.unwrap();
-    let hear = |from| {
-        let header = Header { node: NodeNum(from), wall_ms: WALL + 3_600_000, ..node.header(None) };
+    let readiness_after_sample = |from| {
+        let header =
+            Header { node: NodeNum(from), wall_ms: NOW_MS + 3_600_000, ..node.header(None) };
         node.hear_clock(&header, Instant::now());
         let readiness = node.readiness();
         (readiness.ready, readiness.checks.iter().all(|check| check.ok))
     };
-    assert_eq!(hear(2), (true, false), "the check reports that the node rejects writes");
-    assert_eq!(hear(3), (false, false));
+
+    assert_eq!(
+        readiness_after_sample(2),
+        (true, false),
+        "the check reports that the node rejects writes"
+    );
+    assert_eq!(readiness_after_sample(3), (false, false));
     tasks.crash();
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_is_ready_once_the_living_members_have_connected() {
-    let (tasks, peers) = (Arc::new(Tasks::default()), FakePeers::new());
-    let node = node_among(&tasks, Arc::clone(&peers), Duration::ZERO).await;
+    let tasks = Arc::new(Tasks::default());
+    let peers = FakePeers::new();
+    let node = node_with_peers(&tasks, Arc::clone(&peers), Duration::ZERO).await;
     node.join_cluster().await.unwrap();
+
     let replies = |_| Ok(ReplicaReply::Refused(Refusal::NotMember));
     peers.set(NodeNum(2), replies);
     assert!(!node.readiness().ready);
+
     node.deliver(NodeNum(2), Some(InstanceId(uuid::Uuid::from_u128(2))), Deliveries::new());
     assert!(node.readiness().ready, "n3 is dead");
+
     peers.set(NodeNum(3), replies);
     assert!(node.readiness().ready, "it stays ready");
     tasks.crash();
@@ -140,12 +165,16 @@ async fn node_is_ready_once_the_living_members_have_connected() {
 
 #[tokio::test(start_paused = true)]
 async fn node_is_not_ready_for_its_drain_time_before_it_stops() {
-    let (tasks, time) = (Arc::new(Tasks::default()), Duration::from_secs(5));
-    let node = node_among(&tasks, FakePeers::new(), time).await;
+    let tasks = Arc::new(Tasks::default());
+    let drain_time = Duration::from_secs(5);
+    let node = node_with_peers(&tasks, FakePeers::new(), drain_time).await;
     node.join_cluster().await.unwrap();
     assert!(node.readiness().ready);
-    assert!(tokio::time::timeout(time / 2, node.drain()).await.is_err());
-    assert!(!node.readiness().ready && node.is_draining() && !node.is_stopping());
+
+    assert!(tokio::time::timeout(drain_time / 2, node.drain()).await.is_err());
+    assert!(!node.readiness().ready);
+    assert!(node.is_draining());
+    assert!(!node.is_stopping());
     tasks.crash();
 }
 
@@ -154,6 +183,7 @@ async fn only_instances_of_the_topology_get_records() {
     let tasks = Arc::new(Tasks::default());
     let node = node(&tasks).await;
     node.join_cluster().await.unwrap();
+
     let ring = node.parts.routing.ring().unwrap();
     let keys = (0..).map(|n| Key::new(format!("k{n}")).unwrap());
     let key = keys.take(100).find(|key| ring.placement(ring.token(key).slot()).is_home(NodeNum(1)));
@@ -164,7 +194,8 @@ async fn only_instances_of_the_topology_get_records() {
         leaves: LeafSet::ALL,
         after: None,
     };
-    // A member, an instance that it has replaced, and a member that has left.
+
+    // The senders are a member, that member's replaced instance, and a node that has left.
     for (number, instance, is_member) in [(2, 2, true), (2, 7, false), (4, 4, false)] {
         let instance = InstanceId(uuid::Uuid::from_u128(instance));
         let from = Header { node: NodeNum(number), instance, ..node.header(None) };
@@ -187,8 +218,8 @@ async fn only_instances_of_the_topology_get_records() {
             reply.is_err_and(|error| error.to_string().contains("not a member"))
         };
         assert_eq!(is_refused(fetch(1)).await, !is_member, "{from:?}");
-        let names = PeerRequest::Converge { with: NodeNum(3), look: CompareDepth::Keys };
-        assert_eq!(is_refused(names).await, !is_member, "{from:?}");
+        let converge = PeerRequest::Converge { with: NodeNum(3), look: CompareDepth::Keys };
+        assert_eq!(is_refused(converge).await, !is_member, "{from:?}");
         let outdated = Arc::clone(&node).handle(from, fetch(0)).await;
         assert_eq!(outdated, Ok(PeerReply::WrongEpoch { epoch: Epoch(1) }));
     }

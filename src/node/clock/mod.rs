@@ -7,24 +7,23 @@
 //! above 12:00:02, whatever its wall clock shows.
 //!
 //! Invariants:
-//! - **No timestamp is ever issued twice**, even after crashes, restarts and a wall clock that was
-//!   set back. Timestamps are issued only up to the reservation on disk. A restarted node issues
-//!   only above the reservation that it found there.
-//! - A new timestamp is above every timestamp that this clock has issued or accepted.
-//! - The clocks of all members decide whether a value has expired, and when a `ttl` starts
-//!   ([`NodeClock::median_time`]). The hybrid clock does not count, as it may be ahead of them.
-//! - The hybrid clock follows the hybrid clock of every member whose wall clock is right, however
-//!   far ahead it is. So replicas accept the writes of a node whose wall clock was ahead and has
-//!   been corrected. Any other timestamp more than `CLOCK_SKEW_MAX` ahead is ignored, so a wrong
-//!   clock cannot move this one.
+//! - **No timestamp is ever issued twice**, even if the node crashes or its wall clock is set back.
+//!   Timestamps are issued only up to the reservation on disk, and a restarted node continues above
+//!   the reservation that it finds there.
+//! - A new timestamp is greater than every timestamp that this clock has issued or accepted.
+//! - The median of the members' clocks decides when a TTL starts and whether it has expired
+//!   ([`NodeClock::median_time`]). The hybrid clock is not used for this, because it may be ahead.
+//! - The hybrid clock follows that of any member whose wall clock is correct, however far ahead it
+//!   is. This lets replicas accept writes from a node whose wall clock was fast and has since been
+//!   corrected. Any other timestamp more than `CLOCK_SKEW_MAX` ahead is ignored, so a wrong clock
+//!   cannot drag this one forward.
 //! - The wall clock is *confirmed* if more than half of the members' clocks are at most
-//!   `CLOCK_SKEW_MAX` behind it. Otherwise it gets into no header and no reservation, except
-//!   through a write that needs no other clock (`kv::coordinator::clock_check`).
-//! - While the wall clock is too far off the median of the known clocks, no timestamp is issued or
+//!   `CLOCK_SKEW_MAX` behind it. An unconfirmed wall clock advances neither the hybrid time in
+//!   message headers nor the reservation, unless `kv::coordinator::clock_check` admits a write.
+//! - While the wall clock is too far from the median of the known clocks, no timestamp is issued or
 //!   reserved.
-//! - After a crash the node still accepts every timestamp that it has stored. Therefore the
-//!   reservation also follows the timestamps of other nodes, at a distance of half
-//!   `CLOCK_SKEW_MAX`.
+//! - After a crash, the node still accepts every timestamp that it has stored. To ensure this, the
+//!   reservation trails other nodes' timestamps by at most half of `CLOCK_SKEW_MAX`.
 //!
 //! Caveat: if the wall clock is set back, [`NodeClock::now`] goes back to the last timestamp issued
 //! or seen.
@@ -47,52 +46,54 @@ use tokio::time::{Instant, sleep};
 use super::shared::routing::Routing;
 
 /// How long a node waits for another member's clock before it relies on its own.
-pub(crate) const COMPARE_WAIT: Duration = Duration::from_secs(2);
-/// Interval between checks whether such a clock has arrived.
-const COMPARE_EVERY: Duration = Duration::from_millis(20);
+pub(crate) const PEER_CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often to check whether another member's clock has been sampled.
+const SAMPLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 metrics::table! {
     CLOCK_SKEW: Gauge = "a3_clock_skew_seconds",
-        "Offset of this node's wall clock from the cluster's median clock, in seconds; positive if this node is ahead. The median is based on readings from the last 30 s.";
+        "Offset of this node's wall clock from the cluster's median clock, in seconds; positive if \
+         this node is ahead. The median is based on readings from the last 30 s.";
 }
 
 /// The clocks of a node, shared by all its drivers.
 pub struct NodeClock {
     wall: Arc<dyn Clock>,
-    /// Has the current topology, and so the members whose clocks count.
+    /// Provides the current members, whose clocks make up the median.
     routing: Arc<Routing>,
     skew_max_ms: u64,
-    started: Instant,
+    started_at: Instant,
     state: Mutex<ClockState>,
     skew_seconds: Gauge,
-    /// Wakes the driver because a timestamp must wait.
-    demand: Notify,
-    /// Wakes the waiting tasks in their order of arrival. `tokio::sync::watch` would wake them in a
-    /// random order, so a simulation could not be replayed.
-    outcome: Notify,
+    /// Wakes the reservation task when a caller is waiting for a timestamp.
+    extension_needed: Notify,
+    /// Wakes those callers after each attempt to extend the reservation. `tokio::sync::watch` would
+    /// wake them in random order, which would make simulations nondeterministic.
+    extension_finished: Notify,
 }
 
 struct ClockState {
     hybrid: HybridClock,
     median_clock: MedianClock,
-    /// The hybrid clock at the end of each second of the median clock, if it was ahead.
+    /// Maps seconds of the median clock to hybrid timestamps, for as long as the hybrid clock is
+    /// ahead.
     timeline: Timeline,
-    /// Epoch of the topology whose members `median_clock` has.
+    /// The epoch from which `median_clock` took its members.
     epoch: Epoch,
     /// The reservation on disk. Timestamps may be issued up to it.
     reserved: Hlc,
     /// When the last timestamp was issued. `None` if there was none, or if the store has failed
     /// since.
-    last_issued: Option<Instant>,
-    /// The greatest timestamp that had to wait.
-    demanded: Hlc,
+    last_issued_at: Option<Instant>,
+    /// The greatest timestamp that could not be issued because it exceeded the reservation.
+    highest_requested: Hlc,
     /// Number of failed attempts to extend the reservation.
     failures: u64,
     /// Whether the clock has stopped issuing timestamps.
     closed: bool,
 }
 
-/// The times that the node's clocks show at one moment.
+/// A snapshot of the node's clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct Reading {
     pub middle: MedianTime,
@@ -107,7 +108,7 @@ pub enum WallClock {
     Confirmed,
     /// Too few of the known clocks agree with it.
     Unconfirmed,
-    /// It is too far off the median (positive: ahead).
+    /// It is too far from the median. A positive offset means that it is ahead.
     Skewed {
         by_ms: i64,
     },
@@ -127,25 +128,25 @@ impl NodeClock {
             wall,
             routing,
             skew_max_ms: u64::try_from(skew_max.as_millis()).unwrap_or(u64::MAX),
-            started: Instant::now(),
+            started_at: Instant::now(),
             state: Mutex::new(ClockState {
                 hybrid: HybridClock::starting_above(reserved),
                 median_clock: MedianClock::default(),
                 timeline: Timeline::default(),
                 epoch: Epoch::default(),
                 reserved,
-                last_issued: None,
-                demanded: Hlc::ZERO,
+                last_issued_at: None,
+                highest_requested: Hlc::ZERO,
                 failures: 0,
                 closed: false,
             }),
             skew_seconds: metrics::gauge(CLOCK_SKEW, &[]),
-            demand: Notify::new(),
-            outcome: Notify::new(),
+            extension_needed: Notify::new(),
+            extension_finished: Notify::new(),
         })
     }
 
-    /// Creates the clock of a node without other members, for tests of something else.
+    /// Creates a clock for a single-node cluster, for tests that do not care about skew.
     #[cfg(test)]
     pub fn new(wall: Arc<dyn Clock>, skew_max: Duration, reserved: Hlc) -> Arc<Self> {
         let clock = Self::among(Arc::default(), wall, skew_max, reserved);
@@ -153,7 +154,7 @@ impl NodeClock {
         clock
     }
 
-    /// Returns the wall clock, in milliseconds since 1970.
+    /// Returns the wall clock, in milliseconds since the Unix epoch.
     pub fn wall_ms(&self) -> u64 {
         self.wall.wall_ms()
     }
@@ -162,8 +163,8 @@ impl NodeClock {
         self.skew_max_ms
     }
 
-    /// Returns the hybrid time, without issuing a timestamp. The wall clock counts if it is
-    /// confirmed.
+    /// Returns the hybrid time without issuing a timestamp. The wall clock is taken into account
+    /// only if it is confirmed.
     pub fn now(&self) -> Hlc {
         let mut state = self.state.lock();
         let wall_ms = self.confirmed_wall_ms(&mut state);
@@ -175,7 +176,7 @@ impl NodeClock {
         self.state.lock().hybrid.now(0)
     }
 
-    /// Returns the wall clock if it is confirmed, and else zero.
+    /// Returns the wall clock if it is confirmed, and zero otherwise.
     fn confirmed_wall_ms(&self, state: &mut ClockState) -> u64 {
         let wall_ms = self.wall_ms();
         if self.confirms(state, wall_ms, self.monotonic_ms()) { wall_ms } else { 0 }
@@ -185,29 +186,30 @@ impl NodeClock {
         self.member_clocks(state).confirms(wall_ms.saturating_sub(self.skew_max_ms), now_ms)
     }
 
-    /// Returns a time that has surely come: the wall clock, or the median clock if that is earlier.
+    /// Returns a conservative current time: the earlier of the wall clock and the median clock.
     pub fn present_ms(&self) -> u64 {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         self.member_clocks(&mut self.state.lock()).time(wall_ms, now_ms).later.ms().min(wall_ms)
     }
 
-    /// Returns what the hybrid clock showed at the end of that second since 1970, if it was ahead.
-    /// Otherwise, or if that was before the node's start, returns an earlier timestamp.
+    /// Returns the hybrid time at the end of the given Unix second. If the hybrid clock was not
+    /// ahead then, or the node had not started yet, the result is an earlier timestamp.
     pub fn timestamp_at(&self, second: u64) -> Hlc {
         let mut state = self.state.lock();
         self.advance(&mut state, Hlc::ZERO, self.wall_ms());
         state.timeline.reading_at(second)
     }
 
-    /// Advances the hybrid clock to at least that timestamp, and records when this was.
+    /// Advances the hybrid clock to at least `to`, and updates the timeline if the clock is ahead.
     fn advance(&self, state: &mut ClockState, to: Hlc, wall_ms: u64) {
         state.hybrid.observe(to);
+
         let now_ms = self.monotonic_ms();
-        let middle = self.member_clocks(state).time(wall_ms, now_ms);
+        let median_time = self.member_clocks(state).time(wall_ms, now_ms);
         let last = state.hybrid.now(0);
-        let second = middle.later.ms() / 1000;
-        // If too few clocks are known, the second may be any.
+        let second = median_time.later.ms() / 1000;
+        // With too few clock samples, `second` could be arbitrarily wrong.
         if last.ms() / 1000 > second && self.confirms(state, wall_ms, now_ms) {
             state.timeline.record(second, last);
         }
@@ -217,7 +219,7 @@ impl NodeClock {
         self.reading(&mut self.state.lock())
     }
 
-    /// Returns the times by which values expire and from which a `ttl` counts.
+    /// Returns the bounds on the cluster's time, which determine when TTLs start and expire.
     pub fn median_time(&self) -> MedianTime {
         self.read().middle
     }
@@ -241,23 +243,27 @@ impl NodeClock {
             && let Some(topology) = self.routing.topology()
         {
             state.epoch = topology.epoch;
-            // Conditional writes build on this base, and would supersede a plain write below it.
-            topology.data_losses.iter().for_each(|loss| state.hybrid.observe(loss.base.hlc));
+
+            // After a data loss, conditional writes restart from a new base version. Plain writes
+            // must exceed it, or they would be superseded.
+            for loss in &topology.data_losses {
+                state.hybrid.observe(loss.base.hlc);
+            }
+
             let members = topology.members.iter().map(|member| member.node).collect();
             state.median_clock.set_members(members, self.monotonic_ms());
         }
         &mut state.median_clock
     }
 
-    /// Whether a timestamp of another node is too far ahead to be accepted.
+    /// Whether another node's timestamp is too far ahead to be accepted.
     fn is_too_far_ahead(&self, timestamp: Hlc, state: &mut ClockState) -> bool {
-        // Most timestamps are not new. For them the other clocks need not be read.
+        // Most timestamps are not ahead at all, so avoid computing the median for them.
         timestamp > state.hybrid.now(0)
             && too_far_ahead(timestamp, self.reading(state).latest.ms(), self.skew_max_ms).is_some()
     }
 
-    /// Advances the hybrid clock to a timestamp of another node. A timestamp too far ahead is
-    /// ignored.
+    /// Advances the hybrid clock to another node's timestamp, unless it is too far ahead.
     pub fn observe(&self, seen: Hlc) {
         let mut state = self.state.lock();
         if seen > state.hybrid.now(0) && !self.is_too_far_ahead(seen, &mut state) {
@@ -265,49 +271,47 @@ impl NodeClock {
         }
     }
 
-    /// Advances the hybrid clock to that of another node, if the wall clock of that node is right.
+    /// Catches up with another node's hybrid clock, provided that its wall clock is correct.
     pub fn follow(&self, hlc: Hlc, wall_ms: u64) {
         let mut state = self.state.lock();
         if hlc <= state.hybrid.now(0) || hlc.ms() > WALL_MS_CEILING {
             return;
         }
+
         let own_ms = self.wall_ms();
-        if !self.is_off(self.median(&mut state, own_ms).off_by_ms(wall_ms)) {
+        let peer_offset_ms = self.median(&mut state, own_ms).off_by_ms(wall_ms);
+        if !self.exceeds_skew(peer_offset_ms) {
             self.advance(&mut state, hlc, own_ms);
         }
     }
 
-    fn is_off(&self, by_ms: i64) -> bool {
+    fn exceeds_skew(&self, by_ms: i64) -> bool {
         by_ms.unsigned_abs() > self.skew_max_ms
     }
 
-    /// Stops issuing timestamps, for a clean stop. Returns a limit above which none was issued or
-    /// seen.
+    /// Stops issuing timestamps for a clean shutdown. Returns the greatest one issued or seen.
     pub fn close(&self) -> Hlc {
         let mut state = self.state.lock();
         state.closed = true;
         let last = state.hybrid.now(0);
         drop(state);
-        self.outcome.notify_waiters();
+        self.extension_finished.notify_waiters();
         last
     }
 
-    /// Stores another node's wall clock, from a reply that took `took`. Cheap, as most calls change
-    /// nothing.
-    pub fn observe_wall(&self, node: NodeNum, wall_ms: u64, took: Duration) {
-        let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-        self.member_clocks(&mut self.state.lock()).heard(
-            node,
-            wall_ms,
-            took_ms,
-            self.monotonic_ms(),
-        );
+    /// Records a sample of another node's wall clock from one of its replies. This is cheap,
+    /// because most samples change nothing.
+    pub fn observe_wall(&self, node: NodeNum, wall_ms: u64, round_trip: Duration) {
+        let round_trip_ms = u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX);
+        let mut state = self.state.lock();
+        self.member_clocks(&mut state).heard(node, wall_ms, round_trip_ms, self.monotonic_ms());
     }
 
-    /// Returns how many milliseconds this node's wall clock is off the median (positive: ahead).
-    /// `None` if the clock is good enough for writes.
+    /// Returns the wall clock's offset from the median (positive if ahead), or `None` if it is
+    /// close enough to accept writes.
     pub fn skewed_by_ms(&self) -> Option<i64> {
-        Some(self.off_by_ms()).filter(|by_ms| self.is_off(*by_ms))
+        let by_ms = self.off_by_ms();
+        self.exceeds_skew(by_ms).then_some(by_ms)
     }
 
     /// Compares the wall clock with the clocks of the other members.
@@ -315,14 +319,18 @@ impl NodeClock {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         let mut state = self.state.lock();
-        match self.member_clocks(&mut state).median(wall_ms, now_ms).off_by_ms(wall_ms) {
-            by_ms if self.is_off(by_ms) => WallClock::Skewed { by_ms },
-            _ if self.confirms(&mut state, wall_ms, now_ms) => WallClock::Confirmed,
-            _ => WallClock::Unconfirmed,
+
+        let by_ms = self.member_clocks(&mut state).median(wall_ms, now_ms).off_by_ms(wall_ms);
+        if self.exceeds_skew(by_ms) {
+            WallClock::Skewed { by_ms }
+        } else if self.confirms(&mut state, wall_ms, now_ms) {
+            WallClock::Confirmed
+        } else {
+            WallClock::Unconfirmed
         }
     }
 
-    /// Returns by how many milliseconds the wall clock is ahead of that node's, if this is known.
+    /// Returns how far our wall clock is ahead of `node`'s, or `None` without a sample.
     pub fn ahead_of_ms(&self, node: NodeNum) -> Option<i64> {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
@@ -338,7 +346,7 @@ impl NodeClock {
     /// neither counts as wrong.
     pub fn is_wrong(&self) -> bool {
         let wall_ms = self.wall_ms();
-        self.is_off(self.median(&mut self.state.lock(), wall_ms).surely_off_by_ms(wall_ms))
+        self.exceeds_skew(self.median(&mut self.state.lock(), wall_ms).surely_off_by_ms(wall_ms))
     }
 
     /// Whether another member's clock was received in the last 30 s, or there is no other member.
@@ -355,23 +363,22 @@ impl NodeClock {
         too_far_ahead(state.hybrid.now(0), median.later().ms(), self.skew_max_ms)
     }
 
-    /// Returns the members whose clocks are needed, which may include this node. Usually there are
-    /// none.
-    pub fn unheard(&self) -> Vec<NodeNum> {
+    /// Returns the members whose clocks need to be sampled. The list is usually empty, and may
+    /// include this node.
+    pub fn unsampled_members(&self) -> Vec<NodeNum> {
         self.member_clocks(&mut self.state.lock()).unheard(self.monotonic_ms())
     }
 
-    /// Waits until another member's clock has arrived, for two seconds at most. A node that gets no
-    /// replies then continues.
+    /// Waits for a sample of another member's clock, and gives up after two seconds.
     pub async fn compare(&self) {
-        let until = Instant::now() + COMPARE_WAIT;
-        while !self.is_compared() && Instant::now() < until {
-            sleep(COMPARE_EVERY).await;
+        let deadline = Instant::now() + PEER_CLOCK_TIMEOUT;
+        while !self.is_compared() && Instant::now() < deadline {
+            sleep(SAMPLE_POLL_INTERVAL).await;
         }
     }
 
     fn monotonic_ms(&self) -> u64 {
-        self.started.elapsed().as_millis() as u64
+        self.started_at.elapsed().as_millis() as u64
     }
 }
 

@@ -1,16 +1,16 @@
-//! Tests of the clock with restarts, idle times and wrong wall clocks.
+//! Tests the clock across restarts, idle periods and wrong wall clocks.
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{NodeStateStore, Store, StoreError};
 use tokio::task::JoinHandle;
 
-use super::issuing::{CHECK_EVERY, RESERVE_MS};
+use super::issuing::{CHECK_INTERVAL, WALL_MARGIN_MS};
 use super::*;
 use crate::testing::fakes::{FakeClock, FakeStore, topology};
 
-const WALL: u64 = 1_700_000_000_000;
+const NOW_MS: u64 = 1_700_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
-const MAX: Duration = Duration::from_secs(300);
+const SKEW_MAX: Duration = Duration::from_secs(300);
 
 struct World {
     wall: Arc<FakeClock>,
@@ -31,16 +31,20 @@ impl World {
     fn of(members: u16) -> Self {
         let routing = Arc::<Routing>::default();
         routing.install(topology(1, members, 1));
-        Self { wall: FakeClock::at(WALL), store: FakeStore::new(), routing }
+        Self { wall: FakeClock::at(NOW_MS), store: FakeStore::new(), routing }
     }
 
-    /// Starts a node with the reservation on disk.
+    /// Starts a clock from the reservation on disk, along with its reservation task.
     async fn start(&self) -> (Arc<NodeClock>, JoinHandle<()>) {
         let reserved = self.store.clock_reservation().await.unwrap();
-        let clock =
-            NodeClock::among(Arc::clone(&self.routing), Arc::clone(&self.wall) as _, MAX, reserved);
+        let clock = NodeClock::among(
+            Arc::clone(&self.routing),
+            Arc::clone(&self.wall) as _,
+            SKEW_MAX,
+            reserved,
+        );
         let driver = Arc::clone(&clock).keep_reserved(Arc::clone(&self.store) as Arc<dyn Store>);
-        #[expect(clippy::disallowed_methods, reason = "a test is its own node")]
+        #[expect(clippy::disallowed_methods, reason = "the test aborts the task itself")]
         let driver = tokio::spawn(driver);
         (clock, driver)
     }
@@ -50,19 +54,23 @@ impl World {
 async fn timestamps_increase_across_crashes_and_clock_changes() {
     let world = World::new();
     let mut last = Hlc::ZERO;
-    for life in 0..6 {
+    for run in 0..6 {
         let (clock, driver) = world.start().await;
         assert_eq!(clock.issue(Hlc::ZERO), None, "nothing is reserved yet");
         for _ in 0..50 {
-            let stamp = clock.issue_reserved(Hlc::ZERO).await.unwrap();
-            assert!(stamp > last, "life {life}: {stamp:?} after {last:?}");
-            assert!(stamp <= world.store.clock_reservation().await.unwrap(), "on disk before use");
-            last = stamp;
+            let timestamp = clock.issue_reserved(Hlc::ZERO).await.unwrap();
+            assert!(timestamp > last, "run {run}: {timestamp:?} after {last:?}");
+            assert!(
+                timestamp <= world.store.clock_reservation().await.unwrap(),
+                "on disk before use"
+            );
+            last = timestamp;
             sleep(Duration::from_millis(300)).await;
             world.wall.advance(300);
         }
+
         driver.abort();
-        world.wall.set(if life % 2 == 0 { WALL - 60_000 } else { WALL + 60_000 });
+        world.wall.set(if run % 2 == 0 { NOW_MS - 60_000 } else { NOW_MS + 60_000 });
     }
 }
 
@@ -71,15 +79,17 @@ async fn active_clock_stays_reserved_and_idle_clock_writes_nothing() {
     let world = World::new();
     let (clock, _driver) = world.start().await;
     assert!(clock.issue_reserved(Hlc::ZERO).await.is_some());
+
     let writes = world.store.writes();
     for _ in 0..300 {
         sleep(Duration::from_millis(100)).await;
         world.wall.advance(100);
         assert!(clock.issue(Hlc::ZERO).is_some());
     }
-    let in_use = world.store.writes() - writes;
-    assert!((20..=40).contains(&in_use), "{in_use} in 30 s");
-    let idle = async || {
+    let active_writes = world.store.writes() - writes;
+    assert!((20..=40).contains(&active_writes), "{active_writes} in 30 s");
+
+    let writes_in_idle_minute = async || {
         let writes = world.store.writes();
         for _ in 0..60 {
             sleep(Duration::from_secs(1)).await;
@@ -87,8 +97,8 @@ async fn active_clock_stays_reserved_and_idle_clock_writes_nothing() {
         }
         world.store.writes() - writes
     };
-    assert!(idle().await <= 11, "the clock stays active for ten more seconds");
-    assert_eq!(idle().await, 0);
+    assert!(writes_in_idle_minute().await <= 11, "the clock stays active for ten more seconds");
+    assert_eq!(writes_in_idle_minute().await, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -96,13 +106,15 @@ async fn observed_timestamps_are_followed_up_to_the_skew_limit() {
     let world = World::new();
     let (clock, _driver) = world.start().await;
     clock.issue_reserved(Hlc::ZERO).await.unwrap();
-    let ahead = Hlc::from_ms(WALL + 299_000);
+
+    let ahead = Hlc::from_ms(NOW_MS + 299_000);
     clock.observe(ahead);
     assert_eq!(clock.issue(Hlc::ZERO), None, "beyond the reservation");
     assert!(clock.issue_reserved(Hlc::ZERO).await.unwrap() > ahead);
-    let absurd = Hlc::from_ms(WALL + 299_000 + 301_000);
+
+    let absurd = Hlc::from_ms(NOW_MS + 299_000 + 301_000);
     clock.observe(absurd);
-    assert!(clock.now() < Hlc::from_ms(WALL + 300_000));
+    assert!(clock.now() < Hlc::from_ms(NOW_MS + 300_000));
     assert_eq!(clock.issue_reserved(absurd).await, None);
     assert_eq!(clock.skewed_by_ms(), None);
 }
@@ -113,10 +125,11 @@ async fn waiting_requests_get_timestamps_in_order_of_arrival() {
     let (clock, _driver) = world.start().await;
     let waiting = (0..40).map(|_| clock.issue_reserved(Hlc::ZERO));
     let mut served: futures_util::stream::FuturesUnordered<_> = waiting.collect();
+
     let mut last = Hlc::ZERO;
-    while let Some(stamp) = futures_util::StreamExt::next(&mut served).await {
-        assert!(stamp > Some(last), "{stamp:?} after {last:?}");
-        last = stamp.unwrap();
+    while let Some(timestamp) = futures_util::StreamExt::next(&mut served).await {
+        assert!(timestamp > Some(last), "{timestamp:?} after {last:?}");
+        last = timestamp.unwrap();
     }
 }
 
@@ -124,76 +137,84 @@ async fn waiting_requests_get_timestamps_in_order_of_arrival() {
 async fn failed_reservation_ends_the_wait_and_is_retried() {
     let world = World::new();
     let (clock, _driver) = world.start().await;
+
     world.store.fail_with(Some(StoreError::DiskFull));
     for _ in 0..2 {
-        let waited =
+        let result =
             tokio::time::timeout(Duration::from_secs(5), clock.issue_reserved(Hlc::ZERO)).await;
-        assert_eq!(waited, Ok(None));
+        assert_eq!(result, Ok(None));
     }
+
     world.store.fail_with(None);
     assert!(clock.issue_reserved(Hlc::ZERO).await.is_some());
 }
 
-fn both(wall_ms: u64) -> MedianTime {
+fn exactly(wall_ms: u64) -> MedianTime {
     MedianTime { earlier: Hlc::from_ms(wall_ms), later: Hlc::from_ms(wall_ms) }
 }
 
-/// Reports the clocks of the other two members, which are right.
-fn hear_others(clock: &NodeClock) {
-    clock.observe_wall(NodeNum(2), WALL, Duration::ZERO);
-    clock.observe_wall(NodeNum(3), WALL + 20, Duration::ZERO);
+/// Feeds the clock correct samples from the other two members.
+fn sample_peers(clock: &NodeClock) {
+    clock.observe_wall(NodeNum(2), NOW_MS, Duration::ZERO);
+    clock.observe_wall(NodeNum(3), NOW_MS + 20, Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
 async fn wall_clock_far_ahead_issues_no_timestamp_until_corrected() {
     let world = World::of_three();
-    world.wall.set(WALL + HOUR_MS);
+    world.wall.set(NOW_MS + HOUR_MS);
     let (clock, _driver) = world.start().await;
     assert!(!clock.is_compared());
-    hear_others(&clock);
+
+    sample_peers(&clock);
     assert!(clock.is_compared());
     assert_eq!(clock.skewed_by_ms(), Some(HOUR_MS as i64 - 20));
     assert_eq!(clock.issue_reserved(Hlc::ZERO).await, None);
-    assert_eq!(clock.median_time(), both(WALL + 20), "values expire by the other clocks");
-    world.wall.set(WALL);
+    assert_eq!(clock.median_time(), exactly(NOW_MS + 20), "values expire by the other clocks");
+
+    world.wall.set(NOW_MS);
     assert_eq!(clock.skewed_by_ms(), None);
-    let stamp = clock.issue_reserved(Hlc::ZERO).await.unwrap();
-    assert!(stamp.ms() < WALL + 1_000);
+    let timestamp = clock.issue_reserved(Hlc::ZERO).await.unwrap();
+    assert!(timestamp.ms() < NOW_MS + 1_000);
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_keeps_writing_after_its_clock_is_set_back_an_hour() {
     let world = World::new();
-    world.wall.set(WALL + HOUR_MS);
+    world.wall.set(NOW_MS + HOUR_MS);
     let (clock, driver) = world.start().await;
     let ahead = clock.issue_reserved(Hlc::ZERO).await.unwrap();
-    world.wall.set(WALL);
+
+    world.wall.set(NOW_MS);
     let last = clock.issue_reserved(Hlc::ZERO).await.unwrap();
-    assert!(clock.skewed_by_ms().is_none() && last > ahead);
-    assert_eq!(clock.median_time(), both(WALL), "its values expire in time");
+    assert_eq!(clock.skewed_by_ms(), None);
+    assert!(last > ahead);
+    assert_eq!(clock.median_time(), exactly(NOW_MS), "its values expire in time");
+
     driver.abort();
     let (clock, _driver) = world.start().await;
-    assert!(
-        clock.issue_reserved(Hlc::ZERO).await.unwrap() > last && clock.skewed_by_ms().is_none()
-    );
+    assert!(clock.issue_reserved(Hlc::ZERO).await.unwrap() > last);
+    assert_eq!(clock.skewed_by_ms(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn clock_follows_peers_far_ahead_if_their_wall_time_is_right() {
     let world = World::of_three();
     let (clock, _driver) = world.start().await;
-    hear_others(&clock);
-    let ahead = Hlc::from_ms(WALL + 10 * 365 * 24 * HOUR_MS);
-    clock.follow(ahead, WALL + HOUR_MS);
-    clock.follow(Hlc(u64::MAX), WALL);
+    sample_peers(&clock);
+    let ahead = Hlc::from_ms(NOW_MS + 10 * 365 * 24 * HOUR_MS);
+
+    clock.follow(ahead, NOW_MS + HOUR_MS);
+    clock.follow(Hlc(u64::MAX), NOW_MS);
     assert_eq!(
         clock.now(),
-        Hlc::from_ms(WALL),
+        Hlc::from_ms(NOW_MS),
         "the peer's wall clock is wrong, or its timestamp is absurd"
     );
-    clock.follow(ahead, WALL);
+
+    clock.follow(ahead, NOW_MS);
     assert_eq!(clock.read().latest, ahead);
-    assert!(clock.issue_reserved(ahead).await.is_some_and(|stamp| stamp > ahead));
+    assert!(clock.issue_reserved(ahead).await.is_some_and(|timestamp| timestamp > ahead));
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,28 +222,31 @@ async fn resumed_node_compares_clocks_before_it_issues_timestamps() {
     let world = World::of_three();
     let (clock, _driver) = world.start().await;
     clock.issue_reserved(Hlc::ZERO).await.unwrap();
-    hear_others(&clock);
-    sleep(CHECK_EVERY * 2).await;
-    // The process is suspended, and its wall clock is set meanwhile.
+    sample_peers(&clock);
+    sleep(CHECK_INTERVAL * 2).await;
+
+    // The wall clock jumps while the process is suspended.
     tokio::time::advance(Duration::from_secs(600)).await;
-    world.wall.set(WALL + HOUR_MS);
-    let stamp = clock.issue_reserved(Hlc::ZERO);
-    tokio::pin!(stamp);
-    assert!(tokio::time::timeout(COMPARE_WAIT / 2, &mut stamp).await.is_err());
-    hear_others(&clock);
-    assert_eq!(stamp.await, None, "the node's clock is wrong");
+    world.wall.set(NOW_MS + HOUR_MS);
+    let timestamp = clock.issue_reserved(Hlc::ZERO);
+    tokio::pin!(timestamp);
+    assert!(tokio::time::timeout(PEER_CLOCK_TIMEOUT / 2, &mut timestamp).await.is_err());
+
+    sample_peers(&clock);
+    assert_eq!(timestamp.await, None, "the node's clock is wrong");
 }
 
 #[tokio::test(start_paused = true)]
 async fn followed_timestamp_is_still_accepted_after_a_crash() {
     let world = World::new();
     let (clock, driver) = world.start().await;
-    let ahead = Hlc::from_ms(WALL + HOUR_MS);
-    clock.follow(ahead, WALL);
-    sleep(CHECK_EVERY * 2).await;
+    let ahead = Hlc::from_ms(NOW_MS + HOUR_MS);
+    clock.follow(ahead, NOW_MS);
+    sleep(CHECK_INTERVAL * 2).await;
+
     driver.abort();
     let (clock, _driver) = world.start().await;
-    assert!(clock.issue_reserved(ahead).await.is_some_and(|stamp| stamp > ahead));
+    assert!(clock.issue_reserved(ahead).await.is_some_and(|timestamp| timestamp > ahead));
 }
 
 #[tokio::test(start_paused = true)]
@@ -241,13 +265,14 @@ async fn observing_timestamps_rarely_writes_the_reservation() {
 async fn clock_is_wrong_only_if_most_known_clocks_disagree() {
     let world = World::of_three();
     let (clock, _driver) = world.start().await;
-    clock.observe_wall(NodeNum(2), WALL + HOUR_MS, Duration::ZERO);
-    assert!(
-        clock.skewed_by_ms().is_some() && !clock.is_wrong(),
-        "with two clocks, either may be wrong"
-    );
-    clock.observe_wall(NodeNum(3), WALL + HOUR_MS, Duration::ZERO);
-    assert!(clock.skewed_by_ms().is_some() && clock.is_wrong());
+
+    clock.observe_wall(NodeNum(2), NOW_MS + HOUR_MS, Duration::ZERO);
+    assert!(clock.skewed_by_ms().is_some());
+    assert!(!clock.is_wrong(), "with two clocks, either may be wrong");
+
+    clock.observe_wall(NodeNum(3), NOW_MS + HOUR_MS, Duration::ZERO);
+    assert!(clock.skewed_by_ms().is_some());
+    assert!(clock.is_wrong());
 }
 
 #[tokio::test(start_paused = true)]
@@ -258,7 +283,7 @@ async fn quick_restarts_do_not_push_the_clock_far_ahead() {
         clock.issue_reserved(Hlc::ZERO).await.unwrap();
         driver.abort();
     }
-    assert!(world.store.clock_reservation().await.unwrap().ms() <= WALL + 2_000 + 30 * 1_001);
+    assert!(world.store.clock_reservation().await.unwrap().ms() <= NOW_MS + 2_000 + 30 * 1_001);
 }
 
 #[tokio::test(start_paused = true)]
@@ -268,41 +293,47 @@ async fn closed_clock_releases_its_reservation_and_issues_nothing() {
     for _ in 0..20 {
         let (clock, driver) = world.start().await;
         for _ in 0..10 {
-            let stamp = clock.issue_reserved(Hlc::ZERO).await.unwrap();
-            assert!(stamp > last);
-            last = stamp;
+            let timestamp = clock.issue_reserved(Hlc::ZERO).await.unwrap();
+            assert!(timestamp > last);
+            last = timestamp;
         }
-        let left = clock.close();
-        assert_eq!((left, clock.issue(Hlc::ZERO)), (last, None));
+
+        let final_timestamp = clock.close();
+        assert_eq!((final_timestamp, clock.issue(Hlc::ZERO)), (last, None));
         assert_eq!(clock.issue_reserved(Hlc::ZERO).await, None);
         driver.abort();
-        world.store.release_clock(left).await.unwrap();
+        world.store.release_clock(final_timestamp).await.unwrap();
     }
-    assert_eq!(last.ms(), WALL, "the clock did not run ahead");
+    assert_eq!(last.ms(), NOW_MS, "the clock did not run ahead");
 }
 
 #[tokio::test(start_paused = true)]
 async fn unconfirmed_wall_clock_gets_into_no_header_ballot_or_reservation() {
     let world = World::of_three();
-    world.wall.set(WALL + HOUR_MS);
+    world.wall.set(NOW_MS + HOUR_MS);
     let (clock, _driver) = world.start().await;
     assert_eq!(clock.check_wall(), WallClock::Unconfirmed);
-    clock.observe(Hlc::from_ms(WALL));
+
+    clock.observe(Hlc::from_ms(NOW_MS));
     let ballot = clock.issue_confirmed(Hlc::ZERO).await.unwrap();
-    sleep(CHECK_EVERY * 2).await;
+    sleep(CHECK_INTERVAL * 2).await;
     let reserved = world.store.clock_reservation().await.unwrap();
-    assert_eq!([ballot, clock.now(), reserved].map(Hlc::ms), [WALL, WALL, WALL + RESERVE_MS]);
-    clock.observe_wall(NodeNum(2), WALL + HOUR_MS, Duration::ZERO);
-    assert_eq!((clock.check_wall(), clock.now().ms()), (WallClock::Confirmed, WALL + HOUR_MS));
+    assert_eq!(
+        [ballot, clock.now(), reserved].map(Hlc::ms),
+        [NOW_MS, NOW_MS, NOW_MS + WALL_MARGIN_MS]
+    );
+
+    clock.observe_wall(NodeNum(2), NOW_MS + HOUR_MS, Duration::ZERO);
+    assert_eq!((clock.check_wall(), clock.now().ms()), (WallClock::Confirmed, NOW_MS + HOUR_MS));
 }
 
 #[tokio::test(start_paused = true)]
 async fn timestamps_far_ahead_are_reserved_however_little_they_rise() {
     let world = World::new();
     let (clock, _driver) = world.start().await;
-    for ahead in [HOUR_MS, HOUR_MS + 2_000].map(|ms| Hlc::from_ms(WALL + ms)) {
-        clock.follow(ahead, WALL);
-        sleep(CHECK_EVERY * 2).await;
+    for ahead in [HOUR_MS, HOUR_MS + 2_000].map(|ms| Hlc::from_ms(NOW_MS + ms)) {
+        clock.follow(ahead, NOW_MS);
+        sleep(CHECK_INTERVAL * 2).await;
         assert!(world.store.clock_reservation().await.unwrap() >= ahead);
     }
 }
@@ -311,13 +342,15 @@ async fn timestamps_far_ahead_are_reserved_however_little_they_rise() {
 async fn date_translates_to_the_last_timestamp_of_its_second() {
     let world = World::new();
     let (clock, _driver) = world.start().await;
-    clock.follow(Hlc::from_ms(WALL + HOUR_MS), WALL);
+    clock.follow(Hlc::from_ms(NOW_MS + HOUR_MS), NOW_MS);
+
     let mut issued = Vec::new();
     for _ in 0..4 {
         issued.push(clock.issue_reserved(Hlc::ZERO).await.unwrap());
         world.wall.advance(500);
     }
-    let second = WALL / 1000;
+
+    let second = NOW_MS / 1000;
     assert_eq!(
         [second - 1, second, second + 1, second + 60].map(|second| clock.timestamp_at(second)),
         [Hlc::ZERO, issued[1], issued[3], issued[3]]
@@ -328,8 +361,10 @@ async fn date_translates_to_the_last_timestamp_of_its_second() {
 async fn present_is_ahead_of_neither_the_wall_clock_nor_the_median_clock() {
     let world = World::of_three();
     let (clock, _driver) = world.start().await;
-    hear_others(&clock);
-    for (wall_ms, present_ms) in [(WALL + 90_000, WALL + 20), (WALL - 90_000, WALL - 90_000)] {
+    sample_peers(&clock);
+    for (wall_ms, present_ms) in
+        [(NOW_MS + 90_000, NOW_MS + 20), (NOW_MS - 90_000, NOW_MS - 90_000)]
+    {
         world.wall.set(wall_ms);
         assert_eq!(clock.present_ms(), present_ms);
     }

@@ -9,12 +9,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::request::{Failure, FailureKind};
 
-/// The pause before each retry.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Number of retries at a time. More of them would take the memory from each other.
-const RETRIES_AT_ONCE: usize = 4;
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// More concurrent retries would only compete for the same memory.
+const CONCURRENT_RETRIES: usize = 4;
 
-/// The permit of a retry, which lasts until this is dropped.
+/// Held for the duration of a retry. It is `None` during the first attempt.
 pub(crate) type RetryPermit<'a> = Option<SemaphorePermit<'a>>;
 
 pub(crate) struct Backpressure {
@@ -23,49 +22,53 @@ pub(crate) struct Backpressure {
 
 impl Backpressure {
     pub(crate) fn new() -> Self {
-        Self { permits: Semaphore::new(RETRIES_AT_ONCE) }
+        Self { permits: Semaphore::new(CONCURRENT_RETRIES) }
     }
 
-    /// Releases the permit of an operation, and waits for its next one. Returns false if the
-    /// deadline is too near for a retry.
+    /// Releases the operation's permit, pauses, and acquires a new one. Returns false if the
+    /// deadline is too close for a retry.
     pub(crate) async fn wait<'a>(
         &'a self,
         permit: &mut RetryPermit<'a>,
         deadline: Instant,
     ) -> bool {
         *permit = None;
-        if Instant::now() + RETRY_PAUSE >= deadline {
+        if Instant::now() + RETRY_DELAY >= deadline {
             return false;
         }
-        let next = async {
-            sleep(RETRY_PAUSE).await;
-            timeout_at(deadline - RETRY_PAUSE, self.permits.acquire()).await.ok()?.ok()
+
+        let next_permit = async {
+            sleep(RETRY_DELAY).await;
+            timeout_at(deadline - RETRY_DELAY, self.permits.acquire()).await.ok()?.ok()
         };
-        // Boxed, so that the futures of operations that do not wait need no memory for it.
-        *permit = Box::pin(next).await;
+        // Boxed to keep the future small for operations that never wait.
+        *permit = Box::pin(next_permit).await;
         permit.is_some()
     }
 
-    /// Retries a read while replicas are overloaded, until the deadline that `begin_wait` returns.
+    /// Runs a read, and retries it for as long as replicas are overloaded. `begin_wait` is called
+    /// before the first retry and returns a new deadline.
     pub(crate) async fn read<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         read: impl Fn(Instant) -> F,
         deadline: Instant,
         begin_wait: impl FnOnce() -> Instant,
     ) -> Result<T, Failure> {
-        let overloaded = match read(deadline).await {
+        let first_failure = match read(deadline).await {
             Err(failure) if failure.is_overloaded(0) => failure,
             result => return result,
         };
-        let (deadline, mut permit) = (begin_wait(), None);
+
+        let deadline = begin_wait();
+        let mut permit = None;
         while self.wait(&mut permit, deadline).await {
             match read(deadline).await {
-                // The last retry may have had little time.
+                // The last retry may time out simply because it started just before the deadline.
                 Err(failure)
                     if failure.is_overloaded(0) || failure.kind == FailureKind::TimedOut => {}
                 result => return result,
             }
         }
-        Err(overloaded)
+        Err(first_failure)
     }
 }

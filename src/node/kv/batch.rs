@@ -1,8 +1,8 @@
 //! Several client operations in one request.
 //!
-//! A batch is no transaction: each operation is executed as if it were a request of its own, and
-//! has its own result. The benefit is speed. The operations run concurrently, so they share
-//! messages between nodes and transactions on disk.
+//! A batch is not a transaction: each operation runs as if it were a separate request, and has its
+//! own result. The benefit is speed. The operations run concurrently, so they share messages
+//! between nodes and transactions on disk.
 //!
 //! Invariants:
 //! - Operations on one key run one after the other, in the given order. Those on different keys run
@@ -20,12 +20,13 @@ use tokio::time::Instant;
 use super::request::{ConditionalPut, Failure, Get, ReadResult, Receipt, Write};
 use crate::Node;
 
-/// Number of keys with an operation in progress.
+/// How many keys a batch works on concurrently.
 pub const KEYS_AT_ONCE: usize = 64;
-/// The conditional writes of one key that share a message. Each verdict may contain a small value.
-const SEQUENCE_MAX: usize = 32;
-/// Limit of value bytes that one batch reads. No read starts once they are reached, so a batch has
-/// at most this and [`KEYS_AT_ONCE`] more values in memory.
+/// The maximum number of conditional writes to one key that are sent in a single message. This
+/// bounds the reply, in which each verdict may contain a small value.
+const SEQUENCE_LENGTH_MAX: usize = 32;
+/// A batch starts no more reads once it has read this many bytes. The reads that are already
+/// running can exceed the limit by up to [`KEYS_AT_ONCE`] values.
 const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
@@ -58,13 +59,13 @@ pub enum NotExecuted {
     Failed(Failure),
     /// The deadline of the batch passed before the operation could start.
     Late,
-    /// The response has no memory for the value of this read.
+    /// The value does not fit within the response's memory budget.
     Full,
 }
 
 impl Node {
     /// Executes the operations and returns their results in the same order. No operation starts
-    /// after the deadline. `reserve_memory` returns whether the response can take a value.
+    /// after the deadline. `reserve_memory` returns whether a value fits into the response.
     pub async fn batch(
         &self,
         operations: Vec<BatchOperation>,
@@ -72,34 +73,51 @@ impl Node {
         reserve_memory: impl Fn(&[u8]) -> bool,
     ) -> Vec<Result<BatchResult, NotExecuted>> {
         let bytes_read = AtomicUsize::new(0);
-        let by_key = by_key(operations).into_iter().map(|group| async {
+        let groups = group_by_key(operations).into_iter().map(|group| async {
             let (indexes, operations): (Vec<_>, Vec<_>) = group.into_iter().unzip();
-            let mut operations = operations.into_iter();
-            let mut results = Vec::with_capacity(indexes.len());
-            // Each sequence follows a single operation, which finds out whether the proposer is well.
-            while let Some(operation) = operations.next() {
-                results.push(
-                    self.execute_operation(operation, deadline, &bytes_read, &reserve_memory).await,
-                );
-                let sequence = leading_sequence(operations.as_slice());
-                let has_failed = matches!(results.last(), Some(Err(NotExecuted::Failed(f))) if !f.kind.is_answer());
-if sequence.len() > 1 && !has_failed
-                    && Instant::now() < deadline
-                    && self.check_joined(Level::Linearizable).is_ok()
-                {
-                    for result in Box::pin(self.conditional.put_sequence(&sequence, deadline)).await
-                    {
-                        results.push(result.map(BatchResult::Wrote).map_err(NotExecuted::Failed));
-                        operations.next();
-                    }
-                }
-            }
+            let results =
+                self.execute_in_order(operations, deadline, &bytes_read, &reserve_memory).await;
             indexes.into_iter().zip(results)
         });
-        let results: Vec<_> = stream::iter(by_key).buffer_unordered(KEYS_AT_ONCE).collect().await;
+        let results: Vec<_> = stream::iter(groups).buffer_unordered(KEYS_AT_ONCE).collect().await;
+
         let mut results: Vec<_> = results.into_iter().flatten().collect();
         results.sort_unstable_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, result)| result).collect()
+    }
+
+    /// Executes the operations on a single key. Consecutive conditional writes are proposed
+    /// together as a sequence.
+    async fn execute_in_order(
+        &self,
+        operations: Vec<BatchOperation>,
+        deadline: Instant,
+        bytes_read: &AtomicUsize,
+        reserve_memory: &impl Fn(&[u8]) -> bool,
+    ) -> Vec<Result<BatchResult, NotExecuted>> {
+        let mut results = Vec::with_capacity(operations.len());
+        let mut operations = operations.into_iter();
+        while let Some(operation) = operations.next() {
+            // Run one operation on its own first, to find out whether the proposer is healthy.
+            let result =
+                self.execute_operation(operation, deadline, bytes_read, reserve_memory).await;
+            let has_failed =
+                matches!(&result, Err(NotExecuted::Failed(f)) if !f.kind.is_normal_result());
+            results.push(result);
+
+            let sequence = leading_sequence(operations.as_slice());
+            if sequence.len() > 1
+                && !has_failed
+                && Instant::now() < deadline
+                && self.check_joined(Level::Linearizable).is_ok()
+            {
+                for result in Box::pin(self.conditional.put_sequence(&sequence, deadline)).await {
+                    results.push(result.map(BatchResult::Wrote).map_err(NotExecuted::Failed));
+                    operations.next();
+                }
+            }
+        }
+        results
     }
 
     async fn execute_operation(
@@ -112,6 +130,7 @@ if sequence.len() > 1 && !has_failed
         if Instant::now() >= deadline {
             return Err(NotExecuted::Late);
         }
+
         match operation {
             BatchOperation::Get(_) if bytes_read.load(Ordering::Relaxed) >= VALUE_BYTES_MAX => {
                 Err(NotExecuted::Full)
@@ -129,20 +148,24 @@ if sequence.len() > 1 && !has_failed
     }
 }
 
-/// Returns the conditional writes at the start of these operations that fit into one message.
+/// Returns as many conditional writes from the front of `operations` as fit into one message.
 fn leading_sequence(operations: &[BatchOperation]) -> Vec<ConditionalPut> {
+    let mut sequence = Vec::new();
     let mut bytes = 0;
-    let fitting = |operation: &BatchOperation| {
-        let BatchOperation::Write(Write::Conditional(put)) = operation else { return None };
+    for operation in operations.iter().take(SEQUENCE_LENGTH_MAX) {
+        let BatchOperation::Write(Write::Conditional(put)) = operation else { break };
         bytes += put.edit.size();
-        (bytes <= SMALL_VALUE_BYTES_MAX).then(|| put.clone())
-    };
-    operations.iter().take(SEQUENCE_MAX).map_while(fitting).collect()
+        if bytes > SMALL_VALUE_BYTES_MAX {
+            break;
+        }
+        sequence.push(put.clone());
+    }
+    sequence
 }
 
 /// Groups the operations by key, each with its index in the batch. Keys keep the order of their
 /// first operation.
-fn by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperation)>> {
+fn group_by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperation)>> {
     let mut groups: Vec<Vec<(usize, BatchOperation)>> = Vec::new();
     let mut group_indexes: BTreeMap<Key, usize> = BTreeMap::new();
     for (index, operation) in operations.into_iter().enumerate() {
@@ -163,16 +186,17 @@ mod tests {
     use crate::kv::request::Put;
 
     fn put(key: &'static str, deadline: Instant) -> BatchOperation {
-        let (key, content) = (Key::new(key).unwrap(), NewContent::Tombstone);
+        let key = Key::new(key).unwrap();
+        let content = NewContent::Tombstone;
         BatchOperation::Write(Write::Plain(Put { key, content, level: Level::Quorum, deadline }))
     }
 
     #[tokio::test(start_paused = true)]
     async fn operations_on_one_key_stay_in_order() {
         let now = Instant::now();
-        let groups = by_key(["a", "b", "a", "c", "b", "a"].map(|key| put(key, now)).into());
-        let places: Vec<Vec<usize>> =
+        let groups = group_by_key(["a", "b", "a", "c", "b", "a"].map(|key| put(key, now)).into());
+        let indexes: Vec<Vec<usize>> =
             groups.iter().map(|group| group.iter().map(|(index, _)| *index).collect()).collect();
-        assert_eq!(places, [vec![0, 2, 5], vec![1, 4], vec![3]]);
+        assert_eq!(indexes, [vec![0, 2, 5], vec![1, 4], vec![3]]);
     }
 }

@@ -1,24 +1,23 @@
-//! Requests that wait for a newer topology. Their coordinator already uses that topology, and the
-//! current one of this replica would reject them. The replica fetches the newer topology from the
-//! sender and then checks the requests again.
+//! Holds requests whose coordinator has a newer topology than this replica. Instead of rejecting
+//! them, the replica fetches the topology from the sender and validates them again.
 //!
-//! Otherwise, at each topology change, the first requests to a new home replica of a slot would
-//! fail.
+//! Without this queue, the first requests to a slot's new home replica would fail after every
+//! topology change.
 //!
-//! Invariant: a request waits here at most once. If it is then rejected, that is its reply.
+//! Invariant: a request waits here at most once, so a second rejection is final.
 
 use a3_ports::{Delivery, Refusal, ReplicaReply};
 use a3_types::NodeNum;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Number of requests that may wait; further ones are rejected.
+/// The queue's capacity. Additional requests are rejected.
 const WAITING_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct EpochWait {
     waiting: Mutex<Vec<(NodeNum, Delivery)>>,
-    arrived: Notify,
+    request_arrived: Notify,
 }
 
 impl EpochWait {
@@ -29,13 +28,14 @@ impl EpochWait {
             delivery.reply_to.send(Ok(ReplicaReply::Refused(refusal)));
             return;
         }
+
         waiting.push((from, delivery));
-        self.arrived.notify_one();
+        self.request_arrived.notify_one();
     }
 
     /// Waits for requests and returns them, each with its sender.
     pub(super) async fn next(&self) -> Vec<(NodeNum, Delivery)> {
-        self.arrived.notified().await;
+        self.request_arrived.notified().await;
         std::mem::take(&mut *self.waiting.lock())
     }
 }

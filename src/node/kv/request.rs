@@ -1,5 +1,5 @@
-//! The requests of clients to a coordinator, and their results. A result reports only what really
-//! happened.
+//! The requests that clients send to a coordinator, and their results. A result never claims more
+//! than the replicas have confirmed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,14 +29,14 @@ pub enum ReadPurpose {
     Value,
     /// Every home replica is asked for its version, to show the copies side by side.
     Copies,
-    /// The client takes a part of the value, and will probably ask for others soon.
+    /// The client wants a byte range of the value, and will probably request more ranges soon.
     Part,
 }
 
 #[derive(Clone, Debug)]
 pub struct ReadResult {
-    /// The newest record among the counted replies. It may be a tombstone, also the expiry
-    /// tombstone of an expired value.
+    /// The newest record among the counted replies. It is a tombstone if the key was deleted or its
+    /// value has expired.
     pub record: Option<Record>,
     /// Whether the record is a value that has not expired.
     pub live: bool,
@@ -47,12 +47,12 @@ pub struct ReadResult {
     pub replicas: Vec<NodeNum>,
     /// Each replying node with its version of the key, or `None` if it has none.
     pub copies: Vec<(NodeNum, Option<RecordSummary>)>,
-    /// Without a record, the key may have had a tombstone up to this version that was purged.
+    /// If there is no record, a tombstone at or below this version may have been purged.
     pub purged_up_to: Version,
 }
 
 impl ReadResult {
-    /// Returns the bytes of the value, or none.
+    /// Returns the value's bytes, or an empty slice if there is no value.
     pub fn value(&self) -> &[u8] {
         match self.record.as_ref().map(|record| &record.content) {
             Some(Content::Value { bytes, .. }) => bytes,
@@ -101,12 +101,12 @@ pub struct Receipt {
     /// Whether a majority of home replicas has the write. Also false if too few home replicas had
     /// replied before the write was restamped.
     pub strict: bool,
-    /// Whether no replying replica had a live value before the write.
+    /// Whether the key was new, meaning that no replica reported an existing live value.
     pub created: bool,
     /// When the written value expires, in wall-clock milliseconds. `None` if it does not expire, or
-    /// if the result is that of an earlier request with the same `Idempotency-Key`.
+    /// if the receipt is replayed from an earlier request with the same `Idempotency-Key`.
     pub expires_at_ms: Option<u64>,
-    /// The value that an addition or a merge has made: see [`Edit::value_to_report`].
+    /// The value that resulted from an addition or a merge. See [`Edit::value_to_report`].
     pub value: Option<Bytes>,
 }
 
@@ -136,45 +136,47 @@ pub enum FailureKind {
     Unavailable,
     #[error("not enough replicas answered in time")]
     TimedOut,
-    /// This node's clock is wrong, so the node coordinates no writes.
+    /// This node's clock is wrong, so it refuses to coordinate writes.
     #[error("this node's clock is {by_ms} ms off the median of its peers' clocks")]
     ClockSkew { by_ms: i64 },
-    /// The node has no topology or has not joined yet. For a write also: the node is no member, or
-    /// could not reserve timestamps on disk.
+    /// The node has no topology or has not joined yet. A write also fails this way if the node is
+    /// not a member or could not reserve timestamps on disk.
     #[error("the node is not ready")]
     NotReady,
     #[error("the replicas' disks are full")]
     DiskFull,
-    /// The condition of a conditional write is false; [`Failure::failed_condition`] has the state
-    /// of the key.
+    /// The write's condition was false. [`Failure::failed_condition`] describes the key's state.
     #[error("the condition is false")]
     ConditionFailed,
-    /// Other conditional writes were first until the deadline: they preempted this one, or it
-    /// waited in the queue behind them.
+    /// The deadline passed while this write was queued behind other conditional writes, or kept
+    /// being preempted by them.
     #[error(
-        "other conditional writes of this key kept winning until the timeout; read the key and try again"
+        "other conditional writes of this key kept winning until the timeout; read the key and \
+         try again"
     )]
     Conflict,
     #[error("the Idempotency-Key was used for another request on this key")]
     KeyReused,
-    /// The update does not fit the current value, which expires at that time.
+    /// The update cannot be applied to the current value, which expires at `expires_at_ms`.
     #[error("{error}")]
     Unfit { error: UpdateError, expires_at_ms: Option<u64> },
     #[error(
-        "additions, merges and ttl=keep need all members to be upgraded; a3 status -o wide lists their versions"
+        "additions, merges and ttl=keep need all members to be upgraded; a3 status -o wide lists \
+         their versions"
     )]
     NotUpgraded,
-    /// There is no version above that of the key.
+    /// The counter of conditional writes in the key's version has reached its maximum.
     #[error(
-        "the key had too many conditional writes since its last plain one; PUT it once without a condition"
+        "the key has had too many conditional writes since its last plain one; PUT it once \
+         without a condition"
     )]
     Exhausted,
 }
 
 impl FailureKind {
-    /// Whether the operation was executed and this is its result, so that the cluster itself has
-    /// not failed.
-    pub fn is_answer(self) -> bool {
+    /// Whether this is the normal result of an operation that was executed, rather than a sign of
+    /// trouble in the cluster.
+    pub fn is_normal_result(self) -> bool {
         matches!(
             self,
             FailureKind::ConditionFailed | FailureKind::Unfit { .. } | FailureKind::KeyReused
@@ -190,8 +192,8 @@ pub struct Failure {
     /// For writes only.
     pub outcome: Option<Outcome>,
     pub level: Level,
-    /// Number of replies required. While the slot moves: the larger number that one of the two
-    /// write sets requires.
+    /// The number of replies required. While a slot is moving, it has two write sets, and this is
+    /// the larger of their quorums.
     pub required: usize,
     /// The replicas of the key. `None` if the operation failed before it needed them.
     pub placement: Option<Arc<Placement>>,
@@ -208,25 +210,25 @@ pub struct Failure {
 pub struct FailedCondition {
     /// `None` if there was no value.
     pub version: Option<Version>,
-    /// The live record. Also `None` if the result is that of an earlier request with the same
+    /// The live record, if there is one. It is omitted if the result is replayed for an
     /// `Idempotency-Key`, or if the value is large and another node was the proposer.
     pub record: Option<Record>,
 }
 
 impl Failure {
-    /// Whether the operation has failed without effect, and a replica had no memory for it. A full
-    /// link counts only for a large value. Retries of small ones would add to the load.
+    /// Whether the operation had no effect and a replica lacked the memory for it. A saturated link
+    /// counts only for large values, because retrying small ones would add to the load.
     pub(crate) fn is_overloaded(&self, sent_bytes: usize) -> bool {
-        let lacks_space = |(_, error): &(_, ReplyError)| match error {
+        let signals_overload = |(_, error): &(_, ReplyError)| match error {
             ReplyError::Peer(PeerError::Overloaded) => sent_bytes > SMALL_VALUE_BYTES_MAX,
             error => *error == ReplyError::Refused(Refusal::Overloaded),
         };
         self.kind == FailureKind::Unavailable
             && matches!(self.outcome, None | Some(Outcome::NotApplied))
-            && self.failed.iter().any(lacks_space)
+            && self.failed.iter().any(signals_overload)
     }
 
-    /// Returns a failure of an operation that had sent nothing yet.
+    /// Creates the failure for an operation that has not sent any requests.
     pub(crate) fn unsent(kind: FailureKind, level: Level) -> Self {
         Self {
             kind,
@@ -241,12 +243,12 @@ impl Failure {
         }
     }
 
-    /// Returns the failure of a write that no replica can have stored.
+    /// Marks the failure as belonging to a write that no replica can have stored.
     pub(crate) fn not_applied(self) -> Self {
         Self { outcome: Some(Outcome::NotApplied), ..self }
     }
 
-    /// Returns the failure of an operation with too few replies.
+    /// Creates the failure for an operation that received too few replies.
     pub(crate) fn with_replies(
         kind: FailureKind,
         level: Level,
@@ -254,7 +256,8 @@ impl Failure {
         acked: Vec<NodeNum>,
         failed: Vec<(NodeNum, ReplyError)>,
     ) -> Self {
-        let (required, placement) = (placement.needed(level), Some(Arc::new(placement.clone())));
+        let required = placement.needed(level);
+        let placement = Some(Arc::new(placement.clone()));
         Self { required, placement, acked, failed, ..Self::unsent(kind, level) }
     }
 }

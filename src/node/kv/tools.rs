@@ -1,4 +1,5 @@
-//! The ring and new versions, for plain and conditional operations. Failures are those of a client.
+//! Ring lookups and version assignment, shared by plain and conditional operations. Errors are
+//! returned in the form that clients see.
 
 use std::sync::Arc;
 
@@ -10,14 +11,14 @@ use super::request::{Failure, FailureKind};
 use crate::parts::NodeParts;
 
 impl NodeParts {
-    /// Returns the ring for an operation of this level.
+    /// Returns the current ring. `level` is only used to describe the failure if there is none.
     pub(crate) fn ring_for(&self, level: Level) -> Result<Arc<Ring>, Failure> {
         self.routing.ring().ok_or_else(|| Failure::unsent(FailureKind::NotReady, level))
     }
 
     /// Activates a newer topology that a replica reported, and returns its ring. The node may have
     /// to drop slots first. If the deadline passes meanwhile, that work continues later.
-    pub(crate) async fn adopt_for(
+    pub(crate) async fn adopt_topology(
         &self,
         topology: Arc<Topology>,
         level: Level,
@@ -26,15 +27,19 @@ impl NodeParts {
         match timeout_at(deadline, self.adopt(topology)).await {
             Ok(Ok(())) => self.ring_for(level),
             Ok(Err(error)) => {
-                tracing::warn!(target: "a3::node::kv::coordinator", %error, "cannot adopt a newer topology");
+                tracing::warn!(
+                    target: "a3::node::kv::coordinator",
+                    %error,
+                    "cannot adopt a newer topology"
+                );
                 Err(Failure::unsent(FailureKind::NotReady, level))
             }
             Err(_) => Err(Failure::unsent(FailureKind::TimedOut, level)),
         }
     }
 
-    /// Returns a new version of this node with a timestamp above `above`. It may wait for the disk
-    /// to reserve timestamps, at most until the deadline.
+    /// Issues a version whose timestamp is greater than `above`. If more timestamps have to be
+    /// reserved on disk first, it waits for that until the deadline.
     pub(crate) async fn new_version(
         &self,
         ring: &Ring,
@@ -50,7 +55,8 @@ impl NodeParts {
                 reserved.map_err(|_| FailureKind::TimedOut)?.ok_or(FailureKind::NotReady)?
             }
         };
-        // After the deadline, the client may have written again. This timestamp would undo that.
+
+        // A client that has timed out may have sent a newer write, which this one would overwrite.
         if Instant::now() > deadline {
             return Err(FailureKind::TimedOut);
         }

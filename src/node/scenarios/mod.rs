@@ -1,7 +1,7 @@
-//! Scenarios: whole nodes run the commands of a script, and must send the messages that it shows.
+//! Scenarios: scripts that run commands on whole nodes and check the messages that they exchange.
 //!
-//! A script in `scripts/` has comments (`#`), commands, and below each command its indented
-//! output. All commands are about one key. Versions and ballots are numbered as they appear.
+//! A script in `scripts/` consists of comments (`#`) and commands, each followed by its indented
+//! output. All commands operate on the same key. Versions and ballots are numbered as they appear.
 //! `A3_WRITE_DOCS=1 cargo test --lib scenarios` records the output.
 
 mod network;
@@ -18,13 +18,13 @@ use crate::kv::request::{ConditionalPut, Failure, Get, Put, ReadPurpose, Write};
 use network::Cluster;
 
 /// How long a command waits for the messages that follow its response.
-const AFTERWARDS: Duration = Duration::from_millis(20);
+const TRAILING_MESSAGE_DELAY: Duration = Duration::from_millis(20);
 
 fn node(word: &str) -> NodeNum {
     NodeNum(word.trim_start_matches('n').parse().unwrap())
 }
 
-fn failed(failure: &Failure) -> String {
+fn describe_failure(failure: &Failure) -> String {
     let outcome = failure.outcome.map(|outcome| format!("; outcome: {}", outcome.as_str()));
     format!("{}{}", failure.kind, outcome.unwrap_or_default())
 }
@@ -37,14 +37,17 @@ async fn write(cluster: &Cluster, at: &str, write: Write) {
             let version = cluster.version(receipt.version);
             format!("{version} is on {}{}", acked.join(" and "), hints.collect::<String>())
         }
-        Err(failure) => failed(&failure),
+        Err(failure) => describe_failure(&failure),
     };
     cluster.note(format!("{at} responds: {response}"));
 }
 
 async fn run_command(cluster: &Arc<Cluster>, words: &[&str]) {
-    let (key, deadline) = (cluster.key.clone(), Instant::now() + Duration::from_secs(1));
-    let (level, value) = (Level::Quorum, |text: &str| NewContent::value(text.to_owned()));
+    let key = cluster.key.clone();
+    let deadline = Instant::now() + Duration::from_secs(1);
+    let level = Level::Quorum;
+    let value = |text: &str| NewContent::value(text.to_owned());
+
     match *words {
         ["put", text, "at", at] => {
             let content = value(text);
@@ -56,16 +59,21 @@ async fn run_command(cluster: &Arc<Cluster>, words: &[&str]) {
         }
         ["put", text, "if", state, "at", at] => {
             let any = |wanted| (state == wanted).then_some(EntityTags::Any);
-            let (if_match, if_none_match) = (any("present"), any("absent"));
-            let condition = Condition { if_match, if_none_match, ..Condition::default() };
+            let condition = Condition {
+                if_match: any("present"),
+                if_none_match: any("absent"),
+                ..Condition::default()
+            };
             let edit = Edit::Write(value(text));
             let put = ConditionalPut { key, condition, edit, idempotency: None, deadline };
             write(cluster, at, Write::Conditional(put)).await;
         }
         ["get", "at", at] => {
             let get = Get { key, level, deadline, purpose: ReadPurpose::Value };
-            let found = cluster.node(node(at)).get(get).await;
-            let response = found.map_or_else(|f| failed(&f), |f| cluster.record(f.record.as_ref()));
+            let response = match cluster.node(node(at)).get(get).await {
+                Ok(found) => cluster.record(found.record.as_ref()),
+                Err(failure) => describe_failure(&failure),
+            };
             cluster.note(format!("{at} responds: {response}"));
         }
         ["cut", "off", name] => cluster.cut_off(Some(node(name))),
@@ -83,9 +91,11 @@ async fn run_command(cluster: &Arc<Cluster>, words: &[&str]) {
 async fn run(name: &str) {
     let path = format!("{}/scenarios/scripts/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let script = fs::read_to_string(&path).unwrap();
-    let (mut cluster, mut happened) = (None, String::new());
+
+    let mut cluster = None;
+    let mut transcript = String::new();
     for line in script.lines().filter(|line| !line.starts_with(' ')) {
-        happened += &format!("{line}\n");
+        transcript += &format!("{line}\n");
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["" | "#", ..] => {}
             ["start", nodes, "nodes", "with", copies, "copies"] => {
@@ -95,16 +105,17 @@ async fn run(name: &str) {
                 let cluster = cluster.as_ref().unwrap();
                 run_command(cluster, words).await;
                 if words.contains(&"at") {
-                    sleep(AFTERWARDS).await;
+                    sleep(TRAILING_MESSAGE_DELAY).await;
                 }
-                happened.extend(cluster.take_notes().iter().map(|note| format!("    {note}\n")));
+                transcript.extend(cluster.take_notes().iter().map(|note| format!("    {note}\n")));
             }
         }
     }
+
     if std::env::var_os("A3_WRITE_DOCS").is_some() {
-        return fs::write(path, happened).unwrap();
+        return fs::write(path, transcript).unwrap();
     }
-    assert!(happened == script, "{path} is not what happened:\n{happened}");
+    assert!(transcript == script, "the output differs from {path}:\n{transcript}");
 }
 
 macro_rules! scenarios {

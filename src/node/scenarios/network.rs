@@ -1,4 +1,4 @@
-//! The nodes of a scenario, and a network that notes each message about its key.
+//! A scenario's nodes, connected by a network that logs every message about the scenario's key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,26 +21,30 @@ use crate::testing::parts::options;
 use crate::testing::world::{Seeded, Tasks};
 use crate::{Node, Options, Ports};
 
-/// The time of a message between two nodes.
-const TRAVEL: Duration = Duration::from_millis(1);
+/// The one-way latency between two nodes.
+const LATENCY: Duration = Duration::from_millis(1);
 
 struct WallClock {
-    began: Instant,
+    started_at: Instant,
     ahead: Mutex<Duration>,
 }
 
 impl Clock for WallClock {
     fn wall_ms(&self) -> u64 {
-        1_700_000_000_000 + (self.began.elapsed() + *self.ahead.lock()).as_millis() as u64
+        1_700_000_000_000 + (self.started_at.elapsed() + *self.ahead.lock()).as_millis() as u64
     }
 }
 
-type Machine = (Arc<Node>, Arc<ModelStore<FakeStore>>, Arc<WallClock>);
+struct Machine {
+    node: Arc<Node>,
+    store: Arc<ModelStore<FakeStore>>,
+    clock: Arc<WallClock>,
+}
 
 #[derive(Default)]
 struct State {
     cut_off: Option<NodeNum>,
-    deaf: Option<NodeNum>,
+    loses_replies: Option<NodeNum>,
     notes: Vec<String>,
     versions: Vec<Version>,
     ballots: Vec<Ballot>,
@@ -55,12 +59,13 @@ pub(super) struct Cluster {
     tasks: Arc<Tasks>,
 }
 
-/// Returns the number of an item among those that have appeared.
+/// Numbers items from 1, in order of their first appearance.
 fn number<T: PartialEq>(known: &mut Vec<T>, item: T) -> usize {
-    1 + known.iter().position(|other| *other == item).unwrap_or_else(|| {
-        known.push(item);
-        known.len() - 1
-    })
+    if let Some(index) = known.iter().position(|other| *other == item) {
+        return index + 1;
+    }
+    known.push(item);
+    known.len()
 }
 
 impl Cluster {
@@ -69,13 +74,20 @@ impl Cluster {
         let ring = Ring::new(Arc::clone(&topology));
         let mut keys = (0..).map(|n| Key::new(format!("key{n}")).unwrap());
         let key = keys.find(|key| u16::from(ring.token(key).slot().0) % nodes == 0).unwrap();
-        let (slot, (machines, state, tasks)) = (ring.token(&key).slot(), Default::default());
-        let cluster = Arc::new(Self { key, slot, machines, state, tasks });
-        let began = Instant::now();
+        let slot = ring.token(&key).slot();
+        let cluster = Arc::new(Self {
+            key,
+            slot,
+            machines: Mutex::default(),
+            state: Mutex::default(),
+            tasks: Arc::default(),
+        });
+
+        let started_at = Instant::now();
         for member in &topology.members {
             let store = FakeStore::of(member.node);
             store.disk.lock().topology = Some(Arc::clone(&topology));
-            let clock = Arc::new(WallClock { began, ahead: Mutex::default() });
+            let clock = Arc::new(WallClock { started_at, ahead: Mutex::default() });
             let ports = Ports {
                 peers: Arc::new(Link { cluster: Arc::clone(&cluster), me: member.node }),
                 store: store.clone(),
@@ -89,8 +101,9 @@ impl Cluster {
                 ..options()
             };
             let node = Node::start(options, ports).await.unwrap();
-            cluster.machines.lock().insert(member.node, (node, store, clock));
+            cluster.machines.lock().insert(member.node, Machine { node, store, clock });
         }
+
         let all: Vec<_> = (1..=nodes).map(|n| cluster.node(NodeNum(n))).collect();
         for joined in join_all(all.iter().map(|node| node.join_cluster())).await {
             joined.unwrap();
@@ -100,24 +113,25 @@ impl Cluster {
     }
 
     pub(super) fn node(&self, node: NodeNum) -> Arc<Node> {
-        Arc::clone(&self.machines.lock()[&node].0)
+        Arc::clone(&self.machines.lock()[&node].node)
     }
 
     pub(super) fn cut_off(&self, node: Option<NodeNum>) {
         let mut state = self.state.lock();
-        (state.cut_off, state.deaf) = (node, None);
+        state.cut_off = node;
+        state.loses_replies = None;
     }
 
     pub(super) fn lose_replies_to(&self, node: NodeNum) {
-        self.state.lock().deaf = Some(node);
+        self.state.lock().loses_replies = Some(node);
     }
 
     pub(super) fn advance_clock(&self, node: NodeNum, by: Duration) {
-        *self.machines.lock()[&node].2.ahead.lock() += by;
+        *self.machines.lock()[&node].clock.ahead.lock() += by;
     }
 
     pub(super) fn show_disks(&self) {
-        for (node, (_, store, _)) in self.machines.lock().iter() {
+        for (node, Machine { store, .. }) in self.machines.lock().iter() {
             let hint = if store.hint_count() > 0 { ", and a hint" } else { "" };
             let is_purged = store.floor(self.slot).floor != Floor::default();
             let floor = if is_purged { ", and a purge floor" } else { "" };
@@ -195,50 +209,64 @@ struct Link {
 }
 
 impl Link {
-    async fn carry(self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+    async fn relay_replica_call(self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         let Self { cluster, me } = self;
-        let (request, is_shown) = (call.request.clone(), *call.request.key() == cluster.key);
-        let (travel, replies) = (TRAVEL * u32::from(to != me), ReplyInbox::new());
-        sleep(travel).await;
+        let request = call.request.clone();
+        let latency = if to == me { Duration::ZERO } else { LATENCY };
+        sleep(latency).await;
+
+        let replies = ReplyInbox::new();
         let instance = (to != me).then(|| cluster.node(me).identity().instance);
         let batch = Deliveries::from_iter([Delivery { call, reply_to: replies.reply_to(0) }]);
         cluster.node(to).deliver(me, instance, batch);
         let (_, reply) = replies.next().await;
-        let is_lost = to != me && cluster.state.lock().deaf == Some(me);
-        if is_shown {
-            let (request, reply) = (cluster.request(&request), reply.as_ref().unwrap());
+
+        let is_lost = to != me && cluster.state.lock().loses_replies == Some(me);
+        if *request.key() == cluster.key {
+            let request = cluster.request(&request);
+            let reply = reply.as_ref().unwrap();
             let lost = if is_lost { " (this reply is lost)" } else { "" };
             cluster.note(format!("{me} to {to}: {request} -> {}{lost}", cluster.reply(reply)));
         }
-        sleep(if is_lost { Duration::from_secs(2) } else { travel }).await;
+
+        sleep(if is_lost { Duration::from_secs(2) } else { latency }).await;
         reply_to.send(if is_lost { Err(PeerError::TimedOut) } else { reply });
     }
 
-    async fn ask(self, to: NodeNum, request: PeerRequest) -> Result<PeerReply, PeerError> {
-        let asked = Instant::now();
-        sleep(TRAVEL).await;
+    async fn relay_peer_request(
+        self,
+        to: NodeNum,
+        request: PeerRequest,
+    ) -> Result<PeerReply, PeerError> {
+        let sent_at = Instant::now();
+        sleep(LATENCY).await;
         if !self.is_connected(to) {
             return Err(PeerError::Unreachable);
         }
         if let PeerRequest::Propose { .. } = request {
             self.cluster.note(format!("{} to {to}: propose this for me", self.me));
         }
-        let (sender, receiver) = (self.cluster.node(self.me), self.cluster.node(to));
-        let (from, to) = (Some(sender.identity().instance), Some(receiver.identity().instance));
+
+        let sender = self.cluster.node(self.me);
+        let receiver = self.cluster.node(to);
+        let from = Some(sender.identity().instance);
+        let to = Some(receiver.identity().instance);
         receiver.admit(&sender.header(to), to)?;
         let reply = Arc::clone(&receiver).handle(sender.header(to), request).await;
-        sleep(TRAVEL).await;
+
+        sleep(LATENCY).await;
         sender.admit(&receiver.header(from), from)?;
-        sender.hear_clock(&receiver.header(from), asked);
+        sender.hear_clock(&receiver.header(from), sent_at);
         reply
     }
 }
 
 impl Peers for Link {
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
-        match self.is_connected(to) {
-            true => self.cluster.tasks.spawn(Box::pin(self.clone().carry(to, call, reply_to))),
-            false => reply_to.send(Err(PeerError::Unreachable)),
+        if self.is_connected(to) {
+            self.cluster.tasks.spawn(Box::pin(self.clone().relay_replica_call(to, call, reply_to)));
+        } else {
+            reply_to.send(Err(PeerError::Unreachable));
         }
     }
 
@@ -250,10 +278,10 @@ impl Peers for Link {
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         let to = match to {
             Destination::Member(node) => node,
-            // The port of n1 is 50051.
+            // The last digit of the port is the node's number, as in 50051 for n1.
             Destination::Address(address) => super::node(&address[address.len() - 1..]),
         };
-        Box::pin(self.clone().ask(to, request))
+        Box::pin(self.clone().relay_peer_request(to, request))
     }
 
     fn set_peer(&self, _: NodeNum, _: InstanceId, _: &str) {}

@@ -1,4 +1,4 @@
-//! Pauses that double with each attempt.
+//! Exponential backoff.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Returns the pause that follows so many earlier ones.
-    pub(crate) fn after(self, pauses: u32) -> Duration {
-        self.first.saturating_mul(2_u32.saturating_pow(pauses)).min(self.max)
+    /// Returns the delay before the next retry, given the number of retries so far.
+    pub(crate) fn after(self, retries: u32) -> Duration {
+        self.first.saturating_mul(2_u32.saturating_pow(retries)).min(self.max)
     }
 }
 
 #[test]
-fn pauses_double_up_to_the_limit() {
+fn delay_doubles_up_to_the_limit() {
     let backoff = Backoff { first: Duration::from_millis(4), max: Duration::from_millis(20) };
-    let pauses = [0, 1, 2, 3, u32::MAX].map(|pauses| backoff.after(pauses).as_millis());
-    assert_eq!(pauses, [4, 8, 16, 20, 20]);
+    let delays = [0, 1, 2, 3, u32::MAX].map(|retries| backoff.after(retries).as_millis());
+    assert_eq!(delays, [4, 8, 16, 20, 20]);
 }

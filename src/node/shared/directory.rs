@@ -1,7 +1,7 @@
-//! The directory of members: their addresses, their liveness, and their reports about themselves.
+//! The member directory, which holds each member's address, liveness and latest self-report.
 //!
 //! Gossip fills it, and views and drivers read it. It contains only members of the topology. It is
-//! in memory only, and fills within seconds after a restart.
+//! not persisted, because gossip refills it within seconds of a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use parking_lot::RwLock;
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberEntry {
     pub instance: InstanceId,
-    /// `host:port` of its mesh. `None` until gossip reports the member after this node's start.
+    /// The mesh address as `host:port`, or `None` until gossip reports the member.
     pub mesh_address: Option<Arc<str>>,
     /// `Down` until gossip reports the member.
     pub liveness: Liveness,
-    /// The member's newest report about itself.
+    /// The member's latest self-report.
     pub info: Option<Arc<NodeInfo>>,
 }
 
@@ -35,27 +35,31 @@ impl MemberDirectory {
         self.0.read().get(&node).cloned()
     }
 
-    /// Returns all reported members, in order. Includes this node once its gossip runs.
+    /// Returns all known members, including this node once it has started gossiping.
     pub fn all(&self) -> BTreeMap<NodeNum, MemberEntry> {
         self.0.read().clone()
     }
 
     /// Returns a member's liveness, or `Down` if gossip has not reported it.
     pub fn liveness(&self, node: NodeNum) -> Liveness {
-        self.0.read().get(&node).map_or(Liveness::Down, |e| e.liveness)
+        self.0.read().get(&node).map_or(Liveness::Down, |entry| entry.liveness)
     }
 
-    /// Returns how many members other than `except` have that liveness.
+    /// Counts the members with the given liveness, leaving out `except`.
     pub fn count(&self, except: NodeNum, liveness: Liveness) -> usize {
-        self.0.read().iter().filter(|(node, e)| **node != except && e.liveness == liveness).count()
+        self.0
+            .read()
+            .iter()
+            .filter(|(node, entry)| **node != except && entry.liveness == liveness)
+            .count()
     }
 
     pub fn info(&self, node: NodeNum) -> Option<Arc<NodeInfo>> {
-        self.0.read().get(&node).and_then(|e| e.info.clone())
+        self.0.read().get(&node).and_then(|entry| entry.info.clone())
     }
 
-    /// Sets what gossip reports of a member, and returns the previous entry of the same instance. A
-    /// new instance starts without an info.
+    /// Records a member's address and liveness, and returns the previous entry if it was for the
+    /// same instance. A new instance starts without a self-report.
     pub(crate) fn set(
         &self,
         node: NodeNum,
@@ -64,13 +68,13 @@ impl MemberDirectory {
         liveness: Liveness,
     ) -> Option<MemberEntry> {
         let mut entries = self.0.write();
-        let before = entries.get(&node).filter(|e| e.instance == instance).cloned();
-        let info = before.as_ref().and_then(|e| e.info.clone());
+        let previous = entries.get(&node).filter(|entry| entry.instance == instance).cloned();
+        let info = previous.as_ref().and_then(|entry| entry.info.clone());
         entries.insert(node, MemberEntry { instance, mesh_address: Some(address), liveness, info });
-        before
+        previous
     }
 
-    /// Stores an info if it is newer than the one of the same instance. Returns whether it was.
+    /// Stores a self-report and returns true, unless the instance's stored one is at least as new.
     pub(crate) fn learn(&self, info: NodeInfo) -> bool {
         let InfoVersion { node, instance, .. } = info.stamp;
         let mut entries = self.0.write();
@@ -78,24 +82,31 @@ impl MemberDirectory {
         if entry.instance != instance {
             *entry = MemberEntry::unknown(instance);
         }
-        let newer = entry.info.as_ref().is_none_or(|known| info.stamp.newer_than(&known.stamp));
-        if newer {
+
+        let is_newer = entry.info.as_ref().is_none_or(|known| info.stamp.newer_than(&known.stamp));
+        if is_newer {
             entry.info = Some(Arc::new(info));
         }
-        newer
+        is_newer
     }
 
-    /// Returns the version of every stored info.
+    /// Returns the version of every stored self-report.
     pub(crate) fn digest(&self) -> Vec<InfoVersion> {
-        self.0.read().values().filter_map(|e| e.info.as_ref()).map(|info| info.stamp).collect()
+        self.0
+            .read()
+            .values()
+            .filter_map(|entry| entry.info.as_ref())
+            .map(|info| info.stamp)
+            .collect()
     }
 
-    /// Returns the infos that are newer than those in the digest, or missing there.
+    /// Returns the self-reports that are outdated or missing in a peer's digest.
     pub(crate) fn newer_than(&self, digest: &[InfoVersion]) -> Vec<NodeInfo> {
         let known: BTreeMap<InstanceId, &InfoVersion> =
-            digest.iter().map(|s| (s.instance, s)).collect();
+            digest.iter().map(|version| (version.instance, version)).collect();
+
         let entries = self.0.read();
-        let infos = entries.values().filter_map(|e| e.info.as_deref());
+        let infos = entries.values().filter_map(|entry| entry.info.as_deref());
         infos
             .filter(|info| {
                 known.get(&info.stamp.instance).is_none_or(|theirs| info.stamp.newer_than(theirs))

@@ -1,11 +1,12 @@
-//! The events of the cluster that this node saw: members, topology, repairs, hints, damage. They
-//! are for people only; no decision depends on them.
+//! A log of the cluster events that this node has observed, such as membership changes and repairs.
+//! It is purely informational: no decision depends on it.
 //!
 //! Invariants:
 //! - The log keeps the last [`EVENTS_MAX`] events, each with at most `TEXT_BYTES_MAX` bytes of
 //!   text. A restart clears it.
 //! - Events are numbered from 1 without gaps, so a reader can resume after any of them.
-//! - An event that repeats the node's last one of its kind within `REPEAT_AFTER_MS` is not added.
+//! - An event is dropped if the previous one of the same node and kind had the same text and is
+//!   less than `DEDUPLICATION_WINDOW_MS` old.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,12 +17,12 @@ use parking_lot::Mutex;
 
 /// How many events are kept.
 pub const EVENTS_MAX: usize = 1_000;
-/// The longest text of an event, in bytes. The rest is cut.
+/// Longer event texts are truncated.
 const TEXT_BYTES_MAX: usize = 512;
-/// How long the same event of a node is not repeated, in milliseconds.
-const REPEAT_AFTER_MS: u64 = 600_000;
+/// How long duplicates of an event are suppressed.
+const DEDUPLICATION_WINDOW_MS: u64 = 600_000;
 
-/// The events since this node's start.
+/// The most recent events since this node started.
 pub struct EventLog {
     clock: Arc<dyn Clock>,
     buffer: Mutex<EventBuffer>,
@@ -30,7 +31,7 @@ pub struct EventLog {
 #[derive(Default)]
 struct EventBuffer {
     /// The number of the last event, or 0.
-    last: u64,
+    last_number: u64,
     events: VecDeque<Event>,
 }
 
@@ -39,26 +40,29 @@ impl EventLog {
         Arc::new(Self { clock, buffer: Mutex::default() })
     }
 
-    /// Adds an event about `node`. The text continues after the node's name: "is down".
+    /// Adds an event about `node`. The text is displayed after the node's name, as in "n2 is down".
     pub fn note(&self, node: NodeNum, kind: EventKind, text: impl Into<String>) {
-        let (at_ms, text) = (self.clock.wall_ms(), cut(text.into()));
+        let at_ms = self.clock.wall_ms();
+        let text = truncate(text.into());
         let mut buffer = self.buffer.lock();
-        let before =
-            buffer.events.iter().rev().find(|event| event.node == node && event.kind == kind);
-        if before.is_some_and(|event| {
-            event.text == text && at_ms.saturating_sub(event.at_ms) < REPEAT_AFTER_MS
-        }) {
+
+        let previous = buffer.events.iter().rfind(|event| event.node == node && event.kind == kind);
+        if let Some(previous) = previous
+            && previous.text == text
+            && at_ms.saturating_sub(previous.at_ms) < DEDUPLICATION_WINDOW_MS
+        {
             return;
         }
-        buffer.last += 1;
-        let number = buffer.last;
+
         if buffer.events.len() == EVENTS_MAX {
             buffer.events.pop_front();
         }
+        buffer.last_number += 1;
+        let number = buffer.last_number;
         buffer.events.push_back(Event { number, at_ms, node, kind, text });
     }
 
-    /// Returns the events after that number, oldest first, as far as they are still kept. 0: all.
+    /// Returns the retained events after event `number`, oldest first. Pass 0 to get all of them.
     pub fn after(&self, number: u64) -> Vec<Event> {
         let buffer = self.buffer.lock();
         let first = buffer.events.partition_point(|event| event.number <= number);
@@ -66,8 +70,8 @@ impl EventLog {
     }
 }
 
-/// Cuts the text to [`TEXT_BYTES_MAX`] bytes, between characters.
-fn cut(mut text: String) -> String {
+/// Truncates the text to [`TEXT_BYTES_MAX`] bytes, at a character boundary.
+fn truncate(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX - '…'.len_utf8()));
         text.push('…');
@@ -78,11 +82,11 @@ fn cut(mut text: String) -> String {
 /// The subject of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EventKind {
-    /// A member joined, left, moved, hung or answered again.
+    /// A member joined, left, moved, stopped responding or recovered.
     Membership,
-    /// Another topology was activated.
+    /// A new topology was activated.
     Topology,
-    /// Copies were compared and repaired, or could not be.
+    /// Replicas were compared and repaired, or a repair failed.
     Repair,
     /// Hints were delivered or dropped.
     Hints,
@@ -112,7 +116,7 @@ pub struct Event {
     /// The node that the event is about.
     pub node: NodeNum,
     pub kind: EventKind,
-    /// Continues after the name of `node`: "is down".
+    /// Displayed after the name of `node`, as in "n2 is down".
     pub text: String,
 }
 
@@ -130,6 +134,7 @@ mod tests {
         for n in 1..=1_200 {
             events.note(N1, EventKind::Repair, format!("did {n}"));
         }
+
         let all = events.after(0);
         assert_eq!((all.len(), all[0].number, all[999].number), (EVENTS_MAX, 201, 1_200));
         assert_eq!(all[0].text, "did 201");
@@ -137,7 +142,8 @@ mod tests {
             events.after(1_198).iter().map(|e| e.number).collect::<Vec<_>>(),
             [1_199, 1_200]
         );
-        assert!(events.after(1_200).is_empty() && events.after(u64::MAX).is_empty());
+        assert!(events.after(1_200).is_empty());
+        assert!(events.after(u64::MAX).is_empty());
     }
 
     #[test]
@@ -145,25 +151,30 @@ mod tests {
         let wall = FakeClock::at(0);
         let events = EventLog::new(wall.clone());
         let count = || events.after(0).len();
+
         for _ in 0..3 {
             events.note(N2, EventKind::Membership, "is down");
         }
         assert_eq!(count(), 1);
+
         events.note(N1, EventKind::Membership, "is down");
         events.note(N2, EventKind::Repair, "is down");
         assert_eq!(count(), 3, "another node or kind makes a new event");
+
         events.note(N2, EventKind::Membership, "answers again");
         events.note(N2, EventKind::Membership, "is down");
         assert_eq!(count(), 5);
-        wall.set(REPEAT_AFTER_MS);
+
+        wall.set(DEDUPLICATION_WINDOW_MS);
         events.note(N2, EventKind::Membership, "is down");
-        assert_eq!(events.after(5).last().map(|e| e.at_ms), Some(REPEAT_AFTER_MS));
+        assert_eq!(events.after(5).last().map(|e| e.at_ms), Some(DEDUPLICATION_WINDOW_MS));
     }
 
     #[test]
-    fn long_text_is_cut_between_characters() {
-        assert_eq!(cut("é".repeat(256)).len(), TEXT_BYTES_MAX);
-        let long = cut("é".repeat(400));
-        assert!(long.len() <= TEXT_BYTES_MAX && long.ends_with("é…"), "{long}");
+    fn long_text_is_truncated_at_a_character_boundary() {
+        assert_eq!(truncate("é".repeat(256)).len(), TEXT_BYTES_MAX);
+        let long = truncate("é".repeat(400));
+        assert!(long.len() <= TEXT_BYTES_MAX, "{long}");
+        assert!(long.ends_with("é…"), "{long}");
     }
 }

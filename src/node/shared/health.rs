@@ -1,6 +1,7 @@
-//! The reachability of each peer, from gossip, the mesh's connections and the peers' replies.
+//! Tracks whether each peer is reachable, based on gossip, the mesh's connections and its replies.
 //!
-//! One lock covers all peers. Each use takes a few nanoseconds, less than a lock for each peer.
+//! A single lock covers all peers. It is held for only a few nanoseconds, so per-peer locks would
+//! cost more than they save.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,20 +10,20 @@ use std::time::Duration;
 
 use a3_ports::Peers;
 use a3_protocol::peers::health::{PeerHealth, Reachability};
+use a3_protocol::peers::health_view::ClusterHealthView;
+use a3_protocol::peers::round_trip::RoundTrip;
+use a3_types::{Degradation, NodeNum};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 
 use crate::shared::directory::Liveness;
 use crate::shared::event_log::{EventKind, EventLog};
 use crate::shared::latest::{Follower, Latest};
-use a3_protocol::peers::health_view::ClusterHealthView;
-use a3_protocol::peers::round_trip::RoundTrip;
-use a3_types::{Degradation, NodeNum};
 
-/// Users select these lines by this name, which releases have had.
+/// Differs from the module path because existing `LOG_FILTER` settings refer to it.
 const LOG_TARGET: &str = "a3::node::peers::health";
 
-/// How often a wait checks whether a node is reachable.
+/// How often [`PeerHealthTable::wait_until_reachable`] polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The health of all peers, shared by all drivers and views. This node itself is always reachable.
@@ -30,15 +31,17 @@ pub struct PeerHealthTable {
     me: NodeNum,
     peers: Arc<dyn Peers>,
     events: Arc<EventLog>,
-    started: Instant,
-    known: Mutex<BTreeMap<NodeNum, PeerEntry>>,
-    returned: Latest<BTreeMap<NodeNum, u64>>,
+    started_at: Instant,
+    entries: Mutex<BTreeMap<NodeNum, PeerEntry>>,
+    /// How many times each peer has become reachable again.
+    recoveries: Latest<BTreeMap<NodeNum, u64>>,
     view: RwLock<Arc<ClusterHealthView>>,
-    /// Whether the disk of this node is frozen. Every write looks at this part of the health view.
+    /// Whether this node's disk is frozen. Copied out of the health view, because every write
+    /// checks it.
     is_frozen: AtomicBool,
     /// The shortest timeout of all other members, in microseconds.
-    least_timeout_us: AtomicU64,
-    /// When another node last called this one, in microseconds since `started`.
+    shortest_timeout_us: AtomicU64,
+    /// When another node last called this one, in microseconds since `started_at`.
     last_call_us: AtomicU64,
 }
 
@@ -53,22 +56,21 @@ struct PeerEntry {
 
 impl PeerHealthTable {
     pub fn new(peers: Arc<dyn Peers>, me: NodeNum, events: Arc<EventLog>) -> Arc<Self> {
-        let (started, returned) = (Instant::now(), Latest::default());
         Arc::new(Self {
             me,
             peers,
             events,
-            started,
-            known: Mutex::default(),
-            returned,
+            started_at: Instant::now(),
+            entries: Mutex::default(),
+            recoveries: Latest::default(),
             view: RwLock::new(Arc::new(ClusterHealthView::new(me))),
             is_frozen: AtomicBool::new(false),
-            least_timeout_us: AtomicU64::new(PeerHealth::default().timeout().as_micros() as u64),
+            shortest_timeout_us: AtomicU64::new(PeerHealth::default().timeout().as_micros() as u64),
             last_call_us: AtomicU64::new(0),
         })
     }
 
-    /// Returns whether to send a request to that node now.
+    /// Returns whether it is currently worth sending requests to `node`.
     pub fn reachability(&self, node: NodeNum) -> Reachability {
         if node == self.me {
             return Reachability::Reachable;
@@ -76,13 +78,13 @@ impl PeerHealthTable {
         if !self.peers.is_connected(node) {
             return Reachability::Disconnected;
         }
-        self.look(node, PeerHealth::reachability)
+        self.with_peer(node, PeerHealth::reachability)
     }
 
-    fn look<T>(&self, node: NodeNum, at: impl FnOnce(&PeerHealth) -> T) -> T {
-        match self.known.lock().get(&node) {
-            Some(entry) => at(&entry.health),
-            None => at(&PeerHealth::default()),
+    fn with_peer<T>(&self, node: NodeNum, read: impl FnOnce(&PeerHealth) -> T) -> T {
+        match self.entries.lock().get(&node) {
+            Some(entry) => read(&entry.health),
+            None => read(&PeerHealth::default()),
         }
     }
 
@@ -91,63 +93,64 @@ impl PeerHealthTable {
         matches!(self.reachability(node), Reachability::Reachable | Reachability::Slow)
     }
 
-    /// Waits until the node is reachable, but not beyond the deadline. A node that returns is
-    /// reachable a second or two later.
+    /// Waits until the node is reachable or the deadline passes. After a node comes back, it takes
+    /// a second or two to be considered reachable.
     pub async fn wait_until_reachable(&self, node: NodeNum, deadline: Instant) {
         while !self.is_reachable(node) && Instant::now() < deadline {
             sleep(CHECK_INTERVAL).await;
         }
     }
 
-    /// Returns how long to wait for that node before a fallback is asked as well: 4 times its usual
-    /// p99, at least 50 ms and at most 1 s.
+    /// Returns how long to wait for `node` before also asking a fallback: four times its typical
+    /// p99 latency, clamped to between 50 ms and 1 s.
     pub fn timeout(&self, node: NodeNum) -> Duration {
-        self.look(node, PeerHealth::timeout)
+        self.with_peer(node, PeerHealth::timeout)
     }
 
-    /// Returns how long a read waits for that node before it asks another home replica as well.
+    /// Returns how long a read waits for `node` before also asking another home replica.
     pub fn timeout_with_spare(&self, node: NodeNum) -> Duration {
-        let least = Duration::from_micros(self.least_timeout_us.load(Ordering::Relaxed));
-        self.look(node, |peer| peer.timeout_with_spare(least))
+        let shortest = Duration::from_micros(self.shortest_timeout_us.load(Ordering::Relaxed));
+        self.with_peer(node, |peer| peer.timeout_with_spare(shortest))
     }
 
-    /// Returns the health of all members, as of the last look of the monitor.
+    /// Returns the health of all members, as of the monitor's last check.
     pub fn view(&self) -> Arc<ClusterHealthView> {
         Arc::clone(&self.view.read())
     }
 
-    /// Whether the disk of this node does not finish its writes.
+    /// Whether writes to this node's disk are hanging.
     pub fn is_frozen(&self) -> bool {
         self.is_frozen.load(Ordering::Relaxed)
     }
 
     /// Replaces the health view. `peers` are the other members that are reachable.
     pub(crate) fn set_view(&self, view: ClusterHealthView, peers: &[NodeNum]) {
-        for (node, entry) in self.known.lock().iter_mut() {
+        for (node, entry) in self.entries.lock().iter_mut() {
             entry.health.set_slow(view.has(*node, Degradation::Slow));
         }
-        if let Some(least) = peers.iter().map(|node| self.timeout(*node)).min() {
-            self.least_timeout_us.store(least.as_micros() as u64, Ordering::Relaxed);
+        if let Some(shortest) = peers.iter().map(|node| self.timeout(*node)).min() {
+            self.shortest_timeout_us.store(shortest.as_micros() as u64, Ordering::Relaxed);
         }
+
         self.is_frozen.store(view.has(self.me, Degradation::DiskFrozen), Ordering::Relaxed);
         *self.view.write() = Arc::new(view);
     }
 
     pub fn round_trip(&self, node: NodeNum) -> RoundTrip {
-        self.look(node, |peer| *peer.round_trip())
+        self.with_peer(node, |peer| *peer.round_trip())
     }
 
-    /// Whether the node needs probes in quick succession.
+    /// Whether the node's health is uncertain, so that it should be probed more often.
     pub fn is_in_doubt(&self, node: NodeNum) -> bool {
-        self.look(node, PeerHealth::is_in_doubt)
+        self.with_peer(node, PeerHealth::is_in_doubt)
     }
 
-    /// Notes the time of a probe, or that it got no reply.
-    pub fn on_probe(&self, node: NodeNum, took: Option<Duration>) {
-        self.note(node, |peer| peer.on_probe(took.map(|took| took.as_millis() as u32)));
+    /// Records a probe's round-trip time, or `None` if there was no reply.
+    pub fn on_probe(&self, node: NodeNum, latency: Option<Duration>) {
+        self.update(node, |peer| peer.on_probe(latency.map(|latency| latency.as_millis() as u32)));
     }
 
-    /// Notes that another node has called this one.
+    /// Records that another node has called this one.
     pub fn on_call(&self) {
         self.last_call_us.store(self.now_us(), Ordering::Relaxed);
     }
@@ -157,57 +160,68 @@ impl PeerHealthTable {
         Duration::from_micros(self.now_us().saturating_sub(last_us))
     }
 
-    /// Notes a reply, even a late one or a refusal.
-    pub fn answered(&self, node: NodeNum, took: Duration) {
-        self.note(node, |health| health.on_reply(took.as_micros() as u64));
+    /// Records a reply's latency. Late replies and refusals count too.
+    pub fn answered(&self, node: NodeNum, latency: Duration) {
+        self.update(node, |health| health.on_reply(latency.as_micros() as u64));
     }
 
-    /// Notes a reply whose latency was not measured.
+    /// Records a reply whose latency was not measured.
     pub fn on_untimed_reply(&self, node: NodeNum) {
-        self.note(node, PeerHealth::on_untimed_reply);
+        self.update(node, PeerHealth::on_untimed_reply);
     }
 
-    /// Updates the health of a node. Includes this node: its timeout follows the p99 of its own
-    /// disk, although it is always reachable.
-    fn note(&self, node: NodeNum, update: impl FnOnce(&mut PeerHealth) -> bool) {
-        let has_returned = update(&mut self.known.lock().entry(node).or_default().health);
-        if has_returned {
-            tracing::info!(target: LOG_TARGET, %node, "a member replies to requests again");
-            self.events.note(node, EventKind::Membership, "replies to requests again");
-            self.note_return(node);
+    /// Applies `update`, which returns whether the node has recovered. This node has an entry too,
+    /// because although it is always reachable, its timeout tracks the p99 latency of its disk.
+    fn update(&self, node: NodeNum, update: impl FnOnce(&mut PeerHealth) -> bool) {
+        let has_recovered = update(&mut self.entries.lock().entry(node).or_default().health);
+        if has_recovered {
+            tracing::info!(target: LOG_TARGET, %node, "a member is replying to requests again");
+            self.events.note(node, EventKind::Membership, "is replying to requests again");
+            self.record_recovery(node);
         }
     }
 
-    /// Notes that the node did not reply within its timeout.
+    /// Records that the node did not reply within its timeout.
     pub fn on_timeout(&self, node: NodeNum) {
         if node == self.me {
             return;
         }
+
         let now_us = self.now_us();
-        if self.known.lock().entry(node).or_default().health.on_timeout(now_us) {
-            tracing::warn!(target: LOG_TARGET, %node, "a member does not reply to requests: fallbacks take its place");
+        if self.entries.lock().entry(node).or_default().health.on_timeout(now_us) {
+            tracing::warn!(
+                target: LOG_TARGET,
+                %node,
+                "a member is not replying to requests; using fallbacks instead"
+            );
             self.events.note(
                 node,
                 EventKind::Membership,
-                "does not reply to requests: fallbacks take its place",
+                "is not replying to requests, so fallbacks are used instead",
             );
         }
     }
 
     /// Sets the liveness that gossip reports.
     pub fn gossip(&self, node: NodeNum, liveness: Liveness) {
-        // A node that gets no calls receives no gossip. Only replies show which peers are down.
+        // If no peer can reach this node, it receives no gossip and would consider everyone down.
+        // In that case, rely on replies alone.
         let is_down =
             liveness == Liveness::Down && !self.view().has(self.me, Degradation::Unreached);
-        let mut known = self.known.lock();
-        let entry = known.entry(node).or_default();
+
+        let mut entries = self.entries.lock();
+        let entry = entries.entry(node).or_default();
         entry.liveness = Some(liveness);
-        entry.missing_since =
-            (liveness != Liveness::Alive).then(|| entry.missing_since.unwrap_or_else(Instant::now));
-        let has_returned = entry.health.set_down(is_down);
-        drop(known);
-        if has_returned {
-            self.note_return(node);
+        if liveness == Liveness::Alive {
+            entry.missing_since = None;
+        } else {
+            entry.missing_since.get_or_insert_with(Instant::now);
+        }
+        let has_recovered = entry.health.set_down(is_down);
+        drop(entries);
+
+        if has_recovered {
+            self.record_recovery(node);
         }
     }
 
@@ -216,27 +230,27 @@ impl PeerHealthTable {
         if node == self.me {
             return Liveness::Alive;
         }
-        self.known.lock().get(&node).and_then(|k| k.liveness).unwrap_or(Liveness::Suspect)
+        self.entries.lock().get(&node).and_then(|entry| entry.liveness).unwrap_or(Liveness::Suspect)
     }
 
     /// Returns how long the node has been missing, if gossip reports it as down.
     pub fn down_for(&self, node: NodeNum) -> Option<Duration> {
-        let known = self.known.lock();
-        let entry = known.get(&node).filter(|entry| entry.liveness == Some(Liveness::Down))?;
+        let entries = self.entries.lock();
+        let entry = entries.get(&node).filter(|entry| entry.liveness == Some(Liveness::Down))?;
         entry.missing_since.map(|since| since.elapsed())
     }
 
-    /// Returns how often each node has become reachable again. The follower wakes at each return.
+    /// Subscribes to the number of times that each node has become reachable again.
     pub fn returns(&self) -> Follower<BTreeMap<NodeNum, u64>> {
-        self.returned.follow()
+        self.recoveries.follow()
     }
 
-    fn note_return(&self, node: NodeNum) {
-        self.returned.change(|returns| *returns.entry(node).or_default() += 1);
+    fn record_recovery(&self, node: NodeNum) {
+        self.recoveries.change(|returns| *returns.entry(node).or_default() += 1);
     }
 
     fn now_us(&self) -> u64 {
-        self.started.elapsed().as_micros() as u64
+        self.started_at.elapsed().as_micros() as u64
     }
 }
 
@@ -269,22 +283,17 @@ mod tests {
     async fn peer_is_unreachable_when_disconnected_down_or_timing_out() {
         let (peers, health) = world();
         let mut returns = health.returns();
-        assert_eq!(
-            (health.reachability(OTHER), health.liveness(OTHER)),
-            (Reachability::Reachable, Liveness::Suspect)
-        );
+        assert_eq!(health.reachability(OTHER), Reachability::Reachable);
+        assert_eq!(health.liveness(OTHER), Liveness::Suspect);
+
         peers.remove(OTHER);
-        assert_eq!(
-            (health.reachability(OTHER), health.is_reachable(OTHER)),
-            (Reachability::Disconnected, false)
-        );
+        assert_eq!(health.reachability(OTHER), Reachability::Disconnected);
+        assert!(!health.is_reachable(OTHER));
         peers.set(OTHER, |_| Err(PeerError::TimedOut));
 
         health.gossip(OTHER, Liveness::Down);
-        assert_eq!(
-            (health.reachability(OTHER), health.is_reachable(OTHER)),
-            (Reachability::LastResort, false)
-        );
+        assert_eq!(health.reachability(OTHER), Reachability::LastResort);
+        assert!(!health.is_reachable(OTHER));
         assert!(returns.changed().now_or_never().is_none());
         health.gossip(OTHER, Liveness::Alive);
         assert!(returns.changed().now_or_never().is_some());
@@ -304,14 +313,17 @@ mod tests {
     async fn wait_ends_when_the_node_returns_or_at_the_deadline() {
         let (peers, health) = world();
         peers.remove(OTHER);
-        let started = Instant::now();
-        let deadline = started + Duration::from_secs(5);
+        let started_at = Instant::now();
+        let deadline = started_at + Duration::from_secs(5);
+
         let returning = async {
             sleep(Duration::from_secs(1)).await;
             peers.set(OTHER, |_| Err(PeerError::TimedOut));
         };
         tokio::join!(health.wait_until_reachable(OTHER, deadline), returning);
-        assert!(health.is_reachable(OTHER) && started.elapsed() < Duration::from_secs(2));
+        assert!(health.is_reachable(OTHER));
+        assert!(started_at.elapsed() < Duration::from_secs(2));
+
         peers.remove(OTHER);
         health.wait_until_reachable(OTHER, deadline).await;
         assert!(Instant::now() >= deadline);
@@ -325,10 +337,9 @@ mod tests {
             sleep(Duration::from_secs(1)).await;
         }
         health.gossip(ME, Liveness::Down);
-        assert_eq!(
-            (health.reachability(ME), health.liveness(ME)),
-            (Reachability::Reachable, Liveness::Alive)
-        );
+
+        assert_eq!(health.reachability(ME), Reachability::Reachable);
+        assert_eq!(health.liveness(ME), Liveness::Alive);
         assert!(health.is_reachable(ME));
     }
 

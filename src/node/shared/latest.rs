@@ -1,4 +1,4 @@
-//! A shared value, and tasks that wait until it changes.
+//! A shared value whose changes tasks can wait for.
 //!
 //! `tokio::sync::watch` does the same but wakes its receivers in random order, so a simulation
 //! could not be replayed. Here tasks wake in the order in which they began to wait.
@@ -13,56 +13,63 @@ pub struct Latest<T>(Arc<Shared<T>>);
 
 #[derive(Debug, Default)]
 struct Shared<T> {
-    /// The value, and how often it was changed.
-    value: Mutex<(T, u64)>,
+    state: Mutex<Versioned<T>>,
     changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Versioned<T> {
+    value: T,
+    /// Incremented by every change.
+    version: u64,
 }
 
 impl<T: Clone> Latest<T> {
     pub fn get(&self) -> T {
-        self.0.value.lock().0.clone()
+        self.0.state.lock().value.clone()
     }
 
     pub fn change(&self, change: impl FnOnce(&mut T)) {
         {
-            let (value, changes) = &mut *self.0.value.lock();
-            change(value);
-            *changes += 1;
+            let mut state = self.0.state.lock();
+            change(&mut state.value);
+            state.version += 1;
         }
         self.0.changed.notify_waiters();
     }
 
-    /// Returns a follower that sees the changes from now on.
+    /// Returns a follower that is notified of all future changes.
     pub fn follow(&self) -> Follower<T> {
-        Follower { shared: Arc::clone(&self.0), seen: self.0.value.lock().1 }
+        Follower { shared: Arc::clone(&self.0), seen_version: self.0.state.lock().version }
     }
 }
 
 #[derive(Debug)]
 pub struct Follower<T> {
     shared: Arc<Shared<T>>,
-    seen: u64,
+    seen_version: u64,
 }
 
 impl<T: Clone> Follower<T> {
     /// Returns the value and marks it as seen.
     pub fn get(&mut self) -> T {
-        let (value, changes) = &*self.shared.value.lock();
-        self.seen = *changes;
-        value.clone()
+        let state = self.shared.state.lock();
+        self.seen_version = state.version;
+        state.value.clone()
     }
 
     /// Returns as soon as the value has changed since it was last seen, and marks it as seen.
-    /// Dropping the future loses no change.
+    /// This method is cancel safe.
     pub async fn changed(&mut self) {
         loop {
-            // Created before the check, so that every change after the check wakes this task.
-            let woken = self.shared.changed.notified();
-            let changes = self.shared.value.lock().1;
-            if std::mem::replace(&mut self.seen, changes) != changes {
+            // Subscribe before checking, so that a change right after the check is not missed.
+            let notified = self.shared.changed.notified();
+            let version = self.shared.state.lock().version;
+            if version != self.seen_version {
+                self.seen_version = version;
                 return;
             }
-            woken.await;
+            notified.await;
         }
     }
 }
@@ -79,13 +86,13 @@ mod tests {
         let latest = Latest::<u8>::default();
         let mut follower = latest.follow();
         assert_eq!(follower.changed().now_or_never(), None);
+
         latest.change(|value| *value = 1);
         latest.change(|value| *value += 1);
-        assert_eq!(
-            (follower.changed().now_or_never(), follower.changed().now_or_never()),
-            (Some(()), None)
-        );
+        assert_eq!(follower.changed().now_or_never(), Some(()));
+        assert_eq!(follower.changed().now_or_never(), None);
         assert_eq!((follower.get(), latest.get()), (2, 2));
+
         latest.change(|value| *value = 3);
         assert_eq!((follower.get(), follower.changed().now_or_never()), (3, None), "it was seen");
     }
@@ -93,15 +100,18 @@ mod tests {
     #[tokio::test]
     #[expect(clippy::disallowed_methods, reason = "the test's own tasks")]
     async fn followers_wake_in_order_of_arrival() {
-        let (latest, woken) = (Latest::<u8>::default(), Arc::new(Mutex::new(Vec::new())));
+        let latest = Latest::<u8>::default();
+        let woken = Arc::new(Mutex::new(Vec::new()));
         for number in 0..50 {
-            let (mut follower, woken) = (latest.follow(), Arc::clone(&woken));
+            let mut follower = latest.follow();
+            let woken = Arc::clone(&woken);
             tokio::spawn(async move {
                 follower.changed().await;
                 woken.lock().push(number);
             });
         }
         yield_now().await;
+
         latest.change(|_| {});
         while woken.lock().len() < 50 {
             yield_now().await;

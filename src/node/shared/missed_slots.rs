@@ -2,7 +2,8 @@
 //! ([`missed_floors`](a3_protocol::repair::missed_floors)).
 //!
 //! `repair::rollback` collects the floors of the other members, and `topology::transfer` fetches
-//! the slots. The list is in memory only. After a restart, the same floors show the same slots.
+//! the slots. The list is not persisted, because it is derived from the floors again after a
+//! restart.
 
 use a3_ports::Store;
 use a3_protocol::repair::missed_floors::{Missed, ReportedFloors};
@@ -22,14 +23,17 @@ pub struct MissedSlots {
 #[derive(Debug, Default)]
 struct State {
     reported: ReportedFloors,
-    /// The missed slots of one epoch. Every request reads them.
+    /// The missed slots for one epoch, cached because every request checks them.
     cached: Option<(Epoch, SlotSet)>,
 }
 
 impl MissedSlots {
     pub(crate) fn slots(&self, topology: &Topology, store: &dyn Store) -> SlotSet {
-        let cached = self.state.read().cached.filter(|(epoch, _)| *epoch == topology.epoch);
-        cached.map_or_else(|| self.check(topology, store).slots, |(_, slots)| slots)
+        let cached = self.state.read().cached;
+        match cached {
+            Some((epoch, slots)) if epoch == topology.epoch => slots,
+            _ => self.check(topology, store).slots,
+        }
     }
 
     /// Compares the reported floors with those in the store.

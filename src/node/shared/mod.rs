@@ -1,4 +1,4 @@
-//! The state that all drivers share: routing, health, events. It uses no driver.
+//! State that all drivers share, such as routing and peer health. Nothing here depends on a driver.
 
 pub(crate) mod backoff;
 pub mod directory;

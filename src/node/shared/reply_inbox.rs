@@ -2,9 +2,9 @@
 //! share one allocation.
 //!
 //! Invariants:
-//! - Replies come out once each, in the order in which they arrived.
+//! - Each reply is returned exactly once, in arrival order.
 //! - Only one task waits at a time: a second waiter would replace the first one's waker.
-//! - A late reply needs no reader. The last [`ReplyTo`] keeps the inbox alive until then.
+//! - A reply may arrive after the driver is gone, because every [`ReplyTo`] keeps the inbox alive.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -26,19 +26,19 @@ pub struct ReplyInbox {
 
 #[derive(Default)]
 struct InboxState {
-    /// A taken reply leaves an empty entry. All entries are cleared when the last one is taken.
-    arrived: SmallVec<[Option<(u64, ReplicaResult)>; 4]>,
-    taken: usize,
-    waiting: Option<Waker>,
+    /// Taking a reply leaves `None` behind. The list is cleared once every reply has been taken.
+    replies: SmallVec<[Option<(u64, ReplicaResult)>; 4]>,
+    next_index: usize,
+    waker: Option<Waker>,
 }
 
 impl InboxState {
     fn take(&mut self) -> Option<(u64, ReplicaResult)> {
-        let reply = self.arrived.get_mut(self.taken)?.take();
-        self.taken += 1;
-        if self.taken == self.arrived.len() {
-            self.arrived.clear();
-            self.taken = 0;
+        let reply = self.replies.get_mut(self.next_index)?.take();
+        self.next_index += 1;
+        if self.next_index == self.replies.len() {
+            self.replies.clear();
+            self.next_index = 0;
         }
         reply
     }
@@ -49,8 +49,8 @@ impl ReplyInbox {
         Arc::new(Self::default())
     }
 
-    /// Returns an inbox for a round of the client's request that this task works on.
-    pub(crate) fn of_request() -> Arc<Self> {
+    /// Creates an inbox that records its replies if the current client request is being traced.
+    pub(crate) fn for_current_request() -> Arc<Self> {
         let round = trace::recorder().map(|recorder| Box::new(RoundRecorder::new(recorder)));
         Arc::new(Self { state: Mutex::default(), round })
     }
@@ -60,7 +60,7 @@ impl ReplyInbox {
         self.round.as_deref()
     }
 
-    /// Like [`Self::reply_to`], and records the request if the round is recorded.
+    /// Like [`Self::reply_to`], but also adds the request to the trace, if there is one.
     pub(crate) fn reply_to_request(
         self: &Arc<Self>,
         tag: u64,
@@ -68,34 +68,33 @@ impl ReplyInbox {
         request: &ReplicaRequest,
     ) -> ReplyTo {
         if let Some(round) = &self.round {
-            round.sent(tag, to, request);
+            round.on_request(tag, to, request);
         }
         self.reply_to(tag)
     }
 
-    /// Returns the address for the reply to one request. The reply comes out with this tag.
+    /// Returns the reply handle for one request. Its reply will be delivered with `tag`.
     pub fn reply_to(self: &Arc<Self>, tag: u64) -> ReplyTo {
         ReplyTo::new(Arc::clone(self) as Arc<dyn Inbox>, tag)
     }
 
-    /// Returns the next reply, as soon as there is one. Waits forever if no request is open, so the
-    /// caller must count them. Dropping the future loses no reply.
+    /// Waits for the next reply. It waits forever if no request is outstanding, so the caller must
+    /// keep track of them. This method is cancel safe.
     pub async fn next(&self) -> (u64, ReplicaResult) {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
     pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<(u64, ReplicaResult)> {
         let mut state = self.state.lock();
-        match state.take() {
-            Some(reply) => Poll::Ready(reply),
-            None => {
-                match &mut state.waiting {
-                    Some(waker) => waker.clone_from(cx.waker()),
-                    none => *none = Some(cx.waker().clone()),
-                }
-                Poll::Pending
-            }
+        if let Some(reply) = state.take() {
+            return Poll::Ready(reply);
         }
+
+        match &mut state.waker {
+            Some(waker) => waker.clone_from(cx.waker()),
+            None => state.waker = Some(cx.waker().clone()),
+        }
+        Poll::Pending
     }
 
     /// Returns the next reply if it has already arrived.
@@ -106,18 +105,19 @@ impl ReplyInbox {
 
 impl Inbox for ReplyInbox {
     fn deliver(&self, tag: u64, reply: ReplicaResult) {
-        let waiting = {
+        let waker = {
             let mut state = self.state.lock();
-            // Under the lock, so that the trace has the replies in the order of their counting.
+            // Record under the lock, so that the trace lists replies in the order they are counted.
             if let Some(round) = &self.round {
-                round.replied(tag, &reply);
+                round.on_reply(tag, &reply);
             }
-            state.arrived.push(Some((tag, reply)));
-            state.waiting.take()
+            state.replies.push(Some((tag, reply)));
+            state.waker.take()
         };
-        // Wake outside the lock: the woken task may run at once on another thread and lock the
-        // inbox.
-        if let Some(waker) = waiting {
+
+        // Wake outside the lock, because the task may start on another thread and need it right
+        // away.
+        if let Some(waker) = waker {
             waker.wake();
         }
     }
@@ -138,10 +138,12 @@ mod tests {
             inbox.reply_to(tag).send(Ok(ReplicaReply::Hinted));
         }
         assert_eq!(inbox.try_next().map(|a| a.0), Some(0));
+
         drop(inbox.reply_to(3));
         let rest: Vec<_> = std::iter::from_fn(|| inbox.try_next()).collect();
         assert_eq!(rest.iter().map(|a| a.0).collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!(rest[2].1, Err(PeerError::Lost));
+
         inbox.reply_to(4).send(Ok(ReplicaReply::Hinted));
         assert_eq!(inbox.try_next().map(|a| a.0), Some(4));
         assert!(inbox.try_next().is_none());
@@ -150,10 +152,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_task_wakes_when_a_reply_arrives() {
         let inbox = ReplyInbox::new();
-        let waiting = Arc::clone(&inbox);
-        #[expect(clippy::disallowed_methods, reason = "a task of its own, woken by nothing else")]
-        let waiter = tokio::spawn(async move { waiting.next().await });
+        let waiter_inbox = Arc::clone(&inbox);
+        #[expect(clippy::disallowed_methods, reason = "needs a task that nothing else wakes")]
+        let waiter = tokio::spawn(async move { waiter_inbox.next().await });
         tokio::task::yield_now().await;
+
         inbox.reply_to(7).send(Ok(ReplicaReply::Hinted));
         let reply = tokio::time::timeout(Duration::from_secs(1), waiter).await.unwrap().unwrap();
         assert_eq!(reply, (7, Ok(ReplicaReply::Hinted)));

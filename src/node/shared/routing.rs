@@ -5,10 +5,10 @@
 //!   earlier epochs are dropped before the new topology is activated. Otherwise purged keys would
 //!   come back, and the old registers would lack all promises given since.
 //! - Slots that this member no longer owns are dropped only while the topology that gives them to
-//!   others is current ([`Routing::drop_slots`]). A write acknowledged under a later epoch stays.
+//!   others is current ([`Routing::drop_slots`]), so writes from a later epoch are never lost.
 //! - A fenced instance (the topology lists another instance under its number) has no ring.
-//! - Requests of a topology go to the instances that it lists. Their addresses are set before it is
-//!   activated. Afterwards, the address of an instance that only an older topology lists is not set
+//! - Requests always go to the instances that their topology lists. A topology's addresses are
+//!   registered before it is activated, and replaced instances can no longer override them
 //!   ([`Routing::introduce`]).
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::shared::latest::{Follower, Latest};
 struct NewestTopology {
     ring: Arc<Ring>,
     /// The topology lists another instance under this node's number.
-    fenced_out: bool,
+    is_fenced: bool,
 }
 
 /// The current ring. Its epoch only increases.
@@ -35,18 +35,18 @@ pub struct Routing {
     /// Whether this node still has to transfer its slots: see `topology::transfer`.
     rebuilding: AtomicBool,
     epoch: Latest<Epoch>,
-    /// Held while a topology is adopted, so that the adoption drops no rows written under it.
-    adopting: tokio::sync::Mutex<()>,
-    /// Held from reading the current topology until the addresses of its members are set.
-    introducing: Mutex<()>,
+    /// Serializes adoptions, so that one cannot drop rows that were written under the new topology.
+    adoption_lock: tokio::sync::Mutex<()>,
+    /// Keeps the topology from changing while a member's address is checked against it and set.
+    address_lock: Mutex<()>,
 }
 
 impl Routing {
-    /// Returns the ring that requests are computed from and checked against. `None` before the node
-    /// has joined or bootstrapped its cluster, and once it is fenced.
+    /// Returns the ring used to route and validate requests. Returns `None` until the node has
+    /// joined or bootstrapped its cluster, and after it has been fenced.
     pub fn ring(&self) -> Option<Arc<Ring>> {
         let newest = self.newest.read();
-        newest.as_ref().filter(|newest| !newest.fenced_out).map(|newest| Arc::clone(&newest.ring))
+        newest.as_ref().filter(|newest| !newest.is_fenced).map(|newest| Arc::clone(&newest.ring))
     }
 
     /// Returns the newest topology that this node has, even if the node is fenced.
@@ -69,7 +69,7 @@ impl Routing {
         self.epoch.get()
     }
 
-    /// Returns the current epoch if its topology does not list this instance as that node.
+    /// Returns the current epoch if `instance` is not the current incarnation of member `node`.
     pub fn epoch_without(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
         let newest = self.newest.read();
         let topology = newest.as_ref()?.ring.topology();
@@ -77,8 +77,8 @@ impl Routing {
         (!is_listed).then_some(topology.epoch)
     }
 
-    /// Checks that `from` may read this member's data under that epoch. A member that is being
-    /// rebuilt may lack the data.
+    /// Checks that `from` may read this member's data in `epoch`. A member that is being rebuilt
+    /// refuses, because its data may be incomplete.
     ///
     /// # Errors
     /// The reply to send instead.
@@ -88,34 +88,36 @@ impl Routing {
         from: NodeNum,
         epoch: Epoch,
     ) -> Result<(), Result<PeerReply, PeerError>> {
-        let refused = |why: &str| Err(Err(PeerError::Refused(why.to_owned())));
-        let Some(ring) = self.ring().filter(|_| !self.is_rebuilding()) else {
-            return refused("the node is not ready");
+        let refused = |reason: &str| Err(Err(PeerError::Refused(reason.to_owned())));
+        let ring = match self.ring() {
+            Some(ring) if !self.is_rebuilding() => ring,
+            _ => return refused("the node is not ready"),
         };
+
         let is_member = |node| ring.topology().member(node).is_some();
         if !is_member(from) || !is_member(me) {
             return refused("the node is not a member of the topology");
         }
         if epoch < ring.epoch() {
-            Err(Ok(PeerReply::WrongEpoch { epoch: ring.epoch() }))
-        } else {
-            Ok(())
+            return Err(Ok(PeerReply::WrongEpoch { epoch: ring.epoch() }));
         }
+        Ok(())
     }
 
     /// Activates a topology that lists this instance and is on disk. Does nothing unless its epoch
     /// is higher than the current one.
     pub fn install(&self, topology: Arc<Topology>) {
-        self.put_in_force(topology, false);
+        self.activate(topology, false);
     }
 
-    fn put_in_force(&self, topology: Arc<Topology>, fenced_out: bool) {
+    fn activate(&self, topology: Arc<Topology>, is_fenced: bool) {
         let mut newest = self.newest.write();
         if newest.as_ref().is_some_and(|newest| newest.ring.epoch() >= topology.epoch) {
             return;
         }
+
         let epoch = topology.epoch;
-        *newest = Some(NewestTopology { ring: Arc::new(Ring::new(topology)), fenced_out });
+        *newest = Some(NewestTopology { ring: Arc::new(Ring::new(topology)), is_fenced });
         drop(newest);
         self.epoch.change(|current| *current = epoch);
     }
@@ -131,14 +133,14 @@ impl Routing {
         peers: &dyn Peers,
         topology: Arc<Topology>,
     ) -> Result<(), StoreError> {
-        let _one = self.adopting.lock().await;
-        self.put_on_disk_and_in_force(store, peers, topology).await
+        let _guard = self.adoption_lock.lock().await;
+        self.save_and_activate(store, peers, topology).await
     }
 
-    /// Adopts the topology only if `epoch` is still the current epoch. Returns whether it was.
+    /// Adopts the topology if `epoch` is still the current epoch, and returns false otherwise.
     ///
     /// # Errors
-    /// As for [`Self::adopt`].
+    /// See [`Self::adopt`].
     pub async fn adopt_after(
         &self,
         epoch: Epoch,
@@ -146,45 +148,51 @@ impl Routing {
         peers: &dyn Peers,
         topology: Arc<Topology>,
     ) -> Result<bool, StoreError> {
-        let _one = self.adopting.lock().await;
+        let _guard = self.adoption_lock.lock().await;
         if self.epoch() != epoch {
             return Ok(false);
         }
-        self.put_on_disk_and_in_force(store, peers, topology).await.map(|()| true)
+        self.save_and_activate(store, peers, topology).await?;
+        Ok(true)
     }
 
-    async fn put_on_disk_and_in_force(
+    async fn save_and_activate(
         &self,
         store: &dyn Store,
         peers: &dyn Peers,
         topology: Arc<Topology>,
     ) -> Result<(), StoreError> {
-        let before = self.topology();
-        let ours = before.as_ref().is_none_or(|before| before.cluster_id == topology.cluster_id);
-        if ours && topology.epoch > self.epoch() {
-            let identity = store.identity();
-            let to_drop = slots_to_drop(before.as_deref(), &topology, identity.node);
-            if !to_drop.is_empty() {
-                store.drop_slots(to_drop).await?;
-            }
-            store.save_topology(Arc::clone(&topology)).await?;
-            let listed = topology.member(identity.node).map(|member| member.instance);
-            let fenced_out = listed.is_some_and(|instance| instance != identity.instance);
-            let _one = self.introducing.lock();
-            introduce(peers, identity.node, before.as_deref(), &topology);
-            self.put_in_force(topology, fenced_out);
+        let previous = self.topology();
+        let is_foreign =
+            previous.as_ref().is_some_and(|ours| ours.cluster_id != topology.cluster_id);
+        if is_foreign || topology.epoch <= self.epoch() {
+            return Ok(());
         }
+
+        // Newly assigned slots must start empty, so clear them before the topology is saved.
+        let identity = store.identity();
+        let to_drop = slots_to_drop(previous.as_deref(), &topology, identity.node);
+        if !to_drop.is_empty() {
+            store.drop_slots(to_drop).await?;
+        }
+        store.save_topology(Arc::clone(&topology)).await?;
+
+        let listed = topology.member(identity.node).map(|member| member.instance);
+        let is_fenced = listed.is_some_and(|instance| instance != identity.instance);
+        let _guard = self.address_lock.lock();
+        register_new_instances(peers, identity.node, previous.as_deref(), &topology);
+        self.activate(topology, is_fenced);
         Ok(())
     }
 
-    /// Sets the mesh address of that instance, if the current topology lists it.
+    /// Sets an instance's mesh address, provided that the current topology lists the instance.
     pub fn introduce(
         &self,
         peers: &dyn Peers,
         (node, instance): (NodeNum, InstanceId),
         mesh_address: &str,
     ) {
-        let _one = self.introducing.lock();
+        let _guard = self.address_lock.lock();
         let member =
             self.ring().and_then(|ring| ring.topology().member(node).map(|member| member.instance));
         if member == Some(instance) {
@@ -192,11 +200,11 @@ impl Routing {
         }
     }
 
-    /// Drops these slots, which other members own, as long as `epoch` is the current epoch. Returns
+    /// Drops slots that other members now own, for as long as `epoch` remains current. Returns
     /// the number of deleted records and registers.
     ///
     /// # Errors
-    /// The store failed. The call may be repeated.
+    /// The store failed. The call is safe to retry.
     pub async fn drop_slots(
         &self,
         store: &dyn Store,
@@ -205,9 +213,9 @@ impl Routing {
     ) -> Result<u64, StoreError> {
         let mut dropped = 0;
         for slot in slots.iter() {
-            // The lock keeps out a later topology, which may give the slot back. It is released
-            // after each slot, so that an adoption waits for one slot only.
-            let _one = self.adopting.lock().await;
+            // The lock blocks a later topology, which might give the slot back. It is released
+            // after each slot, so that an adoption never waits long.
+            let _guard = self.adoption_lock.lock().await;
             if self.epoch() != epoch {
                 break;
             }
@@ -223,28 +231,40 @@ impl Routing {
 }
 
 /// Sets the addresses of new instances from the topology. Gossip updates them later.
-fn introduce(peers: &dyn Peers, me: NodeNum, before: Option<&Topology>, now: &Topology) {
-    let known = |node| before.and_then(|before| before.member(node)).map(|member| member.instance);
-    for m in now.members.iter().filter(|m| m.node != me && known(m.node) != Some(m.instance)) {
-        peers.set_peer(m.node, m.instance, &m.mesh_address);
+fn register_new_instances(
+    peers: &dyn Peers,
+    me: NodeNum,
+    before: Option<&Topology>,
+    current: &Topology,
+) {
+    for member in &current.members {
+        let predecessor = before.and_then(|before| before.member(member.node));
+        let is_new = predecessor.is_none_or(|predecessor| predecessor.instance != member.instance);
+        if is_new && member.node != me {
+            peers.set_peer(member.node, member.instance, &member.mesh_address);
+        }
     }
 }
 
-/// Returns the slots that start empty at `node`: those that a topology change gives to it, and
-/// those of which a recovery found no copy. Rows in them are left over from an earlier epoch.
-fn slots_to_drop(before: Option<&Topology>, now: &Topology, node: NodeNum) -> SlotSet {
+/// Returns the slots that must start empty on `node`, because a topology change assigns them to it
+/// or a recovery found no surviving copy. Any rows in them are left over from an earlier epoch.
+fn slots_to_drop(before: Option<&Topology>, current: &Topology, node: NodeNum) -> SlotSet {
     let since = |topology: &Topology| topology.moving.as_ref().map(|moving| moving.since);
-    let is_new_change = since(now) != before.and_then(since);
+    let is_new_change = since(current) != before.and_then(since);
     let was_replica = |before: &Topology, slot: Slot| {
         let was_previous =
             before.previous_replicas(slot).is_some_and(|replicas| replicas.contains(&node));
         was_previous || before.home_replicas(slot).contains(&node)
     };
-    let is_new = |slot: Slot| match now.previous_replicas(slot) {
+
+    let is_new = |slot: Slot| match current.previous_replicas(slot) {
         Some(replicas) => is_new_change && !replicas.contains(&node),
         None => before.is_some_and(|before| !was_replica(before, slot)),
     };
-    Slot::all().filter(|slot| now.home_replicas(*slot).contains(&node) && is_new(*slot)).collect()
+
+    Slot::all()
+        .filter(|slot| current.home_replicas(*slot).contains(&node) && is_new(*slot))
+        .collect()
 }
 
 #[cfg(test)]
@@ -262,12 +282,12 @@ mod tests {
     const TWO: NodeNum = NodeNum(2);
 
     /// Returns this node's store with a key in a slot that the node does not own.
-    fn left_over(routing: &Routing) -> (Arc<ModelStore<FakeStore>>, Slot, Key) {
-        let (store, ring) = (FakeStore::new(), routing.ring().unwrap());
+    fn store_with_leftover_key(routing: &Routing) -> (Arc<ModelStore<FakeStore>>, Slot, Key) {
+        let store = FakeStore::new();
+        let ring = routing.ring().unwrap();
         let me = store.identity().node;
-        let key = (0u32..).map(|n| Key::new(format!("k{n}")).unwrap());
-        let key = key
-            .into_iter()
+        let key = (0u32..)
+            .map(|n| Key::new(format!("k{n}")).unwrap())
             .find(|key| !ring.placement(ring.token(key).slot()).is_home(me))
             .unwrap();
         store.put(&key, record(&key));
@@ -282,7 +302,8 @@ mod tests {
     async fn regained_slot_starts_empty_once_per_change() {
         let routing = Routing::default();
         routing.install(topology(1, 3, 1));
-        let (store, slot, key) = left_over(&routing);
+        let (store, slot, key) = store_with_leftover_key(&routing);
+
         let before = routing.ring().unwrap();
         let moving = begin(before.topology(), &TopologyRequest::ReplicationFactor(3)).unwrap();
         assert!(
@@ -291,28 +312,32 @@ mod tests {
         );
         routing.adopt(&*store, &*FakePeers::new(), Arc::new(moving.clone())).await.unwrap();
         assert_eq!((store.record(&key), routing.epoch()), (None, moving.epoch));
-        // A write under the new topology stays, also when a member is replaced meanwhile.
+
+        // A write under the new topology survives even if a member is replaced in the meantime.
         store.put(&key, record(&key));
         let mut replaced = moving.clone();
         replaced.epoch.0 += 1;
         routing.adopt(&*store, &*FakePeers::new(), Arc::new(replaced)).await.unwrap();
         assert!(store.record(&key).is_some());
+
         let mut back = abort(&moving).unwrap();
         back.epoch.0 += 1;
         routing.adopt(&*store, &*FakePeers::new(), Arc::new(back.clone())).await.unwrap();
         assert!(store.record(&key).is_some(), "moved slots are dropped later, in a separate step");
+
         let again = begin(&back, &TopologyRequest::ReplicationFactor(2)).unwrap();
-        let gets = again.home_replicas(slot).contains(&store.identity().node);
+        let regains_slot = again.home_replicas(slot).contains(&store.identity().node);
         routing.adopt(&*store, &*FakePeers::new(), Arc::new(again)).await.unwrap();
-        assert_eq!(store.record(&key).is_none(), gets);
+        assert_eq!(store.record(&key).is_none(), regains_slot);
     }
 
     #[tokio::test]
     async fn moved_slots_are_dropped_only_while_others_own_them() {
         let routing = Routing::default();
         routing.install(topology(1, 3, 1));
-        let (store, slot, key) = left_over(&routing);
+        let (store, slot, key) = store_with_leftover_key(&routing);
         let slots = SlotSet::from_iter([slot]);
+
         routing.install(topology(2, 3, 3));
         assert_eq!(
             routing.drop_slots(&*store, Epoch(1), slots).await,
@@ -320,6 +345,7 @@ mod tests {
             "the node may own the slot again"
         );
         assert!(store.record(&key).is_some());
+
         routing.install(topology(3, 3, 1));
         assert_eq!(routing.drop_slots(&*store, Epoch(3), slots).await, Ok(1));
         assert_eq!(store.record(&key), None);
@@ -329,16 +355,19 @@ mod tests {
     async fn slot_without_copy_starts_empty_after_recovery() {
         let routing = Routing::default();
         routing.install(topology(1, 3, 1));
-        let (store, slot, key) = left_over(&routing);
-        let found = [
+        let (store, slot, key) = store_with_leftover_key(&routing);
+
+        let conditions = [
             (ME, MemberCondition::Whole),
             (TWO, MemberCondition::Lost),
             (NodeNum(3), MemberCondition::Lost),
         ]
         .into();
-        let alone = recovered(routing.ring().unwrap().topology(), &found, 9);
+        let alone = recovered(routing.ring().unwrap().topology(), &conditions, 9);
         assert_eq!(alone.home_replicas(slot), [ME]);
-        let (before, peers) = (routing.epoch(), FakePeers::new());
+
+        let before = routing.epoch();
+        let peers = FakePeers::new();
         assert_eq!(
             routing.adopt_after(Epoch(7), &*store, &*peers, Arc::new(alone.clone())).await,
             Ok(false)
@@ -350,7 +379,8 @@ mod tests {
 
     #[tokio::test]
     async fn rebuilding_member_keeps_only_sole_copies_after_recovery() {
-        let (routing, store) = (Routing::default(), FakeStore::new());
+        let routing = Routing::default();
+        let store = FakeStore::new();
         routing.install(topology(1, 3, 2));
         let ring = routing.ring().unwrap();
         let fetched = [TWO, NodeNum(3)].map(|other| {
@@ -361,13 +391,14 @@ mod tests {
             store.put(&key, record(&key));
             key
         });
-        let found = [
+
+        let conditions = [
             (ME, MemberCondition::Rebuilding),
             (TWO, MemberCondition::Lost),
             (NodeNum(3), MemberCondition::Whole),
         ]
         .into();
-        let next = recovered(ring.topology(), &found, 9);
+        let next = recovered(ring.topology(), &conditions, 9);
         routing.adopt(&*store, &*FakePeers::new(), Arc::new(next)).await.unwrap();
         assert_eq!(fetched.map(|key| store.record(&key).is_some()), [true, false]);
     }
@@ -383,11 +414,15 @@ mod tests {
 
     #[tokio::test]
     async fn address_of_new_instance_is_set_once_on_adoption() {
-        let (routing, store, peers) = (Routing::default(), FakeStore::new(), FakePeers::new());
+        let routing = Routing::default();
+        let store = FakeStore::new();
+        let peers = FakePeers::new();
         routing.install(topology(1, 3, 2));
+
         let (next, instance) = replaced(TWO);
         routing.adopt(&*store, &*peers, Arc::new(next.clone())).await.unwrap();
         assert_eq!((routing.epoch(), peers.introduced()), (Epoch(2), vec![(TWO, instance)]));
+
         let third = Topology { epoch: Epoch(3), ..next };
         routing.adopt(&*store, &*peers, Arc::new(third)).await.unwrap();
         assert_eq!(peers.introduced().len(), 1, "the address is already set");
@@ -395,11 +430,13 @@ mod tests {
 
     #[tokio::test]
     async fn address_is_set_only_for_instances_in_current_topology() {
-        let (routing, store, peers) =
-            (Arc::new(Routing::default()), FakeStore::new(), FakePeers::new());
+        let routing = Arc::new(Routing::default());
+        let store = FakeStore::new();
+        let peers = FakePeers::new();
         routing.install(topology(1, 3, 2));
         let before = routing.ring().unwrap().topology().member(TWO).unwrap().instance;
         let set_address = |instance| routing.introduce(&*peers, (TWO, instance), "h:1");
+
         set_address(before);
         let (next, after) = replaced(TWO);
         set_address(after);
@@ -408,9 +445,11 @@ mod tests {
             [(TWO, before)],
             "only the instance in the current topology is set"
         );
-        let (watched, was_locked) = (routing.clone(), Arc::new(Mutex::new(false)));
+
+        let watched = routing.clone();
+        let was_locked = Arc::new(Mutex::new(false));
         let seen = was_locked.clone();
-        peers.set_meanwhile(move || *seen.lock() = watched.introducing.is_locked());
+        peers.on_next_set_peer(move || *seen.lock() = watched.address_lock.is_locked());
         routing.adopt(&*store, &*peers, Arc::new(next)).await.unwrap();
         set_address(before);
         assert_eq!(peers.introduced(), [(TWO, before), (TWO, after)]);
@@ -419,16 +458,20 @@ mod tests {
 
     #[tokio::test]
     async fn fenced_instance_has_no_ring_until_its_number_is_removed() {
-        let (routing, store) = (Routing::default(), FakeStore::new());
+        let routing = Routing::default();
+        let store = FakeStore::new();
         routing.install(topology(1, 3, 2));
+
         let (next, _) = replaced(ME);
         routing.adopt(&*store, &*FakePeers::new(), Arc::new(next.clone())).await.unwrap();
-        assert!(routing.ring().is_none() && routing.check_peer_epoch(ME, TWO, Epoch(2)).is_err());
+        assert!(routing.ring().is_none());
+        assert!(routing.check_peer_epoch(ME, TWO, Epoch(2)).is_err());
         assert_eq!(
             (routing.epoch(), routing.topology().as_deref()),
             (Epoch(2), Some(&next)),
             "the node keeps the topology that fenced it"
         );
+
         let without = Topology { members: next.members[1..].to_vec(), epoch: Epoch(3), ..next };
         routing.adopt(&*store, &*FakePeers::new(), Arc::new(without)).await.unwrap();
         assert!(

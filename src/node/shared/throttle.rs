@@ -1,4 +1,4 @@
-//! Slows down repair and slot transfers while clients are served. Otherwise they run at full speed.
+//! Slows down repair and slot transfers while there is client traffic.
 //!
 //! A *step* is one exchanged list, or one window of written records. If either node served clients
 //! during a step, the task then pauses for half as long as the step took. Steps take longer on busy
@@ -10,44 +10,50 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// A step takes this many times as long as the pause after it.
-const WORK_FACTOR: u32 = 2;
-/// The longest pause.
-const REST_MAX: Duration = Duration::from_millis(500);
+/// The ratio of a step's duration to the pause that follows it.
+const WORK_TO_PAUSE_RATIO: u32 = 2;
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 pub(crate) struct BackgroundThrottle<'a> {
     served: &'a ClientRequestCount,
     /// The number of served requests at the end of the previous step.
-    served_before: u64,
-    began: Instant,
-    /// Whether the peer serves clients, as it reported with its last list.
+    previous_count: u64,
+    started_at: Instant,
+    /// Whether the peer reported client traffic in its last reply.
     pub(crate) peer_serves: bool,
 }
 
 impl<'a> BackgroundThrottle<'a> {
     pub(crate) fn of(served: &'a ClientRequestCount) -> Self {
-        Self { served, served_before: served.total(), began: Instant::now(), peer_serves: false }
+        Self {
+            served,
+            previous_count: served.total(),
+            started_at: Instant::now(),
+            peer_serves: false,
+        }
     }
 
-    /// Starts a step. Earlier time does not count towards its pause.
+    /// Starts timing a step. Time spent before this call does not lengthen the next pause.
     pub(crate) fn begin(&mut self) {
-        self.began = Instant::now();
+        self.started_at = Instant::now();
     }
 
-    /// Ends a step, and pauses before the next one.
+    /// Finishes a step, and pauses if there was client traffic during it.
     pub(crate) async fn rest(&mut self) {
         let served = self.served.total();
-        if self.peer_serves || served != self.served_before {
-            sleep((self.began.elapsed() / WORK_FACTOR).min(REST_MAX)).await;
+        if self.peer_serves || served != self.previous_count {
+            sleep((self.started_at.elapsed() / WORK_TO_PAUSE_RATIO).min(PAUSE_MAX)).await;
         }
-        // Requests during the pause count for the next step, so even few clients slow it down.
-        self.served_before = served;
+
+        // Requests during the pause count toward the next step, so that even light traffic is
+        // noticed.
+        self.previous_count = served;
         self.begin();
     }
 }
 
-/// The number of client requests that this replica served since its start, whichever node
-/// coordinated them. While it grows, repair slows down.
+/// Counts the client requests that this replica has served, regardless of their coordinator.
+/// Background work slows down while the count is rising.
 #[derive(Debug, Default)]
 pub struct ClientRequestCount(AtomicU64);
 
@@ -65,23 +71,25 @@ impl ClientRequestCount {
 mod tests {
     use super::*;
 
-    async fn rest(pace: &mut BackgroundThrottle<'_>, work_ms: u64) -> u128 {
+    async fn rest(throttle: &mut BackgroundThrottle<'_>, work_ms: u64) -> u128 {
         sleep(Duration::from_millis(work_ms)).await;
-        let began = Instant::now();
-        pace.rest().await;
-        began.elapsed().as_millis()
+        let started_at = Instant::now();
+        throttle.rest().await;
+        started_at.elapsed().as_millis()
     }
 
     #[tokio::test(start_paused = true)]
     async fn throttle_pauses_for_half_a_step_while_clients_are_served() {
         let served = ClientRequestCount::default();
-        let mut pace = BackgroundThrottle::of(&served);
-        assert_eq!(rest(&mut pace, 20).await, 0);
+        let mut throttle = BackgroundThrottle::of(&served);
+        assert_eq!(rest(&mut throttle, 20).await, 0);
+
         served.add(1);
-        assert_eq!(rest(&mut pace, 20).await, 10);
-        assert_eq!(rest(&mut pace, 20).await, 0);
-        pace.peer_serves = true;
-        assert_eq!(rest(&mut pace, 30).await, 15);
-        assert_eq!(rest(&mut pace, 5_000).await, REST_MAX.as_millis());
+        assert_eq!(rest(&mut throttle, 20).await, 10);
+        assert_eq!(rest(&mut throttle, 20).await, 0);
+
+        throttle.peer_serves = true;
+        assert_eq!(rest(&mut throttle, 30).await, 15);
+        assert_eq!(rest(&mut throttle, 5_000).await, PAUSE_MAX.as_millis());
     }
 }

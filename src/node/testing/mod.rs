@@ -1,8 +1,5 @@
-//! Fakes and a simulated world for the tests of drivers.
+//! Fakes and a simulated network for testing drivers.
 
-#[cfg(test)]
 pub(crate) mod fakes;
-#[cfg(test)]
 pub(crate) mod parts;
-#[cfg(test)]
 pub(crate) mod world;

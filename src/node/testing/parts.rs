@@ -1,4 +1,4 @@
-//! The parts of a node over fake ports, for the tests of its drivers.
+//! Builds `NodeParts` from fake ports, for testing drivers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) fn options() -> Options {
     Options::for_tests()
 }
 
-/// Returns the parts of the store's node, which has no topology yet.
+/// Returns the parts for a node that owns `store` and has no topology yet.
 pub(crate) fn new_parts(
     peers: Arc<dyn Peers>,
     store: &Arc<ModelStore<FakeStore>>,
@@ -35,7 +35,7 @@ pub(crate) fn new_parts(
     NodeParts::new(options(), ports, Hlc::ZERO)
 }
 
-/// Returns the parts of the store's node in that topology. Its clock knows no other members.
+/// Like [`new_parts`], with `topology` installed. The node's clock ignores the other members.
 pub(crate) fn node_parts(
     peers: Arc<dyn Peers>,
     store: &Arc<ModelStore<FakeStore>>,

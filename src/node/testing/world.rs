@@ -1,6 +1,5 @@
-//! A simulated world for tests of bootstrap, gossip and topology changes: hosts by address, a
-//! network, and the tasks of a node. The network delays, loses, repeats and cuts messages.
-//! Everything runs in virtual time, from one seed.
+//! A simulated network for testing bootstrap, gossip and topology changes. It can delay, drop and
+//! duplicate messages, and partition hosts. Everything runs in virtual time from a single seed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,8 +37,8 @@ impl Entropy for Seeded {
 pub(crate) struct Tasks(Mutex<tokio::task::JoinSet<()>>);
 
 impl Tasks {
-    /// Aborts all tasks at their next await. Dropping this would abort none: the tasks own their
-    /// node, which owns this.
+    /// Aborts all tasks at their next await. Relying on `Drop` would not work, because the tasks
+    /// own their node, which in turn owns this set.
     pub(crate) fn crash(&self) {
         self.0.lock().abort_all();
     }
@@ -64,17 +63,19 @@ pub(crate) trait Host: Send + Sync {
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>>;
 }
 
-type Cut = Box<dyn Fn(&str, &str, &PeerRequest) -> bool + Send>;
+/// Decides from the sender's and recipient's addresses whether a message is dropped.
+type DropFilter = Box<dyn Fn(&str, &str, &PeerRequest) -> bool + Send>;
 
 /// Connects the hosts, and decides what happens to their messages.
 pub(crate) struct Network {
     entropy: Arc<Seeded>,
     hosts: Mutex<BTreeMap<String, Arc<dyn Host>>>,
-    /// How many of a thousand messages are lost, and how many of a thousand requests arrive twice.
+    /// How many messages per thousand are lost.
     pub(crate) lost: Mutex<u64>,
+    /// How many requests per thousand are delivered twice.
     pub(crate) doubled: Mutex<u64>,
-    requests: Mutex<Cut>,
-    replies: Mutex<Cut>,
+    request_filter: Mutex<DropFilter>,
+    reply_filter: Mutex<DropFilter>,
 }
 
 impl Network {
@@ -84,8 +85,8 @@ impl Network {
             hosts: Mutex::default(),
             lost: Mutex::new(0),
             doubled: Mutex::new(0),
-            requests: Mutex::new(Box::new(|_, _, _| false)),
-            replies: Mutex::new(Box::new(|_, _, _| false)),
+            request_filter: Mutex::new(Box::new(|_, _, _| false)),
+            reply_filter: Mutex::new(Box::new(|_, _, _| false)),
         })
     }
 
@@ -97,22 +98,23 @@ impl Network {
         self.hosts.lock().remove(address);
     }
 
-    /// Sets which requests (from, to) never arrive.
+    /// Drops the requests for which `cut(from, to, request)` is true.
     pub(crate) fn cut_requests(
         &self,
         cut: impl Fn(&str, &str, &PeerRequest) -> bool + Send + 'static,
     ) {
-        *self.requests.lock() = Box::new(cut);
+        *self.request_filter.lock() = Box::new(cut);
     }
 
-    /// Sets the requests (from, to) whose replies never arrive.
+    /// Drops the replies to the requests for which `cut(from, to, request)` is true.
     pub(crate) fn cut_replies(
         &self,
         cut: impl Fn(&str, &str, &PeerRequest) -> bool + Send + 'static,
     ) {
-        *self.replies.lock() = Box::new(cut);
+        *self.reply_filter.lock() = Box::new(cut);
     }
 
+    /// Waits for one network hop, or forever if the message is lost.
     async fn travel(&self) {
         sleep(Duration::from_micros(500 + self.entropy.below(1500))).await;
         if self.entropy.below(1000) < *self.lost.lock() {
@@ -120,25 +122,27 @@ impl Network {
         }
     }
 
-    async fn carry(
+    async fn round_trip(
         &self,
         from: Header,
         me: &str,
-        (to, instance): (&str, Option<InstanceId>),
+        to: &str,
+        instance: Option<InstanceId>,
         request: PeerRequest,
     ) -> Result<PeerReply, PeerError> {
-        let (cut, silent) = {
-            let silent = (self.replies.lock())(me, to, &request);
-            ((self.requests.lock())(me, to, &request), silent)
-        };
+        let drops_reply = (self.reply_filter.lock())(me, to, &request);
+        let drops_request = (self.request_filter.lock())(me, to, &request);
+
         self.travel().await;
-        if cut {
+        if drops_request {
             std::future::pending().await
         }
+
         let Some(host) = self.hosts.lock().get(to).cloned() else {
             return Err(PeerError::Unreachable);
         };
-        if let (Some(mine), Some(theirs)) = (from.cluster, host.identity().cluster)
+        if let Some(mine) = from.cluster
+            && let Some(theirs) = host.identity().cluster
             && mine != theirs
         {
             return Err(PeerError::ForeignCluster(theirs));
@@ -146,13 +150,15 @@ impl Network {
         if instance.is_some_and(|instance| instance != host.identity().instance) {
             return Err(PeerError::WrongRecipient);
         }
+
         if self.entropy.below(1000) < *self.doubled.lock() {
             host.answer(from, request.clone()).await.ok();
             self.travel().await;
         }
         let reply = host.answer(from, request).await;
+
         self.travel().await;
-        if silent {
+        if drops_reply {
             std::future::pending().await
         }
         reply
@@ -206,9 +212,11 @@ impl Peers for NetworkPeers {
             mark: None,
             known_mark: None,
         };
-        let (network, me) = (self.network.clone(), self.address.clone());
+
+        let network = self.network.clone();
+        let me = self.address.clone();
         Box::pin(async move {
-            timeout_at(deadline, network.carry(from, &me, (&to, instance), request))
+            timeout_at(deadline, network.round_trip(from, &me, &to, instance, request))
                 .await
                 .unwrap_or(Err(PeerError::TimedOut))
         })

@@ -1,7 +1,7 @@
 //! The lines that `DEBUG_LOG` shows for a write: its replicas, their replies, and its effect on
 //! each of them. Membership and handoff log their own lines.
 //!
-//! While these lines are off, each of the functions costs one load of an atomic.
+//! When debug logging is off, each function costs only an atomic load.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,24 +12,28 @@ use parking_lot::Mutex;
 
 use crate::trace;
 
-/// Logs that a coordinator starts a write.
-pub(crate) fn write(node: NodeNum, key: &Key, record: &Record, replicas: &[NodeNum]) {
-    let (version, delete) = (record.version, record.is_tombstone());
-    tracing::debug!(target: "a3::events", %node, %key, %version, delete, "write to {}", NodeList(replicas));
+/// Logs a line about one write, under the target that `DEBUG_LOG` enables.
+macro_rules! event {
+    ($($arguments:tt)*) => { tracing::debug!(target: "a3::events", $($arguments)*) };
 }
 
-/// Logs that a coordinator sent a record, or to a fallback a hint for `target`.
-pub(crate) fn sent(to: NodeNum, target: Option<NodeNum>, key: &Key, version: Version) {
+/// Logs that a coordinator starts a write.
+pub(crate) fn write(node: NodeNum, key: &Key, record: &Record, replicas: &[NodeNum]) {
+    let version = record.version;
+    let delete = record.is_tombstone();
+    event!(%node, %key, %version, delete, "write to {}", NodeList(replicas));
+}
+
+/// Logs that a coordinator sent a record to a replica, or a hint for `target` to a fallback.
+pub(crate) fn request_sent(to: NodeNum, target: Option<NodeNum>, key: &Key, version: Version) {
     match target {
-        None => tracing::debug!(target: "a3::events", %key, %version, "replicate sent to {to}"),
-        Some(home) => {
-            tracing::debug!(target: "a3::events", %key, %version, "hint for {home} sent to {to}")
-        }
+        None => event!(%key, %version, "replicate sent to {to}"),
+        Some(home) => event!(%key, %version, "hint for {home} sent to {to}"),
     }
 }
 
 /// Logs the reply that the coordinator received.
-pub(crate) fn answered(
+pub(crate) fn reply_received(
     from: NodeNum,
     target: Option<NodeNum>,
     key: &Key,
@@ -39,23 +43,21 @@ pub(crate) fn answered(
     if !trace::wanted() {
         return;
     }
+
+    let reason = RejectReason(reply);
     match (target, reply) {
         (None, Ok(ReplicaReply::Stored { .. })) => {
-            tracing::debug!(target: "a3::events", %key, %version, "replicate confirmed by {from}");
+            event!(%key, %version, "replicate confirmed by {from}");
         }
         (Some(home), Ok(ReplicaReply::Hinted)) => {
-            tracing::debug!(target: "a3::events", %key, %version, "hint for {home} confirmed by {from}");
+            event!(%key, %version, "hint for {home} confirmed by {from}");
         }
-        (None, other) => {
-            tracing::debug!(target: "a3::events", %key, %version, "replicate not stored by {from}: {}", RejectReason(other));
-        }
-        (Some(home), other) => {
-            tracing::debug!(target: "a3::events", %key, %version, "hint for {home} not stored by {from}: {}", RejectReason(other));
-        }
+        (None, _) => event!(%key, %version, "replicate not stored by {from}: {reason}"),
+        (Some(home), _) => event!(%key, %version, "hint for {home} not stored by {from}: {reason}"),
     }
 }
 
-/// Wraps the reply channel of a write from another node, or of a hint, so that the reply is logged.
+/// Wraps `reply_to` so that the reply is logged, if the call is a hint or another node's write.
 pub(crate) fn log_reply(
     node: NodeNum,
     from: NodeNum,
@@ -67,12 +69,20 @@ pub(crate) fn log_reply(
         ReplicaRequest::Hint { target, key, record, .. } => (key, record.version, Some(*target)),
         _ => return reply_to,
     };
-    let (key, trace, reply_to) = (key.clone(), call.trace.clone(), Mutex::new(Some(reply_to)));
-    let note = LoggedReply { node, from, target, key, version, trace, reply_to };
-    ReplyTo::new(Arc::new(note), 0)
+
+    let logger = LoggedReply {
+        node,
+        from,
+        target,
+        key: key.clone(),
+        version,
+        trace: call.trace.clone(),
+        reply_to: Mutex::new(Some(reply_to)),
+    };
+    ReplyTo::new(Arc::new(logger), 0)
 }
 
-/// A reply channel that logs the reply. Created only while the lines are logged.
+/// A reply channel that logs the reply and then forwards it. Only used while debug logging is on.
 struct LoggedReply {
     node: NodeNum,
     from: NodeNum,
@@ -86,23 +96,24 @@ struct LoggedReply {
 impl Inbox for LoggedReply {
     fn deliver(&self, _: u64, reply: ReplicaResult) {
         let Self { node, from, key, version, .. } = self;
-        let _request = trace::span(self.trace.as_deref()).entered();
+        let _span = trace::span(self.trace.as_deref()).entered();
+
+        let reason = RejectReason(&reply);
         match (&reply, self.target) {
             (Ok(ReplicaReply::Hinted), Some(home)) => {
-                tracing::debug!(target: "a3::events", %node, %key, %version, "hint for {home} stored, from {from}");
+                event!(%node, %key, %version, "hint for {home} stored, from {from}");
             }
             (Ok(ReplicaReply::Stored { .. }), None) => {
-                tracing::debug!(target: "a3::events", %node, %key, %version, "replicate from {from} stored");
+                event!(%node, %key, %version, "replicate from {from} stored");
             }
-            (other, Some(home)) => {
-                tracing::debug!(target: "a3::events", %node, %key, %version, "hint for {home} from {from} not stored: {}",
-                    RejectReason(other));
+            (_, Some(home)) => {
+                event!(%node, %key, %version, "hint for {home} from {from} not stored: {reason}");
             }
-            (other, None) => {
-                tracing::debug!(target: "a3::events", %node, %key, %version, "replicate from {from} not stored: {}",
-                    RejectReason(other));
+            (_, None) => {
+                event!(%node, %key, %version, "replicate from {from} not stored: {reason}");
             }
         }
+
         if let Some(reply_to) = self.reply_to.lock().take() {
             reply_to.send(reply);
         }
@@ -114,14 +125,14 @@ struct NodeList<'a>(&'a [NodeNum]);
 
 impl fmt::Display for NodeList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, node) in self.0.iter().enumerate() {
-            write!(f, "{}{node}", if place == 0 { "" } else { ", " })?;
+        for (index, node) in self.0.iter().enumerate() {
+            write!(f, "{}{node}", if index == 0 { "" } else { ", " })?;
         }
         Ok(())
     }
 }
 
-/// The reason why nothing was stored.
+/// Formats the reason why a replica did not store a record.
 struct RejectReason<'a>(&'a ReplicaResult);
 
 impl fmt::Display for RejectReason<'_> {

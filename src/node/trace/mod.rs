@@ -1,14 +1,14 @@
-//! The id of a client's request, carried to every node that works on it, so that their log lines
-//! have it.
+//! Propagates a client request's ID to every node that works on the request, so that it appears in
+//! their logs.
 //!
-//! The id is a variable of the task and no function argument, as no decision depends on it. A
-//! request has none if its client sent none and events are not logged. The only cost is then one
-//! read of the variable.
+//! The ID is a task-local variable rather than a function argument, because no decision depends on
+//! it. A request has no ID unless its client sent one or debug logging is on, and in that case the
+//! only cost is reading the variable.
 //!
-//! A client may also ask for the steps of its request. The same variable then has a [`Recorder`].
+//! A client may also ask for the steps of its request, which adds a [`Recorder`] to the variable.
 //!
-//! With the feature `otlp`, spans are exported if the command line has enabled this. The spans of
-//! other nodes belong to the span that caused them.
+//! With the `otlp` feature, spans can be exported to OpenTelemetry. A span on another node becomes
+//! a child of the span that sent the request.
 
 use std::sync::Arc;
 
@@ -28,12 +28,13 @@ tokio::task_local! {
     static CURRENT: (Option<Arc<Trace>>, Option<Arc<Recorder>>);
 }
 
-/// Runs the work with this id.
+/// Runs `work` with `trace` as the current request ID.
 pub fn carried<F: Future>(trace: Option<Arc<Trace>>, work: F) -> impl Future<Output = F::Output> {
     recorded(trace, None, work)
 }
 
-/// Runs the work with this id, and records its steps if there is a recorder.
+/// Runs `work` with `trace` as the current request ID, and records its steps if there is a
+/// recorder.
 pub fn recorded<F: Future>(
     trace: Option<Arc<Trace>>,
     recorder: Option<Arc<Recorder>>,
@@ -42,30 +43,34 @@ pub fn recorded<F: Future>(
     CURRENT.scope((trace, recorder), work)
 }
 
-/// The id, the recorder and the span of a request, for another task that works on it.
+/// A request's tracing state, captured so that another task can work on its behalf.
 #[derive(Clone, Debug)]
-pub(crate) struct TraceContext(Option<Arc<Trace>>, Option<Arc<Recorder>>, Span);
+pub(crate) struct TraceContext {
+    trace: Option<Arc<Trace>>,
+    recorder: Option<Arc<Recorder>>,
+    span: Span,
+}
 
 impl TraceContext {
     pub(crate) fn current() -> Self {
-        Self(current(), recorder(), Span::current())
+        Self { trace: current(), recorder: recorder(), span: Span::current() }
     }
 
     pub(crate) fn records_steps(&self) -> bool {
-        self.1.is_some()
+        self.recorder.is_some()
     }
 
     pub(crate) fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
-        recorded(self.0, self.1, work).instrument(self.2)
+        recorded(self.trace, self.recorder, work).instrument(self.span)
     }
 }
 
-/// Returns the id of the request that this task works on.
+/// Returns the ID of the request that this task is working on.
 pub(crate) fn current() -> Option<Arc<Trace>> {
     CURRENT.try_with(|(trace, _)| trace.clone()).ok().flatten()
 }
 
-/// Returns the recorder of the request that this task works on, if its client asked for the steps.
+/// Returns the current request's recorder, if its client asked for a trace.
 pub(crate) fn recorder() -> Option<Arc<Recorder>> {
     CURRENT.try_with(|(_, recorder)| recorder.clone()).ok().flatten()
 }
@@ -77,29 +82,31 @@ pub(crate) fn note(label: &str, detail: &str) {
     }
 }
 
-/// Whether events of requests are logged here. A request then needs an id even if its client sent
-/// none.
+/// Whether this node logs request events. If so, every request needs an ID, even if its client did
+/// not send one.
 pub fn wanted() -> bool {
     tracing::enabled!(target: "a3::events", tracing::Level::DEBUG)
 }
 
-/// Returns the span for the log lines of a request on this node.
+/// Creates the span that attaches a request's ID to this node's log lines.
 pub fn span(trace: Option<&Trace>) -> Span {
     let Some(trace) = trace else { return Span::none() };
-    let (id, parent) = (trace.request_id(), trace.traceparent());
+
+    let id = trace.request_id();
+    let parent = trace.traceparent();
     let span = tracing::debug_span!(target: "a3::events", "request", id, trace = parent);
     #[cfg(feature = "otlp")]
-    otlp::join(&span, trace);
+    otlp::set_remote_parent(&span, trace);
     span
 }
 
-/// Returns the id for the requests that the span's work sends. It names this span as their parent.
+/// Returns the trace to attach to outgoing requests, with `span` as their parent.
 #[cfg(feature = "otlp")]
 pub fn within(span: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
     otlp::within(span, trace)
 }
 
-/// Returns the id for the requests that the span's work sends.
+/// Returns the trace to attach to outgoing requests. Without OpenTelemetry, it is unchanged.
 #[cfg(not(feature = "otlp"))]
 pub fn within(_: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
     trace

@@ -1,9 +1,10 @@
-//! The steps of one request that asked for a trace, by the clock of this node.
+//! Records the steps of a traced request, timed by this node's clock.
 //!
 //! Invariants:
 //! - A recording is complete when its [`Recorder`] is dropped. Every task and every open request
 //!   that may still add a step holds the recorder.
-//! - A recording has at most [`TRACE_STEPS_MAX`] steps and the response, and no step has a value.
+//! - A recording holds at most [`TRACE_STEPS_MAX`] steps plus the response.
+//! - Steps never contain stored values.
 
 use std::sync::Arc;
 
@@ -15,11 +16,11 @@ use tokio::time::Instant;
 #[derive(Clone, Debug, Default)]
 pub struct RecordedSteps {
     pub steps: Vec<TraceStep>,
-    /// The number of steps beyond the limit.
+    /// How many steps were discarded because the recording was full.
     pub dropped: usize,
     /// The HTTP status, once the client has its response.
     pub status: Option<u16>,
-    /// Whether no further step will follow.
+    /// Whether the recording has finished.
     pub is_complete: bool,
 }
 
@@ -28,7 +29,7 @@ pub struct RecordedSteps {
 pub struct Recording(Arc<Mutex<RecordedSteps>>);
 
 impl Recording {
-    /// Returns the recorded steps, in the order of their times.
+    /// Returns the recorded steps in chronological order.
     pub fn read(&self) -> RecordedSteps {
         let mut recorded = self.0.lock().clone();
         recorded.steps.sort_by_key(|step| step.at_us);
@@ -40,20 +41,20 @@ impl Recording {
 #[derive(Debug)]
 pub struct Recorder {
     me: NodeNum,
-    started: Instant,
+    started_at: Instant,
     recording: Recording,
 }
 
 impl Recorder {
     pub fn new(me: NodeNum) -> Arc<Self> {
-        Arc::new(Self { me, started: Instant::now(), recording: Recording::default() })
+        Arc::new(Self { me, started_at: Instant::now(), recording: Recording::default() })
     }
 
     pub fn recording(&self) -> Recording {
         self.recording.clone()
     }
 
-    /// Records the response to the client, also beyond the limit of steps.
+    /// Records the response to the client, even if the recording is full.
     pub fn respond(&self, status: u16, detail: &str) {
         let step = self.step(TraceStepKind::Response, None, &format!("response {status}"), detail);
         let mut recorded = self.recording.0.lock();
@@ -61,12 +62,12 @@ impl Recorder {
         recorded.steps.push(step);
     }
 
-    /// Records a decision of this node.
+    /// Records a decision that this node made.
     pub(crate) fn note(&self, label: &str, detail: &str) {
         self.push(self.step(TraceStepKind::Note, None, label, detail));
     }
 
-    /// Records a step that concerns a peer. Returns its index, or `None` beyond the limit.
+    /// Records a step that involves a peer. Returns its index, or `None` if the recording is full.
     pub(crate) fn add(
         &self,
         kind: TraceStepKind,
@@ -77,24 +78,24 @@ impl Recorder {
         self.push(self.step(kind, Some(peer), label, detail))
     }
 
-    /// Appends a text to the detail of an earlier step.
+    /// Appends `text` to the detail of an earlier step.
     pub(super) fn amend(&self, index: usize, text: &str) {
         if let Some(TraceStep { detail, .. }) = self.recording.0.lock().steps.get_mut(index) {
             let separator = if detail.is_empty() { "" } else { "; " };
-            *detail = cut(&format!("{detail}{separator}{text}"));
+            *detail = truncate(&format!("{detail}{separator}{text}"));
         }
     }
 
-    /// Adds the steps of a proposer that got its request at `sent_us` or later. Its times count
-    /// from there and end now at the latest, so that no clocks are compared.
+    /// Adds the steps of a remote proposer whose request was sent at `sent_us`. Their times are
+    /// shifted to start there and capped at the present, so the two clocks need not agree.
     pub(crate) fn include(&self, sent_us: u64, steps: Vec<TraceStep>) {
         let now_us = self.elapsed_us();
         for step in steps {
             let at_us = sent_us.saturating_add(step.at_us).min(now_us);
             self.push(TraceStep {
                 at_us,
-                label: cut(&step.label),
-                detail: cut(&step.detail),
+                label: truncate(&step.label),
+                detail: truncate(&step.detail),
                 ..step
             });
         }
@@ -102,7 +103,7 @@ impl Recorder {
 
     /// Returns the microseconds since the request began.
     pub(crate) fn elapsed_us(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
     fn step(
@@ -112,7 +113,8 @@ impl Recorder {
         label: &str,
         detail: &str,
     ) -> TraceStep {
-        let (label, detail) = (cut(label), cut(detail));
+        let label = truncate(label);
+        let detail = truncate(detail);
         TraceStep { at_us: self.elapsed_us(), node: self.me, kind, peer, label, detail }
     }
 
@@ -123,6 +125,7 @@ impl Recorder {
             recorded.dropped += 1;
             return None;
         }
+
         recorded.steps.push(step);
         Some(index)
     }
@@ -134,7 +137,7 @@ impl Drop for Recorder {
     }
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(TRACE_TEXT_CHARS_MAX).collect()
 }
 
@@ -148,11 +151,13 @@ mod tests {
     async fn recording_is_limited_and_keeps_the_response() {
         let recorder = Recorder::new(NodeNum(1));
         let recording = recorder.recording();
+
         for _ in 0..TRACE_STEPS_MAX + 5 {
             recorder.note("read", &"é".repeat(TRACE_TEXT_CHARS_MAX + 1));
         }
         recorder.respond(200, "");
         assert!(!recording.read().is_complete);
+
         drop(recorder);
         let RecordedSteps { steps, dropped, status, is_complete } = recording.read();
         assert_eq!((steps.len(), dropped), (TRACE_STEPS_MAX + 1, 5));
@@ -165,6 +170,7 @@ mod tests {
         let recorder = Recorder::new(NodeNum(1));
         let step = |at_us| TraceStep { at_us, ..recorder.step(TraceStepKind::Note, None, "", "") };
         tokio::time::advance(Duration::from_millis(5)).await;
+
         recorder.include(1_000, vec![step(500), step(u64::MAX)]);
         let times: Vec<u64> = recorder.recording().read().steps.iter().map(|s| s.at_us).collect();
         assert_eq!(times, [1_500, 5_000]);

@@ -1,4 +1,4 @@
-//! The requests and replies of one round as steps of a trace, in words for people.
+//! Describes a round's requests and replies as human-readable trace steps.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,14 +9,14 @@ use parking_lot::Mutex;
 
 use super::recorder::Recorder;
 
-/// Records the requests whose replies share one inbox. A reply is recorded when it arrives, also
-/// if no driver waits for it any more.
+/// Records the requests whose replies share one inbox. A reply is recorded when it arrives, even if
+/// the driver has stopped waiting for it.
 #[derive(Debug)]
 pub(crate) struct RoundRecorder {
     recorder: Arc<Recorder>,
     requests: Mutex<Vec<RecordedRequest>>,
     /// Whether the round has enough replies, so that further ones are late.
-    is_met: AtomicBool,
+    has_quorum: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -24,16 +24,16 @@ struct RecordedRequest {
     tag: u64,
     to: NodeNum,
     is_open: bool,
-    /// Whether the request was sent when the round had enough replies, like an uncounted hint.
-    is_after_met: bool,
+    /// Whether the request was sent after the quorum was reached, as uncounted hints are.
+    was_sent_after_quorum: bool,
     is_counted: bool,
-    /// The index of the reply's step, until the reply is counted. `None` if no reply came.
+    /// The index of the reply's step, from when the reply arrives until it has been annotated.
     reply: Option<usize>,
 }
 
 impl RoundRecorder {
     pub(crate) fn new(recorder: Arc<Recorder>) -> Self {
-        Self { recorder, requests: Mutex::default(), is_met: AtomicBool::new(false) }
+        Self { recorder, requests: Mutex::default(), has_quorum: AtomicBool::new(false) }
     }
 
     pub(crate) fn recorder(&self) -> &Recorder {
@@ -41,30 +41,33 @@ impl RoundRecorder {
     }
 
     /// Records a request whose reply will have this tag.
-    pub(crate) fn sent(&self, tag: u64, to: NodeNum, request: &ReplicaRequest) {
+    pub(crate) fn on_request(&self, tag: u64, to: NodeNum, request: &ReplicaRequest) {
         let mut requests = self.requests.lock();
-        let is_repeated = requests.iter().any(|request| request.tag == tag);
-        let is_after_met = self.is_met.load(Ordering::Relaxed);
+        let is_follow_up = requests.iter().any(|request| request.tag == tag);
+        let was_sent_after_quorum = self.has_quorum.load(Ordering::Relaxed);
         requests.push(RecordedRequest {
             tag,
             to,
             is_open: true,
-            is_after_met,
+            was_sent_after_quorum,
             is_counted: false,
             reply: None,
         });
-        let (label, detail) = request_texts(request, is_repeated);
+
+        let (label, detail) = describe_request(request, is_follow_up);
         self.recorder.add(TraceStepKind::Send, to, &label, &detail);
     }
 
-    pub(crate) fn replied(&self, tag: u64, reply: &ReplicaResult) {
+    pub(crate) fn on_reply(&self, tag: u64, reply: &ReplicaResult) {
         let mut requests = self.requests.lock();
         let Some(request) = requests.iter_mut().find(|r| r.tag == tag && r.is_open) else { return };
         request.is_open = false;
+
         match reply {
             Ok(reply) => {
-                let (label, mut detail) = reply_texts(reply);
-                let is_late = self.is_met.load(Ordering::Relaxed) && !request.is_after_met;
+                let (label, mut detail) = describe_reply(reply);
+                let is_late =
+                    self.has_quorum.load(Ordering::Relaxed) && !request.was_sent_after_quorum;
                 if is_late && detail.is_empty() {
                     detail.push_str("late");
                 }
@@ -77,22 +80,22 @@ impl RoundRecorder {
         }
     }
 
-    /// Notes at a reply that it counts: the round now has `have` of the replies that it needs.
-    pub(crate) fn counted(&self, tag: u64, have: usize, needed: usize, is_met: bool) {
-        self.is_met.fetch_or(is_met, Ordering::Relaxed);
-        self.amend(
-            tag,
-            true,
-            &match is_met {
-                true if have > needed => format!("{have} now, {needed} needed"),
-                true => format!("{have} of {needed}: enough"),
-                false => format!("{have} of {needed}"),
-            },
-        );
+    /// Annotates a reply as counted, bringing the round to `count` of the `required` replies.
+    pub(crate) fn mark_counted(&self, tag: u64, count: usize, required: usize, has_quorum: bool) {
+        self.has_quorum.fetch_or(has_quorum, Ordering::Relaxed);
+
+        let progress = if !has_quorum {
+            format!("{count} of {required}")
+        } else if count > required {
+            format!("{count} now, {required} needed")
+        } else {
+            format!("{count} of {required}: enough")
+        };
+        self.amend(tag, true, &progress);
     }
 
-    /// Notes at a reply that it does not count.
-    pub(crate) fn uncounted(&self, tag: u64) {
+    /// Annotates a reply as not counting toward the quorum.
+    pub(crate) fn mark_uncounted(&self, tag: u64) {
         self.amend(tag, false, "not counted");
     }
 
@@ -103,21 +106,24 @@ impl RoundRecorder {
 
     fn amend(&self, tag: u64, is_counted: bool, text: &str) {
         let mut requests = self.requests.lock();
-        let mut of_tag = requests.iter_mut().filter(|request| request.tag == tag);
-        if let Some((index, request)) = of_tag.find_map(|r| Some((r.reply.take()?, r))) {
-            request.is_counted = is_counted;
-            self.recorder.amend(index, text);
+        for request in requests.iter_mut().filter(|request| request.tag == tag) {
+            if let Some(index) = request.reply.take() {
+                request.is_counted = is_counted;
+                self.recorder.amend(index, text);
+                return;
+            }
         }
     }
 }
 
-fn request_texts(request: &ReplicaRequest, is_repeated: bool) -> (String, String) {
+/// Returns the label and detail of a request's step.
+fn describe_request(request: &ReplicaRequest, is_follow_up: bool) -> (String, String) {
     let (label, detail) = match request {
         ReplicaRequest::Read { hints: true, .. } => ("get hints", "it is a fallback"),
         ReplicaRequest::Read { part: ReadPart::Version | ReadPart::Confirmation(_), .. } => {
             ("get version", "")
         }
-        ReplicaRequest::Read { .. } if is_repeated => ("get value", "its version is the newest"),
+        ReplicaRequest::Read { .. } if is_follow_up => ("get value", "its version is the newest"),
         ReplicaRequest::Read { .. } => ("get value", ""),
         ReplicaRequest::Write { record, .. } if record.is_tombstone() => ("tombstone", ""),
         ReplicaRequest::Write { .. } => ("write", ""),
@@ -127,9 +133,10 @@ fn request_texts(request: &ReplicaRequest, is_repeated: bool) -> (String, String
             ("store results", "of earlier requests with an Idempotency-Key")
         }
         ReplicaRequest::Hint { target, counted, .. } => {
-            let detail = match counted {
-                true => format!("counts in place of {target}"),
-                false => format!("kept until {target} is back"),
+            let detail = if *counted {
+                format!("counts in place of {target}")
+            } else {
+                format!("kept until {target} is back")
             };
             return (format!("hint for {target}"), detail);
         }
@@ -137,7 +144,8 @@ fn request_texts(request: &ReplicaRequest, is_repeated: bool) -> (String, String
     (label.to_owned(), detail.to_owned())
 }
 
-fn reply_texts(reply: &ReplicaReply) -> (&'static str, String) {
+/// Returns the label and detail of a reply's step.
+fn describe_reply(reply: &ReplicaReply) -> (&'static str, String) {
     let label = match reply {
         ReplicaReply::Record { record: None, .. } | ReplicaReply::Version { seen: None, .. } => {
             "no copy"

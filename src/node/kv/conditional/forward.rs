@@ -14,21 +14,23 @@ use super::{ConditionalWrites, steps};
 use crate::kv::request::Failure;
 use crate::trace;
 
-/// Limit of the time that is reserved for the proposer's reply to arrive. The reserve is a tenth of
-/// the time until the client's deadline.
+/// A tenth of the client's remaining time, up to this limit, is reserved for the proposer's reply
+/// to travel back.
 const REPLY_MARGIN_MAX: Duration = Duration::from_millis(100);
-/// A proposer gets at least this long to answer a read. A second proposer would disturb a busy one.
-const HUNG_AFTER: Duration = Duration::from_millis(250);
+/// A proposer has at least this long to answer a probe before it is presumed hung. Switching sooner
+/// would make a second proposer compete with one that is merely busy.
+const PROBE_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 pub(super) enum ForwardResult {
     Verdict(Verdict),
     /// The proposal did not arrive or was rejected. Another node may propose it.
-    NotDone,
+    NotExecuted,
     /// The proposal may have been executed.
     Lost(PeerError),
 }
 
-/// Whether the register has this result under the `Idempotency-Key`. It then holds for all attempts.
+/// Whether the register stores this verdict under the `Idempotency-Key`, which makes it valid for
+/// every attempt.
 pub(super) fn is_recorded(verdict: &Verdict) -> bool {
     matches!(
         verdict,
@@ -39,24 +41,24 @@ pub(super) fn is_recorded(verdict: &Verdict) -> bool {
     )
 }
 
-/// Whether a second proposer may get a proposal that the first may have executed.
+/// Whether a proposal can be sent to a second proposer even though the first may have executed it.
 pub(super) fn may_retry(ring: &Ring, proposal: &Proposal) -> bool {
-    // With fewer replicas, another proposer would wait for the same node.
+    // With two replicas or fewer, a second proposer would need the same unresponsive node.
     proposal.idempotency.is_some()
         && ring.topology().features >= Features::RESULTS_BY_TIME
         && ring.placement(ring.token(&proposal.key).slot()).home_replicas().len() > 2
 }
 
-/// Returns the time that a proposer gets, so that its reply arrives before the deadline.
+/// Returns how long the proposer may take if its reply is to arrive before the deadline.
 pub(super) fn proposer_timeout_ms(deadline: Instant) -> u64 {
-    let left = deadline.saturating_duration_since(Instant::now());
-    let margin = (left / 10).min(REPLY_MARGIN_MAX);
-    u64::try_from((left - margin).as_millis()).unwrap_or(u64::MAX)
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let margin = (remaining / 10).min(REPLY_MARGIN_MAX);
+    u64::try_from((remaining - margin).as_millis()).unwrap_or(u64::MAX)
 }
 
 impl ConditionalWrites {
-    /// Returns the verdict of the key's proposer, and the replicas of the key.
-    pub(super) async fn verdict(
+    /// Sends a proposal to the key's proposer, and returns the verdict and the key's replicas.
+    pub(super) async fn route_proposal(
         self: &Arc<Self>,
         mut proposal: Proposal,
         deadline: Instant,
@@ -64,36 +66,48 @@ impl ConditionalWrites {
         let ring = self.ring_for(&proposal)?;
         let placement = Arc::clone(ring.placement(ring.token(&proposal.key).slot()));
         if proposal.edit.size() >= HUGE_VALUE_BYTES_MIN {
-            // Only this node has set memory aside for the value.
+            // Propose locally, because only this node has reserved memory for the value.
             return Ok((self.propose(proposal, deadline).await?, placement));
         }
+
+        // Try the candidates in order. Propose locally on reaching this node or the end of the
+        // list.
         let replicas = placement.home_replicas();
         let may_retry = may_retry(&ring, &proposal);
         let mut proposers = self.proposers(&replicas).into_iter();
-        let mut lost = None;
+        let mut lost_attempt = None;
         let result = loop {
             let Some(to) = proposers.next().filter(|to| *to != self.parts.me) else {
                 break Some(self.propose(proposal, deadline).await);
             };
-            match self.forward(to, &proposal, deadline, may_retry && lost.is_none()).await {
+            match self.forward(to, &proposal, deadline, may_retry && lost_attempt.is_none()).await {
                 ForwardResult::Verdict(verdict) => break Some(Ok(verdict)),
-                ForwardResult::NotDone => {}
+                ForwardResult::NotExecuted => {}
                 ForwardResult::Lost(error) => {
-                    let is_second = lost.replace((to, ReplyError::Peer(error))).is_some();
-                    if is_second || !may_retry || Instant::now() >= deadline {
+                    let is_second_loss = lost_attempt.is_some();
+                    lost_attempt = Some((to, ReplyError::Peer(error)));
+                    if is_second_loss || !may_retry || Instant::now() >= deadline {
                         break None;
                     }
-                    // Two proposers must not take each other's state for their own.
+
+                    // Use a new ID, so that neither proposer mistakes the other's state for its
+                    // own.
                     proposal.op = OpId(self.parts.entropy.uuid());
                 }
             }
         };
+
+        // A lost attempt may still take effect, so the retry's verdict counts only if it is
+        // recorded.
         let verdict = match result {
-            Some(result) if lost.is_none() || result.as_ref().is_ok_and(is_recorded) => result?,
-            _ => {
-                let required = Level::Linearizable.required(replicas.len());
-                Verdict::Unknown { required, acked: Vec::new(), failed: Vec::from_iter(lost) }
+            Some(result) if lost_attempt.is_none() || result.as_ref().is_ok_and(is_recorded) => {
+                result?
             }
+            _ => Verdict::Unknown {
+                required: Level::Linearizable.required(replicas.len()),
+                acked: Vec::new(),
+                failed: Vec::from_iter(lost_attempt),
+            },
         };
         Ok((verdict, placement))
     }
@@ -118,23 +132,25 @@ impl ConditionalWrites {
     ) -> ForwardResult {
         self.metrics.forwarded.increment(1);
         let timeout_ms = proposer_timeout_ms(deadline);
-        let recorded =
+        let recording =
             trace::recorder().map(|recorder| (steps::forwarded(&recorder, to), recorder));
         let request = PeerRequest::Propose {
             proposal: Box::new(proposal.clone()),
             timeout_ms,
             trace: trace::current(),
-            wants_steps: recorded.is_some(),
+            wants_steps: recording.is_some(),
             followers: Vec::new(),
         };
+
         let mut call = self.parts.peers.call(Destination::Member(to), request, deadline);
         let reply = match timeout(self.parts.health.timeout(to), &mut call).await {
             Ok(reply) => reply,
-            Err(_) => self.await_late(to, proposal, deadline, may_retry, call).await,
+            Err(_) => self.await_slow_proposer(to, proposal, deadline, may_retry, call).await,
         };
-        if let Some((sent_us, recorder)) = recorded {
-            steps::returned(&recorder, to, sent_us, &reply);
+        if let Some((sent_us, recorder)) = recording {
+            steps::proposer_replied(&recorder, to, sent_us, &reply);
         }
+
         match reply {
             Ok(PeerReply::Proposed { verdict, .. }) => ForwardResult::Verdict(*verdict),
             Ok(_) => {
@@ -143,14 +159,14 @@ impl ConditionalWrites {
             Err(error) if error.may_have_executed() => ForwardResult::Lost(error),
             Err(error) => {
                 log::debug!(%to, %error, "a replica rejected a proposal");
-                ForwardResult::NotDone
+                ForwardResult::NotExecuted
             }
         }
     }
 
-    /// Waits for a slow proposer. A read shows whether the node is busy or hangs. If it hangs,
-    /// later requests are forwarded to another node. So is this one, if it may be repeated.
-    pub(super) async fn await_late(
+    /// Waits for a slow proposer, and probes it to find out whether it is busy or hung. If it is
+    /// hung, later requests go to another node, and so does this one if `may_retry` is set.
+    pub(super) async fn await_slow_proposer(
         &self,
         to: NodeNum,
         proposal: &Proposal,
@@ -158,26 +174,28 @@ impl ConditionalWrites {
         may_retry: bool,
         mut call: impl Future<Output = Result<PeerReply, PeerError>> + Unpin,
     ) -> Result<PeerReply, PeerError> {
-        trace::note("probe", "the proposer takes long, and a read shows whether it hangs");
-        let probe = || async {
-            if let Ok(ring) = self.parts.ring_for(Level::Linearizable) {
-                let key = proposal.key.clone();
-                let part = ReadPart::Version;
-                let request = ReplicaRequest::Read { key, part, hints: false };
-                self.coordinator.ask(&[to], ring.epoch(), &request, deadline).next().await;
-            }
-        };
-        let patience = self.parts.health.timeout(to).max(HUNG_AFTER);
+        trace::note("probe", "the proposer is slow; checking whether it still responds");
+
+        let probe_timeout = self.parts.health.timeout(to).max(PROBE_TIMEOUT_MIN);
         loop {
             tokio::select! {
                 biased;
                 reply = &mut call => return reply,
-                () = probe() => {}
-                () = sleep(patience), if may_retry => return Err(PeerError::TimedOut),
+                () = self.probe_proposer(to, proposal, deadline) => {}
+                () = sleep(probe_timeout), if may_retry => return Err(PeerError::TimedOut),
             }
-            if let Ok(reply) = timeout(patience, &mut call).await {
+            if let Ok(reply) = timeout(probe_timeout, &mut call).await {
                 return reply;
             }
         }
+    }
+
+    /// Sends a cheap read and waits for its reply. A timeout is reported to the peer health table.
+    async fn probe_proposer(&self, to: NodeNum, proposal: &Proposal, deadline: Instant) {
+        let Ok(ring) = self.parts.ring_for(Level::Linearizable) else { return };
+
+        let key = proposal.key.clone();
+        let request = ReplicaRequest::Read { key, part: ReadPart::Version, hints: false };
+        self.coordinator.broadcast(&[to], ring.epoch(), &request, deadline).next().await;
     }
 }

@@ -1,4 +1,4 @@
-//! The metric handles of conditional writes, created once.
+//! Metrics for conditional writes.
 
 use a3_ports::metrics::{self, Counter};
 use a3_types::Verdict;
@@ -20,7 +20,8 @@ metrics::table! {
     PROPOSALS_FORWARDED: Counter = "a3_conditional_forwarded_total",
         "Conditional writes forwarded to the key's proposer.";
     BALLOTS: Counter = "a3_register_ballots_total",
-        "Paxos ballots started by this node. If ballots far outnumber conditional writes, proposers are competing for the same keys.";
+        "Paxos ballots started by this node. If ballots far outnumber conditional writes, \
+         proposers are competing for the same keys.";
 }
 
 #[derive(Debug)]
@@ -40,7 +41,7 @@ impl Metrics {
         }
     }
 
-    pub(super) fn verdict(&self, verdict: &Verdict) {
+    pub(super) fn record_verdict(&self, verdict: &Verdict) {
         let index = match verdict {
             Verdict::Applied { .. } => 0,
             Verdict::ConditionFailed { .. } | Verdict::FailedBefore { .. } => 1,

@@ -1,14 +1,14 @@
 //! Conditional writes, and other operations on a key's register. This is the driver of the proposer
 //! in `protocol::register`.
 //!
-//! A node forwards a request to the first live home replica of the key that is well and near.
-//! There, operations on one key are decided together (`queue`), so proposers rarely compete.
+//! A node forwards each request to the key's first home replica that is healthy and nearby. That
+//! replica decides the key's operations in batches (`queue`), so proposers rarely compete.
 //! Correctness does not depend on this: any node may propose, and two proposers preempt each
 //! other until one backs off (`propose`).
 //!
 //! Invariants:
-//! - A forwarded request without a reply has an *unknown* outcome, and is not forwarded again.
-//!   Only one with an `Idempotency-Key` goes to a second proposer, like a retry of its client.
+//! - If a forwarded request receives no reply, its outcome is *unknown*. It is sent to a second
+//!   proposer only if it has an `Idempotency-Key`, which makes that as safe as a client retry.
 //! - A rejected request was not executed. It goes to the next home replica, so that all nodes still
 //!   choose the same proposer.
 //! - The result is the verdict of the state machine. Every verdict except *unknown* is definite.
@@ -46,9 +46,9 @@ use metrics::Metrics;
 use queue::ProposalQueue;
 use unused_ballots::UnusedBallots;
 
-/// Batches that one proposer decides concurrently. Each may have the values of all promises in
-/// memory.
-const PROPOSALS_MAX: usize = 512;
+/// How many batches a proposer decides concurrently. This bounds memory, because a batch may hold a
+/// value from every promise.
+const CONCURRENT_BATCHES: usize = 512;
 
 pub struct ConditionalWrites {
     parts: NodeParts,
@@ -57,7 +57,7 @@ pub struct ConditionalWrites {
     unused_ballots: UnusedBallots,
     /// A permit for each batch that is being decided.
     permits: Semaphore,
-    /// This node is stopping and leaves proposals to the other nodes.
+    /// Set when this node is stopping, so that it leaves proposals to other nodes.
     retired: AtomicBool,
     metrics: Metrics,
 }
@@ -69,53 +69,56 @@ impl ConditionalWrites {
             coordinator: Arc::clone(coordinator),
             queue: ProposalQueue::default(),
             unused_ballots: UnusedBallots::new(parts.options.memory.cache_bytes / 8),
-            permits: Semaphore::new(PROPOSALS_MAX),
+            permits: Semaphore::new(CONCURRENT_BATCHES),
             retired: AtomicBool::new(false),
             metrics: Metrics::new(),
         })
     }
 
-    /// Stops proposing on this node. Operations go to another home replica, as two proposers would
-    /// only preempt each other. If no other home replica can propose, this node still does.
+    /// Makes this node forward its operations to another home replica, so that it does not compete
+    /// with its successor while shutting down. It still proposes if no other home replica can.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Relaxed);
     }
 
-    /// Writes if the condition is true, and once for each `Idempotency-Key`.
+    /// Applies a write if its condition holds, and at most once per `Idempotency-Key`.
     ///
     /// # Errors
-    /// The outcome of [`FailureKind::TimedOut`] is unknown. After all others, nothing was written.
+    /// After [`FailureKind::TimedOut`], the outcome is unknown. Any other error means that nothing
+    /// was written.
     pub async fn put(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
-        let deletes = put.edit.deletes();
-        let began = self.coordinator.begin();
+        let is_delete = put.edit.deletes();
+        let started_at = self.coordinator.begin_operation();
+
         let backpressure = &self.coordinator.backpressure;
         let mut permit = None;
         let result = loop {
             let result = Box::pin(self.submit(put.clone())).await;
             let is_overloaded = result.as_ref().is_err_and(|f| f.is_overloaded(put.edit.size()));
-            if !(is_overloaded && backpressure.wait(&mut permit, put.deadline).await) {
+            if !is_overloaded || !backpressure.wait(&mut permit, put.deadline).await {
                 break result;
             }
         };
-        self.coordinator.record_write(deletes, Level::Linearizable, began, &result);
+
+        self.coordinator.record_write(is_delete, Level::Linearizable, started_at, &result);
         result
     }
 
     async fn submit(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
         let deadline = put.deadline;
-        let (verdict, placement) = self.verdict(self.proposal_of(put), deadline).await?;
-        self.metrics.verdict(&verdict);
+        let (verdict, placement) = self.route_proposal(self.new_proposal(put), deadline).await?;
+        self.metrics.record_verdict(&verdict);
         steps::verdict(&verdict);
-        receipt_of(verdict, placement)
+        client_result(verdict, placement)
     }
 
-    fn proposal_of(&self, put: ConditionalPut) -> Proposal {
+    fn new_proposal(&self, put: ConditionalPut) -> Proposal {
         let ConditionalPut { key, condition, edit, idempotency, .. } = put;
         Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency }
     }
 
-    /// Returns the ring, if its members understand the proposal. Older ones would misread an
-    /// update.
+    /// Returns the ring, provided that all members support the proposal. Older releases would
+    /// misinterpret an [`Edit::Update`].
     fn ring_for(&self, proposal: &Proposal) -> Result<Arc<Ring>, Failure> {
         let ring = self.parts.ring_for(Level::Linearizable).map_err(Failure::not_applied)?;
         let is_update = matches!(proposal.edit, Edit::Update { .. });
@@ -127,18 +130,20 @@ impl ConditionalWrites {
         Ok(ring)
     }
 
-    /// Rejects a proposal that has waited for this node while it was paused. Another proposer may
-    /// have applied it since, and that result is not kept for good.
-    pub(crate) fn check_recent(&self, sent: Hlc) -> Result<(), PeerError> {
-        let age = Duration::from_millis(self.parts.clock.present_ms().saturating_sub(sent.ms()));
-        let is_recent = age <= self.parts.options.results_kept / 2;
-        is_recent.then_some(()).ok_or_else(|| PeerError::Refused("the proposal is too old".into()))
+    /// Rejects a proposal that was sent long ago, for example while this node was paused. Another
+    /// proposer may have applied it since, and the record of that may have expired.
+    pub(crate) fn check_proposal_age(&self, sent_at: Hlc) -> Result<(), PeerError> {
+        let age = Duration::from_millis(self.parts.clock.present_ms().saturating_sub(sent_at.ms()));
+        if age > self.parts.options.results_kept / 2 {
+            return Err(PeerError::Refused("the proposal is too old".into()));
+        }
+        Ok(())
     }
 
     /// Proposes an operation that another node forwarded.
     ///
     /// # Errors
-    /// This node accepts no proposals now. Nothing was written.
+    /// This node is not accepting proposals. Nothing was written.
     pub async fn answer(
         self: &Arc<Self>,
         proposal: Proposal,
@@ -151,14 +156,17 @@ impl ConditionalWrites {
         if self.parts.health.is_frozen() {
             return Err(PeerError::Refused(Degradation::DiskFrozen.describe(self.parts.me)));
         }
+
+        let deadline = Instant::now() + timeout;
         if !followers.is_empty() {
-            return Box::pin(self.answer_sequence(proposal, followers, Instant::now() + timeout))
-                .await;
+            return Box::pin(self.serve_sequence(proposal, followers, deadline)).await;
         }
+
         let is_read = proposal.condition == Condition::never();
-        let verdict = self.propose(proposal, Instant::now() + timeout).await;
+        let verdict = self.propose(proposal, deadline).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
         let verdict = if is_read { verdict } else { without_large_value(verdict) };
+
         let steps = trace::recorder().map(|recorder| recorder.recording().read().steps);
         Ok(PeerReply::Proposed {
             verdict: Box::new(verdict),
@@ -168,8 +176,8 @@ impl ConditionalWrites {
     }
 }
 
-/// Leaves a large value out of a verdict for another node. Few clients want it, and the reply to
-/// each loser of a race would be a copy of it.
+/// Strips a large value from a verdict that is sent to another node. Few clients need the value,
+/// and every loser of a race would otherwise receive a copy.
 fn without_large_value(verdict: Verdict) -> Verdict {
     match verdict {
         Verdict::ConditionFailed { current: Some(record) }
@@ -181,13 +189,15 @@ fn without_large_value(verdict: Verdict) -> Verdict {
     }
 }
 
-fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Failure> {
-    let failure = |kind| Err(Failure::unsent(kind, Level::Linearizable).not_applied());
-    let failed_condition = |failed_condition| {
-        let failed = Failure::unsent(FailureKind::ConditionFailed, Level::Linearizable);
-        Err(Failure { failed_condition: Some(Box::new(failed_condition)), ..failed }.not_applied())
-    };
+/// Converts the proposer's verdict into the result that the client sees.
+fn client_result(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Failure> {
     let level = Level::Linearizable;
+    let failure = |kind| Err(Failure::unsent(kind, level).not_applied());
+    let failed_condition = |state| {
+        let base = Failure::unsent(FailureKind::ConditionFailed, level).not_applied();
+        Err(Failure { failed_condition: Some(Box::new(state)), ..base })
+    };
+
     match verdict {
         Verdict::Applied { version, created, expires_at_ms, value, acked } => Ok(Receipt {
             version,
@@ -217,24 +227,22 @@ fn receipt_of(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt, Fa
         Verdict::Conflict => failure(FailureKind::Conflict),
         Verdict::Exhausted => failure(FailureKind::Exhausted),
         Verdict::Unavailable { required, acked, failed } => {
-            let reasons = failed.iter().map(|(_, why)| why);
-            let mut reasons = reasons.filter(|why| **why != ReplyError::NoReply).peekable();
+            let reasons = failed.iter().map(|(_, reason)| reason);
+            let mut reasons = reasons.filter(|reason| **reason != ReplyError::NoReply).peekable();
             let disks_full = reasons.peek().is_some() && reasons.all(ReplyError::lacks_space);
             let kind = if disks_full { FailureKind::DiskFull } else { FailureKind::Unavailable };
+
             let placement = Some(placement);
-            let before = Failure::unsent(kind, level);
-            Err(Failure { required, placement, acked, failed, ..before }.not_applied())
+            let base = Failure::unsent(kind, level);
+            Err(Failure { required, placement, acked, failed, ..base }.not_applied())
         }
-        Verdict::Unknown { required, acked, failed } => {
-            let outcome = Some(Outcome::Unknown);
-            Err(Failure {
-                outcome,
-                required,
-                placement: Some(placement),
-                acked,
-                failed,
-                ..Failure::unsent(FailureKind::TimedOut, level)
-            })
-        }
+        Verdict::Unknown { required, acked, failed } => Err(Failure {
+            outcome: Some(Outcome::Unknown),
+            required,
+            placement: Some(placement),
+            acked,
+            failed,
+            ..Failure::unsent(FailureKind::TimedOut, level)
+        }),
     }
 }

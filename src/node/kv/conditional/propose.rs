@@ -1,5 +1,4 @@
-//! Drives the state machine of the proposer: sends the requests that it returns, and passes the
-//! replies to it.
+//! Drives the proposer's state machine by sending its requests and feeding it the replies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +22,8 @@ use crate::kv::request::{Failure, FailureKind};
 use crate::shared::backoff::Backoff;
 use crate::trace::{self, debug_log};
 
-/// Limit of the random pause before the second ballot. It doubles with each ballot.
-const PAUSES: Backoff =
+/// The upper bound on the random delay between ballots, which doubles with each ballot.
+const BALLOT_BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(4), max: Duration::from_millis(200) };
 
 struct ActiveBatch<'a> {
@@ -34,33 +33,39 @@ struct ActiveBatch<'a> {
     placement: Arc<Placement>,
     round: Option<Broadcast<'a>>,
     deadline: Instant,
-    /// An unused ballot of an earlier batch, until the first ballot has ended.
-    kept: Option<Ballot>,
+    /// A ballot that an earlier batch prepared but did not use. It is cleared once it has failed.
+    unused_ballot: Option<Ballot>,
 }
 
 impl ActiveBatch<'_> {
-    /// A value of this batch stays a new one, however many ballots it takes.
+    /// A record that this batch created counts as client traffic, however many ballots it takes.
+    /// Completing another proposer's record counts as repair.
     fn call_kind(&self) -> CallKind {
         if self.machine.lock().has_made_record() { CallKind::Client } else { CallKind::ReadRepair }
     }
 }
 
-pub(super) fn required(ring: &Ring, key: &Key) -> usize {
+pub(super) fn quorum_size(ring: &Ring, key: &Key) -> usize {
     ring.placement(ring.token(key).slot()).needed(Level::Linearizable)
 }
 
 /// Returns the verdict of an operation whose proposer did not report back.
-pub(super) fn lost(ring: &Ring, key: &Key, proposer: NodeNum, why: PeerError) -> Verdict {
-    let failed = vec![(proposer, ReplyError::Peer(why))];
-    Verdict::Unknown { required: required(ring, key), acked: Vec::new(), failed }
+pub(super) fn unknown_verdict(
+    ring: &Ring,
+    key: &Key,
+    proposer: NodeNum,
+    error: PeerError,
+) -> Verdict {
+    let failed = vec![(proposer, ReplyError::Peer(error))];
+    Verdict::Unknown { required: quorum_size(ring, key), acked: Vec::new(), failed }
 }
 
 impl ConditionalWrites {
-    /// Proposes from this node, together with the other operations that wait for the key.
+    /// Proposes an operation from this node, batched with any others that are waiting for the key.
     ///
     /// # Errors
-    /// This node must not propose: it has no topology, is no member (any more), or its clock is
-    /// wrong. Nothing was written.
+    /// This node must not propose, because it has no topology, is not a member, or has a skewed
+    /// clock. Nothing was written.
     pub(super) async fn propose(
         self: &Arc<Self>,
         mut proposal: Proposal,
@@ -77,24 +82,27 @@ impl ConditionalWrites {
                 return Ok(Verdict::Unavailable { required, acked, failed });
             }
         }
+
         let mut ticket = match self.enqueue(&mut proposal, &ring, deadline) {
             Ok(ticket) => ticket,
             Err(overloaded) => return Ok(*overloaded),
         };
-        let verdict = ticket
-            .result()
-            .await
-            .unwrap_or_else(|| Ok(lost(&ring, &proposal.key, self.parts.me, PeerError::Lost)))?;
+        let verdict = match ticket.result().await {
+            Some(result) => result?,
+            None => unknown_verdict(&ring, &proposal.key, self.parts.me, PeerError::Lost),
+        };
+
         let is_read = proposal.condition == Condition::never();
         if is_read || !matches!(verdict, Verdict::ConditionFailed { .. }) {
             return Ok(verdict);
         }
-        // The client may try again with the version in the verdict, so that must be a recent one.
+
+        // The client may retry with the version in the verdict, so refresh it after the pause.
         let last_known = ticket.pause_as_loser().await;
-        Ok(self.rejection(&proposal, last_known).unwrap_or(verdict))
+        Ok(self.refreshed_rejection(&proposal, last_known).unwrap_or(verdict))
     }
 
-    /// Queues a proposal, and starts the task of its key if there is none.
+    /// Queues a proposal, and spawns a task for its key unless one is already running.
     pub(super) fn enqueue(
         self: &Arc<Self>,
         proposal: &mut Proposal,
@@ -104,10 +112,11 @@ impl ConditionalWrites {
         proposal.condition.translate_date(|second| self.parts.clock.timestamp_at(second));
         let ticket =
             self.queue.enqueue(proposal.clone(), deadline).ok_or_else(|| Verdict::Unavailable {
-                required: required(ring, &proposal.key),
+                required: quorum_size(ring, &proposal.key),
                 acked: Vec::new(),
                 failed: vec![(self.parts.me, ReplyError::Peer(PeerError::Overloaded))],
             })?;
+
         if ticket.needs_task {
             let task = Arc::clone(self).decide_batches(proposal.key.clone(), Arc::clone(ring));
             self.parts.spawn.spawn(Box::pin(task));
@@ -115,98 +124,108 @@ impl ConditionalWrites {
         Ok(ticket)
     }
 
-    /// Returns the verdict if the record that a later batch found makes the condition false, too.
-    fn rejection(&self, proposal: &Proposal, found: Option<Option<Record>>) -> Option<Verdict> {
-        let current = found?;
-        let is_rejected = proposal.idempotency.is_none()
-            && !proposal.applies_to(current.as_ref().filter(|record| !record.is_tombstone()))
-            && !current
-                .as_ref()
-                .is_some_and(|r| r.is_expired(self.parts.clock.median_time().earlier));
-        is_rejected.then_some(Verdict::ConditionFailed { current })
+    /// Returns an up-to-date rejection if the condition is also false for the record that a later
+    /// batch found.
+    fn refreshed_rejection(
+        &self,
+        proposal: &Proposal,
+        last_known: Option<Option<Record>>,
+    ) -> Option<Verdict> {
+        let current = last_known?;
+        let value = current.as_ref().filter(|record| !record.is_tombstone());
+        if proposal.idempotency.is_some() || proposal.applies_to(value) {
+            return None;
+        }
+        if let Some(record) = &current
+            && record.is_expired(self.parts.clock.median_time().earlier)
+        {
+            return None;
+        }
+
+        Some(Verdict::ConditionFailed { current })
     }
 
-    /// The task of a key: decides one batch after the other, until no operation waits.
+    /// Decides a key's operations one batch at a time, until its queue is empty.
     async fn decide_batches(self: Arc<Self>, key: Key, mut ring: Arc<Ring>) {
         loop {
             // Promises contain values, so the number of concurrent batches is limited.
             let _permit = self.permits.acquire().await;
             ring = self.parts.routing.ring().unwrap_or(ring);
-            let topology = ring.topology();
-            let kept_ms = self.parts.options.results_kept.as_millis();
-            let kept_ms =
-                (topology.features >= Features::RESULTS_BY_TIME).then_some(kept_ms as u64);
-            let limit = if kept_ms.is_some() { PROPOSALS_PER_BALLOT_MAX } else { LAST_RESULTS };
             let placement = Arc::clone(ring.placement(ring.token(&key).slot()));
-            let base_version = Version::base_of(topology.cluster_id);
-            let new_machine = |proposals| {
-                ProposerMachine::new(
-                    Arc::clone(&placement),
-                    key.clone(),
-                    proposals,
-                    base_version,
-                    kept_ms,
-                )
-                .proposed_by(self.parts.me)
-            };
-            let Some(batch) = self.queue.next_batch(&key, limit, new_machine) else { return };
+            let Some(batch) = self.next_batch(&key, &ring, &placement) else { return };
+
             let ProposalBatch { machine, deadline, context, replies } = batch;
-            let (ring, kept) = (Arc::clone(&ring), self.unused_ballots.take(ring.token(&key)));
             let batch = ActiveBatch {
                 key: &key,
                 machine: &machine,
-                ring,
+                ring: Arc::clone(&ring),
                 placement,
                 round: None,
                 deadline,
-                kept,
+                unused_ballot: self.unused_ballots.take(ring.token(&key)),
             };
             let results = context.run(self.decide(batch)).await;
+
             for (reply, result) in replies.into_iter().zip(results) {
-                // The client may have gone.
+                // The client may have disconnected.
                 let _ = reply.send(result);
             }
         }
     }
 
-    /// Returns the result of each operation of a batch.
-    async fn decide<'a>(&'a self, mut batch: ActiveBatch<'a>) -> Vec<ProposalResult> {
-        let decided = self.run_ballots(&mut batch).await;
-        let is_definite = |v: &Verdict| {
-            matches!(
-                v,
-                Verdict::Applied { .. } | Verdict::ConditionFailed { .. } | Verdict::Unfit { .. }
-            )
+    /// Takes the next operations from the key's queue, and creates their state machine.
+    fn next_batch(
+        &self,
+        key: &Key,
+        ring: &Ring,
+        placement: &Arc<Placement>,
+    ) -> Option<ProposalBatch> {
+        // Older releases remember only a fixed number of results, which a batch must not exceed.
+        let topology = ring.topology();
+        let (limit, retention_ms) = if topology.features >= Features::RESULTS_BY_TIME {
+            (PROPOSALS_PER_BALLOT_MAX, Some(self.parts.options.results_kept.as_millis() as u64))
+        } else {
+            (LAST_RESULTS, None)
         };
-        let is_chosen = decided.as_ref().is_ok_and(|verdicts| verdicts.iter().any(is_definite));
-        let current = batch.machine.lock().current().filter(|_| is_chosen).cloned();
-        self.queue.publish(batch.key, current);
-        let machine = batch.machine.lock();
-        let failure = match decided {
-            Ok(verdicts) => {
-                if let Some(ballot) = machine.unused_ballot() {
-                    self.unused_ballots.keep(batch.ring.token(batch.key), ballot);
-                }
-                return verdicts.into_iter().map(Ok).collect();
-            }
-            Err(failure) => failure.not_applied(),
-        };
-        // Without a verdict, the node that forwarded an operation tries the next replica.
-        let passes_on = failure.kind == FailureKind::NotReady || machine.ballots() == 0;
-        let result = |(index, verdict)| match passes_on && !machine.may_have_written(index) {
-            true => Err(failure.clone()),
-            false => Ok(verdict),
-        };
-        machine.give_up().into_iter().enumerate().map(result).collect()
+
+        let base_version = Version::base_of(topology.cluster_id);
+        self.queue.next_batch(key, limit, |proposals| {
+            let placement = Arc::clone(placement);
+            ProposerMachine::new(placement, key.clone(), proposals, base_version, retention_ms)
+                .proposed_by(self.parts.me)
+        })
     }
 
+    /// Runs Paxos for a batch, and returns a result for each of its operations.
+    async fn decide<'a>(&'a self, mut batch: ActiveBatch<'a>) -> Vec<ProposalResult> {
+        let outcome = self.run_ballots(&mut batch).await;
+
+        // Let the key's paused losers see its latest state.
+        let is_chosen = outcome.as_ref().is_ok_and(|verdicts| verdicts.iter().any(proves_chosen));
+        let current = if is_chosen { batch.machine.lock().current().cloned() } else { None };
+        self.queue.publish(batch.key, current);
+
+        let machine = batch.machine.lock();
+        match outcome {
+            Ok(verdicts) => {
+                if let Some(ballot) = machine.unused_ballot() {
+                    self.unused_ballots.insert(batch.ring.token(batch.key), ballot);
+                }
+                verdicts.into_iter().map(Ok).collect()
+            }
+            Err(failure) => results_after_failure(&machine, &failure.not_applied()),
+        }
+    }
+
+    /// Executes the state machine's steps until it has a verdict for every operation.
     async fn run_ballots<'a>(
         &'a self,
         batch: &mut ActiveBatch<'a>,
     ) -> Result<Vec<Verdict>, Failure> {
-        let mut step = self.ballot(batch, Hlc::ZERO).await?;
+        let mut step = self.start_ballot(batch, Hlc::ZERO).await?;
         loop {
             steps::proposer(&self.coordinator, &batch.placement, &step, batch.round.is_some());
+
             let epoch = batch.ring.epoch();
             let deadline = batch.deadline;
             step = match step {
@@ -214,46 +233,52 @@ impl ConditionalWrites {
                 ProposerStep::Send { to, request } => {
                     let kind = batch.call_kind();
                     batch.round =
-                        Some(self.coordinator.ask_as(kind, &to, epoch, &request, deadline));
+                        Some(self.coordinator.broadcast_as(kind, &to, epoch, &request, deadline));
                     ProposerStep::Wait
                 }
                 ProposerStep::Remember { to, request } => {
-                    self.coordinator.ask(&to, epoch, &request, deadline);
+                    self.coordinator.broadcast(&to, epoch, &request, deadline);
                     batch.machine.lock().write()
                 }
                 ProposerStep::Wait => self.next_reply(batch).await?,
                 ProposerStep::Write { record, have } => self.write(batch, record, &have).await,
-                ProposerStep::BackOff { above } => match self.pause(batch).await {
-                    true => self.ballot(batch, above).await?,
-                    false => ProposerStep::Done(batch.machine.lock().give_up()),
-                },
+                ProposerStep::BackOff { above } => {
+                    if self.back_off(batch).await {
+                        self.start_ballot(batch, above).await?
+                    } else {
+                        ProposerStep::Done(batch.machine.lock().give_up())
+                    }
+                }
             };
         }
     }
 
-    /// Starts the kept ballot, or one above `above` and above all earlier ballots of this node.
-    async fn ballot(
+    /// Starts the prepare phase with the batch's unused ballot, if it has one. Otherwise, it uses a
+    /// new ballot that is greater than `above` and than all of this node's earlier ballots.
+    async fn start_ballot(
         &self,
         batch: &mut ActiveBatch<'_>,
         above: Hlc,
     ) -> Result<ProposerStep, Failure> {
         let first = self.new_ballot(batch, above).await?;
         self.metrics.ballots.increment(1);
+
         let slot = batch.ring.token(batch.key).slot();
         batch.machine.lock().continue_above(batch.ring.topology().base_after_loss(slot));
-        if let Some(kept) = batch.kept {
-            let asking = self.coordinator.asking();
-            return Ok(batch.machine.lock().prepare_kept(kept, first, &asking));
+
+        if let Some(unused_ballot) = batch.unused_ballot {
+            let reachability = self.coordinator.reachability();
+            return Ok(batch.machine.lock().prepare_kept(unused_ballot, first, &reachability));
         }
         let next = self.new_ballot(batch, first.hlc).await?;
-        Ok(batch.machine.lock().prepare(first, next, &self.coordinator.asking()))
+        Ok(batch.machine.lock().prepare(first, next, &self.coordinator.reachability()))
     }
 
     async fn new_ballot(&self, batch: &ActiveBatch<'_>, above: Hlc) -> Result<Ballot, Failure> {
-        let stamp = self.parts.new_version(&batch.ring, above, batch.deadline).await;
-        let stamp =
-            stamp.map_err(|kind| Failure::unsent(kind, Level::Linearizable).not_applied())?;
-        Ok(Ballot { hlc: stamp.hlc, writer: stamp.writer })
+        let version = self.parts.new_version(&batch.ring, above, batch.deadline).await;
+        let version =
+            version.map_err(|kind| Failure::unsent(kind, Level::Linearizable).not_applied())?;
+        Ok(Ballot { hlc: version.hlc, writer: version.writer })
     }
 
     /// Waits for the next reply of the current round, and passes it to the state machine.
@@ -262,39 +287,39 @@ impl ConditionalWrites {
             Some(round) => round.next().await,
             None => None,
         };
-        if let (Some(round), Some((from, reply))) = (&batch.round, &received) {
-            round.trace_count(*from, reply, &batch.placement);
+        let Some((from, reply)) = received else {
+            return Ok(ProposerStep::Done(batch.machine.lock().give_up()));
+        };
+        if let Some(round) = &batch.round {
+            round.trace_count(from, &reply, &batch.placement);
         }
-        Ok(match received {
-            None => ProposerStep::Done(batch.machine.lock().give_up()),
-            Some((_, Ok(ReplicaReply::WrongEpoch { topology }))) => {
-                // The operation starts again with a prepare, at the replicas of the newer topology.
+
+        match reply {
+            Ok(ReplicaReply::WrongEpoch { topology }) => {
+                // Start over with a prepare to the replicas of the newer topology.
                 let deadline = batch.deadline;
-                let ring = self.parts.adopt_for(topology, Level::Linearizable, deadline).await?;
+                let ring =
+                    self.parts.adopt_topology(topology, Level::Linearizable, deadline).await?;
                 batch.placement = Arc::clone(ring.placement(ring.token(batch.key).slot()));
                 batch.ring = ring;
                 batch.machine.lock().move_to(Arc::clone(&batch.placement));
-                ProposerStep::BackOff { above: Hlc::ZERO }
+                Ok(ProposerStep::BackOff { above: Hlc::ZERO })
             }
-            Some((from, Ok(_))) if from != self.parts.me && !self.parts.clock.is_compared() => {
-                // This process was suspended. Only replies to a new ballot can show the current
-                // time.
+            Ok(_) if from != self.parts.me && !self.parts.clock.is_compared() => {
+                // This process was suspended, and needs fresh replies to learn the current time.
                 batch.machine.lock().move_to(Arc::clone(&batch.placement));
-                ProposerStep::BackOff { above: Hlc::ZERO }
+                Ok(ProposerStep::BackOff { above: Hlc::ZERO })
             }
-            Some((from, answer)) => {
-                let answer = answer.and_then(|reply| check_intact(batch.key, reply));
-                let asking = self.coordinator.asking();
-                batch.machine.lock().on_answer(
-                    from,
-                    answer,
-                    self.parts.clock.median_time(),
-                    &asking,
-                )
+            reply => {
+                let reply = reply.and_then(|reply| check_intact(batch.key, reply));
+                let reachability = self.coordinator.reachability();
+                let mut machine = batch.machine.lock();
+                Ok(machine.on_answer(from, reply, self.parts.clock.median_time(), &reachability))
             }
-        })
+        }
     }
 
+    /// Stores a record on a majority. `have` lists the replicas that are already up to date.
     async fn write(
         &self,
         batch: &mut ActiveBatch<'_>,
@@ -302,14 +327,15 @@ impl ConditionalWrites {
         have: &[NodeNum],
     ) -> ProposerStep {
         batch.round = None;
-        // Later timestamps of this node must be above this one, even if the node is no replica of
-        // the key.
+        // This node's later timestamps must exceed the record's, even if it is not a replica.
         self.parts.clock.observe(record.written);
+
         let key = batch.key.clone();
         let epoch = batch.ring.epoch();
         if trace::wanted() {
             debug_log::write(self.parts.me, &key, &record, &batch.machine.lock().replicas());
         }
+
         let placement = Arc::clone(&batch.placement);
         let machine = WriteMachine::write_back(placement, Level::Linearizable, &record, have);
         let kind = batch.call_kind();
@@ -319,37 +345,64 @@ impl ConditionalWrites {
         batch.machine.lock().on_written(written.map_err(|failure| failure.failed))
     }
 
-    /// Waits until another proposer may have finished. Returns whether there is time for the next
-    /// ballot.
-    async fn pause(&self, batch: &mut ActiveBatch<'_>) -> bool {
+    /// Sleeps for a random time, so that a competing proposer can finish. Returns whether there is
+    /// time left for another ballot.
+    async fn back_off(&self, batch: &mut ActiveBatch<'_>) -> bool {
         batch.round = None;
-        let pauses = batch.machine.lock().ballots().saturating_sub(1);
-        // That a kept ballot is outdated does not mean that another proposer is active now.
+        let retries = batch.machine.lock().ballots().saturating_sub(1);
+
+        // A saved ballot may have been superseded long ago, so losing it implies no contention.
         let is_outdated =
-            batch.kept.take().is_some() && !batch.machine.lock().may_have_written_any();
-        let longest = if is_outdated { Duration::ZERO } else { PAUSES.after(pauses) };
-        let pause = Duration::from_micros(self.parts.entropy.below(longest.as_micros() as u64));
-        let until = Instant::now() + pause;
-        sleep_until(until.min(batch.deadline)).await;
-        until < batch.deadline
+            batch.unused_ballot.take().is_some() && !batch.machine.lock().may_have_written_any();
+        let delay_max = if is_outdated { Duration::ZERO } else { BALLOT_BACKOFF.after(retries) };
+
+        let delay = Duration::from_micros(self.parts.entropy.below(delay_max.as_micros() as u64));
+        let retry_at = Instant::now() + delay;
+        sleep_until(retry_at.min(batch.deadline)).await;
+        retry_at < batch.deadline
     }
 }
 
-/// Checks the records in a promise. This node may send them on in accepts and writes, and its own
-/// replica does not check those.
+/// Whether a verdict shows that the batch has established the key's current state.
+fn proves_chosen(verdict: &Verdict) -> bool {
+    matches!(
+        verdict,
+        Verdict::Applied { .. } | Verdict::ConditionFailed { .. } | Verdict::Unfit { .. }
+    )
+}
+
+/// Returns the results of a batch that could not continue. An error makes the forwarding node try
+/// the next replica, so it is returned only for operations that cannot have written anything.
+fn results_after_failure(machine: &ProposerMachine, failure: &Failure) -> Vec<ProposalResult> {
+    let should_try_elsewhere = failure.kind == FailureKind::NotReady || machine.ballots() == 0;
+
+    let mut results = Vec::new();
+    for (index, verdict) in machine.give_up().into_iter().enumerate() {
+        if should_try_elsewhere && !machine.may_have_written(index) {
+            results.push(Err(failure.clone()));
+        } else {
+            results.push(Ok(verdict));
+        }
+    }
+    results
+}
+
+/// Verifies the records in a promise. This node may reuse them in accepts and writes, and its own
+/// replica does not verify local requests.
 fn check_intact(key: &Key, reply: ReplicaReply) -> Result<ReplicaReply, PeerError> {
-    if let ReplicaReply::Promised(promise) = &reply {
-        let accepted = promise.accepted.as_ref().and_then(|a| a.record.as_ref());
-        if !promise.record.iter().chain(accepted).all(|record| record.is_intact(key)) {
-            return Err(PeerError::Protocol(
-                "a record in the promise does not match its checksum".into(),
-            ));
-        }
-        // A replica of an older release does not check the stubs that a slot transfer gave it.
-        let lacks_value = |state| stub::lacks_value(state, promise.record.as_ref(), &promise.floor);
-        if promise.accepted.as_ref().is_some_and(lacks_value) {
-            return Ok(ReplicaReply::Refused(Refusal::Damaged));
-        }
+    let ReplicaReply::Promised(promise) = &reply else { return Ok(reply) };
+
+    let accepted = promise.accepted.as_ref().and_then(|state| state.record.as_ref());
+    if !promise.record.iter().chain(accepted).all(|record| record.is_intact(key)) {
+        let reason = "a record in the promise does not match its checksum";
+        return Err(PeerError::Protocol(reason.into()));
+    }
+
+    // Older releases do not validate the stubs that they receive in a slot transfer.
+    if let Some(state) = &promise.accepted
+        && stub::lacks_value(state, promise.record.as_ref(), &promise.floor)
+    {
+        return Ok(ReplicaReply::Refused(Refusal::Damaged));
     }
     Ok(reply)
 }

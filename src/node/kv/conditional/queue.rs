@@ -1,15 +1,15 @@
 //! The queue in which operations on one key wait for their proposer.
 //!
-//! A task takes all operations that wait for a key, and decides them in one ballot. Those that
-//! arrive meanwhile form its next batch. The task belongs to no request, so a client that
-//! disconnects or times out ends only its own operation.
+//! A task takes all operations that are waiting for a key, and decides them in one ballot. Those
+//! that arrive in the meantime form the next batch. The task is independent of any request, so a
+//! client that disconnects or times out cancels only its own operation.
 //!
-//! The operations that fail are the *losers*. Most of their clients read the key and try again. If
-//! all did so at once, all but one would fail again, and each write would cost the requests of
-//! every client. So losers return one after the other.
+//! Operations whose condition fails are called *losers*. Most of their clients read the key and try
+//! again. If they all did so simultaneously, all but one would fail again, and every successful
+//! write would cost a request from every client. The responses to losers are therefore staggered.
 //!
-//! Invariants: a key has one task at most, and its operations are decided in their order of
-//! arrival. A key without operations and without a task uses no memory.
+//! Invariants: a key has at most one task, and its operations are decided in arrival order. A key
+//! with no operations and no task uses no memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,14 +25,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::kv::request::Failure;
 use crate::trace::{self, TraceContext};
 
-/// Limit of operations in progress or waiting at one proposer, over all keys.
+/// The maximum number of running and waiting operations, across all keys.
 const OPERATIONS_MAX: usize = 4096;
-/// From this many operations on, the queue is busy. The rest of it holds the single writes of all
-/// the batches that three nodes admit.
+/// The queue counts as busy at this many operations. The remaining capacity is enough for one write
+/// per key from all the batches that three nodes can admit.
 const BUSY_OPERATIONS_MIN: usize = OPERATIONS_MAX / 4;
-/// The time between the returns of two losers of a key. A conditional write takes about this long.
+/// The spacing between responses to a key's losers, roughly the duration of a conditional write.
 const LOSER_INTERVAL: Duration = Duration::from_millis(3);
-/// Limit of a loser's pause. From 50 ms on, the node that forwarded it may probe the proposer.
+/// Stays below 50 ms, after which the forwarding node may start probing the proposer.
 const LOSER_PAUSE_MAX: Duration = Duration::from_millis(40);
 
 /// The verdict of an operation, or why this node must not propose it.
@@ -40,26 +40,26 @@ pub(super) type ProposalResult = Result<Verdict, Failure>;
 
 #[derive(Debug, Default)]
 pub(super) struct ProposalQueue {
-    keys: Mutex<Keys>,
+    keys: Mutex<KeyQueues>,
 }
 
 #[derive(Debug, Default)]
-struct Keys {
+struct KeyQueues {
     queues: BTreeMap<Key, KeyQueue>,
     tickets: usize,
-    last_number: u64,
+    last_ticket_number: u64,
 }
 
 #[derive(Debug, Default)]
 struct KeyQueue {
     waiting: VecDeque<WaitingOperation>,
-    /// The numbers of the tickets that the task decides now, and their state machine.
+    /// The ticket numbers and state machine of the batch that is being decided.
     running: Option<(Vec<u64>, Arc<Mutex<ProposerMachine>>)>,
     has_task: bool,
     tickets: usize,
-    /// When the last loser returns.
-    last_return: Option<Instant>,
-    /// The record, tombstone or absence that the last batch found or wrote.
+    /// When the most recent loser is scheduled to return.
+    last_loser_at: Option<Instant>,
+    /// The key's record after the last batch, if known. `Some(None)` means that it has no record.
     last_known: Option<Option<Record>>,
 }
 
@@ -74,16 +74,16 @@ struct WaitingOperation {
 
 /// Operations of one key that are decided together.
 pub(super) struct ProposalBatch {
-    /// An operation whose deadline passes leaves the state machine by itself.
+    /// Shared with the tickets, so that an operation can withdraw when its deadline passes.
     pub(super) machine: Arc<Mutex<ProposerMachine>>,
-    /// The latest deadline of an operation.
+    /// The latest deadline among the operations.
     pub(super) deadline: Instant,
-    /// The trace of the first operation. No other one records its steps.
+    /// The first operation's trace context. An operation that records steps always starts a batch.
     pub(super) context: TraceContext,
     pub(super) replies: Vec<oneshot::Sender<ProposalResult>>,
 }
 
-/// An operation's entry in the queue. Dropping it removes the operation, if that still waits.
+/// An operation's entry in the queue. Dropping it cancels the operation if it is still waiting.
 pub(super) struct QueueTicket<'a> {
     queue: &'a ProposalQueue,
     key: Key,
@@ -101,24 +101,28 @@ impl ProposalQueue {
         if keys.tickets >= OPERATIONS_MAX {
             return None;
         }
+
         keys.tickets += 1;
-        keys.last_number += 1;
-        let (number, key, (reply, result)) =
-            (keys.last_number, proposal.key.clone(), oneshot::channel());
+        keys.last_ticket_number += 1;
+        let number = keys.last_ticket_number;
+        let key = proposal.key.clone();
+        let (reply, result) = oneshot::channel();
+
         let queue = keys.queues.entry(key.clone()).or_default();
         let context = TraceContext::current();
         queue.waiting.push_back(WaitingOperation { number, proposal, deadline, context, reply });
         queue.tickets += 1;
+
         let needs_task = !std::mem::replace(&mut queue.has_task, true);
         Some(QueueTicket { queue: self, key, number, deadline, result, needs_task })
     }
 
-    /// Whether the remaining capacity is reserved for one operation per caller.
+    /// Whether the queue is so full that each caller should add only one operation.
     pub(super) fn is_busy(&self) -> bool {
         self.keys.lock().tickets >= BUSY_OPERATIONS_MIN
     }
 
-    /// Takes the next operations of a key, at most `limit`. After `None`, the task must end.
+    /// Takes up to `limit` of a key's operations. If it returns `None`, the key's task must exit.
     pub(super) fn next_batch(
         &self,
         key: &Key,
@@ -128,23 +132,31 @@ impl ProposalQueue {
         let mut keys = self.keys.lock();
         let queue = keys.queues.get_mut(key)?;
         let Some(first) = queue.waiting.front() else {
-            (queue.has_task, queue.running) = (false, None);
+            queue.has_task = false;
+            queue.running = None;
             keys.remove_if_unused(key);
             return None;
         };
         let context = first.context.clone();
+
+        // The first operation is always taken. Others join it as long as they fit into a message.
+        let mut count = 1;
         let mut bytes = first.proposal.edit.size();
-        let joins = |next: &&WaitingOperation| {
+        for next in queue.waiting.iter().take(limit).skip(1) {
             bytes += next.proposal.edit.size();
-            bytes <= MESH_MESSAGE_BYTES_MAX && !next.context.records_steps()
-        };
-        let count = 1 + queue.waiting.iter().take(limit).skip(1).take_while(joins).count();
+            if bytes > MESH_MESSAGE_BYTES_MAX || next.context.records_steps() {
+                break;
+            }
+            count += 1;
+        }
+
         let deadline = queue.waiting.iter().take(count).map(|next| next.deadline).max()?;
         let (numbers, proposals, replies): (Vec<_>, Vec<_>, Vec<_>) = queue
             .waiting
             .drain(..count)
             .map(|next| (next.number, next.proposal, next.reply))
             .collect();
+
         let machine = Arc::new(Mutex::new(new_machine(proposals)));
         queue.running = Some((numbers, Arc::clone(&machine)));
         Some(ProposalBatch { machine, deadline, context, replies })
@@ -159,7 +171,7 @@ impl ProposalQueue {
 }
 
 impl QueueTicket<'_> {
-    /// Waits for the result until the deadline. `None` if the task has ended with its node.
+    /// Waits for the result until the deadline. Returns `None` if the node stopped first.
     pub(super) async fn result(&mut self) -> Option<ProposalResult> {
         match timeout_at(self.deadline, &mut self.result).await {
             Ok(result) => result.ok(),
@@ -167,37 +179,42 @@ impl QueueTicket<'_> {
         }
     }
 
-    /// Returns `None` if the operation has its result already.
+    /// Abandons the operation and returns its verdict, or `None` if it has already been decided.
     fn withdraw(&self) -> Option<Verdict> {
         let mut keys = self.queue.keys.lock();
         let queue = keys.queues.get_mut(&self.key)?;
         if queue.remove_waiting(self.number) {
             return Some(Verdict::Conflict);
         }
+
         let (numbers, machine) = queue.running.as_ref()?;
         let index = numbers.iter().position(|number| *number == self.number)?;
         Some(machine.lock().withdraw(index))
     }
 
-    /// Pauses until the earlier losers have returned. The first loser does not pause, and no pause
-    /// takes more than half of the time that is left. Returns a record that the key had at some
-    /// moment since this operation arrived, if the last batch knows one.
+    /// Waits until the earlier losers have returned, but for at most half of the remaining time.
+    /// Returns the key's state after the last batch, if known. That state was current at some point
+    /// after this operation arrived, so it is safe to report.
     pub(super) async fn pause_as_loser(self) -> Option<Option<Record>> {
         let now = Instant::now();
-        let pause = (self.reserve_return(now) - now).min(self.deadline.duration_since(now) / 2);
+        let pause = (self.schedule_loser(now) - now).min(self.deadline.duration_since(now) / 2);
         if !pause.is_zero() {
-            trace::note("pause", "many writes compete for the key, and return one after the other");
+            trace::note(
+                "pause",
+                "many writes are competing for the key, so responses are staggered",
+            );
             sleep(pause).await;
         }
+
         self.queue.keys.lock().queues.get(&self.key)?.last_known.clone()
     }
 
-    /// Returns when this operation returns as a loser.
-    fn reserve_return(&self, now: Instant) -> Instant {
+    /// Schedules this loser after the previous one, and returns when it may respond.
+    fn schedule_loser(&self, now: Instant) -> Instant {
         let mut keys = self.queue.keys.lock();
         let Some(queue) = keys.queues.get_mut(&self.key) else { return now };
-        let next = queue.last_return.map_or(now, |last| last + LOSER_INTERVAL);
-        *queue.last_return.insert(next.clamp(now, now + LOSER_PAUSE_MAX))
+        let next = queue.last_loser_at.map_or(now, |last| last + LOSER_INTERVAL);
+        *queue.last_loser_at.insert(next.clamp(now, now + LOSER_PAUSE_MAX))
     }
 }
 
@@ -209,7 +226,7 @@ impl KeyQueue {
     }
 }
 
-impl Keys {
+impl KeyQueues {
     fn remove_if_unused(&mut self, key: &Key) {
         if self.queues.get(key).is_some_and(|queue| queue.tickets == 0 && !queue.has_task) {
             self.queues.remove(key);
@@ -242,8 +259,8 @@ mod tests {
     }
 
     fn enqueue(queue: &ProposalQueue, bytes: usize) -> Option<QueueTicket<'_>> {
-        let (condition, edit) =
-            (Condition::default(), Edit::Write(NewContent::value(vec![0; bytes])));
+        let condition = Condition::default();
+        let edit = Edit::Write(NewContent::value(vec![0; bytes]));
         let op = OpId(uuid::Uuid::nil());
         let proposal = Proposal { key: key(), condition, edit, op, idempotency: None };
         queue.enqueue(proposal, Instant::now() + Duration::from_secs(1))
@@ -262,9 +279,11 @@ mod tests {
         let sizes = [1, 1, 1, 1, MESH_MESSAGE_BYTES_MAX, 1, 1];
         let mut tickets = Vec::from(sizes.map(|bytes| enqueue(&queue, bytes).unwrap()));
         assert_eq!(tickets.iter().filter(|ticket| ticket.needs_task).count(), 1);
+
         tickets.pop();
         let batches = std::iter::from_fn(|| next_batch(&queue)).map(|batch| batch.replies.len());
         assert_eq!(batches.collect::<Vec<_>>(), [3, 1, 1, 1]);
+
         drop(tickets);
         assert!(queue.keys.lock().queues.is_empty());
     }
@@ -275,6 +294,7 @@ mod tests {
         let mut running = enqueue(&queue, 1).unwrap();
         let _batch = next_batch(&queue);
         let mut waiting = enqueue(&queue, 1).unwrap();
+
         assert!(matches!(running.result().await, Some(Ok(Verdict::Unavailable { .. }))));
         assert_eq!(waiting.result().await, Some(Ok(Verdict::Conflict)));
         assert!(next_batch(&queue).is_none());
@@ -282,12 +302,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn losers_return_one_after_the_other_with_the_newest_record() {
-        let (queue, began) = (ProposalQueue::default(), Instant::now());
+        let queue = ProposalQueue::default();
+        let started_at = Instant::now();
         let losers = (0..16).map(|_| enqueue(&queue, 1).unwrap()).map(async |ticket| {
             let known = ticket.pause_as_loser().await;
             queue.publish(&key(), Some(None));
-            (began.elapsed().as_millis(), known)
+            (started_at.elapsed().as_millis(), known)
         });
+
         let returns = join_all(losers).await;
         assert_eq!(returns[..3], [(0, None), (3, Some(None)), (6, Some(None))]);
         assert_eq!(returns[15].0, 40);

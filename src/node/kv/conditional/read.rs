@@ -1,5 +1,5 @@
-//! Linearizable reads, and other queries of a key's register. Most reads need no register. A read
-//! that finds an expired value does.
+//! Linearizable reads, and other queries of a key's register. A read only needs the register when
+//! it finds an expired value.
 //!
 //! A minority may have accepted a conditional write that builds on this value. If the read returned
 //! the expiry tombstone from the rows alone, another proposer could complete that write and undo
@@ -21,9 +21,9 @@ impl ConditionalWrites {
     /// Too few home replicas replied, or the register could not decide an expiry in time.
     pub async fn get(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
         let level = get.level;
-        let began = self.coordinator.begin();
+        let started_at = self.coordinator.begin_operation();
         let result = self.read(get).await;
-        self.coordinator.record_read(level, began, &result);
+        self.coordinator.record_read(level, started_at, &result);
         result
     }
 
@@ -34,50 +34,48 @@ impl ConditionalWrites {
         if !found.record.as_ref().is_some_and(|record| record.version.is_expiry()) {
             return Ok(found);
         }
-        let proposal = self.question(key);
-        let (verdict, placement) = Box::pin(self.verdict(proposal, deadline))
+
+        let proposal = self.read_proposal(key);
+        let (verdict, placement) = Box::pin(self.route_proposal(proposal, deadline))
             .await
-            .map_err(|f| Failure { outcome: None, ..f })?;
-        let failed = |kind, required, acked, failed| {
-            let placement = Some(placement);
-            let before = Failure::unsent(kind, Level::Linearizable);
-            Err(Failure { required, placement, acked, failed, ..before })
+            .map_err(|failure| Failure { outcome: None, ..failure })?;
+
+        let failure = |kind| Failure {
+            placement: Some(placement),
+            ..Failure::unsent(kind, Level::Linearizable)
         };
         match verdict {
             Verdict::ConditionFailed { current } => {
                 let live = current.as_ref().is_some_and(|record| !record.is_tombstone());
                 Ok(ReadResult { record: current, live, ..found })
             }
-            Verdict::Unavailable { required, acked, failed: why } => {
-                failed(FailureKind::Unavailable, required, acked, why)
+            Verdict::Unavailable { required, acked, failed } => {
+                Err(Failure { required, acked, failed, ..failure(FailureKind::Unavailable) })
             }
-            Verdict::Unknown { required, acked, failed: why } => {
-                failed(FailureKind::TimedOut, required, acked, why)
+            Verdict::Unknown { required, acked, failed } => {
+                Err(Failure { required, acked, failed, ..failure(FailureKind::TimedOut) })
             }
             // The operation waited behind others, or was preempted by them, until the deadline.
-            _ => failed(
-                FailureKind::TimedOut,
-                Level::Linearizable.required(found.replicas.len()),
-                Vec::new(),
-                Vec::new(),
-            ),
+            _ => {
+                let required = Level::Linearizable.required(found.replicas.len());
+                Err(Failure { required, ..failure(FailureKind::TimedOut) })
+            }
         }
     }
 
-    /// Makes one home replica find the current record of a key. A value that the register may have
-    /// chosen is accepted again and written. There is no result: the replicas show whether it
-    /// succeeded.
-    pub(crate) async fn settle(self: &Arc<Self>, at: NodeNum, key: Key, deadline: Instant) {
-        let proposal = Proposal { condition: Condition::settling(), ..self.question(key) };
-        if at == self.parts.me {
+    /// Asks `proposer` to finish any write that the key's register may have chosen, by accepting it
+    /// again and storing it. The caller has to inspect the replicas to see whether this succeeded.
+    pub(crate) async fn settle(self: &Arc<Self>, proposer: NodeNum, key: Key, deadline: Instant) {
+        let proposal = Proposal { condition: Condition::settling(), ..self.read_proposal(key) };
+        if proposer == self.parts.me {
             let _ = self.propose(proposal, deadline).await;
         } else {
-            self.forward(at, &proposal, deadline, false).await;
+            self.forward(proposer, &proposal, deadline, false).await;
         }
     }
 
-    /// Returns a proposal whose condition is never true. Its verdict has the current record.
-    fn question(&self, key: Key) -> Proposal {
+    /// Returns a proposal whose condition never holds, so its verdict reports the current record.
+    fn read_proposal(&self, key: Key) -> Proposal {
         let condition = Condition::never();
         let edit = Edit::Write(NewContent::Tombstone);
         Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency: None }

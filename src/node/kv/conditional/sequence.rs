@@ -1,7 +1,7 @@
-//! Conditional writes of one key that must be decided in order, as a batch requires.
+//! Sequences: consecutive conditional writes to one key in a batch, which must be decided in order.
 //!
-//! One after the other, each would take several round trips. Instead they reach the proposer in one
-//! message and enter its queue together, so they share a ballot.
+//! Run separately, each write would take several round trips. Instead, they reach the proposer in
+//! one message and enter its queue together, so they share a ballot.
 //!
 //! Admission control counts a sequence as one operation. A busy proposer therefore takes only its
 //! first write, because the others would fill the queue and get admitted requests rejected.
@@ -14,41 +14,54 @@ use a3_types::{Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
 use tokio::time::{Instant, timeout};
 
 use super::forward::{is_recorded, may_retry, proposer_timeout_ms};
-use super::propose::{lost, required};
-use super::{ConditionalWrites, receipt_of, without_large_value};
+use super::propose::{quorum_size, unknown_verdict};
+use super::{ConditionalWrites, client_result, without_large_value};
 use crate::kv::request::{ConditionalPut, Failure, Receipt};
 use crate::trace;
 
 impl ConditionalWrites {
-    /// Returns the results of the first writes, usually of all. The others have had no effect, and
-    /// the caller may run them one by one.
+    /// Executes a prefix of `puts`, usually all of them, and returns their results. The remaining
+    /// writes have had no effect, so the caller may run them individually.
     pub(crate) async fn put_sequence(
         self: &Arc<Self>,
         puts: &[ConditionalPut],
         deadline: Instant,
     ) -> Vec<Result<Receipt, Failure>> {
-        let began = self.coordinator.begin();
-        let proposals: Vec<_> = puts.iter().map(|put| self.proposal_of(put.clone())).collect();
+        let started_at = self.coordinator.begin_operation();
+        let proposals: Vec<_> = puts.iter().map(|put| self.new_proposal(put.clone())).collect();
         let Some(ring) = self.ring_for_all(&proposals) else { return Vec::new() };
         let placement = ring.placement(ring.token(&proposals[0].key).slot());
+
         let mut verdicts = match self.proposers(&placement.home_replicas()).first() {
             Some(&to) if to != self.parts.me => {
                 self.forward_sequence(to, &ring, proposals, deadline).await
             }
             _ => self.propose_sequence(proposals, deadline).await,
         };
-        // These wrote nothing. On their own, they can wait for an overloaded replica.
-        while verdicts.pop_if(|last| matches!(last, Verdict::Unavailable { .. })).is_some() {}
-        let finish = |(verdict, put): (Verdict, &ConditionalPut)| {
-            self.metrics.verdict(&verdict);
-            let result = receipt_of(verdict, Arc::clone(placement));
-            self.coordinator.record_write(put.edit.deletes(), Level::Linearizable, began, &result);
-            result
-        };
-        verdicts.into_iter().zip(puts).map(finish).collect()
+
+        // Unavailable writes had no effect. Leave those at the end to the caller, because an
+        // individual write can wait for an overloaded replica.
+        while let Some(Verdict::Unavailable { .. }) = verdicts.last() {
+            verdicts.pop();
+        }
+
+        let mut results = Vec::with_capacity(verdicts.len());
+        for (verdict, put) in verdicts.into_iter().zip(puts) {
+            self.metrics.record_verdict(&verdict);
+            let result = client_result(verdict, Arc::clone(placement));
+            self.coordinator.record_write(
+                put.edit.deletes(),
+                Level::Linearizable,
+                started_at,
+                &result,
+            );
+            results.push(result);
+        }
+        results
     }
 
-    pub(super) async fn answer_sequence(
+    /// Proposes a sequence that another node forwarded.
+    pub(super) async fn serve_sequence(
         self: &Arc<Self>,
         first: Proposal,
         mut proposals: Vec<Proposal>,
@@ -57,6 +70,7 @@ impl ConditionalWrites {
         proposals.insert(0, first);
         let mut verdicts =
             self.propose_sequence(proposals, deadline).await.into_iter().map(without_large_value);
+
         let first = verdicts
             .next()
             .ok_or_else(|| PeerError::Refused("the node cannot propose now".into()))?;
@@ -67,7 +81,8 @@ impl ConditionalWrites {
         })
     }
 
-    /// `None` if there is no proposal, or the members do not understand one.
+    /// Returns the ring, or `None` if `proposals` is empty or some member does not support them
+    /// all.
     fn ring_for_all(&self, proposals: &[Proposal]) -> Option<Arc<Ring>> {
         proposals.iter().map(|proposal| self.ring_for(proposal).ok()).reduce(Option::and)?
     }
@@ -88,19 +103,24 @@ impl ConditionalWrites {
             wants_steps: false,
             followers: followers.to_vec(),
         };
+
         let may_retry = proposals.iter().all(|proposal| may_retry(ring, proposal));
         let mut call = self.parts.peers.call(Destination::Member(to), request, deadline);
         let reply = match timeout(self.parts.health.timeout(to), &mut call).await {
             Ok(reply) => reply,
-            Err(_) => self.await_late(to, first, deadline, may_retry, call).await,
+            Err(_) => self.await_slow_proposer(to, first, deadline, may_retry, call).await,
         };
+
         match reply {
             Ok(PeerReply::Proposed { verdict, followers, .. }) => {
                 [vec![*verdict], followers].concat()
             }
             Err(error) if !error.may_have_executed() => Vec::new(),
+            // Any of the writes may have been applied, so they are unknown unless a retry decides
+            // them.
             other => {
-                let unknown = lost(ring, &first.key, to, other.err().unwrap_or(PeerError::Lost));
+                let unknown =
+                    unknown_verdict(ring, &first.key, to, other.err().unwrap_or(PeerError::Lost));
                 let mut verdicts = if may_retry {
                     self.retry_each(&proposals, deadline).await
                 } else {
@@ -112,7 +132,7 @@ impl ConditionalWrites {
         }
     }
 
-    /// Retries the proposals in order, for as long as their results hold for both attempts.
+    /// Retries the proposals in order, and stops at the first one without a recorded verdict.
     async fn retry_each(
         self: &Arc<Self>,
         proposals: &[Proposal],
@@ -121,7 +141,7 @@ impl ConditionalWrites {
         let mut verdicts = Vec::new();
         for proposal in proposals {
             let retry = Proposal { op: OpId(self.parts.entropy.uuid()), ..proposal.clone() };
-            match Box::pin(self.verdict(retry, deadline)).await {
+            match Box::pin(self.route_proposal(retry, deadline)).await {
                 Ok((verdict, _)) if is_recorded(&verdict) => verdicts.push(verdict),
                 _ => break,
             }
@@ -154,11 +174,11 @@ impl ConditionalWrites {
             verdicts.push(match ticket.result().await {
                 Some(Ok(verdict)) => verdict,
                 Some(Err(failure)) => Verdict::Unavailable {
-                    required: required(&ring, &key),
+                    required: quorum_size(&ring, &key),
                     acked: Vec::new(),
                     failed: vec![(self.parts.me, ReplyError::Other(failure.kind.to_string()))],
                 },
-                None => lost(&ring, &key, self.parts.me, PeerError::Lost),
+                None => unknown_verdict(&ring, &key, self.parts.me, PeerError::Lost),
             });
         }
         verdicts

@@ -1,5 +1,4 @@
-//! The proposer's decisions as steps of a trace: its rounds, its verdict, and the way of a
-//! forwarded proposal.
+//! Records the proposer's rounds, its verdict and any forwarding in a request's trace.
 
 use a3_ports::{PeerError, PeerReply, ReplicaRequest};
 use a3_protocol::register::ProposerStep;
@@ -9,12 +8,12 @@ use a3_types::{NodeNum, TraceStepKind, Verdict};
 use crate::kv::coordinator::Coordinator;
 use crate::trace::{self, Recorder};
 
-/// Records the next step of the state machine. `has_asked` says whether a round is open.
+/// Records the state machine's next step.
 pub(super) fn proposer(
     coordinator: &Coordinator,
     placement: &Placement,
     step: &ProposerStep,
-    has_asked: bool,
+    has_open_round: bool,
 ) {
     match step {
         ProposerStep::Send { to, request: ReplicaRequest::Prepare { .. } } => {
@@ -22,7 +21,7 @@ pub(super) fn proposer(
         }
         ProposerStep::Send { to, .. } => coordinator.trace_majority("accept", placement, to),
         ProposerStep::Done(verdicts)
-            if !has_asked && matches!(verdicts[..], [Verdict::Unavailable { .. }, ..]) =>
+            if !has_open_round && matches!(verdicts[..], [Verdict::Unavailable { .. }, ..]) =>
         {
             coordinator.trace_majority("prepare", placement, &[]);
         }
@@ -53,15 +52,15 @@ pub(super) fn verdict(verdict: &Verdict) {
     recorder.note("verdict", &detail);
 }
 
-/// Records that a proposal is forwarded. Returns the time of this step.
+/// Records that a proposal is being forwarded, and returns the step's time in microseconds.
 pub(super) fn forwarded(recorder: &Recorder, to: NodeNum) -> u64 {
     recorder.note("forward", &format!("{to} is the first reachable home replica, so it proposes"));
     recorder.add(TraceStepKind::Send, to, "propose", "");
     recorder.elapsed_us()
 }
 
-/// Records the steps and the reply of a proposer.
-pub(super) fn returned(
+/// Records a remote proposer's reply, along with the steps that it reported.
+pub(super) fn proposer_replied(
     recorder: &Recorder,
     from: NodeNum,
     sent_us: u64,
@@ -73,7 +72,7 @@ pub(super) fn returned(
             (TraceStepKind::Reply, "verdict", format!("the steps of {from} end here"))
         }
         Ok(_) => (TraceStepKind::Reply, "verdict", format!("{from} reported no steps")),
-        Err(PeerError::Refused(why)) => (TraceStepKind::Reply, "rejected", why.clone()),
+        Err(PeerError::Refused(reason)) => (TraceStepKind::Reply, "rejected", reason.clone()),
         Err(error) => (TraceStepKind::Silence, "no reply", error.to_string()),
     };
     recorder.add(kind, from, label, &detail);

@@ -1,4 +1,4 @@
-//! Three proposing nodes over fake replicas that reply or fail as configured. Time is virtual.
+//! Tests three proposers in virtual time, against fake replicas that reply or fail as configured.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ enum Mode {
     Silent,
     /// Works as a replica, but rejects proposals.
     NoProposer,
-    /// Proposes, but has no memory as a replica.
+    /// Accepts proposals, but refuses replica requests for lack of memory.
     Overloaded,
 }
 
@@ -41,8 +41,8 @@ struct Net {
     modes: Mutex<BTreeMap<NodeNum, Mode>>,
     proposers: Mutex<BTreeMap<NodeNum, Arc<ConditionalWrites>>>,
     forwarded: Mutex<Vec<NodeNum>>,
-    silenced: Mutex<Vec<ReplyTo>>,
-    /// A topology that the replicas have, and the proposers do not have yet.
+    unanswered: Mutex<Vec<ReplyTo>>,
+    /// A topology that the replicas know but the proposers do not.
     newer: Mutex<Option<Arc<Topology>>>,
 }
 
@@ -63,7 +63,7 @@ impl Wiring for Net {
             }
             Mode::Overloaded => reply_to.send(Ok(ReplicaReply::Refused(Refusal::Overloaded))),
             Mode::Down => reply_to.send(Err(PeerError::Unreachable)),
-            Mode::Silent => self.silenced.lock().push(reply_to),
+            Mode::Silent => self.unanswered.lock().push(reply_to),
         }
     }
 
@@ -95,7 +95,7 @@ struct World {
     net: Arc<Net>,
     nodes: Vec<(Arc<Coordinator>, Arc<ConditionalWrites>)>,
     key: Key,
-    /// The nodes' tasks, which end when the world is dropped.
+    /// Keeps the nodes' tasks alive.
     _tasks: Arc<Tasks>,
 }
 
@@ -114,10 +114,12 @@ fn world_with(rf: u8, wall_ms: impl Fn(NodeNum) -> u64) -> World {
         modes: Mutex::default(),
         proposers: Mutex::default(),
         forwarded: Mutex::default(),
-        silenced: Mutex::default(),
+        unanswered: Mutex::default(),
         newer: Mutex::default(),
     });
-    let (mut nodes, tasks) = (Vec::new(), Arc::new(Tasks::default()));
+
+    let mut nodes = Vec::new();
+    let tasks = Arc::new(Tasks::default());
     for me in (1..=3).map(NodeNum) {
         let wall = FakeClock::at(wall_ms(me));
         let parts =
@@ -128,6 +130,7 @@ fn world_with(rf: u8, wall_ms: impl Fn(NodeNum) -> u64) -> World {
         net.proposers.lock().insert(me, Arc::clone(&conditional));
         nodes.push((coordinator, conditional));
     }
+
     let first = |k: &Key| net.ring.placement(net.ring.token(k).slot()).home_replicas()[0];
     let key = (0..)
         .map(|i| Key::new(format!("key-{i}")).unwrap())
@@ -138,7 +141,7 @@ fn world_with(rf: u8, wall_ms: impl Fn(NodeNum) -> u64) -> World {
 
 impl World {
     /// Stores a value with this expiry time on all disks.
-    fn everywhere_until(&self, expires_at_ms: u64) -> Record {
+    fn store_expiring_value(&self, expires_at_ms: u64) -> Record {
         let version = Version::plain(Hlc::from_ms(NOW_MS - 10), Writer(1));
         let content = Content::Value {
             bytes: "v".into(),
@@ -171,7 +174,7 @@ fn absent() -> Condition {
     Condition { if_none_match: Some(EntityTags::Any), ..Condition::default() }
 }
 
-fn is(version: Version) -> Condition {
+fn if_match(version: Version) -> Condition {
     Condition { if_match: Some(EntityTags::Of(vec![version])), ..Condition::default() }
 }
 
@@ -188,11 +191,10 @@ impl World {
         idempotency: Option<IdempotencyId>,
     ) -> Result<Receipt, Failure> {
         let deadline = Instant::now() + Duration::from_secs(1);
-        let (key, edit) = (self.key.clone(), Edit::Write(value(text)));
-        self.nodes[at - 1]
-            .1
-            .put(ConditionalPut { key, condition, edit, idempotency, deadline })
-            .await
+        let key = self.key.clone();
+        let edit = Edit::Write(value(text));
+        let (_, proposer) = &self.nodes[at - 1];
+        proposer.put(ConditionalPut { key, condition, edit, idempotency, deadline }).await
     }
 
     async fn put(&self, at: usize, condition: Condition, text: &str) -> Result<Receipt, Failure> {
@@ -200,14 +202,8 @@ impl World {
     }
 
     async fn read(&self, at: usize) -> Option<String> {
-        let deadline = Instant::now() + Duration::from_secs(1);
-        let get = Get {
-            key: self.key.clone(),
-            level: Level::Linearizable,
-            deadline,
-            purpose: ReadPurpose::Value,
-        };
-        let found = self.nodes[at - 1].1.get(get).await.unwrap();
+        let (_, proposer) = &self.nodes[at - 1];
+        let found = proposer.get(self.get()).await.unwrap();
         let Content::Value { bytes, .. } = found.record?.content else { return None };
         Some(String::from_utf8(bytes.to_vec()).unwrap())
     }
@@ -217,20 +213,25 @@ impl World {
 async fn conditions_give_the_same_result_on_every_node() {
     let world = world(3);
     let first = world.put(2, absent(), "a").await.unwrap();
-    assert!(first.created && first.strict && first.level == Level::Linearizable);
+    assert!(first.created);
+    assert!(first.strict);
+    assert_eq!(first.level, Level::Linearizable);
     assert_eq!((first.version.hlc, first.version.rmw), (Hlc::ZERO, 2));
+
     let again = world.put(3, absent(), "b").await.unwrap_err();
     assert_eq!(
         (again.kind, again.outcome),
         (FailureKind::ConditionFailed, Some(Outcome::NotApplied))
     );
     assert_eq!(again.failed_condition.unwrap().version, Some(first.version));
-    let second = world.put(3, is(first.version), "c").await.unwrap();
+
+    let second = world.put(3, if_match(first.version), "c").await.unwrap();
     assert_eq!((second.version.rmw, second.created), (4, false));
     assert_eq!(
-        world.put(1, is(first.version), "d").await.unwrap_err().kind,
+        world.put(1, if_match(first.version), "d").await.unwrap_err().kind,
         FailureKind::ConditionFailed
     );
+
     assert_eq!(world.read(1).await.as_deref(), Some("c"));
     assert_eq!(*world.net.forwarded.lock(), [NodeNum(1); 3]);
 }
@@ -242,13 +243,11 @@ async fn concurrent_creates_have_one_winner() {
     let results =
         join_all(texts.iter().enumerate().map(|(n, text)| world.put(1 + n % 3, absent(), text)))
             .await;
-    assert_eq!(results.iter().filter(|t| t.is_ok()).count(), 1);
-    assert!(
-        results
-            .iter()
-            .flat_map(|t| t.as_ref().err())
-            .all(|f| f.kind == FailureKind::ConditionFailed)
-    );
+
+    assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 1);
+    for failure in results.into_iter().filter_map(Result::err) {
+        assert_eq!(failure.kind, FailureKind::ConditionFailed);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -256,19 +255,22 @@ async fn rejected_proposal_goes_to_the_next_home_replica() {
     let world = world(3);
     let order = world.net.ring.placement(world.net.ring.token(&world.key).slot()).home_replicas();
     let [first, second, third] = order[..] else { panic!("not three replicas") };
+
     world.set(first.0, Mode::NoProposer);
     assert!(world.put(usize::from(third.0), absent(), "a").await.is_ok());
     assert_eq!(*world.net.forwarded.lock(), [first, second], "forwarded to the next replica");
-    let false_there = world.put(usize::from(second.0), absent(), "b").await.unwrap_err();
-    assert_eq!(false_there.kind, FailureKind::ConditionFailed);
+
+    let failure = world.put(usize::from(second.0), absent(), "b").await.unwrap_err();
+    assert_eq!(failure.kind, FailureKind::ConditionFailed);
     assert_eq!(
         world.net.forwarded.lock()[2..],
         [first],
         "the second replica then proposes by itself"
     );
+
     world.set(second.0, Mode::Down);
-    let false_here = world.put(usize::from(third.0), absent(), "c").await.unwrap_err();
-    assert_eq!(false_here.kind, FailureKind::ConditionFailed);
+    let failure = world.put(usize::from(third.0), absent(), "c").await.unwrap_err();
+    assert_eq!(failure.kind, FailureKind::ConditionFailed);
     assert_eq!(
         world.net.forwarded.lock()[3..],
         [first],
@@ -281,10 +283,14 @@ async fn proposer_that_has_left_passes_the_write_to_the_next_replica() {
     let world = world(3);
     let mut without_first = Topology::clone(&topology(2, 3, 3));
     without_first.members.remove(0);
-    without_first.ring.iter_mut().for_each(|homes| homes.retain(|node| *node != NodeNum(1)));
+    for homes in &mut without_first.ring {
+        homes.retain(|node| *node != NodeNum(1));
+    }
     *world.net.newer.lock() = Some(Arc::new(without_first));
+
     let receipt = world.put(3, absent(), "a").await.unwrap();
-    assert!(receipt.created && !receipt.acked.contains(&NodeNum(1)));
+    assert!(receipt.created);
+    assert!(!receipt.acked.contains(&NodeNum(1)));
     assert_eq!(*world.net.forwarded.lock(), [NodeNum(1), NodeNum(2)]);
 }
 
@@ -293,13 +299,15 @@ async fn retiring_node_forwards_proposals_while_others_accept_them() {
     let world = world(3);
     let order = world.net.ring.placement(world.net.ring.token(&world.key).slot()).home_replicas();
     let [first, second, third] = order[..] else { panic!("not three replicas") };
+
     world.nodes[usize::from(first.0) - 1].1.retire();
     assert!(world.put(usize::from(first.0), absent(), "a").await.is_ok());
     assert_eq!(*world.net.forwarded.lock(), [second]);
+
     world.set(second.0, Mode::NoProposer);
     world.set(third.0, Mode::NoProposer);
-    let here = world.put(usize::from(first.0), absent(), "b").await.unwrap_err();
-    assert_eq!(here.kind, FailureKind::ConditionFailed, "no other node accepts proposals");
+    let failure = world.put(usize::from(first.0), absent(), "b").await.unwrap_err();
+    assert_eq!(failure.kind, FailureKind::ConditionFailed, "no other node accepts proposals");
     assert_eq!(world.net.forwarded.lock()[1..], [second, third]);
 }
 
@@ -311,13 +319,14 @@ async fn silent_proposer_leaves_writes_unknown_until_it_is_avoided() {
         let lost = world.put(2, absent(), "a").await.unwrap_err();
         assert_eq!((lost.kind, lost.outcome), (FailureKind::TimedOut, Some(Outcome::Unknown)));
     }
+
     assert!(world.put(2, absent(), "b").await.is_ok());
     assert_eq!(*world.net.forwarded.lock(), [NodeNum(1); 3]);
     assert_eq!(world.read(3).await.as_deref(), Some("b"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn named_write_passes_a_silent_proposer_and_is_unknown_if_that_fails() {
+async fn idempotent_write_skips_a_silent_proposer_and_is_unknown_if_the_next_fails() {
     for (third, outcome) in [(Mode::Up, None), (Mode::Overloaded, Some(Outcome::Unknown))] {
         let world = world(3);
         world.set(1, Mode::Silent);
@@ -329,20 +338,19 @@ async fn named_write_passes_a_silent_proposer_and_is_unknown_if_that_fails() {
             idempotency: Some(IdempotencyId::of(b"name", &[])),
             deadline: Instant::now() + Duration::from_millis(900),
         };
-        assert_eq!(
-            world.nodes[1].1.put(put).await.map(drop).map_err(|f| f.outcome.unwrap()).err(),
-            outcome
-        );
+
+        let failure = world.nodes[1].1.put(put).await.err();
+        assert_eq!(failure.map(|failure| failure.outcome.unwrap()), outcome);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn proposal_is_rejected_long_before_its_result_could_be_forgotten() {
     let world = world(3);
-    let is_taken = |minutes: u64| {
-        world.nodes[0].1.check_recent(Hlc::from_ms(NOW_MS - minutes * 60_000)).is_ok()
+    let is_accepted = |minutes: u64| {
+        world.nodes[0].1.check_proposal_age(Hlc::from_ms(NOW_MS - minutes * 60_000)).is_ok()
     };
-    assert_eq!([1, 6].map(is_taken), [true, false]);
+    assert_eq!([1, 6].map(is_accepted), [true, false]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -351,12 +359,14 @@ async fn write_without_a_majority_is_not_applied() {
     let second =
         world.net.ring.placement(world.net.ring.token(&world.key).slot()).home_replicas()[1];
     world.set(second.0, Mode::Down);
+
     let failure = world.put(1, absent(), "a").await.unwrap_err();
     assert_eq!(
         (failure.kind, failure.outcome),
         (FailureKind::Unavailable, Some(Outcome::NotApplied))
     );
     assert_eq!((failure.required, failure.failed.len()), (2, 2));
+
     world.set(second.0, Mode::Up);
     assert!(world.put(1, absent(), "b").await.is_ok());
 }
@@ -366,26 +376,29 @@ async fn writes_and_reads_wait_for_overloaded_replicas() {
     let world = world(3);
     let set_all = |mode| (1..=3).for_each(|node| world.set(node, mode));
     let first = world.put(2, absent(), "a").await.unwrap();
+
     set_all(Mode::Overloaded);
-    let failure = world.put(2, is(first.version), "b").await.unwrap_err();
+    let failure = world.put(2, if_match(first.version), "b").await.unwrap_err();
     assert_eq!(
         (failure.kind, failure.outcome),
         (FailureKind::Unavailable, Some(Outcome::NotApplied))
     );
 
-    let (coordinator, get) = (&world.nodes[2].0, world.get());
+    let coordinator = &world.nodes[2].0;
+    let get = world.get();
     let read = coordinator.backpressure.read(
         |_| coordinator.get(get.clone()),
         get.deadline,
         || get.deadline,
     );
-    let making_capacity = async {
+    let recovery = async {
         sleep(Duration::from_millis(250)).await;
         set_all(Mode::Up);
     };
     let (written, found, ()) =
-        tokio::join!(world.put(2, is(first.version), "c"), read, making_capacity);
-    assert!(written.is_ok() && found.unwrap().live);
+        tokio::join!(world.put(2, if_match(first.version), "c"), read, recovery);
+    assert!(written.is_ok());
+    assert!(found.unwrap().live);
     assert_eq!(world.read(1).await.as_deref(), Some("c"));
 }
 
@@ -394,10 +407,12 @@ async fn repeated_idempotent_write_is_applied_once() {
     let world = world(3);
     let key = |request: &str| Some(IdempotencyId::of(b"once", &[request.as_bytes()]));
     let first = world.put_with(1, Condition::default(), "a", key("a")).await.unwrap();
-    world.put(2, is(first.version), "b").await.unwrap();
+    world.put(2, if_match(first.version), "b").await.unwrap();
+
     let again = world.put_with(3, Condition::default(), "a", key("a")).await.unwrap();
     assert_eq!((again.version, again.created), (first.version, true));
     assert_eq!(world.read(1).await.as_deref(), Some("b"));
+
     let other = world.put_with(2, Condition::default(), "c", key("c")).await.unwrap_err();
     assert_eq!((other.kind, other.outcome), (FailureKind::KeyReused, Some(Outcome::NotApplied)));
 }
@@ -409,9 +424,13 @@ async fn linearizable_put_supersedes_the_newest_copy_of_a_majority() {
     let deadline = Instant::now() + Duration::from_secs(1);
     let put =
         Put { key: world.key.clone(), content: value("b"), level: Level::Linearizable, deadline };
+
     world.set(3, Mode::Down);
     let receipt = world.nodes[1].0.put(put.clone()).await.unwrap();
-    assert!(receipt.version > created.version && receipt.strict && !receipt.created);
+    assert!(receipt.version > created.version);
+    assert!(receipt.strict);
+    assert!(!receipt.created);
+
     world.set(2, Mode::Down);
     let failure = world.nodes[0].0.put(Put { content: value("c"), ..put }).await.unwrap_err();
     assert_eq!(
@@ -449,30 +468,34 @@ async fn sequences_leave_queue_capacity_for_single_writes() {
 async fn false_conditions_are_not_counted_as_failures() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let world = ::metrics::with_local_recorder(&recorder, || world(3));
+
     world.put(1, absent(), "a").await.unwrap();
     world.put(1, absent(), "b").await.unwrap_err();
     world.set(2, Mode::Down);
     world.set(3, Mode::Down);
     world.put(1, absent(), "c").await.unwrap_err();
+
     let text = recorder.handle().render();
-    let counted =
+    let metric =
         |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
     assert_eq!(
-        counted("a3_conditional_verdicts_total{verdict=\"condition_failed\"} ").as_deref(),
+        metric("a3_conditional_verdicts_total{verdict=\"condition_failed\"} ").as_deref(),
         Some("1")
     );
-    assert_eq!(counted("a3_write_failures_total{outcome=\"not_applied\"} ").as_deref(), Some("1"));
+    assert_eq!(metric("a3_write_failures_total{outcome=\"not_applied\"} ").as_deref(), Some("1"));
     let failures = "a3_operation_failures_total{operation=\"put\",consistency=\"linearizable\"} ";
-    assert_eq!(counted(failures).as_deref(), Some("1"));
+    assert_eq!(metric(failures).as_deref(), Some("1"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn expiry_is_accepted_before_a_linearizable_read_returns_it() {
     let w = world(3);
-    let value = w.everywhere_until(NOW_MS - 1);
+    let value = w.store_expiring_value(NOW_MS - 1);
+
     let found = w.nodes[1].1.get(w.get()).await.unwrap();
     assert_eq!((found.live, &found.record), (false, &value.expiry_tombstone(&w.key)));
-    let promised = |disk: &FakeStore| {
+
+    let accepted_and_stored = |disk: &FakeStore| {
         let ballot = Ballot { hlc: Hlc::from_ms(NOW_MS + 1_000), writer: Writer(9) };
         match disk.apply(ReplicaRequest::Prepare {
             key: w.key.clone(),
@@ -485,11 +508,10 @@ async fn expiry_is_accepted_before_a_linearizable_read_returns_it() {
             other => panic!("{other:?}"),
         }
     };
-    let settled = w
-        .net
-        .disks
-        .values()
-        .filter(|disk| promised(disk) == (found.record.clone(), found.record.clone()));
+    let settled =
+        w.net.disks.values().filter(|disk| {
+            accepted_and_stored(disk) == (found.record.clone(), found.record.clone())
+        });
     assert!(settled.count() >= 2);
 }
 
@@ -497,7 +519,8 @@ async fn expiry_is_accepted_before_a_linearizable_read_returns_it() {
 #[tokio::test(start_paused = true)]
 async fn linearizable_read_uses_the_proposers_clock_for_expiry() {
     let w = world_with(3, |node| if node == NodeNum(2) { NOW_MS + 1_000 } else { NOW_MS });
-    let value = w.everywhere_until(NOW_MS + 500);
+    let value = w.store_expiring_value(NOW_MS + 500);
+
     let found = w.nodes[1].1.get(w.get()).await.unwrap();
     assert_eq!(*w.net.forwarded.lock(), [NodeNum(1)]);
     assert_eq!((found.live, found.record), (true, Some(value)));

@@ -1,4 +1,4 @@
-//! A write in progress. It may continue after its driver has ended (`late_replies`).
+//! The state of a write in progress, which may outlive its driver (see `late_replies`).
 
 use std::sync::Arc;
 
@@ -13,8 +13,7 @@ use super::steps;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::debug_log;
 
-/// A write in progress: the state machine that decides, and the data for the requests that it asks
-/// for.
+/// A write's state machine, together with the data needed to build its requests.
 pub(super) struct ActiveWrite {
     pub(super) machine: WriteMachine,
     pub(super) key: Key,
@@ -23,52 +22,60 @@ pub(super) struct ActiveWrite {
     pub(super) epoch: Epoch,
     pub(super) deadline: Instant,
     pub(super) inbox: Arc<ReplyInbox>,
+    /// Incremented whenever the write is resent with a new version or under a new topology.
     pub(super) round: u8,
-    /// The trace of the client's request, kept for requests that are sent after its task has ended.
+    /// The client's trace, saved for requests that are sent after the client's task has finished.
     pub(super) trace: Option<Arc<Trace>>,
 }
 
 impl ActiveWrite {
-    pub(super) fn send(&self, peers: &dyn Peers, ask: WriteToSend, deadline: Option<Instant>) {
+    pub(super) fn send(&self, peers: &dyn Peers, outgoing: WriteToSend, deadline: Option<Instant>) {
         let (to, request, tag) =
-            write_request(ask, self.key.clone(), self.record.clone(), self.round);
+            write_request(outgoing, self.key.clone(), self.record.clone(), self.round);
         let reply_to = self.inbox.reply_to_request(tag.pack(), to, &request);
         let trace = self.trace.clone();
         let call = ReplicaCall { epoch: self.epoch, request, deadline, kind: self.kind, trace };
         peers.send(to, call, reply_to);
     }
 
-    /// Passes a reply to the state machine. Replies to an earlier round are ignored: they are about
-    /// another version or topology.
-    pub(super) fn on_answer(
+    /// Passes a reply to the state machine. Replies from an earlier round are ignored, because they
+    /// refer to a different version or topology.
+    pub(super) fn on_reply(
         &mut self,
         tag: RequestTag,
         reply: &ReplicaResult,
-        asking: ReachabilityOf<'_>,
+        reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        debug_log::answered(tag.from(), tag.target(), &self.key, self.machine.version(), reply);
-        let asks = match tag {
+        debug_log::reply_received(
+            tag.from(),
+            tag.target(),
+            &self.key,
+            self.machine.version(),
+            reply,
+        );
+
+        let requests = match tag {
             RequestTag::Write { from, round } if round == self.round => {
-                self.machine.on_write(from, reply, asking)
+                self.machine.on_write(from, reply, reachability)
             }
             RequestTag::Hint { from, target, counted, round } if round == self.round => {
-                self.machine.on_hint(from, target, counted, reply, asking)
+                self.machine.on_hint(from, target, counted, reply, reachability)
             }
             _ => return SmallVec::new(),
         };
         steps::count_write(&self.inbox, &self.machine, tag, reply);
-        asks
+        requests
     }
 }
 
-/// Returns the recipient, the request and the tag of its reply.
+/// Builds a request, and returns it along with its recipient and the tag that identifies its reply.
 pub(super) fn write_request(
-    ask: WriteToSend,
+    outgoing: WriteToSend,
     key: Key,
     record: Record,
     round: u8,
 ) -> (NodeNum, ReplicaRequest, RequestTag) {
-    match ask {
+    match outgoing {
         WriteToSend::Write { to } => {
             (to, ReplicaRequest::Write { key, record }, RequestTag::Write { from: to, round })
         }

@@ -1,5 +1,5 @@
-//! One request to several replicas, and their replies as they arrive. Linearizable writes and the
-//! register use it.
+//! Sends one request to several replicas and yields their replies as they arrive. Linearizable
+//! writes and Paxos rounds are built on this.
 
 use std::sync::Arc;
 
@@ -9,31 +9,32 @@ use a3_types::{Epoch, Level, NodeNum};
 use tokio::time::Instant;
 
 use super::Coordinator;
-use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
+use super::in_flight::{RequestEvent, RequestTag, RequestsInFlight};
 use crate::shared::reply_inbox::ReplyInbox;
 
 /// A broadcast in progress. Each one has its own inbox, so that a late reply to an earlier request
-/// is never taken for a reply to this one.
+/// is never mistaken for a reply to this one.
 pub(crate) struct Broadcast<'a> {
     coordinator: &'a Coordinator,
     inbox: Arc<ReplyInbox>,
-    flight: RequestsInFlight,
+    in_flight: RequestsInFlight,
     deadline: Instant,
 }
 
 impl Coordinator {
-    /// Sends the request to each of these nodes.
-    pub(crate) fn ask(
+    /// Sends `request` to every node in `to` on behalf of a client.
+    pub(crate) fn broadcast(
         &self,
         to: &[NodeNum],
         epoch: Epoch,
         request: &ReplicaRequest,
         deadline: Instant,
     ) -> Broadcast<'_> {
-        self.ask_as(CallKind::Client, to, epoch, request, deadline)
+        self.broadcast_as(CallKind::Client, to, epoch, request, deadline)
     }
 
-    pub(crate) fn ask_as(
+    /// Like [`Self::broadcast`], with an explicit call kind.
+    pub(crate) fn broadcast_as(
         &self,
         kind: CallKind,
         to: &[NodeNum],
@@ -43,13 +44,14 @@ impl Coordinator {
     ) -> Broadcast<'_> {
         let mut broadcast = Broadcast {
             coordinator: self,
-            inbox: ReplyInbox::of_request(),
-            flight: RequestsInFlight::default(),
+            inbox: ReplyInbox::for_current_request(),
+            in_flight: RequestsInFlight::default(),
             deadline,
         };
+
         let now = Instant::now();
         for node in to {
-            broadcast.flight.sent(*node, now, self.parts.health.timeout(*node));
+            broadcast.in_flight.on_sent(*node, now, self.parts.health.timeout(*node));
             let tag = RequestTag::Query { from: *node }.pack();
             let reply_to = broadcast.inbox.reply_to_request(tag, *node, request);
             self.send(kind, *node, epoch, deadline, request.clone(), reply_to);
@@ -59,35 +61,38 @@ impl Coordinator {
 }
 
 impl Broadcast<'_> {
-    /// Records whether a reply counts towards a majority, if the request has a recorder.
+    /// Records whether a reply counts toward a majority, if the request is being traced.
     pub(crate) fn trace_count(&self, from: NodeNum, reply: &ReplicaResult, placement: &Placement) {
         let Some(round) = self.inbox.round() else { return };
         let tag = RequestTag::Query { from }.pack();
+
         match reply {
             Ok(
                 ReplicaReply::Version { .. } | ReplicaReply::Promised(_) | ReplicaReply::Accepted,
             ) => {
-                let mut given = round.counted_nodes();
-                given.push(from);
-                let is_met = placement.meets(Level::Quorum, |node| given.contains(&node));
-                round.counted(tag, given.len(), placement.needed(Level::Quorum), is_met);
+                let mut counted_nodes = round.counted_nodes();
+                counted_nodes.push(from);
+                let is_met = placement.meets(Level::Quorum, |node| counted_nodes.contains(&node));
+                round.mark_counted(
+                    tag,
+                    counted_nodes.len(),
+                    placement.needed(Level::Quorum),
+                    is_met,
+                );
             }
-            _ => round.uncounted(tag),
+            _ => round.mark_uncounted(tag),
         }
     }
 
-    /// Returns the next reply, or `None` at the deadline. Timeouts of nodes are reported to the
-    /// peer health table.
+    /// Returns the next reply, or `None` at the deadline. Nodes that time out along the way are
+    /// reported to the peer health table.
     pub(crate) async fn next(&mut self) -> Option<(NodeNum, ReplicaResult)> {
+        let health = &self.coordinator.parts.health;
         loop {
-            match self
-                .flight
-                .arrival(&self.inbox, self.deadline, &self.coordinator.parts.health)
-                .await
-            {
-                Arrival::Answer(tag, reply) => return Some((tag.from(), reply)),
-                Arrival::Silence(_) => {}
-                Arrival::Deadline => return None,
+            match self.in_flight.next_event(&self.inbox, self.deadline, health).await {
+                RequestEvent::Reply(tag, reply) => return Some((tag.from(), reply)),
+                RequestEvent::Silence(_) => {}
+                RequestEvent::Deadline => return None,
             }
         }
     }

@@ -1,12 +1,12 @@
-//! The check of this node's wall clock before a write gets a timestamp.
+//! Checks this node's wall clock before a write is given a timestamp.
 //!
-//! All hybrid clocks follow every timestamp that is issued, and never go back. So a node whose wall
-//! clock is not confirmed issues one only for a write that needs no other clock: the nodes that
-//! agree with it can acknowledge the write alone. Any other write waits for more clocks, or fails
-//! before it has a timestamp.
+//! A bad timestamp is permanent, because every hybrid clock advances past the timestamps it sees
+//! and never goes back. A node whose wall clock is unconfirmed therefore issues a timestamp only if
+//! the nodes that agree with its clock are enough to acknowledge the write. Otherwise, the write
+//! waits for more clock samples or fails without a timestamp.
 //!
-//! Caveat: a reply that took a second shows no clock. Its sender counts as agreeing, as a slow
-//! network would otherwise stop all writes.
+//! Caveat: a reply that takes a second or longer yields no clock sample. Its sender is assumed to
+//! agree, because a slow network would otherwise block all writes.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::clock::WallClock;
 use crate::kv::request::{Failure, FailureKind};
 
 impl Coordinator {
-    /// Returns when a write of the key at this level may get a timestamp.
+    /// Waits until it is safe to issue a timestamp for a write of `key` at `level`.
     ///
     /// # Errors
     /// This node's clock is wrong, or too few nodes replied. Nothing was written.
@@ -35,12 +35,14 @@ impl Coordinator {
         if self.parts.clock.check_wall() == WallClock::Confirmed {
             return Ok(());
         }
-        // Boxed, so that the futures of other writes need no memory for it.
+
+        // Boxed to keep the future small in the common case.
         Box::pin(self.collect_clocks(ring, key, level, deadline))
             .await
             .map_err(Failure::not_applied)
     }
 
+    /// Samples the peers' clocks until enough of them agree with ours, or too few still can.
     async fn collect_clocks(
         &self,
         ring: &Ring,
@@ -50,75 +52,98 @@ impl Coordinator {
     ) -> Result<(), Failure> {
         let clock = &self.parts.clock;
         let placement = ring.placement(ring.token(key).slot());
-        let skewed = |by_ms| Err(Failure::unsent(FailureKind::ClockSkew { by_ms }, level));
-        let is_too_far =
+        let skew_error = |by_ms| Err(Failure::unsent(FailureKind::ClockSkew { by_ms }, level));
+        let exceeds_skew =
             |by_ms: &i64| u64::try_from(*by_ms).is_ok_and(|ms| ms > clock.skew_max_ms());
-        let members = || ring.topology().members.iter().map(|member| member.node);
-        let is_connected =
-            |node| self.parts.health.reachability(node) != Reachability::Disconnected;
+
         let mut round = None;
         let mut replied = vec![self.parts.me];
-        let mut pending: Vec<NodeNum> = members()
-            .filter(|node| *node != self.parts.me && is_connected(*node))
-            .filter(|node| clock.ahead_of_ms(*node).is_none())
-            .collect();
+        let mut pending = self.unsampled_peers(ring);
         loop {
             match clock.check_wall() {
                 WallClock::Confirmed => return Ok(()),
-                WallClock::Skewed { by_ms } => return skewed(by_ms),
+                WallClock::Skewed { by_ms } => return skew_error(by_ms),
                 WallClock::Unconfirmed => {}
             }
+
             let agrees = |node| match clock.ahead_of_ms(node) {
-                Some(by_ms) => !is_too_far(&by_ms),
+                Some(by_ms) => !exceeds_skew(&by_ms),
                 None => replied.contains(&node),
             };
-            if self.shortage(placement, level, agrees).is_none() {
+            if self.predict_failure(placement, level, agrees).is_none() {
                 return Ok(());
             }
+
+            // Give up if the level is out of reach even if every pending peer agrees.
             let may_agree = |node| agrees(node) || pending.contains(&node);
-            if let Some(failed) = self.shortage(placement, level, may_agree) {
-                let disputed = members().filter_map(|n| clock.ahead_of_ms(n)).find(is_too_far);
+            if let Some(failed) = self.predict_failure(placement, level, may_agree) {
+                let mut offsets = members(ring).filter_map(|node| clock.ahead_of_ms(node));
+                if let Some(by_ms) = offsets.find(exceeds_skew) {
+                    return skew_error(by_ms);
+                }
                 let kind = FailureKind::Unavailable;
-                let failure = Failure::with_replies(kind, level, placement, Vec::new(), failed);
-                return disputed.map_or(Err(failure), skewed);
+                return Err(Failure::with_replies(kind, level, placement, Vec::new(), failed));
             }
+
+            // Every reply carries its sender's clock, so any cheap request will do.
             let round = round.get_or_insert_with(|| {
                 let key = key.clone();
                 let part = ReadPart::Version;
                 let request = ReplicaRequest::Read { key, part, hints: false };
-                self.ask(&pending, ring.epoch(), &request, deadline)
+                self.broadcast(&pending, ring.epoch(), &request, deadline)
             });
-            let next = round.next().await.filter(|_| Instant::now() < deadline);
-            let Some((from, reply)) = next else {
-                let (agreed, silent): (Vec<_>, Vec<_>) =
-                    placement.home_replicas().iter().partition(|node| agrees(**node));
-                let failed = silent.into_iter().map(|n| (n, ReplyError::NoReply));
-                let kind = FailureKind::TimedOut;
-                return Err(Failure::with_replies(
-                    kind,
-                    level,
-                    placement,
-                    agreed,
-                    failed.collect(),
-                ));
+            let (from, reply) = match round.next().await {
+                Some(received) if Instant::now() < deadline => received,
+                _ => return Err(timeout_failure(placement, level, agrees)),
             };
+
             pending.retain(|node| *node != from);
-            replied.extend(reply.is_ok().then_some(from));
+            if reply.is_ok() {
+                replied.push(from);
+            }
         }
     }
 
-    /// Returns why each home replica would fail, if these nodes cannot meet the level alone.
-    fn shortage(
+    /// Returns the connected peers for which there is no clock sample.
+    fn unsampled_peers(&self, ring: &Ring) -> Vec<NodeNum> {
+        members(ring)
+            .filter(|node| *node != self.parts.me)
+            .filter(|node| self.parts.health.reachability(*node) != Reachability::Disconnected)
+            .filter(|node| self.parts.clock.ahead_of_ms(*node).is_none())
+            .collect()
+    }
+
+    /// Simulates a write in which only some nodes participate. Returns the error for each home
+    /// replica if the write would fail, and `None` if it could succeed.
+    fn predict_failure(
         &self,
         placement: &Arc<Placement>,
         level: Level,
-        takes_part: impl Fn(NodeNum) -> bool,
+        participates: impl Fn(NodeNum) -> bool,
     ) -> Option<Vec<(NodeNum, ReplyError)>> {
         let mut machine = WriteMachine::plain(Arc::clone(placement), level, Version::default());
-        machine.start(&|node| match takes_part(node) {
-            true => self.parts.health.reachability(node),
-            false => Reachability::Disconnected,
+        machine.start(&|node| {
+            if participates(node) {
+                self.parts.health.reachability(node)
+            } else {
+                Reachability::Disconnected
+            }
         });
         (machine.state() == WriteState::Failed).then(|| machine.failed())
     }
+}
+
+fn members(ring: &Ring) -> impl Iterator<Item = NodeNum> + '_ {
+    ring.topology().members.iter().map(|member| member.node)
+}
+
+fn timeout_failure(
+    placement: &Placement,
+    level: Level,
+    agrees: impl Fn(NodeNum) -> bool,
+) -> Failure {
+    let (agreeing, silent): (Vec<_>, Vec<_>) =
+        placement.home_replicas().iter().partition(|node| agrees(**node));
+    let failed = silent.into_iter().map(|node| (node, ReplyError::NoReply)).collect();
+    Failure::with_replies(FailureKind::TimedOut, level, placement, agreeing, failed)
 }

@@ -1,28 +1,29 @@
-//! Writes a record of an import, with the version that it already has or with a new one. One record
-//! may need several attempts. The state machine in `protocol::quorum::import` decides what the
-//! replies mean, and keeps purged keys from coming back.
+//! Writes one imported record, either under its original version or under a new one. This may take
+//! several attempts. The state machine in `protocol::quorum::import` interprets the replies and
+//! prevents purged keys from coming back.
 //!
 //! Invariants:
-//! - Every attempt begins with a quorum read. It sends nothing if a majority has this version or a
-//!   newer record. If the key has another content with the same version, the record is rejected. A
-//!   value that was written later is newer, whatever its version; see [`ActiveImport::written`]. A
-//!   tombstone that is new to the key is stored as if it were written now, so that it lives for a
-//!   whole grace period.
-//! - A key without a record takes no version up to the greatest one that its slot has purged. The
-//!   time of writing does not count here, because a tombstone gets a new one.
-//! - A new record gets one version only. If an attempt may have stored the record, the next attempt
-//!   imports the same one. Another version would supersede writes that were made in between.
-//! - Some replicas may store a record that others always reject because of their purge floor. The
-//!   import then replaces it with a tombstone before it returns a result. This includes copies of
-//!   an earlier attempt whose replies were lost. An attempt is therefore a task of its own: it runs
-//!   until its deadline even if the client disconnects.
+//! - Every attempt begins with a quorum read, and writes nothing if a majority already has this
+//!   version or a newer record. The record is rejected if the key has different content under the
+//!   same version. A value that was written later counts as newer regardless of its version (see
+//!   [`ActiveImport::written`]).
+//! - A tombstone that is new to the key is stored as if it had been written just now, so that it
+//!   lives for a full grace period.
+//! - If the key has no record, the imported version must be above the greatest version that its
+//!   slot has purged. The write time is ignored here, because importing a tombstone resets it.
+//! - A new record is assigned only one version. If an attempt may have stored it, the next attempt
+//!   sends the same record, because a second version would supersede any writes made in between.
+//! - Some replicas may store a record that others reject permanently because of their purge floor.
+//!   The import then overwrites those copies with a tombstone before it returns, including copies
+//!   from earlier attempts whose replies were lost. Each attempt therefore runs in its own task,
+//!   which continues until the deadline even if the client disconnects.
 //!
 //! Caveats:
-//! - Such copies remain if the node stops before it has replaced them, or if no attempt gets a
-//!   result. A tombstone that cannot be written before the deadline is retried only while the
-//!   client waits.
-//! - A conditional write between the read and the import's own write may get the same version
-//!   (`protocol::quorum::import`).
+//! - Such copies remain if the node stops before it has overwritten them, or if no attempt reaches
+//!   a result. A tombstone that cannot be written before the deadline is retried only as long as
+//!   the client is waiting.
+//! - A conditional write between the import's read and its write may be assigned the same version
+//!   (see `protocol::quorum::import`).
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ use tokio::time::Instant;
 
 use super::Coordinator;
 use super::active_write::write_request;
-use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
+use super::in_flight::{RequestEvent, RequestTag, RequestsInFlight};
 use crate::kv::request::{Failure, FailureKind, Get, Put, ReadPurpose, ReadResult};
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace;
@@ -46,22 +47,22 @@ use crate::trace;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ImportOutcome {
     Done(ImportVerdict),
-    /// A new record is stored, and the key had a value before.
+    /// A new record was stored over an existing value.
     Replaced,
-    /// The replicas reject the record.
+    /// The replicas rejected the record.
     Refused(Refusal),
-    /// The key has another content with the same version.
+    /// The key has different content under the same version.
     Differs,
 }
 
-/// Why the cluster lacks the value of an older line.
+/// Why an imported value was skipped as outdated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeftOut {
-    /// The key has another value.
+    /// The key has a different value.
     Changed,
     /// The key has a tombstone.
     Deleted,
-    /// The slot has purged tombstones. Nobody knows whether one of them was of this key.
+    /// The slot has purged tombstones, and one of them may have belonged to this key.
     Purged,
 }
 
@@ -70,55 +71,59 @@ pub enum LeftOut {
 pub(crate) struct ActiveImport {
     key: Key,
     record: Record,
-    /// When the record of the line was written. Versions order only the writes of one cluster, so a
-    /// stored value is also compared by this time. A stored tombstone is not, because an imported
-    /// tombstone has the time of its import.
+    /// When the record was originally written. Versions are only comparable within one cluster, so
+    /// a stored value is also compared by its write time. A stored tombstone is not, because
+    /// importing a tombstone resets its write time.
     written: Hlc,
-    /// An attempt has asked the home replicas to store the record.
-    tried: bool,
-    /// Before the first attempt, a majority had no value, but perhaps a tombstone.
-    absent: bool,
-    /// An attempt has stored the record on some replica.
+    /// Whether any attempt has sent the record to the home replicas.
+    was_sent: bool,
+    /// Whether the key was missing or deleted on a majority before the first attempt.
+    was_absent: bool,
+    /// Whether any attempt has stored the record on some replica.
     has_stored: bool,
-    /// The tombstone that must replace the record before the import returns a result, because some
-    /// replicas have the record and others always reject it.
+    /// The tombstone that must overwrite the record before the import returns. It is set when some
+    /// replicas have stored the record but others will never accept it.
     pub(super) replacement: Option<Record>,
-    /// The reason by the last read, if the record turns out to be older.
-    left_out: Option<LeftOut>,
+    /// What to report if the record turns out to be outdated, based on the most recent read.
+    skip_reason: Option<LeftOut>,
 }
 
 impl ActiveImport {
-    /// `written` is the time at which the line was written. `record` may be the expiry tombstone of
-    /// its value.
+    /// `written` is the line's original write time. It differs from that of `record` if, for
+    /// example, `record` is the tombstone of an expired value.
     pub(crate) fn new(key: Key, record: Record, written: Hlc) -> Self {
         Self {
             key,
             record,
             written,
-            tried: false,
-            absent: false,
+            was_sent: false,
+            was_absent: false,
             has_stored: false,
             replacement: None,
-            left_out: None,
+            skip_reason: None,
         }
     }
 
-    /// Explains the verdict `Older`. `None` if no value is missing because of it.
-    pub(crate) fn left_out(&self) -> Option<LeftOut> {
-        let reason = if self.replacement.is_some() { Some(LeftOut::Purged) } else { self.left_out };
-        reason.filter(|_| !self.record.is_tombstone())
+    /// Explains an `Older` verdict. Returns `None` if skipping the line did not lose a value.
+    pub(crate) fn skip_reason(&self) -> Option<LeftOut> {
+        if self.record.is_tombstone() {
+            None
+        } else if self.replacement.is_some() {
+            Some(LeftOut::Purged)
+        } else {
+            self.skip_reason
+        }
     }
 
-    fn compare(&mut self, existing: Option<&Record>, purged_up_to: Version) {
+    fn update_skip_reason(&mut self, existing: Option<&Record>, purged_up_to: Version) {
         let line = &self.record;
-        self.left_out = match existing.map(|record| (record.version, &record.content)) {
+        self.skip_reason = match existing.map(|record| (record.version, &record.content)) {
             None if line.version <= purged_up_to => Some(LeftOut::Purged),
-            // An earlier import has taken the line back.
+            // An earlier import has already retracted this line.
             Some((version, _)) if version == line.version.expiry() => Some(LeftOut::Purged),
             Some((_, Content::Tombstone)) => Some(LeftOut::Deleted),
             Some((version, Content::Value { bytes, .. }))
-                if version != line.version
-                    && matches!(&line.content, Content::Value { bytes: same, .. } if same == bytes) =>
+                if version != line.version && has_value(line, bytes) =>
             {
                 None
             }
@@ -126,46 +131,78 @@ impl ActiveImport {
         };
     }
 
+    /// Returns the import's outcome if the key's existing record already determines it.
+    fn outcome_against(&self, existing: &Record) -> Option<ImportOutcome> {
+        let older = ImportOutcome::Done(ImportVerdict::Older { take_back: false });
+        let unchanged = ImportOutcome::Done(ImportVerdict::Unchanged);
+
+        match existing.version.cmp(&self.record.version) {
+            Ordering::Greater => Some(older),
+            Ordering::Equal if existing.content != self.record.content => {
+                Some(ImportOutcome::Differs)
+            }
+            // An earlier attempt may have stored the record, and a replica that did not reply may
+            // have a purge floor above it.
+            _ if self.was_sent => None,
+            Ordering::Equal => Some(unchanged),
+            Ordering::Less if !existing.is_tombstone() && existing.written > self.written => {
+                Some(older)
+            }
+            // The value expired on the exporting cluster, whose clocks were ahead. It is still live
+            // here and may be a lock, so let it expire by this cluster's clocks.
+            Ordering::Less if self.is_expiry_of(existing) => Some(unchanged),
+            Ordering::Less => None,
+        }
+    }
+
+    fn is_expiry_of(&self, value: &Record) -> bool {
+        let tombstone = value.expiry_tombstone(&self.key);
+        tombstone.is_some_and(|tombstone| tombstone.version == self.record.version)
+    }
+
     /// Returns the state for a record that an attempt may have stored already.
-    fn sent(key: Key, record: Record) -> Self {
+    fn already_sent(key: Key, record: Record) -> Self {
         let written = record.written;
-        Self { tried: true, has_stored: true, ..Self::new(key, record, written) }
+        Self { was_sent: true, has_stored: true, ..Self::new(key, record, written) }
     }
 }
 
 impl Coordinator {
-    /// Makes one attempt to write a new record. `sent` has what an earlier attempt may have stored,
-    /// and is `None` at first.
+    /// Makes one attempt to write a record under a new version. `earlier_attempt` starts as `None`,
+    /// and is set once an attempt may have stored the record.
     ///
     /// # Errors
-    /// As [`Self::put`] and [`Self::import_until_deadline`].
+    /// See [`Self::put`] and [`Self::import_until_deadline`].
     pub(crate) async fn import_new(
         self: &Arc<Self>,
         put: Put,
-        sent: &mut Option<Arc<Mutex<ActiveImport>>>,
+        earlier_attempt: &mut Option<Arc<Mutex<ActiveImport>>>,
     ) -> Result<ImportOutcome, Failure> {
-        if let Some(of) = sent {
-            return self.import(of, put.deadline).await;
+        if let Some(import) = earlier_attempt {
+            return self.import(import, put.deadline).await;
         }
+
         let key = put.key.clone();
         let mut record = None;
         let is_value = put.content != NewContent::Tombstone;
-        let result = self.put_recorded(put, &mut record).await;
-        *sent = record.map(|record| Arc::new(Mutex::new(ActiveImport::sent(key, record))));
-        let replaces = !result?.created && is_value;
-        Ok(if replaces {
-            ImportOutcome::Replaced
+        let result = self.put_retryable(put, &mut record).await;
+        *earlier_attempt =
+            record.map(|record| Arc::new(Mutex::new(ActiveImport::already_sent(key, record))));
+
+        let receipt = result?;
+        if is_value && !receipt.created {
+            Ok(ImportOutcome::Replaced)
         } else {
-            ImportOutcome::Done(ImportVerdict::Stored)
-        })
+            Ok(ImportOutcome::Done(ImportVerdict::Stored))
+        }
     }
 
-    /// Makes one attempt to write the record if the key has nothing newer. Attempts may be
-    /// repeated. An attempt runs until its deadline even if the caller is dropped. It can then
-    /// still replace copies that must not remain.
+    /// Makes one attempt to write the record, unless the key has something newer. It is safe to
+    /// retry. The attempt continues even if the caller is dropped, so that it can still retract a
+    /// record that only some replicas accepted.
     ///
     /// # Errors
-    /// As [`Self::import_until_deadline`].
+    /// See [`Self::import_until_deadline`].
     pub(crate) async fn import(
         self: &Arc<Self>,
         import: &Arc<Mutex<ActiveImport>>,
@@ -181,13 +218,14 @@ impl Coordinator {
             let _ = sender.send(result);
         };
         self.parts.spawn.spawn(Box::pin(trace::carried(trace::current(), attempt)));
-        // The task ended without a result, so the node is stopping.
+
+        // The task is only dropped without a result when the node is stopping.
         receiver
             .await
             .unwrap_or_else(|_| Err(Failure::unsent(FailureKind::NotReady, Level::Quorum)))
     }
 
-    /// Makes one attempt to import the record, and replaces copies that must not remain.
+    /// Makes one attempt to import the record, and retracts it if a purge floor rules it out.
     ///
     /// # Errors
     /// A majority of home replicas did not reply in time, this node's clock is wrong, or the node
@@ -199,12 +237,14 @@ impl Coordinator {
     ) -> Result<ImportOutcome, Failure> {
         let ring = self.parts.ring_for(Level::Quorum)?;
         self.check_clock(&ring, &import.key, Level::Quorum, deadline).await?;
+
+        // Skip the write if an earlier attempt has already decided to retract the record.
         if import.replacement.is_none() {
-            let imported = match self.find_existing(import, deadline).await? {
-                Some(imported) => imported,
+            let outcome = match self.check_existing(import, deadline).await? {
+                Some(outcome) => outcome,
                 None => self.import_once(import, Arc::clone(&ring), deadline).await?,
             };
-            match imported {
+            match outcome {
                 ImportOutcome::Done(ImportVerdict::Older { take_back: true }) => {
                     let written = import.record.written.max(self.now());
                     import.replacement = Some(Record::seal(
@@ -217,14 +257,15 @@ impl Coordinator {
                 ImportOutcome::Done(ImportVerdict::Unchanged) if import.has_stored => {
                     return Ok(ImportOutcome::Done(ImportVerdict::Stored));
                 }
-                ImportOutcome::Done(ImportVerdict::Older { .. }) if import.tried => {
-                    // The key or its floor has changed since the read, so the reason is another one.
-                    self.find_existing(import, deadline).await?;
-                    return Ok(imported);
+                ImportOutcome::Done(ImportVerdict::Older { .. }) if import.was_sent => {
+                    // The key or its floor has changed since the read, so refresh the skip reason.
+                    self.check_existing(import, deadline).await?;
+                    return Ok(outcome);
                 }
-                imported => return Ok(imported),
+                outcome => return Ok(outcome),
             }
         }
+
         if let Some(replacement) = import.replacement.clone() {
             let placement = ring.placement(ring.token(&import.key).slot());
             let machine =
@@ -242,15 +283,16 @@ impl Coordinator {
         Ok(ImportOutcome::Done(ImportVerdict::Older { take_back: true }))
     }
 
-    /// Returns a time that no purge floor has reached. Floors follow a hybrid clock that is ahead.
+    /// Returns a current timestamp that is above every purge floor. The wall clock alone is not
+    /// enough, because floors follow the hybrid clock when it is ahead.
     fn now(&self) -> Hlc {
         Hlc::from_ms(self.parts.clock.wall_ms()).max(self.parts.clock.last().next())
     }
 
-    /// Checks whether a majority already has the record, another content with its version, or
-    /// something newer. Otherwise a tombstone gets the current time as its time of writing. It
-    /// keeps that time in all later attempts.
-    async fn find_existing(
+    /// Reads the key from a majority, and returns the outcome if there is nothing to write.
+    /// Otherwise, it prepares `import` for writing: a tombstone's write time is reset to now, and
+    /// stays the same for all later attempts.
+    async fn check_existing(
         &self,
         import: &mut ActiveImport,
         deadline: Instant,
@@ -262,49 +304,31 @@ impl Coordinator {
             purpose: ReadPurpose::Value,
         };
         let ReadResult { record: existing, purged_up_to, .. } = self.read(get).await?;
-        import.compare(existing.as_ref(), purged_up_to);
-        let found = |verdict| Ok(Some(ImportOutcome::Done(verdict)));
-        if let Some(existing) = &existing {
-            match existing.version.cmp(&import.record.version) {
-                Ordering::Greater => return found(ImportVerdict::Older { take_back: false }),
-                Ordering::Equal if existing.content != import.record.content => {
-                    return Ok(Some(ImportOutcome::Differs));
-                }
-                // An earlier attempt may have stored it, and the floor of a replica that did not
-                // reply may cover it.
-                _ if import.tried => {}
-                Ordering::Equal => return found(ImportVerdict::Unchanged),
-                Ordering::Less if !existing.is_tombstone() && existing.written > import.written => {
-                    return found(ImportVerdict::Older { take_back: false });
-                }
-                // The line is the expiry tombstone of this value, but the clocks of the other
-                // cluster were ahead. The value is live here and may be a lock. It expires by the
-                // clocks of this cluster.
-                Ordering::Less
-                    if existing
-                        .expiry_tombstone(&import.key)
-                        .is_some_and(|end| end.version == import.record.version) =>
-                {
-                    return found(ImportVerdict::Unchanged);
-                }
-                Ordering::Less => {}
-            }
+        import.update_skip_reason(existing.as_ref(), purged_up_to);
+
+        if let Some(existing) = &existing
+            && let Some(outcome) = import.outcome_against(existing)
+        {
+            return Ok(Some(outcome));
         }
-        if !import.tried {
-            if existing.is_none() && import.record.version <= purged_up_to {
-                return found(ImportVerdict::Older { take_back: false });
-            }
-            import.absent = existing.is_none_or(|existing| existing.is_tombstone());
-            if import.record.is_tombstone() {
-                let version = import.record.version;
-                let written = import.record.written;
-                let written = written.max(self.now());
-                import.record = Record::seal(&import.key, version, written, Content::Tombstone);
-            }
+        if import.was_sent {
+            return Ok(None);
+        }
+        if existing.is_none() && import.record.version <= purged_up_to {
+            return Ok(Some(ImportOutcome::Done(ImportVerdict::Older { take_back: false })));
+        }
+
+        import.was_absent = existing.is_none_or(|existing| existing.is_tombstone());
+        if import.record.is_tombstone() {
+            let version = import.record.version;
+            let written = import.record.written.max(self.now());
+            import.record = Record::seal(&import.key, version, written, Content::Tombstone);
         }
         Ok(None)
     }
 
+    /// Sends the record to its replicas and drives the state machine to an outcome. Starts over if
+    /// a replica reports a newer topology.
     async fn import_once(
         &self,
         import: &mut ActiveImport,
@@ -312,23 +336,26 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<ImportOutcome, Failure> {
         loop {
-            let placement = ring.placement(ring.token(&import.key).slot());
-            let planted = std::mem::replace(&mut import.tried, true) && import.absent;
-            let mut terms =
-                ImportTerms::at(import.record.written, self.parts.clock.wall_ms(), planted);
-            // While the hybrid clock is ahead, old records look recent.
+            let may_have_created = import.was_sent && import.was_absent;
+            import.was_sent = true;
+
+            let wall_ms = self.parts.clock.wall_ms();
+            let mut terms = ImportTerms::at(import.record.written, wall_ms, may_have_created);
+            // Only recent records may be hinted, and a hybrid clock that is ahead hides their age.
             terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();
+            let placement = ring.placement(ring.token(&import.key).slot());
             let mut machine = ImportMachine::new(Arc::clone(placement), &import.record, terms);
+
             let inbox = ReplyInbox::new();
-            let mut flight = RequestsInFlight::default();
-            let reachability = |n| self.parts.health.reachability(n);
-            let mut asks = machine.start(&self.asking());
-            let newer = loop {
-                self.send_import(import, &inbox, &mut flight, (ring.epoch(), deadline), &asks);
+            let mut in_flight = RequestsInFlight::default();
+            let reachability = self.reachability();
+            let mut requests = machine.start(&reachability);
+            let newer_topology = loop {
+                self.send_import(import, &inbox, &mut in_flight, ring.epoch(), deadline, &requests);
                 import.has_stored |= machine.has_stored();
                 match machine.state() {
                     ImportState::Waiting => {}
-                    ImportState::Decided(imported) => return Ok(ImportOutcome::Done(imported)),
+                    ImportState::Decided(verdict) => return Ok(ImportOutcome::Done(verdict)),
                     ImportState::Refused(refusal) => return Ok(ImportOutcome::Refused(refusal)),
                     ImportState::Differs => return Ok(ImportOutcome::Differs),
                     ImportState::Failed if machine.disks_full() => {
@@ -336,21 +363,23 @@ impl Coordinator {
                     }
                     ImportState::Failed => return Err(failure(&machine, FailureKind::Unavailable)),
                 }
-                asks = match flight.arrival(&inbox, deadline, &self.parts.health).await {
-                    Arrival::Answer(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
+
+                requests = match in_flight.next_event(&inbox, deadline, &self.parts.health).await {
+                    RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
                         break topology;
                     }
-                    Arrival::Answer(RequestTag::Hint { from, target, .. }, reply) => {
+                    RequestEvent::Reply(RequestTag::Hint { from, target, .. }, reply) => {
                         machine.on_hint(from, target, &reply, &reachability)
                     }
-                    Arrival::Answer(tag, reply) => {
+                    RequestEvent::Reply(tag, reply) => {
                         machine.on_write(tag.from(), &reply, &reachability)
                     }
-                    Arrival::Silence(silent) => machine.on_silence(&silent, &reachability),
-                    Arrival::Deadline => return Err(failure(&machine, FailureKind::TimedOut)),
+                    RequestEvent::Silence(silent) => machine.on_silence(&silent, &reachability),
+                    RequestEvent::Deadline => return Err(failure(&machine, FailureKind::TimedOut)),
                 };
             };
-            ring = self.parts.adopt_for(newer, Level::Quorum, deadline).await?;
+
+            ring = self.parts.adopt_topology(newer_topology, Level::Quorum, deadline).await?;
         }
     }
 
@@ -358,21 +387,26 @@ impl Coordinator {
         &self,
         import: &ActiveImport,
         inbox: &Arc<ReplyInbox>,
-        flight: &mut RequestsInFlight,
-        (epoch, deadline): (Epoch, Instant),
-        asks: &[WriteToSend],
+        in_flight: &mut RequestsInFlight,
+        epoch: Epoch,
+        deadline: Instant,
+        requests: &[WriteToSend],
     ) {
         let now = Instant::now();
-        for ask in asks {
+        for outgoing in requests {
             let (to, request, tag) =
-                write_request(*ask, import.key.clone(), import.record.clone(), 0);
+                write_request(*outgoing, import.key.clone(), import.record.clone(), 0);
             if let RequestTag::Hint { .. } = tag {
                 self.metrics.fallback_requests.increment(1);
             }
-            flight.sent(to, now, self.parts.health.timeout(to));
+            in_flight.on_sent(to, now, self.parts.health.timeout(to));
             self.send(CallKind::Client, to, epoch, deadline, request, inbox.reply_to(tag.pack()));
         }
     }
+}
+
+fn has_value(record: &Record, value: &[u8]) -> bool {
+    matches!(&record.content, Content::Value { bytes, .. } if bytes[..] == *value)
 }
 
 fn failure(machine: &ImportMachine, kind: FailureKind) -> Failure {

@@ -1,5 +1,4 @@
-//! The open requests of an operation: which nodes were asked, when, and when each request times
-//! out.
+//! Tracks an operation's outstanding requests: where and when each was sent, and when it times out.
 
 use std::time::Duration;
 
@@ -11,10 +10,10 @@ use tokio::time::{Instant, timeout_at};
 use crate::shared::health::PeerHealthTable;
 use crate::shared::reply_inbox::ReplyInbox;
 
-/// The kind and round of a request, packed into the tag that its reply has.
+/// Identifies a request. It is packed into a `u64` that comes back with the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestTag {
-    /// A request that is the only one to its node in this operation.
+    /// A request that is identified by its node alone, such as a read.
     Query {
         from: NodeNum,
     },
@@ -36,7 +35,7 @@ impl RequestTag {
     const HINT: u64 = 2;
     const COUNTED_HINT: u64 = 3;
 
-    /// Layout: 8 bits of kind, 8 of round, 16 of target, 16 of node.
+    /// From high to low bits: kind (8), round (8), target (16), node (16).
     pub(super) fn pack(self) -> u64 {
         let pack = |kind: u64, round: u8, target: u16, from: NodeNum| {
             kind << 40 | u64::from(round) << 32 | u64::from(target) << 16 | u64::from(from.0)
@@ -75,98 +74,101 @@ impl RequestTag {
     }
 }
 
-/// The event that ended a wait.
-pub(super) enum Arrival {
-    Answer(RequestTag, ReplicaResult),
+/// The next event that a driver has to handle.
+pub(super) enum RequestEvent {
+    Reply(RequestTag, ReplicaResult),
     /// Requests to these nodes have timed out. Each node is reported once.
     Silence(SmallVec<[NodeNum; 4]>),
     Deadline,
 }
 
-/// An open request to one node.
 #[derive(Clone, Copy, Debug)]
-struct Wait {
+struct PendingRequest {
     node: NodeNum,
-    sent: Instant,
-    /// When the request times out; `None` once the timeout was reported.
-    until: Option<Instant>,
+    sent_at: Instant,
+    /// `None` once the timeout has been reported.
+    times_out_at: Option<Instant>,
 }
 
-/// The open requests of one operation.
+/// The outstanding requests of one operation.
 #[derive(Debug, Default)]
 pub(super) struct RequestsInFlight {
-    waits: SmallVec<[Wait; 4]>,
+    pending: SmallVec<[PendingRequest; 4]>,
 }
 
 impl RequestsInFlight {
-    pub(super) fn sent(&mut self, node: NodeNum, now: Instant, timeout: Duration) {
-        self.waits.push(Wait { node, sent: now, until: Some(now + timeout) });
+    pub(super) fn on_sent(&mut self, node: NodeNum, now: Instant, timeout: Duration) {
+        self.pending.push(PendingRequest { node, sent_at: now, times_out_at: Some(now + timeout) });
     }
 
-    /// Waits for the next reply, timeout or the deadline. Replies and timeouts update the peer
-    /// health table.
-    pub(super) async fn arrival(
+    /// Waits until a reply arrives, a request times out or the deadline passes. Replies and
+    /// timeouts are also reported to the peer health table.
+    pub(super) async fn next_event(
         &mut self,
         inbox: &ReplyInbox,
         deadline: Instant,
         health: &PeerHealthTable,
-    ) -> Arrival {
-        let arrived = match inbox.try_next() {
-            Some(arrived) => Some(arrived),
+    ) -> RequestEvent {
+        let tagged_reply = match inbox.try_next() {
+            Some(tagged_reply) => Some(tagged_reply),
             None => {
-                let wake = self.next_check().map_or(deadline, |t| t.min(deadline));
-                timeout_at(wake, inbox.next()).await.ok()
+                let wake_at = self.next_timeout().map_or(deadline, |t| t.min(deadline));
+                timeout_at(wake_at, inbox.next()).await.ok()
             }
         };
+
+        // Requests share the operation's deadline and fail when it passes. Ignore those failures,
+        // so that the result does not depend on which of the two timers fires first.
         let now = Instant::now();
-        // The requests have the deadline of their operation, and fail at it. The result must not
-        // depend on which of the two timers fires first.
-        match arrived.filter(|(_, reply)| reply.is_ok() || now < deadline) {
+        match tagged_reply.filter(|(_, reply)| reply.is_ok() || now < deadline) {
             Some((tag, reply)) => {
                 let tag = RequestTag::unpack(tag);
-                if let Some(took) = self.answered(tag.from(), now)
+                if let Some(round_trip) = self.on_reply(tag.from(), now)
                     && reply.is_ok()
                 {
-                    health.answered(tag.from(), took);
+                    health.answered(tag.from(), round_trip);
                 }
-                Arrival::Answer(tag, reply)
+                RequestEvent::Reply(tag, reply)
             }
             None if now >= deadline => {
                 if let Some(round) = inbox.round() {
                     round.recorder().note("deadline", "the timeout of the request has passed");
                 }
-                Arrival::Deadline
+                RequestEvent::Deadline
             }
             None => {
-                let silent = self.silent(now);
-                silent.iter().for_each(|n| health.on_timeout(*n));
+                let silent = self.take_timeouts(now);
+                for node in &silent {
+                    health.on_timeout(*node);
+                }
                 if let Some(round) = inbox.round() {
                     for node in &silent {
                         round.recorder().add(TraceStepKind::Silence, *node, "slow", "no reply yet");
                     }
                 }
-                Arrival::Silence(silent)
+                RequestEvent::Silence(silent)
             }
         }
     }
 
-    /// Removes an open request and returns how long its reply took.
-    fn answered(&mut self, node: NodeNum, now: Instant) -> Option<Duration> {
-        let at = self.waits.iter().position(|w| w.node == node)?;
-        Some(now - self.waits.swap_remove(at).sent)
+    /// Removes the node's pending request and returns its round-trip time.
+    fn on_reply(&mut self, node: NodeNum, now: Instant) -> Option<Duration> {
+        let index = self.pending.iter().position(|request| request.node == node)?;
+        Some(now - self.pending.swap_remove(index).sent_at)
     }
 
-    /// Returns when the next request times out.
-    fn next_check(&self) -> Option<Instant> {
-        self.waits.iter().filter_map(|w| w.until).min()
+    fn next_timeout(&self) -> Option<Instant> {
+        self.pending.iter().filter_map(|request| request.times_out_at).min()
     }
 
-    /// Returns the nodes whose requests have just timed out, each node once.
-    fn silent(&mut self, now: Instant) -> SmallVec<[NodeNum; 4]> {
+    /// Returns the nodes whose requests have timed out since the previous call.
+    fn take_timeouts(&mut self, now: Instant) -> SmallVec<[NodeNum; 4]> {
         let mut silent = SmallVec::new();
-        for wait in self.waits.iter_mut().filter(|w| w.until.is_some_and(|u| u <= now)) {
-            wait.until = None;
-            silent.push(wait.node);
+        for request in &mut self.pending {
+            if request.times_out_at.is_some_and(|at| at <= now) {
+                request.times_out_at = None;
+                silent.push(request.node);
+            }
         }
         silent
     }
@@ -178,7 +180,8 @@ mod tests {
 
     #[test]
     fn request_tag_round_trips() {
-        let (a, b) = (NodeNum(65535), NodeNum(258));
+        let a = NodeNum(65535);
+        let b = NodeNum(258);
         for tag in [
             RequestTag::Query { from: a },
             RequestTag::Write { from: b, round: 1 },
@@ -191,16 +194,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silent_peer_is_reported_once() {
-        let mut flight = RequestsInFlight::default();
+        let mut in_flight = RequestsInFlight::default();
         let start = Instant::now();
-        flight.sent(NodeNum(1), start, Duration::from_millis(50));
-        flight.sent(NodeNum(2), start, Duration::from_millis(80));
-        assert_eq!(flight.next_check(), Some(start + Duration::from_millis(50)));
+        in_flight.on_sent(NodeNum(1), start, Duration::from_millis(50));
+        in_flight.on_sent(NodeNum(2), start, Duration::from_millis(80));
+        assert_eq!(in_flight.next_timeout(), Some(start + Duration::from_millis(50)));
+
         let at = start + Duration::from_millis(60);
-        assert_eq!(flight.silent(at).as_slice(), [NodeNum(1)]);
-        assert!(flight.silent(at).is_empty());
-        assert_eq!(flight.next_check(), Some(start + Duration::from_millis(80)));
-        assert_eq!(flight.answered(NodeNum(1), at), Some(Duration::from_millis(60)));
-        assert_eq!(flight.answered(NodeNum(1), at), None);
+        assert_eq!(in_flight.take_timeouts(at).as_slice(), [NodeNum(1)]);
+        assert!(in_flight.take_timeouts(at).is_empty());
+        assert_eq!(in_flight.next_timeout(), Some(start + Duration::from_millis(80)));
+
+        assert_eq!(in_flight.on_reply(NodeNum(1), at), Some(Duration::from_millis(60)));
+        assert_eq!(in_flight.on_reply(NodeNum(1), at), None);
     }
 }

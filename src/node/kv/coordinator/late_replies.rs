@@ -1,9 +1,9 @@
-//! Writes whose client got its result, or disconnected, before every replica replied.
+//! Finishes writes whose client has received its result, or disconnected, before every replica has
+//! replied.
 //!
-//! Such writes are completed and never cancelled. One task polls all of them regularly, so that a
-//! write needs no task and no wake-up of its own. By then most replies have arrived. If a home
-//! replica lacks the record at the deadline, another node stores an uncounted hint, which may be
-//! dropped.
+//! Such writes are never canceled. A single task polls all of them periodically, which saves a task
+//! and a wakeup per write, and most replies have arrived by the first poll. If a home replica still
+//! lacks the record at the deadline, another node stores a best-effort (uncounted) hint for it.
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
@@ -19,9 +19,8 @@ use super::active_write::ActiveWrite;
 use super::in_flight::RequestTag;
 use crate::parts::NodeParts;
 
-/// Interval at which the writes are polled.
-const EVERY: Duration = Duration::from_millis(50);
-/// Number of tracked writes. Beyond it the oldest one is finished as if its deadline had passed.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Beyond this many tracked writes, the oldest is finished as if its deadline had passed.
 const WRITES_MAX: usize = 20_000;
 
 #[derive(Default)]
@@ -30,10 +29,29 @@ struct LateReplyQueue {
     bytes: usize,
 }
 
-/// A write that continues after its driver has ended, whether it succeeded, failed or its client
-/// disconnected. It ends at once if no replica can have stored it.
+impl LateReplyQueue {
+    fn push(&mut self, write: ActiveWrite) {
+        self.bytes += write.record.content_bytes();
+        self.writes.push_back(write);
+    }
+
+    /// Removes the oldest write if the queue exceeds its limits. The oldest write's own size is not
+    /// counted, so that a single write of any size fits.
+    fn pop_if_over_limit(&mut self, bytes_max: usize) -> Option<ActiveWrite> {
+        let oldest_bytes = self.writes.front()?.record.content_bytes();
+        if self.writes.len() <= WRITES_MAX && self.bytes <= bytes_max + oldest_bytes {
+            return None;
+        }
+
+        self.bytes -= oldest_bytes;
+        self.writes.pop_front()
+    }
+}
+
+/// A guard that hands a write over to [`LateReplies`] when it is dropped, whether the write
+/// succeeded, failed or lost its client. A write that no replica can have stored is discarded.
 pub(super) struct TrackedWrite<'a> {
-    writing: Option<ActiveWrite>,
+    write: Option<ActiveWrite>,
     late_replies: &'a LateReplies,
 }
 
@@ -42,26 +60,26 @@ impl Deref for TrackedWrite<'_> {
 
     #[expect(clippy::expect_used, reason = "taken only by drop")]
     fn deref(&self) -> &ActiveWrite {
-        self.writing.as_ref().expect("a write is attended until it is dropped")
+        self.write.as_ref().expect("the write is present until the guard is dropped")
     }
 }
 
 impl DerefMut for TrackedWrite<'_> {
     #[expect(clippy::expect_used, reason = "taken only by drop")]
     fn deref_mut(&mut self) -> &mut ActiveWrite {
-        self.writing.as_mut().expect("a write is attended until it is dropped")
+        self.write.as_mut().expect("the write is present until the guard is dropped")
     }
 }
 
 impl Drop for TrackedWrite<'_> {
     fn drop(&mut self) {
-        if let Some(writing) = self.writing.take().filter(|w| w.machine.maybe_stored()) {
-            self.late_replies.take(writing);
+        if let Some(write) = self.write.take().filter(|w| w.machine.maybe_stored()) {
+            self.late_replies.take_over(write);
         }
     }
 }
 
-/// The writes that still wait for replies after their drivers have ended.
+/// The writes that are still waiting for replies after their drivers have returned.
 pub(super) struct LateReplies {
     parts: NodeParts,
     queue: Mutex<LateReplyQueue>,
@@ -73,37 +91,34 @@ impl LateReplies {
     }
 
     /// Tracks a write, so that it is completed even if its driver is dropped.
-    pub(super) fn track(&self, writing: ActiveWrite) -> TrackedWrite<'_> {
-        TrackedWrite { writing: Some(writing), late_replies: self }
+    pub(super) fn track(&self, write: ActiveWrite) -> TrackedWrite<'_> {
+        TrackedWrite { write: Some(write), late_replies: self }
     }
 
-    /// Takes over a write from its driver. A write with all its replies is finished at once.
-    fn take(&self, mut writing: ActiveWrite) {
-        self.drain(&mut writing);
-        if !writing.machine.is_open() {
-            return self.finish(&writing);
+    /// Queues a write for polling, or finishes it immediately if all of its replies have arrived.
+    fn take_over(&self, mut write: ActiveWrite) {
+        self.drain(&mut write);
+        if !write.machine.is_open() {
+            return self.finish(&write);
         }
-        let mut dropped: SmallVec<[ActiveWrite; 1]> = SmallVec::new();
+
+        let mut evicted: SmallVec<[ActiveWrite; 1]> = SmallVec::new();
         {
-            let mut queue = self.queue.lock();
-            queue.bytes += writing.record.content_bytes();
-            queue.writes.push_back(writing);
             let bytes_max = self.parts.options.memory.sending_bytes;
-            // The oldest write does not count, so that any single one fits.
-            let first = |queue: &LateReplyQueue| {
-                queue.writes.front().map_or(0, |w| w.record.content_bytes())
-            };
-            while queue.writes.len() > WRITES_MAX || queue.bytes > bytes_max + first(&queue) {
-                let Some(oldest) = queue.writes.pop_front() else { break };
-                queue.bytes -= oldest.record.content_bytes();
-                dropped.push(oldest);
+            let mut queue = self.queue.lock();
+            queue.push(write);
+            while let Some(oldest) = queue.pop_if_over_limit(bytes_max) {
+                evicted.push(oldest);
             }
         }
-        dropped.iter().for_each(|writing| self.finish(writing));
+
+        for write in &evicted {
+            self.finish(write);
+        }
     }
 
     pub(super) async fn run(self: Arc<Self>) {
-        let mut tick = tokio::time::interval(EVERY);
+        let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
@@ -117,40 +132,43 @@ impl LateReplies {
             queue.bytes = 0;
             std::mem::take(&mut queue.writes)
         };
+
         let now = Instant::now();
-        let mut open = VecDeque::new();
-        for mut writing in writes {
-            self.drain(&mut writing);
-            if writing.machine.is_open() && now < writing.deadline {
-                open.push_back(writing);
+        let mut unfinished = VecDeque::new();
+        for mut write in writes {
+            self.drain(&mut write);
+            if write.machine.is_open() && now < write.deadline {
+                unfinished.push_back(write);
             } else {
-                self.finish(&writing);
+                self.finish(&write);
             }
         }
+
         let mut queue = self.queue.lock();
-        queue.bytes += open.iter().map(|w| w.record.content_bytes()).sum::<usize>();
-        // Writes that arrived meanwhile are younger.
-        open.append(&mut queue.writes);
-        queue.writes = open;
+        queue.bytes += unfinished.iter().map(|w| w.record.content_bytes()).sum::<usize>();
+        // Writes that were queued in the meantime are newer, so they go to the back.
+        unfinished.append(&mut queue.writes);
+        queue.writes = unfinished;
     }
 
-    /// Passes all replies that have arrived to the state machine. No further request is sent, as
-    /// the client has its result or is about to get it.
-    pub(super) fn drain(&self, writing: &mut ActiveWrite) {
-        while let Some((tag, reply)) = writing.inbox.try_next() {
+    /// Passes all replies that have arrived to the state machine. No further requests are sent,
+    /// because the client's result is already decided.
+    pub(super) fn drain(&self, write: &mut ActiveWrite) {
+        while let Some((tag, reply)) = write.inbox.try_next() {
             let tag = RequestTag::unpack(tag);
             if reply.is_ok() {
                 self.parts.health.on_untimed_reply(tag.from());
             }
-            writing.on_answer(tag, &reply, &|_| Reachability::Disconnected);
+            write.on_reply(tag, &reply, &|_| Reachability::Disconnected);
         }
     }
 
-    fn finish(&self, writing: &ActiveWrite) {
+    /// Sends hints for the home replicas that still lack the record.
+    fn finish(&self, write: &ActiveWrite) {
         let reachability = |n| self.parts.health.reachability(n);
-        for ask in writing.machine.uncounted_hints(self.parts.me, &reachability) {
+        for outgoing in write.machine.uncounted_hints(self.parts.me, &reachability) {
             // The client's deadline has usually passed, so the mesh's own timeout applies.
-            writing.send(&*self.parts.peers, ask, None);
+            write.send(&*self.parts.peers, outgoing, None);
         }
     }
 }

@@ -1,13 +1,13 @@
 //! The coordinator: sends a client's read or write to its replicas and reports what happened.
 //!
 //! `read` and `write` drive the state machines of `protocol::quorum`. They send what the state
-//! machine requests, wait for replies, and report timeouts to it. A write continues after its
-//! client got the result, until every replica replied or the deadline passed (`late_replies`).
+//! machine requests, wait for replies, and report timeouts to it. A write continues after the
+//! client has its result, until every replica has replied or the deadline passes (`late_replies`).
 //!
 //! Invariants:
-//! - A write is acknowledged only with replies that the state machine counted.
+//! - Only replies that the state machine has counted can make a write succeed.
 //! - Every failed write reports its outcome.
-//! - A request needs no task of its own, and its replies share one allocation.
+//! - A request runs on the caller's task, and all of its replies share one allocation.
 
 mod active_write;
 mod broadcast;
@@ -66,32 +66,32 @@ impl Coordinator {
         })
     }
 
-    /// Starts the background tasks: late replies and probes of peers.
+    /// Starts the background tasks that collect late replies and probe peers.
     pub fn start(self: &Arc<Self>) {
         let spawn = &self.parts.spawn;
         spawn.spawn(Box::pin(Arc::clone(&self.late_replies).run()));
         spawn.spawn(Box::pin(Arc::clone(self).probe_peers()));
     }
 
-    /// Counts a client's operation, and returns its start.
-    pub(crate) fn begin(&self) -> Instant {
+    /// Counts a new client operation and returns its start time.
+    pub(crate) fn begin_operation(&self) -> Instant {
         self.requests.fetch_add(1, Ordering::Relaxed);
         Instant::now()
     }
 
-    /// Returns the number of client operations started since the node's start.
+    /// Returns how many client operations this node has begun since it started.
     pub fn requests(&self) -> u64 {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of client operations completed since the node's start, by the buckets of
-    /// [`a3_protocol::peers::latency`].
+    /// Returns how many client operations have completed in each bucket of
+    /// [`a3_protocol::peers::latency`] since the node started.
     pub(crate) fn took(&self) -> Vec<u64> {
         self.metrics.latency_counts()
     }
 
-    /// Returns the reachability of nodes, for a state machine.
-    pub(crate) fn asking(&self) -> impl Fn(NodeNum) -> Reachability + '_ {
+    /// Returns the callback through which a state machine looks up whether a node is reachable.
+    pub(crate) fn reachability(&self) -> impl Fn(NodeNum) -> Reachability + '_ {
         |node| self.parts.health.reachability(node)
     }
 

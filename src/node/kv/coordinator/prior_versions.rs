@@ -1,8 +1,8 @@
-//! The first round of a linearizable write. It reads the versions of a majority of home replicas,
-//! so that the new timestamp is above them.
+//! The first round of a linearizable write, which reads the key's version from a majority of home
+//! replicas so that the new timestamp can exceed all of them.
 //!
 //! Source: Attiya, Bar-Noy, Dolev, "Sharing Memory Robustly in Message-Passing Systems" (JACM
-//! 1995), with many writers.
+//! 1995), in its multi-writer variant.
 
 use std::sync::Arc;
 
@@ -27,35 +27,36 @@ type PriorVersion = (Option<RecordSummary>, Floor);
 
 enum PriorReadEnd {
     Found(PriorVersions),
-    /// A replica has this newer topology.
-    Stale(Arc<Topology>),
+    /// A replica replied with a newer topology.
+    NewerTopology(Arc<Topology>),
 }
 
 impl Coordinator {
-    /// Reads the versions of the home replicas, under the newest topology that any of them has.
+    /// Reads the key's versions from its home replicas. If a replica reports a newer topology, the
+    /// read starts over, so the ring that was finally used is returned as well.
     ///
     /// # Errors
-    /// Some write set had no majority of replies. Nothing was written.
+    /// Fewer than a majority of some write set replied. Nothing was written.
     pub(super) async fn read_prior_versions(
         &self,
-        ring: Arc<Ring>,
+        mut ring: Arc<Ring>,
         put: &Put,
     ) -> Result<(Arc<Ring>, PriorVersions), Failure> {
-        let mut ring = ring;
         let mut permit = None;
         loop {
-            let end = self.look_under(&ring, put).await;
+            let end = self.read_versions_once(&ring, put).await;
             if end.as_ref().is_err_and(|failure| failure.is_overloaded(0))
                 && self.backpressure.wait(&mut permit, put.deadline).await
             {
                 continue;
             }
+
             match end? {
-                PriorReadEnd::Found(before) => return Ok((ring, before)),
-                PriorReadEnd::Stale(topology) => {
+                PriorReadEnd::Found(prior) => return Ok((ring, prior)),
+                PriorReadEnd::NewerTopology(topology) => {
                     ring = self
                         .parts
-                        .adopt_for(topology, put.level, put.deadline)
+                        .adopt_topology(topology, put.level, put.deadline)
                         .await
                         .map_err(Failure::not_applied)?
                 }
@@ -63,31 +64,33 @@ impl Coordinator {
         }
     }
 
-    async fn look_under(&self, ring: &Ring, put: &Put) -> Result<PriorReadEnd, Failure> {
+    async fn read_versions_once(&self, ring: &Ring, put: &Put) -> Result<PriorReadEnd, Failure> {
         let placement = ring.placement(ring.token(&put.key).slot());
         let mut replies = Replies::<PriorVersion>::new(Arc::clone(placement));
-        let to = replies.start(&self.asking());
+        let to = replies.start(&self.reachability());
         let request =
             ReplicaRequest::Read { key: put.key.clone(), part: ReadPart::Version, hints: false };
         self.trace_majority("read", placement, &to);
-        let mut round = self.ask(&to, ring.epoch(), &request, put.deadline);
-        let failed = |replies: &Replies<PriorVersion>, kind| {
+        let mut round = self.broadcast(&to, ring.epoch(), &request, put.deadline);
+
+        let failure = |replies: &Replies<PriorVersion>, kind| {
             let (acked, failed) = replies.given_and_failed();
             Failure::with_replies(kind, put.level, placement, acked, failed).not_applied()
         };
         loop {
             match replies.state() {
-                QuorumState::Met => return Ok(PriorReadEnd::Found(newest(&replies))),
-                QuorumState::Failed => return Err(failed(&replies, FailureKind::Unavailable)),
+                QuorumState::Met => return Ok(PriorReadEnd::Found(merge_replies(&replies))),
+                QuorumState::Failed => return Err(failure(&replies, FailureKind::Unavailable)),
                 QuorumState::Waiting => {}
             }
+
             let Some((from, result)) = round.next().await else {
-                return Err(failed(&replies, FailureKind::TimedOut));
+                return Err(failure(&replies, FailureKind::TimedOut));
             };
             round.trace_count(from, &result, placement);
             let reply = match result {
                 Ok(ReplicaReply::WrongEpoch { topology }) => {
-                    return Ok(PriorReadEnd::Stale(topology));
+                    return Ok(PriorReadEnd::NewerTopology(topology));
                 }
                 Ok(ReplicaReply::Version { seen, floor }) => Reply::Given((seen, floor)),
                 other => Reply::failed(&other),
@@ -97,12 +100,14 @@ impl Coordinator {
     }
 }
 
-fn newest(replies: &Replies<PriorVersion>) -> PriorVersions {
-    replies.given().fold(PriorVersions::default(), |before, (_, (seen, floor))| {
-        let newest = seen.map_or(floor.version, |s| s.version.max(floor.version));
-        PriorVersions {
-            newest: before.newest.max(newest),
-            live: before.live || seen.is_some_and(|s| s.live),
+fn merge_replies(replies: &Replies<PriorVersion>) -> PriorVersions {
+    let mut prior = PriorVersions::default();
+    for (_, (summary, floor)) in replies.given() {
+        prior.newest = prior.newest.max(floor.version);
+        if let Some(summary) = summary {
+            prior.newest = prior.newest.max(summary.version);
+            prior.live |= summary.live;
         }
-    })
+    }
+    prior
 }

@@ -1,8 +1,8 @@
-//! Probes: small reads that measure the round trip to each peer, and bring its clock.
+//! Probes: small reads that measure the round-trip time to each peer and sample its clock.
 //!
-//! Peers take turns, so a quiet cluster sends two probes a second from each node, whatever its
-//! size. A peer whose state is in doubt gets four a second. Clients' requests thus never have to
-//! find out whether a peer is back.
+//! Peers are probed round-robin, so each node of a healthy cluster sends two probes per second
+//! regardless of the cluster's size. A peer whose health is in doubt is probed four times per
+//! second, so that client requests never have to find out whether it has recovered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,45 +15,48 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Coordinator;
 
-const EVERY: Duration = Duration::from_millis(250);
-/// A later reply measures a pause of the peer, and not its round trip.
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the start waits for the first replies.
-const FIRST_WAIT: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// A slower reply means that the peer was paused, and says nothing about the round-trip time.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a starting node waits for its first probes to return.
+const STARTUP_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Coordinator {
     pub(super) async fn probe_peers(self: Arc<Self>) {
         let mut probes = FuturesUnordered::new();
         for tick in 0usize.. {
             let peers = self.other_members();
-            let unheard = self.parts.clock.unheard();
-            let turn = peers.get(tick / 2 % peers.len().max(1)).filter(|_| tick % 2 == 0);
+            let unsampled = self.parts.clock.unsampled_members();
+            let scheduled_peer =
+                if tick % 2 == 0 { peers.get(tick / 2 % peers.len().max(1)) } else { None };
             for node in &peers {
                 if !self.parts.peers.is_connected(*node) {
                     self.parts.health.on_probe(*node, None);
-                } else if Some(node) == turn
+                } else if Some(node) == scheduled_peer
                     || self.parts.health.is_in_doubt(*node)
-                    || unheard.contains(node)
+                    || unsampled.contains(node)
                 {
                     probes.push(self.probe(*node));
                 }
             }
-            // A peer that stalls at regular times must not always be probed between its stalls.
-            let next = Instant::now() + self.parts.jittered(EVERY);
+
+            // Without jitter, the probes could keep missing the stalls of a peer that stalls
+            // periodically.
+            let next_tick = Instant::now() + self.parts.jittered(PROBE_INTERVAL);
             loop {
                 tokio::select! {
                     biased;
                     Some(()) = probes.next() => {}
-                    () = sleep_until(next) => break,
+                    () = sleep_until(next_tick) => break,
                 }
             }
         }
     }
 
-    /// Probes every peer once, so that the first requests of clients give far peers enough time.
+    /// Probes every peer once, so that even the first client requests use realistic timeouts.
     pub(crate) async fn measure_peers(&self) {
         let probes = self.other_members().into_iter().map(|node| self.probe(node));
-        timeout(FIRST_WAIT, join_all(probes)).await.ok();
+        timeout(STARTUP_PROBE_TIMEOUT, join_all(probes)).await.ok();
     }
 
     fn other_members(&self) -> Vec<NodeNum> {
@@ -63,22 +66,23 @@ impl Coordinator {
     }
 
     async fn probe(&self, node: NodeNum) {
-        let sent = Instant::now();
-        let has_replied = self.count_replies(&[node], 1, sent + TIMEOUT).await == 1;
-        self.parts.health.on_probe(node, has_replied.then(|| sent.elapsed()));
+        let sent_at = Instant::now();
+        let has_replied = self.count_replies(&[node], 1, sent_at + PROBE_TIMEOUT).await == 1;
+        self.parts.health.on_probe(node, has_replied.then(|| sent_at.elapsed()));
     }
 
-    /// Probes these peers, and counts their replies until there are enough.
+    /// Probes `peers` and returns how many replied, stopping as soon as `enough` have.
     pub(crate) async fn count_replies(
         &self,
         peers: &[NodeNum],
         enough: usize,
         deadline: Instant,
     ) -> usize {
-        // Every reply counts, even that the peer is no home replica of this key.
+        // Any reply counts, including a refusal from a peer that does not store this key.
         let Ok(key) = Key::new("probe") else { return 0 };
         let request = ReplicaRequest::Read { key, part: ReadPart::Version, hints: false };
-        let mut replies = self.ask(peers, self.parts.routing.epoch(), &request, deadline);
+        let mut replies = self.broadcast(peers, self.parts.routing.epoch(), &request, deadline);
+
         let mut count = 0;
         for _ in peers {
             if count == enough {

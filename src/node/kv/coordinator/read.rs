@@ -21,7 +21,7 @@ use a3_types::{Epoch, Key, Level, Topology};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::in_flight::{Arrival, RequestTag, RequestsInFlight};
+use super::in_flight::{RequestEvent, RequestTag, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::{Coordinator, steps};
 use crate::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
@@ -35,10 +35,12 @@ struct ActiveRead {
     inbox: Arc<ReplyInbox>,
 }
 
+/// Why the driver stopped waiting for a read's replies.
 enum ReadEnd {
     State(QuorumState),
     TimedOut,
-    Stale(Arc<Topology>),
+    /// A replica replied with a newer topology.
+    NewerTopology(Arc<Topology>),
 }
 
 impl Coordinator {
@@ -48,9 +50,9 @@ impl Coordinator {
     /// Too few replicas replied for the level, or their differences could not be repaired in time.
     pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
         let level = get.level;
-        let began = self.begin();
+        let started_at = self.begin_operation();
         let result = self.read(get).await;
-        self.record_read(level, began, &result);
+        self.record_read(level, started_at, &result);
         result
     }
 
@@ -58,185 +60,195 @@ impl Coordinator {
     pub(crate) fn record_read(
         &self,
         level: Level,
-        began: Instant,
+        started_at: Instant,
         result: &Result<ReadResult, Failure>,
     ) {
-        self.metrics.done(ClientOperation::Get, level, began.elapsed(), result.is_err());
+        let elapsed = started_at.elapsed();
+        self.metrics.record_operation(ClientOperation::Get, level, elapsed, result.is_err());
     }
 
-    /// Like [`Self::get`], at any level. An expiry tombstone that it returns at `linearizable` must
-    /// go through the register before a client may see it.
+    /// Like [`Self::get`], but accepts any level. At `linearizable`, the caller must pass an expiry
+    /// tombstone through the register before a client may see it.
     pub(crate) async fn read(&self, get: Get) -> Result<ReadResult, Failure> {
         let mut ring = self.parts.ring_for(get.level)?;
-        let is_part = get.purpose == ReadPurpose::Part;
         loop {
-            // Look up the replicas. The loop starts over if the topology changes during the read.
-            let placement = ring.placement(ring.token(&get.key).slot());
-            let mut reading = ActiveRead {
-                machine: ReadMachine::new(
-                    Arc::clone(placement),
-                    get.level,
-                    self.parts.clock.median_time().earlier,
-                    get.purpose == ReadPurpose::Copies,
-                )
-                .knowing(is_part.then(|| self.recent_values.find(&get.key)).flatten()),
-                key: get.key.clone(),
-                epoch: ring.epoch(),
-                deadline: get.deadline,
-                inbox: ReplyInbox::of_request(),
-            };
-            // Ask R replicas, and wait until the state machine has an outcome.
-            let asks = reading.machine.start(&self.parts.health.view(), &self.asking());
-            match self.drive_read(&mut reading, asks).await {
-                // This process was suspended. Only new replies can show the current time.
-                ReadEnd::State(QuorumState::Met) if self.lacks_time(&reading) => {}
+            // Ask R replicas, and wait until the state machine has an outcome. The loop starts over
+            // if the topology changes during the read.
+            let mut read = self.new_read(&get, &ring);
+            let requests = read.machine.start(&self.parts.health.view(), &self.reachability());
+
+            match self.drive_read(&mut read, requests).await {
+                // This process was suspended, and needs fresh replies to learn the current time.
+                ReadEnd::State(QuorumState::Met) if self.needs_peer_clocks(&read) => {}
                 ReadEnd::State(QuorumState::Met) => {
-                    match self.repair_and_finish(reading, &ring).await {
+                    match self.repair_and_finish(read, &ring).await {
+                        Ok(found) => {
+                            if get.purpose == ReadPurpose::Part {
+                                let record = found.record.as_ref();
+                                self.recent_values.update(&get.key, record, &*self.parts.spawn);
+                            }
+                            return Ok(found);
+                        }
                         Err(_) if self.parts.routing.epoch() > ring.epoch() => {
                             ring = self.parts.ring_for(get.level)?
                         }
-                        Ok(found) if is_part => {
-                            self.recent_values.keep(
-                                &get.key,
-                                found.record.as_ref(),
-                                &*self.parts.spawn,
-                            );
-                            return Ok(found);
-                        }
-                        found => return found,
+                        Err(failure) => return Err(failure),
                     }
                 }
-                ReadEnd::Stale(topology) => {
-                    ring = self.parts.adopt_for(topology, get.level, get.deadline).await?
+                ReadEnd::NewerTopology(topology) => {
+                    ring = self.parts.adopt_topology(topology, get.level, get.deadline).await?
                 }
-                ReadEnd::State(_) => return Err(read_failure(&reading, FailureKind::Unavailable)),
-                ReadEnd::TimedOut => return Err(read_failure(&reading, FailureKind::TimedOut)),
+                ReadEnd::State(_) => return Err(read_failure(&read, FailureKind::Unavailable)),
+                ReadEnd::TimedOut => return Err(read_failure(&read, FailureKind::TimedOut)),
             }
         }
     }
 
-    /// Whether other nodes replied with a value that expires while this node knows no clock but its
-    /// own.
-    fn lacks_time(&self, reading: &ActiveRead) -> bool {
-        reading.machine.record().is_some_and(|record| record.expires_at_ms().is_some())
+    fn new_read(&self, get: &Get, ring: &Ring) -> ActiveRead {
+        let placement = Arc::clone(ring.placement(ring.token(&get.key).slot()));
+        let now = self.parts.clock.median_time().earlier;
+        let wants_copies = get.purpose == ReadPurpose::Copies;
+        let cached = match get.purpose {
+            ReadPurpose::Part => self.recent_values.get(&get.key),
+            ReadPurpose::Value | ReadPurpose::Copies => None,
+        };
+
+        ActiveRead {
+            machine: ReadMachine::new(placement, get.level, now, wants_copies).knowing(cached),
+            key: get.key.clone(),
+            epoch: ring.epoch(),
+            deadline: get.deadline,
+            inbox: ReplyInbox::for_current_request(),
+        }
+    }
+
+    /// Whether the read found a value with a TTL but has only the local clock to judge its expiry,
+    /// even though peers are replying.
+    fn needs_peer_clocks(&self, read: &ActiveRead) -> bool {
+        read.machine.record().is_some_and(|record| record.expires_at_ms().is_some())
             && !self.parts.clock.is_compared()
-            && reading.machine.copies().iter().any(|(node, _)| *node != self.parts.me)
+            && read.machine.copies().iter().any(|(node, _)| *node != self.parts.me)
     }
 
     /// Feeds replies and timeouts to the state machine until it stops waiting.
     async fn drive_read(
         &self,
-        reading: &mut ActiveRead,
-        asks: SmallVec<[ReadToSend; 4]>,
+        read: &mut ActiveRead,
+        requests: SmallVec<[ReadToSend; 4]>,
     ) -> ReadEnd {
-        self.trace_read(&reading.inbox, &reading.machine, &asks);
-        let mut flight = RequestsInFlight::default();
-        self.send_reads(reading, &mut flight, asks);
-        let reachability = |n| self.parts.health.reachability(n);
+        self.trace_read(&read.inbox, &read.machine, &requests);
+        let mut in_flight = RequestsInFlight::default();
+        self.send_reads(read, &mut in_flight, requests);
+
+        let health = &self.parts.health;
+        let reachability = self.reachability();
         loop {
-            match reading.machine.state() {
+            match read.machine.state() {
                 QuorumState::Waiting => {}
                 state => return ReadEnd::State(state),
             }
-            let asks =
-                match flight.arrival(&reading.inbox, reading.deadline, &self.parts.health).await {
-                    Arrival::Answer(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
-                        return ReadEnd::Stale(topology);
-                    }
-                    Arrival::Answer(tag, reply) => {
-                        let asks = reading.machine.on_answer(tag.from(), reply, &reachability);
-                        steps::count_read(&reading.inbox, &reading.machine, tag);
-                        asks
-                    }
-                    Arrival::Silence(silent) => reading.machine.on_silence(&silent, &reachability),
-                    Arrival::Deadline if reading.machine.on_deadline() == QuorumState::Met => {
-                        return ReadEnd::State(QuorumState::Met);
-                    }
-                    Arrival::Deadline => return ReadEnd::TimedOut,
-                };
-            self.send_reads(reading, &mut flight, asks);
+
+            let requests = match in_flight.next_event(&read.inbox, read.deadline, health).await {
+                RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
+                    return ReadEnd::NewerTopology(topology);
+                }
+                RequestEvent::Reply(tag, reply) => {
+                    let requests = read.machine.on_answer(tag.from(), reply, &reachability);
+                    steps::count_read(&read.inbox, &read.machine, tag);
+                    requests
+                }
+                RequestEvent::Silence(silent) => read.machine.on_silence(&silent, &reachability),
+                RequestEvent::Deadline if read.machine.on_deadline() == QuorumState::Met => {
+                    return ReadEnd::State(QuorumState::Met);
+                }
+                RequestEvent::Deadline => return ReadEnd::TimedOut,
+            };
+            self.send_reads(read, &mut in_flight, requests);
         }
     }
 
     fn send_reads(
         &self,
-        reading: &ActiveRead,
-        flight: &mut RequestsInFlight,
-        asks: SmallVec<[ReadToSend; 4]>,
+        read: &ActiveRead,
+        in_flight: &mut RequestsInFlight,
+        requests: SmallVec<[ReadToSend; 4]>,
     ) {
-        if asks.is_empty() {
+        if requests.is_empty() {
             return;
         }
+
         let now = Instant::now();
-        for ReadToSend { to, part, hints } in asks {
+        for ReadToSend { to, part, hints } in requests {
             if hints {
                 self.metrics.fallback_requests.increment(1);
             }
-            let timeout = match reading.machine.has_spare_replica() {
-                true => self.parts.health.timeout_with_spare(to),
-                false => self.parts.health.timeout(to),
+
+            let timeout = if read.machine.has_spare_replica() {
+                self.parts.health.timeout_with_spare(to)
+            } else {
+                self.parts.health.timeout(to)
             };
-            flight.sent(to, now, timeout);
-            let request = ReplicaRequest::Read { key: reading.key.clone(), part, hints };
+            in_flight.on_sent(to, now, timeout);
+
+            let request = ReplicaRequest::Read { key: read.key.clone(), part, hints };
             let tag = RequestTag::Query { from: to }.pack();
-            let reply_to = reading.inbox.reply_to_request(tag, to, &request);
-            self.send(CallKind::Client, to, reading.epoch, reading.deadline, request, reply_to);
+            let reply_to = read.inbox.reply_to_request(tag, to, &request);
+            self.send(CallKind::Client, to, read.epoch, read.deadline, request, reply_to);
         }
     }
 
-    /// Completes a read with enough replies. If the replicas differ, the newest record is written
-    /// to a majority before the read returns it. The same holds for an expiry tombstone.
+    /// Completes a read that has enough replies. If the replicas disagree or the value has expired,
+    /// the resulting record is written to a majority before the read returns it.
     async fn repair_and_finish(
         &self,
-        reading: ActiveRead,
+        read: ActiveRead,
         ring: &Ring,
     ) -> Result<ReadResult, Failure> {
-        let placement = ring.placement(ring.token(&reading.key).slot());
-        let mut strict = reading.machine.is_strict();
-        let copies = reading.machine.copies();
+        let placement = ring.placement(ring.token(&read.key).slot());
+        let mut strict = read.machine.is_strict();
+        let copies = read.machine.copies();
 
         // Replace an expired value with its tombstone. The time is read only now, because the
         // replies have updated what we know of the other members' clocks.
-        let expiring = reading.machine.record().filter(|record| record.expires_at_ms().is_some());
+        let expiring = read.machine.record().filter(|record| record.expires_at_ms().is_some());
         let tombstone = expiring
-            .and_then(|record| record.end_by(self.parts.clock.median_time().earlier, &reading.key));
-        let is_expired = tombstone
-            .as_ref()
-            .or(reading.machine.record())
-            .is_some_and(|record| record.version.is_expiry());
+            .and_then(|record| record.end_by(self.parts.clock.median_time().earlier, &read.key));
+        let newest = tombstone.as_ref().or(read.machine.record());
+        let is_expired = newest.is_some_and(|record| record.version.is_expiry());
 
         // Read repair: store the record on a majority, so that later reads cannot go back in time.
-        let must_write_back = match reading.machine.level() {
+        let must_write_back = match read.machine.level() {
             Level::One => false,
             Level::Linearizable if is_expired => false,
-            _ => tombstone.is_some() || reading.machine.needs_repair(),
+            _ => tombstone.is_some() || read.machine.needs_repair(),
         };
-        if let Some(record) =
-            tombstone.as_ref().or(reading.machine.record()).filter(|_| must_write_back)
-        {
-            if reading.machine.needs_repair() {
+        if must_write_back && let Some(record) = newest {
+            if read.machine.needs_repair() {
                 self.metrics.read_repairs.increment(1);
             }
-            let level = if reading.machine.level() == Level::Quorum {
-                Level::Quorum
-            } else {
-                Level::Linearizable
+            steps::write_back(&read.inbox, &read.machine, record);
+
+            // The replicas returned the value, so none of them is known to have its tombstone.
+            let up_to_date =
+                if tombstone.is_some() { SmallVec::new() } else { read.machine.up_to_date() };
+            let level = match read.machine.level() {
+                Level::Quorum => Level::Quorum,
+                _ => Level::Linearizable,
             };
-            steps::write_back(&reading.inbox, &reading.machine, record);
-            // No replica is known to have the expiry tombstone: the replies had the value.
-            let have =
-                if tombstone.is_some() { SmallVec::new() } else { reading.machine.up_to_date() };
-            let machine = WriteMachine::write_back(Arc::clone(placement), level, record, &have);
-            // Boxed, so that the futures of other reads need no memory for it.
-            let written = Box::pin(self.write_back(
+            let machine =
+                WriteMachine::write_back(Arc::clone(placement), level, record, &up_to_date);
+
+            // Boxed to keep the future small for reads that need no repair.
+            let repair = Box::pin(self.write_back(
                 machine,
-                reading.key.clone(),
+                read.key.clone(),
                 record.clone(),
                 CallKind::ReadRepair,
-                reading.epoch,
-                reading.deadline,
+                read.epoch,
+                read.deadline,
             ));
-            let holders = written.await.map_err(|f| Failure { outcome: None, ..f })?;
+            let holders = repair.await.map_err(|failure| Failure { outcome: None, ..failure })?;
+
             // If a fallback has a hint instead of the home replica, the next strict read may miss
             // this record.
             strict &= placement.meets(Level::Quorum, |node| holders.contains(&node));
@@ -244,15 +256,15 @@ impl Coordinator {
 
         // Only now may the client see the record.
         let replicas = placement.home_replicas().to_vec();
-        let purged_up_to = reading.machine.purged_up_to();
-        let record = tombstone.or(reading.machine.into_record());
+        let purged_up_to = read.machine.purged_up_to();
+        let record = tombstone.or(read.machine.into_record());
         let live = record.as_ref().is_some_and(|record| !record.is_tombstone());
         Ok(ReadResult { record, live, strict, replicas, copies, purged_up_to })
     }
 }
 
-fn read_failure(reading: &ActiveRead, kind: FailureKind) -> Failure {
-    let machine = &reading.machine;
+fn read_failure(read: &ActiveRead, kind: FailureKind) -> Failure {
+    let machine = &read.machine;
     let acked = machine.copies().into_iter().map(|(node, _)| node).collect();
     Failure::with_replies(kind, machine.level(), machine.placement(), acked, machine.failed())
 }

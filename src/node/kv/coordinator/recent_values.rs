@@ -1,7 +1,8 @@
-//! Large values that clients read part by part.
+//! A cache of large values that clients are reading in ranges.
 //!
-//! Each part is a read of its own. If the replicas confirm the record that is kept here, none of
-//! them reads or sends the value again. So nothing here has to be invalidated.
+//! Each range is a separate read. If the replicas confirm that the cached record is current, none
+//! of them has to load or send the value again. Because every read validates the entry, the cache
+//! needs no invalidation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,8 +14,8 @@ use a3_types::{Key, Record};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// A value leaves when it was not read for this time, or for up to twice as long.
-const IDLE_MAX: Duration = Duration::from_secs(15);
+/// An unread value is evicted after at least this long, and at most twice as long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct RecentValues {
@@ -24,9 +25,16 @@ pub(super) struct RecentValues {
 
 #[derive(Debug, Default)]
 struct Values {
-    /// In the order of their last reads.
-    entries: VecDeque<(Key, Record, Instant)>,
-    has_task: bool,
+    /// Ordered from least to most recently read.
+    entries: VecDeque<Entry>,
+    has_eviction_task: bool,
+}
+
+#[derive(Debug)]
+struct Entry {
+    key: Key,
+    record: Record,
+    read_at: Instant,
 }
 
 impl RecentValues {
@@ -34,37 +42,47 @@ impl RecentValues {
         Self { values: Arc::default(), bytes_max }
     }
 
-    pub(super) fn find(&self, key: &Key) -> Option<Record> {
+    pub(super) fn get(&self, key: &Key) -> Option<Record> {
         let values = self.values.lock();
-        values.entries.iter().find(|(kept, ..)| kept == key).map(|(_, record, _)| record.clone())
+        values.entries.iter().find(|entry| entry.key == *key).map(|entry| entry.record.clone())
     }
 
-    /// Notes what a read has found.
-    pub(super) fn keep(&self, key: &Key, found: Option<&Record>, spawn: &dyn Spawn) {
+    /// Replaces the key's entry with the result of a read. Only large values are cached.
+    pub(super) fn update(&self, key: &Key, found: Option<&Record>, spawn: &dyn Spawn) {
         let mut values = self.values.lock();
-        values.entries.retain(|(kept, ..)| kept != key);
-        let sizes = SMALL_VALUE_BYTES_MAX + 1..=self.bytes_max;
-        let Some(record) = found.filter(|record| sizes.contains(&record.content_bytes())) else {
+        values.entries.retain(|entry| entry.key != *key);
+
+        let cacheable = SMALL_VALUE_BYTES_MAX + 1..=self.bytes_max;
+        let Some(record) = found.filter(|record| cacheable.contains(&record.content_bytes()))
+        else {
             return;
         };
-        values.entries.push_back((key.clone(), record.clone(), Instant::now()));
-        let mut bytes: usize = values.entries.iter().map(|(_, r, _)| r.content_bytes()).sum();
-        while let Some((_, oldest, _)) = values.entries.pop_front_if(|_| bytes > self.bytes_max) {
-            bytes -= oldest.content_bytes();
+        let entry = Entry { key: key.clone(), record: record.clone(), read_at: Instant::now() };
+        values.entries.push_back(entry);
+
+        let mut bytes: usize = values.entries.iter().map(|e| e.record.content_bytes()).sum();
+        while bytes > self.bytes_max
+            && let Some(oldest) = values.entries.pop_front()
+        {
+            bytes -= oldest.record.content_bytes();
         }
-        if !std::mem::replace(&mut values.has_task, true) {
-            spawn.spawn(Box::pin(forget_idle(Arc::clone(&self.values))));
+
+        if !values.has_eviction_task {
+            values.has_eviction_task = true;
+            spawn.spawn(Box::pin(evict_idle(Arc::clone(&self.values))));
         }
     }
 }
 
-async fn forget_idle(values: Arc<Mutex<Values>>) {
+/// Periodically evicts idle values, until the cache is empty.
+async fn evict_idle(values: Arc<Mutex<Values>>) {
     loop {
-        sleep(IDLE_MAX).await;
+        sleep(IDLE_TIMEOUT).await;
+
         let mut values = values.lock();
-        values.entries.retain(|(.., read)| read.elapsed() < IDLE_MAX);
-        values.has_task = !values.entries.is_empty();
-        if !values.has_task {
+        values.entries.retain(|entry| entry.read_at.elapsed() < IDLE_TIMEOUT);
+        values.has_eviction_task = !values.entries.is_empty();
+        if !values.has_eviction_task {
             return;
         }
     }
@@ -87,20 +105,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn values_leave_at_the_limit_and_when_idle() {
-        let (values, tasks) = (RecentValues::new(200_000), Tasks::default());
+    async fn values_are_evicted_at_the_limit_and_when_idle() {
+        let values = RecentValues::new(200_000);
+        let tasks = Tasks::default();
         let [a, b, c, small] = ["a", "b", "c", "small"].map(|key| Key::new(key).unwrap());
         let half = 100_000;
+
         for (key, bytes) in [(&a, half), (&b, half), (&a, half), (&c, half), (&small, 1)] {
             let content = Content::value(vec![0; bytes]);
             let record =
                 Record { version: Version::default(), written: Hlc::ZERO, content, checksum: 0 };
-            values.keep(key, Some(&record), &tasks);
+            values.update(key, Some(&record), &tasks);
         }
-        let kept = || [&a, &b, &c, &small].map(|key| values.find(key).is_some());
-        assert_eq!(kept(), [true, false, true, false]);
+        let cached = || [&a, &b, &c, &small].map(|key| values.get(key).is_some());
+        assert_eq!(cached(), [true, false, true, false]);
+
         let [task] = <[_; 1]>::try_from(tasks.0.into_inner()).ok().unwrap();
         task.await;
-        assert_eq!(kept(), [false; 4]);
+        assert_eq!(cached(), [false; 4]);
     }
 }

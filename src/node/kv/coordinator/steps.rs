@@ -1,7 +1,7 @@
-//! The coordinator's decisions as steps of a trace: the quorum of a round, the home replicas that
-//! it skips, and the replies that count.
+//! Records the coordinator's decisions in a request's trace: which quorum a round needs, which home
+//! replicas it skips, and which replies count.
 //!
-//! For a request without a recorder, each function returns at its first check.
+//! Every function returns immediately if the request has no recorder.
 
 use a3_ports::{ReplicaReply, ReplicaResult};
 use a3_protocol::quorum::{
@@ -16,10 +16,10 @@ use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::{self, Recorder};
 
 impl Coordinator {
-    /// Records the start of a round that needs a majority of home replicas, and asks these.
+    /// Records the start of a round that is sent to `to` and needs a majority of home replicas.
     pub(crate) fn trace_majority(&self, label: &str, placement: &Placement, to: &[NodeNum]) {
         let Some(recorder) = trace::recorder() else { return };
-        recorder.note(label, &requirement(placement, Level::Linearizable));
+        recorder.note(label, &describe_quorum(placement, Level::Linearizable));
         self.trace_skipped(&recorder, placement, to, &[]);
     }
 
@@ -27,11 +27,11 @@ impl Coordinator {
         &self,
         inbox: &ReplyInbox,
         machine: &ReadMachine,
-        asks: &[ReadToSend],
+        requests: &[ReadToSend],
     ) {
         let Some(round) = inbox.round() else { return };
-        let to: Vec<NodeNum> = asks.iter().map(|ask| ask.to).collect();
-        round.recorder().note("read", &requirement(machine.placement(), machine.level()));
+        let to: Vec<NodeNum> = requests.iter().map(|outgoing| outgoing.to).collect();
+        round.recorder().note("read", &describe_quorum(machine.placement(), machine.level()));
         self.trace_skipped(round.recorder(), machine.placement(), &to, &[]);
     }
 
@@ -39,38 +39,40 @@ impl Coordinator {
         &self,
         inbox: &ReplyInbox,
         machine: &WriteMachine,
-        asks: &[WriteToSend],
+        requests: &[WriteToSend],
     ) {
         let Some(round) = inbox.round() else { return };
-        let recipient = |ask: &WriteToSend| match ask {
+        let recipient = |outgoing: &WriteToSend| match outgoing {
             WriteToSend::Write { to } | WriteToSend::Hint { to, .. } => *to,
         };
-        let to: Vec<NodeNum> = asks.iter().map(recipient).collect();
-        let have: Vec<NodeNum> = machine.acked().collect();
-        round.recorder().note("write", &requirement(machine.placement(), machine.level()));
-        self.trace_skipped(round.recorder(), machine.placement(), &to, &have);
+        let to: Vec<NodeNum> = requests.iter().map(recipient).collect();
+        let up_to_date: Vec<NodeNum> = machine.acked().collect();
+
+        round.recorder().note("write", &describe_quorum(machine.placement(), machine.level()));
+        self.trace_skipped(round.recorder(), machine.placement(), &to, &up_to_date);
     }
 
-    /// Records why the other home replicas get no request. Those in `have` have the record.
+    /// Records why each home replica that is missing from `to` was skipped.
     fn trace_skipped(
         &self,
         recorder: &Recorder,
         placement: &Placement,
         to: &[NodeNum],
-        have: &[NodeNum],
+        up_to_date: &[NodeNum],
     ) {
         let mut skipped = placement.home_replicas();
         skipped.retain(|node| !to.contains(node));
         skipped.sort_unstable();
+
         for node in skipped {
-            let why = match self.parts.health.reachability(node) {
-                _ if have.contains(&node) => "has this version: counts",
+            let reason = match self.parts.health.reachability(node) {
+                _ if up_to_date.contains(&node) => "has this version: counts",
                 Reachability::Disconnected => "unreachable",
                 Reachability::LastResort | Reachability::Slow => "has not replied recently",
                 Reachability::Reachable if to.is_empty() => "too few are reachable",
                 Reachability::Reachable => "not needed",
             };
-            recorder.add(TraceStepKind::Skip, node, "not asked", why);
+            recorder.add(TraceStepKind::Skip, node, "not asked", reason);
         }
     }
 }
@@ -81,9 +83,9 @@ pub(super) fn count_read(inbox: &ReplyInbox, machine: &ReadMachine, tag: Request
     let copies = machine.copies();
     if copies.iter().any(|(node, _)| *node == tag.from()) {
         let needed = machine.placement().needed(machine.level());
-        round.counted(tag.pack(), copies.len(), needed, machine.state() == QuorumState::Met);
+        round.mark_counted(tag.pack(), copies.len(), needed, machine.state() == QuorumState::Met);
     } else {
-        round.uncounted(tag.pack());
+        round.mark_uncounted(tag.pack());
     }
 }
 
@@ -99,56 +101,68 @@ pub(super) fn count_write(
         RequestTag::Hint { counted, .. } => counted && matches!(reply, Ok(ReplicaReply::Hinted)),
         _ => machine.acked().any(|node| node == tag.from()),
     };
+
     if counts {
         let needed = machine.placement().needed(machine.level());
-        round.counted(tag.pack(), machine.copies(), needed, machine.state() == WriteState::Met);
+        round.mark_counted(
+            tag.pack(),
+            machine.copies(),
+            needed,
+            machine.state() == WriteState::Met,
+        );
     } else {
-        round.uncounted(tag.pack());
+        round.mark_uncounted(tag.pack());
     }
 }
 
-/// Records why a read writes this record before it returns.
+/// Records why a read has to write `record` back before it returns.
 pub(super) fn write_back(inbox: &ReplyInbox, machine: &ReadMachine, record: &Record) {
     let Some(round) = inbox.round() else { return };
     if machine.record().is_none_or(|found| found.version != record.version) {
-        return round
+        round
             .recorder()
-            .note("expiry", "the value has expired: a majority gets its tombstone");
+            .note("expiry", "the value has expired; writing its tombstone to a majority");
+        return;
     }
+
     let (newest, older): (Vec<_>, Vec<_>) = machine
         .copies()
         .into_iter()
         .partition(|(_, copy)| copy.is_some_and(|copy| copy.order() == record.order()));
-    let [newest, older] =
-        [newest, older].map(|copies| listed(copies.iter().map(|(node, _)| *node)));
-    let lacking = if older.is_empty() { "a home replica" } else { &older };
-    let detail = format!("the newest version is on {newest}, but not on {lacking}");
+    let newest = format_nodes(newest.iter().map(|(node, _)| *node));
+    let older = format_nodes(older.iter().map(|(node, _)| *node));
+
+    let stale_nodes = if older.is_empty() { "a home replica" } else { &older };
+    let detail = format!("the newest version is on {newest}, but not on {stale_nodes}");
     round.recorder().note("read repair", &detail);
 }
 
-/// Records that a write gets a new timestamp.
+/// Records that a write is being retried with a new timestamp.
 pub(super) fn restamp(inbox: &ReplyInbox) {
     if let Some(round) = inbox.round() {
         round
             .recorder()
-            .note("restamp", "a replica has a newer version: the write gets a later one");
+            .note("restamp", "a replica has a newer version; retrying with a later timestamp");
     }
 }
 
-/// Returns the replies that a level needs, and the nodes that may give them.
-fn requirement(placement: &Placement, level: Level) -> String {
-    let of_set = |set: &[NodeNum]| {
-        format!("{} of {}", level.required(set.len()), listed(set.iter().copied()))
+/// Describes how many replies a level requires, and from which nodes.
+fn describe_quorum(placement: &Placement, level: Level) -> String {
+    let describe_set = |set: &[NodeNum]| {
+        format!("{} of {}", level.required(set.len()), format_nodes(set.iter().copied()))
     };
-    let sets: Vec<String> = placement.write_sets.iter().map(|set| of_set(set)).collect();
-    let needs = format!("level {level} needs {}", sets.join(" and "));
-    match placement.fallbacks.first().filter(|_| level.counts_fallbacks()) {
-        Some(fallback) => format!("{needs}; the first fallback is {fallback}"),
-        None => needs,
+    let sets: Vec<String> = placement.write_sets.iter().map(|set| describe_set(set)).collect();
+    let quorum = format!("level {level} needs {}", sets.join(" and "));
+
+    match placement.fallbacks.first() {
+        Some(fallback) if level.counts_fallbacks() => {
+            format!("{quorum}; the first fallback is {fallback}")
+        }
+        _ => quorum,
     }
 }
 
-fn listed(nodes: impl Iterator<Item = NodeNum>) -> String {
+fn format_nodes(nodes: impl Iterator<Item = NodeNum>) -> String {
     let mut nodes: Vec<NodeNum> = nodes.collect();
     nodes.sort_unstable();
     nodes.iter().map(NodeNum::to_string).collect::<Vec<_>>().join(", ")

@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::active_write::ActiveWrite;
-use super::in_flight::{Arrival, RequestsInFlight};
+use super::in_flight::{RequestEvent, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::prior_versions::PriorVersions;
 use super::{Coordinator, steps};
@@ -28,176 +28,179 @@ use crate::kv::request::{Failure, FailureKind, NewContent, Outcome, Put, Receipt
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::{self, debug_log};
 
-/// Why the wait for a write ended.
+/// Why the driver stopped waiting for a write's replies.
 enum WriteEnd {
     State(WriteState),
     TimedOut,
-    /// A replica has this newer topology.
-    Stale(Arc<Topology>),
+    /// A replica replied with a newer topology.
+    NewerTopology(Arc<Topology>),
 }
 
 impl Coordinator {
     /// Writes a value or a tombstone.
     ///
     /// # Errors
-    /// The failure has the outcome of the write: `applied`, `not_applied` or `unknown`.
+    /// The failure includes the write's outcome: `applied`, `not_applied` or `unknown`.
     pub async fn put(&self, put: Put) -> Result<Receipt, Failure> {
-        self.put_recorded(put, &mut None).await
+        self.put_retryable(put, &mut None).await
     }
 
-    /// Like [`Self::put`], for a caller that retries. After a failure, `sent` has the record that
-    /// this attempt may have stored.
-    pub(super) async fn put_recorded(
+    /// Like [`Self::put`], for a caller that retries. After a failure, `maybe_stored` contains the
+    /// record if this attempt may have stored it.
+    pub(super) async fn put_retryable(
         &self,
         put: Put,
-        sent: &mut Option<Record>,
+        maybe_stored: &mut Option<Record>,
     ) -> Result<Receipt, Failure> {
         let level = put.level;
-        let deletes = matches!(put.content, NewContent::Tombstone);
-        let began = self.begin();
-        let result = self.write(put, sent).await;
-        self.record_write(deletes, level, began, &result);
+        let is_delete = matches!(put.content, NewContent::Tombstone);
+
+        let started_at = self.begin_operation();
+        let result = self.write(put, maybe_stored).await;
+        self.record_write(is_delete, level, started_at, &result);
         result
     }
 
     /// Records a client's write in the metrics.
     pub(crate) fn record_write(
         &self,
-        deletes: bool,
+        is_delete: bool,
         level: Level,
-        began: Instant,
+        started_at: Instant,
         result: &Result<Receipt, Failure>,
     ) {
-        let operation = if deletes { ClientOperation::Delete } else { ClientOperation::Put };
-        let failed = result.as_ref().err().filter(|failure| !failure.kind.is_answer());
-        self.metrics.done(operation, level, began.elapsed(), failed.is_some());
-        match (result, failed) {
-            (Ok(receipt), _) if !receipt.strict => self.metrics.weak_writes.increment(1),
-            (Ok(_), _) | (Err(_), None) => {}
-            (Err(_), Some(failure)) => {
-                self.metrics.write_failed(failure.outcome.unwrap_or(Outcome::NotApplied))
-            }
+        let operation = if is_delete { ClientOperation::Delete } else { ClientOperation::Put };
+        let failure = result.as_ref().err().filter(|failure| !failure.kind.is_normal_result());
+        self.metrics.record_operation(operation, level, started_at.elapsed(), failure.is_some());
+
+        if let Some(failure) = failure {
+            self.metrics.record_write_failure(failure.outcome.unwrap_or(Outcome::NotApplied));
+        }
+        if result.as_ref().is_ok_and(|receipt| !receipt.strict) {
+            self.metrics.non_strict_writes.increment(1);
         }
     }
 
-    async fn write(&self, put: Put, sent: &mut Option<Record>) -> Result<Receipt, Failure> {
+    async fn write(&self, put: Put, maybe_stored: &mut Option<Record>) -> Result<Receipt, Failure> {
         let not_applied = |kind| Failure::unsent(kind, put.level).not_applied();
         let mut ring = self.parts.ring_for(put.level).map_err(Failure::not_applied)?;
 
         // 1. Choose a version. The newest timestamp wins, so the clock must be plausible. A
         //    linearizable write also asks a majority for the version that it has to exceed.
         self.check_clock(&ring, &put.key, put.level, put.deadline).await?;
-        let mut before = PriorVersions::default();
+        let mut prior = PriorVersions::default();
         if put.level == Level::Linearizable {
-            // Boxed, so that the futures of other writes need no memory for it.
-            (ring, before) = Box::pin(self.read_prior_versions(ring, &put)).await?;
+            // Boxed to keep the future small for writes at other levels.
+            (ring, prior) = Box::pin(self.read_prior_versions(ring, &put)).await?;
         }
         let version = self
             .parts
-            .new_version(&ring, before.newest.hlc, put.deadline)
+            .new_version(&ring, prior.newest.hlc, put.deadline)
             .await
             .map_err(not_applied)?;
 
         // 2. Find the replicas on the ring, and build the record.
         let placement = ring.placement(ring.token(&put.key).slot());
-        let mut writing = self.late_replies.track(ActiveWrite {
+        let content = put.content.written_at(|| self.parts.clock.median_time().later);
+        let mut write = self.late_replies.track(ActiveWrite {
             machine: match put.level {
                 Level::Linearizable => {
-                    WriteMachine::ordered(Arc::clone(placement), version, before.live)
+                    WriteMachine::ordered(Arc::clone(placement), version, prior.live)
                 }
                 level => WriteMachine::plain(Arc::clone(placement), level, version),
             },
-            record: Record::seal(
-                &put.key,
-                version,
-                version.hlc,
-                put.content.written_at(|| self.parts.clock.median_time().later),
-            ),
+            record: Record::seal(&put.key, version, version.hlc, content),
             key: put.key,
             kind: CallKind::Client,
             epoch: ring.epoch(),
             deadline: put.deadline,
-            inbox: ReplyInbox::of_request(),
+            inbox: ReplyInbox::for_current_request(),
             round: 0,
             trace: trace::current(),
         });
         if trace::wanted() {
-            debug_log::write(
-                self.parts.me,
-                &writing.key,
-                &writing.record,
-                &writing.machine.replicas(),
-            );
+            debug_log::write(self.parts.me, &write.key, &write.record, &write.machine.replicas());
         }
 
         // 3. Send the record, and wait for W acknowledgements.
-        let asks = writing.machine.start(&self.asking());
-        let end = self.drive(&mut writing, asks).await;
+        let requests = write.machine.start(&self.reachability());
+        let end = self.drive(&mut write, requests).await;
 
         // 4. Return a receipt, after another round if one is needed.
-        let result = self.finish(&mut writing, ring, end).await;
-        let failure =
-            result.as_ref().err().filter(|failure| failure.outcome != Some(Outcome::NotApplied));
-        *sent = failure.map(|_| writing.record.clone());
+        let result = self.finish(&mut write, ring, end).await;
+        *maybe_stored = match &result {
+            Err(failure) if failure.outcome != Some(Outcome::NotApplied) => {
+                Some(write.record.clone())
+            }
+            _ => None,
+        };
         result
     }
 
     /// Continues a write until its level is met or can no longer be met.
     async fn finish(
         &self,
-        writing: &mut ActiveWrite,
+        write: &mut ActiveWrite,
         mut ring: Arc<Ring>,
         mut end: WriteEnd,
     ) -> Result<Receipt, Failure> {
-        let level = writing.machine.level();
+        let level = write.machine.level();
         let mut permit = None;
         loop {
             match end {
-                WriteEnd::State(WriteState::Met) => return Ok(receipt(writing, level)),
-                // The topology has changed, so the key may have other replicas now.
-                WriteEnd::Stale(topology) => {
-                    let older = ring;
+                WriteEnd::State(WriteState::Met) => return Ok(receipt(write, level)),
+                // The topology has changed, so the key may have different replicas now.
+                WriteEnd::NewerTopology(topology) => {
+                    let old_ring = ring;
                     ring = self
                         .parts
-                        .adopt_for(topology, level, writing.deadline)
+                        .adopt_topology(topology, level, write.deadline)
                         .await
-                        .map_err(|f| self.failure(writing, f.kind))?;
-                    end = self.write_again(writing, &older, &ring).await;
+                        .map_err(|failure| self.failure(write, failure.kind))?;
+                    end = self.resend_to_new_replicas(write, &old_ring, &ring).await;
                 }
                 // A replica has a newer version. Retry once, with a timestamp above it.
                 WriteEnd::State(WriteState::Restamp { above }) => {
                     self.metrics.restamps.increment(1);
-                    steps::restamp(&writing.inbox);
-                    let stamped = self.parts.new_version(&ring, above, writing.deadline).await;
-                    let version = stamped.map_err(|kind| self.failure(writing, kind))?;
-                    writing.record = writing.record.with_version(&writing.key, version);
-                    writing.round += 1;
-                    let asks = writing.machine.restart(version, &self.asking());
-                    end = self.drive(writing, asks).await;
+                    steps::restamp(&write.inbox);
+                    let issued = self.parts.new_version(&ring, above, write.deadline).await;
+                    let version = issued.map_err(|kind| self.failure(write, kind))?;
+
+                    write.record = write.record.with_version(&write.key, version);
+                    write.round += 1;
+                    let requests = write.machine.restart(version, &self.reachability());
+                    end = self.drive(write, requests).await;
                 }
-                WriteEnd::State(_) if waits_out_overload(writing) => {
-                    if !self.backpressure.wait(&mut permit, writing.deadline).await {
-                        return Err(self.fail_write(writing, false));
+                WriteEnd::State(_) if should_retry_after_overload(write) => {
+                    if !self.backpressure.wait(&mut permit, write.deadline).await {
+                        return Err(self.fail_write(write, false));
                     }
-                    let asks = writing.machine.ask_overloaded_again();
-                    end = self.drive(writing, asks).await;
+                    let requests = write.machine.ask_overloaded_again();
+                    end = self.drive(write, requests).await;
                 }
-                WriteEnd::State(_) | WriteEnd::TimedOut => {
-                    return Err(self.fail_write(writing, matches!(end, WriteEnd::TimedOut)));
-                }
+                WriteEnd::State(_) => return Err(self.fail_write(write, false)),
+                WriteEnd::TimedOut => return Err(self.fail_write(write, true)),
             }
         }
     }
 
     /// Sends the write with the same version to the replicas of a newer topology.
-    async fn write_again(&self, writing: &mut ActiveWrite, older: &Ring, ring: &Ring) -> WriteEnd {
-        writing.epoch = ring.epoch();
-        writing.round += 1;
-        let slot = ring.token(&writing.key).slot();
+    async fn resend_to_new_replicas(
+        &self,
+        write: &mut ActiveWrite,
+        old_ring: &Ring,
+        ring: &Ring,
+    ) -> WriteEnd {
+        write.epoch = ring.epoch();
+        write.round += 1;
+
+        let slot = ring.token(&write.key).slot();
         let placement = ring.placement(slot);
-        let void = consensus::discounted_acks(older.topology(), ring.topology(), slot);
-        let asks = writing.machine.move_to(Arc::clone(placement), &void, &self.asking());
-        self.drive(writing, asks).await
+        let discounted_acks =
+            consensus::discounted_acks(old_ring.topology(), ring.topology(), slot);
+        let requests =
+            write.machine.move_to(Arc::clone(placement), &discounted_acks, &self.reachability());
+        self.drive(write, requests).await
     }
 
     /// Writes a record to the home replicas that lack it, until a majority has it. Returns the home
@@ -214,104 +217,119 @@ impl Coordinator {
         epoch: Epoch,
         deadline: Instant,
     ) -> Result<Vec<NodeNum>, Failure> {
-        let writing = ActiveWrite {
+        let write = ActiveWrite {
             machine,
             key,
             record,
             kind,
             epoch,
             deadline,
-            inbox: ReplyInbox::of_request(),
+            inbox: ReplyInbox::for_current_request(),
             round: 0,
             trace: trace::current(),
         };
-        let mut writing = self.late_replies.track(writing);
-        let asks = writing.machine.start(&self.asking());
-        match self.drive(&mut writing, asks).await {
-            WriteEnd::State(WriteState::Met) => Ok(writing.machine.acked().collect()),
-            WriteEnd::TimedOut => Err(self.failure(&writing, FailureKind::TimedOut)),
-            WriteEnd::State(_) => Err(self.failure(&writing, FailureKind::Unavailable)),
-            WriteEnd::Stale(topology) => {
-                // The caller starts again under the newer topology.
-                self.parts.adopt_for(topology, writing.machine.level(), deadline).await?;
-                Err(self.failure(&writing, FailureKind::Unavailable))
+        let mut write = self.late_replies.track(write);
+
+        let requests = write.machine.start(&self.reachability());
+        match self.drive(&mut write, requests).await {
+            WriteEnd::State(WriteState::Met) => Ok(write.machine.acked().collect()),
+            WriteEnd::TimedOut => Err(self.failure(&write, FailureKind::TimedOut)),
+            WriteEnd::State(_) => Err(self.failure(&write, FailureKind::Unavailable)),
+            WriteEnd::NewerTopology(topology) => {
+                // The caller will retry under the newer topology.
+                self.parts.adopt_topology(topology, write.machine.level(), deadline).await?;
+                Err(self.failure(&write, FailureKind::Unavailable))
             }
         }
     }
 
     /// Feeds replies and timeouts to the state machine until it stops waiting.
-    async fn drive(&self, writing: &mut ActiveWrite, asks: SmallVec<[WriteToSend; 4]>) -> WriteEnd {
-        self.trace_write(&writing.inbox, &writing.machine, &asks);
-        let mut flight = RequestsInFlight::default();
-        self.send_write(writing, &mut flight, asks);
-        let reachability = |n| self.parts.health.reachability(n);
+    async fn drive(
+        &self,
+        write: &mut ActiveWrite,
+        requests: SmallVec<[WriteToSend; 4]>,
+    ) -> WriteEnd {
+        self.trace_write(&write.inbox, &write.machine, &requests);
+        let mut in_flight = RequestsInFlight::default();
+        self.send_write(write, &mut in_flight, requests);
+
+        let health = &self.parts.health;
+        let reachability = self.reachability();
         loop {
-            match writing.machine.state() {
+            match write.machine.state() {
                 WriteState::Waiting => {}
                 state => return WriteEnd::State(state),
             }
-            let asks =
-                match flight.arrival(&writing.inbox, writing.deadline, &self.parts.health).await {
-                    Arrival::Answer(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
-                        return WriteEnd::Stale(topology);
-                    }
-                    Arrival::Answer(tag, reply) => writing.on_answer(tag, &reply, &reachability),
-                    Arrival::Silence(silent) => writing.machine.on_silence(&silent, &reachability),
-                    Arrival::Deadline => return WriteEnd::TimedOut,
-                };
-            self.send_write(writing, &mut flight, asks);
+
+            let requests = match in_flight.next_event(&write.inbox, write.deadline, health).await {
+                RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
+                    return WriteEnd::NewerTopology(topology);
+                }
+                RequestEvent::Reply(tag, reply) => write.on_reply(tag, &reply, &reachability),
+                RequestEvent::Silence(silent) => write.machine.on_silence(&silent, &reachability),
+                RequestEvent::Deadline => return WriteEnd::TimedOut,
+            };
+            self.send_write(write, &mut in_flight, requests);
         }
     }
 
     fn send_write(
         &self,
-        writing: &ActiveWrite,
-        flight: &mut RequestsInFlight,
-        asks: SmallVec<[WriteToSend; 4]>,
+        write: &ActiveWrite,
+        in_flight: &mut RequestsInFlight,
+        requests: SmallVec<[WriteToSend; 4]>,
     ) {
-        if asks.is_empty() {
+        if requests.is_empty() {
             return;
         }
+
         let now = Instant::now();
-        let for_size = transfer_time(writing.record.content_bytes());
-        for ask in asks {
-            let (to, target) = match ask {
+        let transfer_allowance = transfer_time(write.record.content_bytes());
+        for outgoing in requests {
+            let (to, target) = match outgoing {
                 WriteToSend::Write { to } => (to, None),
                 WriteToSend::Hint { to, target, .. } => {
                     self.metrics.fallback_requests.increment(1);
                     (to, Some(target))
                 }
             };
-            flight.sent(to, now, self.parts.health.timeout(to) + for_size);
-            debug_log::sent(to, target, &writing.key, writing.machine.version());
-            writing.send(&*self.parts.peers, ask, Some(writing.deadline));
+            in_flight.on_sent(to, now, self.parts.health.timeout(to) + transfer_allowance);
+            debug_log::request_sent(to, target, &write.key, write.machine.version());
+            write.send(&*self.parts.peers, outgoing, Some(write.deadline));
         }
     }
 
-    fn fail_write(&self, writing: &mut ActiveWrite, timed_out: bool) -> Failure {
+    fn fail_write(&self, write: &mut ActiveWrite, timed_out: bool) -> Failure {
         // A reply that has already arrived may make the outcome definite.
-        self.late_replies.drain(writing);
-        let kind = match (timed_out, writing.machine.disks_full()) {
-            (_, true) => FailureKind::DiskFull,
-            (true, false) => FailureKind::TimedOut,
-            (false, false) => FailureKind::Unavailable,
+        self.late_replies.drain(write);
+
+        let kind = if write.machine.disks_full() {
+            FailureKind::DiskFull
+        } else if timed_out {
+            FailureKind::TimedOut
+        } else {
+            FailureKind::Unavailable
         };
-        let mut failure = self.failure(writing, kind);
-        for (_, why) in &mut failure.failed {
-            if timed_out && *why == ReplyError::NoReply {
-                *why = ReplyError::Peer(PeerError::TimedOut);
+
+        let mut failure = self.failure(write, kind);
+        for (_, reason) in &mut failure.failed {
+            if timed_out && *reason == ReplyError::NoReply {
+                *reason = ReplyError::Peer(PeerError::TimedOut);
             }
         }
         failure
     }
 
-    fn failure(&self, writing: &ActiveWrite, kind: FailureKind) -> Failure {
-        let machine = &writing.machine;
-        let outcome = match (machine.majority_acked(), machine.maybe_stored()) {
-            (true, _) => Outcome::Applied,
-            (false, true) => Outcome::Unknown,
-            (false, false) => Outcome::NotApplied,
+    fn failure(&self, write: &ActiveWrite, kind: FailureKind) -> Failure {
+        let machine = &write.machine;
+        let outcome = if machine.majority_acked() {
+            Outcome::Applied
+        } else if machine.maybe_stored() {
+            Outcome::Unknown
+        } else {
+            Outcome::NotApplied
         };
+
         let acked = machine.acked().collect();
         let failed = machine.failed();
         Failure {
@@ -321,16 +339,16 @@ impl Coordinator {
     }
 }
 
-/// Whether a failed write is sent again. One large value can fill the link to a replica, so a full
-/// link is no sign of overload. A small write fails at once, because retries would add to the load.
-fn waits_out_overload(writing: &ActiveWrite) -> bool {
-    writing.record.content_bytes() > SMALL_VALUE_BYTES_MAX
-        && writing.machine.failed_only_from_overload()
+/// Whether a failed write should be resent after a delay. A single large value can saturate the
+/// link to a replica, so it is worth waiting for the link to drain. A small write fails
+/// immediately, because retrying it would only add to the load.
+fn should_retry_after_overload(write: &ActiveWrite) -> bool {
+    write.record.content_bytes() > SMALL_VALUE_BYTES_MAX
+        && write.machine.failed_only_from_overload()
 }
 
-fn receipt(writing: &ActiveWrite, level: Level) -> Receipt {
-    let machine = &writing.machine;
-    let acked: Vec<NodeNum> = machine.acked().collect();
+fn receipt(write: &ActiveWrite, level: Level) -> Receipt {
+    let machine = &write.machine;
     Receipt {
         value: None,
         version: machine.version(),
@@ -339,7 +357,7 @@ fn receipt(writing: &ActiveWrite, level: Level) -> Receipt {
         hinted: machine.hinted().collect(),
         strict: machine.is_strict(),
         created: machine.is_new(),
-        expires_at_ms: writing.record.expires_at_ms(),
-        acked,
+        expires_at_ms: write.record.expires_at_ms(),
+        acked: machine.acked().collect(),
     }
 }

@@ -1,4 +1,4 @@
-//! One line of an import: the checks before it is sent, its write and its retries.
+//! Validates, writes and retries a single line of an import.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +19,18 @@ use crate::kv::coordinator::{ActiveImport, ImportOutcome};
 use crate::kv::request::{ConditionalPut, Failure, FailureKind, NewContent, Put};
 use crate::shared::backoff::Backoff;
 
-/// Pause before the second attempt. It doubles with each further attempt.
-const PAUSES: Backoff = Backoff { first: Duration::from_millis(50), max: Duration::from_secs(1) };
+const RETRY_BACKOFF: Backoff =
+    Backoff { first: Duration::from_millis(50), max: Duration::from_secs(1) };
 
 /// How long after its bootstrap a cluster counts as new, in seconds.
-const NEW_S: u64 = 24 * 60 * 60;
-/// How far an import may set the hybrid clock of a new cluster ahead, in milliseconds.
+const NEW_CLUSTER_AGE_S: u64 = 24 * 60 * 60;
+/// How far an import may advance the hybrid clock of a new cluster.
 const AHEAD_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1000;
-/// How far any client's line may be ahead of the time, in milliseconds.
-const RIGHT_CLOCKS_DIFFER_MS: u64 = 1_000;
-/// The count of conditional writes in any client's line. A higher one could leave the key no room
-/// for further conditional writes.
-const RMW_MAX: u32 = u32::MAX / 2;
+/// How far into the future a non-administrator's line may be. Even correct clocks differ a little.
+const CLOCK_TOLERANCE_MS: u64 = 1_000;
+/// The highest conditional-write counter that a non-administrator may import. A higher one could
+/// exhaust the counter and block further conditional writes to the key.
+const RMW_COUNT_MAX: u32 = u32::MAX / 2;
 
 /// The write that a line results in.
 enum LineWrite {
@@ -48,29 +48,33 @@ impl Node {
         line: &ImportLine,
         options: Options,
     ) -> Result<LineResult, Failure> {
-        let mut write = match self.write_for(line, options).await {
+        let mut write = match self.plan_write(line, options).await {
             Ok(write) => write,
             Err(result) => return Ok(result),
         };
-        let until = Instant::now() + PATIENCE;
+
+        let give_up_at = Instant::now() + PATIENCE;
         let mut attempts = 0;
         loop {
-            let pause = PAUSES.after(attempts);
-            // Checked for each attempt, as a wrong wall clock may have been noticed since.
+            let delay = RETRY_BACKOFF.after(attempts);
+            // Check before every attempt, because the node may have learned that its clock is
+            // wrong.
             if let Some(refusal) = self.needs_admin(line, options) {
                 return Ok(LineResult::Refused(refusal));
             }
-            let deadline = (Instant::now() + options.attempt).min(until);
+
+            let deadline = (Instant::now() + options.attempt).min(give_up_at);
             match self.import_once(line, &mut write, options.new_writes, deadline).await {
                 Ok(result) => return Ok(result),
-                Err(failure) if Instant::now() + pause >= until || self.is_stopping() => {
+                Err(failure) if Instant::now() + delay >= give_up_at || self.is_stopping() => {
                     return Err(failure);
                 }
                 Err(failure) => {
-                    log::debug!(line = line.number, kind = %failure.kind, "retrying a line of an import")
+                    log::debug!(line = line.number, kind = %failure.kind, "retrying an import line")
                 }
             }
-            sleep(pause).await;
+
+            sleep(delay).await;
             attempts += 1;
         }
     }
@@ -83,9 +87,11 @@ impl Node {
         deadline: Instant,
     ) -> Result<LineResult, Failure> {
         self.check_joined(Level::Quorum)?;
-        let import = match write {
-            LineWrite::New(content, sent) => {
-                let (key, content) = (line.key.clone(), content.clone());
+
+        let outcome = match write {
+            LineWrite::New(content, earlier_attempt) => {
+                let key = line.key.clone();
+                let content = content.clone();
                 let level = match new_writes {
                     NewWrites::Quorum => Level::Quorum,
                     NewWrites::Linearizable => Level::Linearizable,
@@ -94,7 +100,7 @@ impl Node {
                     }
                 };
                 let put = Put { key, content, level, deadline };
-                self.coordinator.import_new(put, sent).await?
+                self.coordinator.import_new(put, earlier_attempt).await?
             }
             LineWrite::Exact(active_import) => {
                 self.coordinator.import(active_import, deadline).await?
@@ -106,18 +112,19 @@ impl Node {
                 }
             }
         };
-        Ok(match import {
+
+        Ok(match outcome {
             ImportOutcome::Done(ImportVerdict::Stored) => LineResult::Stored,
             ImportOutcome::Done(ImportVerdict::Unchanged) => LineResult::Unchanged,
             ImportOutcome::Done(ImportVerdict::Older { .. }) => LineResult::Older(match write {
                 LineWrite::Exact(import) | LineWrite::New(_, Some(import)) => {
-                    import.lock().await.left_out()
+                    import.lock().await.skip_reason()
                 }
                 _ => None,
             }),
             ImportOutcome::Replaced => LineResult::Replaced,
             ImportOutcome::Differs => LineResult::Refused(LineRefusal::Differs),
-            // This node made the version, so the fault is in a clock, and not in the line.
+            // This node issued the version, so a clock is to blame rather than the line.
             ImportOutcome::Refused(Refusal::ClockSkew { .. })
                 if matches!(write, LineWrite::New(..)) =>
             {
@@ -141,19 +148,20 @@ impl Node {
     ) -> Result<LineResult, Failure> {
         let condition = Condition { if_none_match: Some(EntityTags::Any), ..Condition::default() };
         let edit = Edit::Write(content);
-        match self
-            .put_if(ConditionalPut { key, condition, edit, idempotency: None, deadline })
-            .await
-        {
+        let put = ConditionalPut { key, condition, edit, idempotency: None, deadline };
+
+        match self.put_if(put).await {
+            Ok(_) => Ok(LineResult::Stored),
             Err(failure) if failure.kind == FailureKind::ConditionFailed => {
                 Ok(LineResult::Older(Some(LeftOut::Changed)))
             }
-            written => written.map(|_| LineResult::Stored),
+            Err(failure) => Err(failure),
         }
     }
 
-    /// Returns the write for a line, by this node's clock.
-    async fn write_for(
+    /// Converts a line into a write. Returns the line's result instead if there is nothing to
+    /// write.
+    async fn plan_write(
         &self,
         line: &ImportLine,
         options: Options,
@@ -169,45 +177,49 @@ impl Node {
             }
             ImportEntry::Exact { version, written, content } => {
                 if options.is_admin {
-                    self.follow(version.hlc.max(*written)).await?;
+                    self.advance_clock_to(version.hlc.max(*written)).await?;
                 }
+
                 let record = Record::seal(&line.key, *version, *written, content.clone());
-                let written = surely_written_by(&record);
+                let written = latest_write_time(&record);
                 let active_import = |record| {
                     Arc::new(Mutex::new(ActiveImport::new(line.key.clone(), record, written)))
                 };
-                // Without this tombstone, an older value from another backup could come back.
-                let tombstone = record.end_by(now.earlier, &line.key);
-                Ok(tombstone.map_or_else(
-                    || LineWrite::Exact(active_import(record)),
-                    |tombstone| LineWrite::Expired(active_import(tombstone)),
-                ))
+
+                // An expired value is imported as its tombstone. Otherwise, an older value from
+                // another backup could come back.
+                Ok(match record.end_by(now.earlier, &line.key) {
+                    Some(tombstone) => LineWrite::Expired(active_import(tombstone)),
+                    None => LineWrite::Exact(active_import(record)),
+                })
             }
         }
     }
 
-    /// Returns why the client may not import the version of a line.
+    /// Returns a refusal if importing the line's version takes privileges that the client lacks.
     pub fn needs_admin(&self, line: &ImportLine, options: Options) -> Option<LineRefusal> {
         let ImportEntry::Exact { version, written, .. } = &line.entry else { return None };
-        let (timestamp, clock) = (version.hlc.max(*written), &self.parts.clock);
         if options.is_admin || options.restamp {
             return None;
         }
-        if version.rmw > RMW_MAX {
+        if version.rmw > RMW_COUNT_MAX {
             return Some(LineRefusal::CountNeedsAdmin);
         }
-        too_far_ahead(timestamp, clock.present_ms(), RIGHT_CLOCKS_DIFFER_MS)
-            .filter(|_| timestamp > clock.last())
-            .map(|ahead_ms| LineRefusal::NeedsAdmin { ahead_ms })
+
+        let clock = &self.parts.clock;
+        let timestamp = version.hlc.max(*written);
+        let ahead_ms = too_far_ahead(timestamp, clock.present_ms(), CLOCK_TOLERANCE_MS)?;
+        (timestamp > clock.last()).then_some(LineRefusal::NeedsAdmin { ahead_ms })
     }
 
-    /// Advances the hybrid clock to the timestamp of a line. The record must not be newer than the
-    /// next write of this node. The clock is reserved on disk, so this also holds after a crash.
-    async fn follow(&self, timestamp: Hlc) -> Result<(), LineResult> {
+    /// Advances the hybrid clock to a line's timestamp, so that this node's next write supersedes
+    /// the line. The timestamp is reserved on disk, so this holds even after a crash.
+    async fn advance_clock_to(&self, timestamp: Hlc) -> Result<(), LineResult> {
         let reading = self.parts.clock.read();
         if timestamp <= reading.latest {
             return Ok(());
         }
+
         if let Some(ahead_ms) =
             too_far_ahead(timestamp, reading.latest.ms(), self.parts.clock.skew_max_ms())
         {
@@ -217,7 +229,8 @@ impl Node {
             }
             self.parts.clock.follow(timestamp, self.parts.clock.wall_ms());
         }
-        // If the clock cannot be reserved, the write fails, too, and reports the reason.
+
+        // If the reservation fails, the write will fail too and report the reason.
         let _ = timeout(PATIENCE, self.parts.clock.issue_confirmed(timestamp)).await;
         Ok(())
     }
@@ -225,18 +238,19 @@ impl Node {
 
 /// Whether the hybrid clock may follow a timestamp more than `CLOCK_SKEW_MAX` ahead. The hybrid
 /// clock of the exporting cluster may have been ahead, so a new cluster follows it. An old cluster
-/// does not, as this cannot be undone.
+/// does not, because advancing the clock cannot be undone.
 fn may_follow(timestamp: Hlc, founded_s: u32, now: Hlc) -> bool {
-    u64::from(founded_s) + NEW_S > now.ms() / 1000 && timestamp.ms() <= now.ms() + AHEAD_MS_MAX
+    u64::from(founded_s) + NEW_CLUSTER_AGE_S > now.ms() / 1000
+        && timestamp.ms() <= now.ms() + AHEAD_MS_MAX
 }
 
-/// Returns a time at which the record had certainly been written. Its hybrid clock may have been
+/// Returns an upper bound on when the record was really written. Its hybrid clock may have been
 /// ahead, but no value is written after its expiry time.
-fn surely_written_by(record: &Record) -> Hlc {
+fn latest_write_time(record: &Record) -> Hlc {
     record.expires_at_ms().map_or(record.written, |at| Hlc::from_ms(at).min(record.written))
 }
 
-/// Converts a record into a new one, which keeps the remaining time until its expiry.
+/// Converts a record's content into a new write that expires at the same time.
 fn restamped(content: Content, now: MedianTime) -> Result<NewContent, LineResult> {
     let expires_at_ms = content.expires_at_ms();
     new_content(NewContent::of(content, None), expires_at_ms, now)
@@ -248,14 +262,17 @@ fn new_content(
     expires_at_ms: Option<u64>,
     now: MedianTime,
 ) -> Result<NewContent, LineResult> {
-    if let (NewContent::Value { ttl, .. }, Some(at)) = (&mut content, expires_at_ms) {
+    if let NewContent::Value { ttl, .. } = &mut content
+        && let Some(at) = expires_at_ms
+    {
         if at <= now.earlier.ms() {
             return Err(LineResult::Expired);
         }
-        // A `ttl` counts from the later clock. By that clock the value may have expired already,
-        // but this is not certain.
-        let left = at.saturating_sub(now.later.ms()).max(1);
-        *ttl = Some(Ttl::from_ms(left).ok_or(LineResult::Refused(LineRefusal::EndTooFar))?);
+
+        // A TTL starts at the upper bound of the current time. The value may already have expired
+        // by that bound, but since this is uncertain, it gets the shortest possible TTL.
+        let remaining_ms = at.saturating_sub(now.later.ms()).max(1);
+        *ttl = Some(Ttl::from_ms(remaining_ms).ok_or(LineResult::Refused(LineRefusal::EndTooFar))?);
     }
     Ok(content)
 }
@@ -280,18 +297,18 @@ mod tests {
 
     #[test]
     fn only_a_new_cluster_follows_timestamps_far_ahead() {
-        let (now, founded_s) = (Hlc::from_ms(1_800_000_000_000), 1_800_000_000 - 3600);
+        let now = Hlc::from_ms(1_800_000_000_000);
+        let founded_s = 1_800_000_000 - 3600;
         let ahead = |ms| Hlc::from_ms(now.ms() + ms);
-        assert!(
-            may_follow(ahead(3_600_000), founded_s, now)
-                && may_follow(ahead(AHEAD_MS_MAX), founded_s, now)
-        );
+
+        assert!(may_follow(ahead(3_600_000), founded_s, now));
+        assert!(may_follow(ahead(AHEAD_MS_MAX), founded_s, now));
         assert!(
             !may_follow(ahead(AHEAD_MS_MAX + 1), founded_s, now),
             "no real clock is that far ahead"
         );
-        assert!(!may_follow(ahead(3_600_000), founded_s - NEW_S as u32, now));
-        assert!(!may_follow(ahead(3_600_000), 0, now), "an older program bootstrapped the cluster");
+        assert!(!may_follow(ahead(3_600_000), founded_s - NEW_CLUSTER_AGE_S as u32, now));
+        assert!(!may_follow(ahead(3_600_000), 0, now), "an older release bootstrapped the cluster");
     }
 
     #[test]
@@ -309,6 +326,7 @@ mod tests {
             [Ok(Some(1)), Ok(Some(60))],
             "few clocks are known"
         );
+
         let content =
             |expires_at_ms| Content::Value { bytes: "v".into(), content_type: None, expires_at_ms };
         assert_eq!(restamped(content(Some(99)), at(100)), Err(LineResult::Expired));
@@ -320,13 +338,8 @@ mod tests {
         let written = |expires_at_ms| {
             let content = Content::Value { bytes: "v".into(), content_type: None, expires_at_ms };
             let version = Version { hlc: Hlc::from_ms(900), ..Version::default() };
-            surely_written_by(&Record::seal(
-                &Key::new("k".to_owned()).unwrap(),
-                version,
-                Hlc::from_ms(900),
-                content,
-            ))
-            .ms()
+            let record = Record::seal(&Key::new("k").unwrap(), version, Hlc::from_ms(900), content);
+            latest_write_time(&record).ms()
         };
         assert_eq!([None, Some(400), Some(1_000)].map(written), [900, 400, 900]);
     }

@@ -4,13 +4,13 @@
 //! This module schedules the lines and retries them.
 //!
 //! Invariants:
-//! - Lines with the same key are written in their order, other lines concurrently, `KEYS_AT_ONCE`
-//!   keys at a time.
-//! - At most `LINES_HELD_MAX` lines and about [`BYTES_HELD_MAX`] bytes of values are in memory,
+//! - Lines with the same key are written in order. Up to `CONCURRENT_KEYS` different keys are
+//!   written concurrently.
+//! - At most `BUFFERED_LINES_MAX` lines and about [`BYTES_HELD_MAX`] bytes of values are in memory,
 //!   or one larger line.
 //! - If a line cannot be written within [`PATIENCE`], the import fails. Lines in progress are
 //!   completed and counted.
-//! - A failed import can safely be repeated. Lines with a version have the same effect again.
+//! - A failed import is safe to retry, because importing a line with a version is idempotent.
 
 mod line;
 
@@ -29,19 +29,18 @@ pub use super::coordinator::LeftOut;
 use super::request::{Failure, FailureKind, NewContent};
 use crate::Node;
 
-/// Number of keys with a line in progress.
-const KEYS_AT_ONCE: usize = 64;
-/// Limit of lines in memory: those in progress, and those that wait for an earlier line with their
-/// key.
-const LINES_HELD_MAX: usize = 1024;
-/// Limit of value bytes in these lines.
+const CONCURRENT_KEYS: usize = 64;
+/// The maximum number of lines in memory, whether in progress or waiting for an earlier line with
+/// the same key.
+const BUFFERED_LINES_MAX: usize = 1024;
+/// An import stops reading lines while their values occupy this many bytes.
 pub const BYTES_HELD_MAX: usize = 4 * 1024 * 1024;
 /// How long a line is retried while too few replicas are reachable.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportLine {
-    /// The line's number in the file, from 1.
+    /// The 1-based line number in the file.
     pub number: u64,
     pub key: Key,
     pub entry: ImportEntry,
@@ -50,9 +49,9 @@ pub struct ImportLine {
 /// The content of a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImportEntry {
-    /// A record with the version that it already has.
+    /// A record that keeps its original version.
     Exact { version: Version, written: Hlc, content: Content },
-    /// A new record. `expires_at_ms` is its expiry time, instead of a `ttl`.
+    /// A record that is given a new version. It may have an absolute expiry time instead of a TTL.
     New { content: NewContent, expires_at_ms: Option<u64> },
 }
 
@@ -66,12 +65,12 @@ impl ImportLine {
     }
 }
 
-/// How a line is written that gets a new version.
+/// How to write the lines that are given a new version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewWrites {
     Quorum,
     Linearizable,
-    /// Only if its key has no value.
+    /// Write the line only if its key has no value.
     IfAbsent,
 }
 
@@ -80,22 +79,22 @@ pub struct Options {
     /// Whether every line is written as a new record.
     pub restamp: bool,
     pub new_writes: NewWrites,
-    /// Whether the client is an administrator. The lines of others must not move the hybrid clock.
+    /// Whether the client is an administrator. Only administrators may advance the hybrid clock.
     pub is_admin: bool,
-    /// Timeout of one attempt to write a line.
+    /// The timeout for each attempt to write a line.
     pub attempt: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LineResult {
     Stored,
-    /// It was stored as a new version, in place of a value.
+    /// The line was stored under a new version and replaced an existing value.
     Replaced,
     /// The key already had this version.
     Unchanged,
     /// The key has a newer record, or was deleted and its tombstone purged.
     Older(Option<LeftOut>),
-    /// The value had expired. For a line with a version, the key has its expiry tombstone.
+    /// The value had expired. If the line had a version, its expiry tombstone was stored instead.
     Expired,
     Refused(LineRefusal),
 }
@@ -114,8 +113,8 @@ pub enum LineRefusal {
     )]
     NeedsAdmin { ahead_ms: u64 },
     #[error(
-        "its version counts over a billion conditional writes; only an administrator may import it, \
-         unless you set restamp=true"
+        "its version claims over a billion conditional writes; only an administrator may import \
+         it, unless you set restamp=true"
     )]
     CountNeedsAdmin,
     #[error("its expiry time is too far in the future")]
@@ -123,36 +122,35 @@ pub enum LineRefusal {
     #[error("its value is too large for the home replicas")]
     TooLarge,
     #[error(
-        "the key has the same version with another value; restamp=true writes the line as a newer version"
+        "the key already has a different value with the same version; use restamp=true to write \
+         the line as a newer version"
     )]
     Differs,
     #[error("a node reports that the record is damaged")]
     Damaged,
 }
 
-/// Why an import ended before its last line.
+/// Why an import stopped before its last line.
 #[derive(Debug)]
 pub enum ImportError<E> {
     /// This line could not be written.
     Line { number: u64, failure: Failure },
-    /// The source of the lines failed.
+    /// Reading the input failed.
     Source(E),
 }
 
 impl Node {
-    /// Writes these lines, and calls `on_result` with the result of each.
+    /// Writes a stream of lines, and calls `on_result` with the result of each.
     ///
     /// # Errors
-    /// A line could not be written, or the source of the lines failed.
+    /// A line could not be written, or reading the input failed.
     pub async fn import<E>(
         &self,
         lines: impl Stream<Item = Result<ImportLine, E>> + Unpin,
         options: Options,
         mut on_result: impl FnMut(ImportLine, LineResult),
     ) -> Result<(), ImportError<E>> {
-        let [stored, unchanged, older, expired, refused] =
-            RESULT_NAMES.map(|result| metrics::counter(IMPORT_LINES, &[("result", result)]));
-        // A node that is stopping starts no further line.
+        // Do not start any more lines once the node is stopping.
         let lines = lines.map(|line| match line {
             Ok(line) if self.is_stopping() => {
                 let failure = Failure::unsent(FailureKind::NotReady, Level::Quorum);
@@ -160,13 +158,16 @@ impl Node {
             }
             line => line.map_err(ImportError::Source),
         });
-        let work = |line: ImportLine| -> BoxFuture<'_, FinishedLine> {
+        let write_line = |line: ImportLine| -> BoxFuture<'_, FinishedLine> {
             Box::pin(async move {
                 let result = self.import_line(&line, options).await;
                 (line, result)
             })
         };
-        let counted = |line, result: LineResult| {
+
+        let [stored, unchanged, older, expired, refused] =
+            RESULT_NAMES.map(|result| metrics::counter(IMPORT_LINES, &[("result", result)]));
+        let count_and_report = |line, result: LineResult| {
             let counter = match result {
                 LineResult::Stored | LineResult::Replaced => &stored,
                 LineResult::Unchanged => &unchanged,
@@ -177,70 +178,76 @@ impl Node {
             counter.increment(1);
             on_result(line, result);
         };
-        drive(lines, work, counted).await
+
+        drive(lines, write_line, count_and_report).await
     }
 }
 
-/// Starts the work for each line and reports the results. The first failure ends the import.
+/// Writes the lines concurrently and reports their results. The first failure stops the import.
 async fn drive<'a, E>(
     lines: impl Stream<Item = Result<ImportLine, ImportError<E>>> + Unpin,
-    work: impl Fn(ImportLine) -> BoxFuture<'a, FinishedLine>,
+    write_line: impl Fn(ImportLine) -> BoxFuture<'a, FinishedLine>,
     mut on_result: impl FnMut(ImportLine, LineResult),
 ) -> Result<(), ImportError<E>> {
     let mut lines = lines.fuse();
     let mut in_flight = LinesInFlight {
-        work,
+        write_line,
         futures: FuturesUnordered::new(),
         waiting: BTreeMap::new(),
         line_count: 0,
         bytes: 0,
     };
-    let (mut stop, mut ended) = (None, false);
+    let mut first_error = None;
+    let mut is_input_closed = false;
+
     loop {
-        ended |= stop.is_some();
-        if ended && in_flight.futures.is_empty() {
-            return stop.map_or(Ok(()), Err);
+        is_input_closed |= first_error.is_some();
+        if is_input_closed && in_flight.futures.is_empty() {
+            return first_error.map_or(Ok(()), Err);
         }
-        let accepts = !ended && in_flight.has_capacity();
+
+        let can_read_more = !is_input_closed && in_flight.has_capacity();
         tokio::select! {
             biased;
             Some((line, result)) = in_flight.futures.next() => {
-                // If the source failed, the lines before that are still written. If a line failed,
-                // no further line starts.
-                in_flight.finish(&line, !matches!(stop, Some(ImportError::Line { .. })));
+                // After a source error, the lines that were already read are still written. After
+                // a write error, no more lines are started.
+                let has_failed = matches!(first_error, Some(ImportError::Line { .. }));
+                in_flight.finish(&line, !has_failed);
                 match result {
                     Ok(result) => on_result(line, result),
                     Err(failure) => {
-                        keep_first(&mut stop, ImportError::Line { number: line.number, failure });
+                        let error = ImportError::Line { number: line.number, failure };
+                        keep_earliest_error(&mut first_error, error);
                     }
                 }
             }
-            next = lines.next(), if accepts => match next {
-                Some(Ok(line)) => in_flight.take(line),
-                Some(Err(error)) => keep_first(&mut stop, error),
-                None => ended = true,
+            next = lines.next(), if can_read_more => match next {
+                Some(Ok(line)) => in_flight.push(line),
+                Some(Err(error)) => keep_earliest_error(&mut first_error, error),
+                None => is_input_closed = true,
             },
         }
     }
 }
 
-/// Keeps the first line that could not be written. A client that resumes there skips no line.
-fn keep_first<E>(stop: &mut Option<ImportError<E>>, other: ImportError<E>) {
-    match (&stop, &other) {
+/// Keeps the error with the lowest line number, so that a client can resume there without a gap.
+fn keep_earliest_error<E>(first_error: &mut Option<ImportError<E>>, other: ImportError<E>) {
+    match (&first_error, &other) {
         (Some(ImportError::Line { number, .. }), ImportError::Line { number: later, .. })
             if number <= later => {}
         (Some(ImportError::Line { .. }), ImportError::Source(_)) => {}
-        _ => *stop = Some(other),
+        _ => *first_error = Some(other),
     }
 }
 
 type FinishedLine = (ImportLine, Result<LineResult, Failure>);
 
-/// The lines in memory.
+/// The lines that have been read but not yet written.
 struct LinesInFlight<'a, W> {
-    work: W,
+    write_line: W,
     futures: FuturesUnordered<BoxFuture<'a, FinishedLine>>,
-    /// Each key with a line in progress, and the lines that wait for it.
+    /// For each key with a line in progress, the lines that are queued behind it.
     waiting: BTreeMap<Key, VecDeque<ImportLine>>,
     line_count: usize,
     bytes: usize,
@@ -248,19 +255,20 @@ struct LinesInFlight<'a, W> {
 
 impl<'a, W: Fn(ImportLine) -> BoxFuture<'a, FinishedLine>> LinesInFlight<'a, W> {
     fn has_capacity(&self) -> bool {
-        self.futures.len() < KEYS_AT_ONCE
-            && self.line_count < LINES_HELD_MAX
+        self.futures.len() < CONCURRENT_KEYS
+            && self.line_count < BUFFERED_LINES_MAX
             && self.bytes < BYTES_HELD_MAX
     }
 
-    fn take(&mut self, line: ImportLine) {
+    fn push(&mut self, line: ImportLine) {
         self.line_count += 1;
         self.bytes += line.bytes();
+
         match self.waiting.get_mut(&line.key) {
             Some(waiting) => waiting.push_back(line),
             None => {
                 self.waiting.insert(line.key.clone(), VecDeque::new());
-                self.futures.push((self.work)(line));
+                self.futures.push((self.write_line)(line));
             }
         }
     }
@@ -269,11 +277,13 @@ impl<'a, W: Fn(ImportLine) -> BoxFuture<'a, FinishedLine>> LinesInFlight<'a, W> 
     fn finish(&mut self, line: &ImportLine, start_next: bool) {
         self.line_count -= 1;
         self.bytes -= line.bytes();
-        let next =
-            self.waiting.get_mut(&line.key).and_then(VecDeque::pop_front).filter(|_| start_next);
-        match next {
-            Some(next) => self.futures.push((self.work)(next)),
-            None => drop(self.waiting.remove(&line.key)),
+
+        if start_next
+            && let Some(next) = self.waiting.get_mut(&line.key).and_then(VecDeque::pop_front)
+        {
+            self.futures.push((self.write_line)(next));
+        } else {
+            self.waiting.remove(&line.key);
         }
     }
 }

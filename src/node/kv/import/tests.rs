@@ -1,4 +1,4 @@
-//! Order, limits and failures of an import, over fake work.
+//! Tests the ordering, limits and error handling of imports, using fake writes.
 
 use std::sync::Arc;
 
@@ -20,45 +20,46 @@ fn failure() -> Failure {
     Failure::unsent(FailureKind::Unavailable, Level::Quorum)
 }
 
-/// The lines that were started, and how many were in progress at most.
+/// Which lines were started, and how many ran concurrently.
 #[derive(Default)]
-struct Seen {
-    begun: Vec<u64>,
-    now: usize,
-    most: usize,
+struct Activity {
+    started: Vec<u64>,
+    running: usize,
+    running_max: usize,
 }
 
-/// Imports lines over fake work that yields a few times, later lines fewer times than earlier ones.
-async fn driven(
+/// Runs an import whose writes only yield a few times. Later lines tend to finish first.
+async fn run_import(
     lines: impl Stream<Item = Result<ImportLine, ImportError<&'static str>>> + Unpin,
     fails: impl Fn(u64) -> bool + Send + Sync + Copy + 'static,
-) -> (Result<(), ImportError<&'static str>>, Vec<u64>, Seen) {
-    let seen = Arc::new(Mutex::new(Seen::default()));
+) -> (Result<(), ImportError<&'static str>>, Vec<u64>, Activity) {
+    let activity = Arc::new(Mutex::new(Activity::default()));
     let work = |line: ImportLine| {
-        let seen = Arc::clone(&seen);
+        let activity = Arc::clone(&activity);
         async move {
             {
-                let mut seen = seen.lock();
-                seen.begun.push(line.number);
-                seen.now += 1;
-                seen.most = seen.most.max(seen.now);
+                let mut activity = activity.lock();
+                activity.started.push(line.number);
+                activity.running += 1;
+                activity.running_max = activity.running_max.max(activity.running);
             }
             for _ in 0..7 - line.number % 7 {
                 tokio::task::yield_now().await;
             }
-            seen.lock().now -= 1;
-            let became = if fails(line.number) { Err(failure()) } else { Ok(LineResult::Stored) };
-            (line, became)
+            activity.lock().running -= 1;
+            let result = if fails(line.number) { Err(failure()) } else { Ok(LineResult::Stored) };
+            (line, result)
         }
         .boxed()
     };
+
     let mut finished = Vec::new();
     let result = drive(lines, work, |line, _| finished.push(line.number)).await;
-    let seen = std::mem::take(&mut *seen.lock());
-    (result, finished, seen)
+    let activity = std::mem::take(&mut *activity.lock());
+    (result, finished, activity)
 }
 
-fn given(
+fn stream_of(
     lines: Vec<ImportLine>,
 ) -> impl Stream<Item = Result<ImportLine, ImportError<&'static str>>> + Unpin {
     stream::iter(lines.into_iter().map(Ok))
@@ -67,57 +68,64 @@ fn given(
 #[tokio::test]
 async fn lines_run_in_order_per_key_and_in_parallel_across_keys() {
     let lines = (1..=300).map(|n| line(n, ["a", "b", "c"][n as usize % 3], 1)).collect();
-    let (result, finished, seen) = driven(given(lines), |_| false).await;
-    assert!(result.is_ok() && finished.len() == 300);
+    let (result, finished, activity) = run_import(stream_of(lines), |_| false).await;
+    assert!(result.is_ok());
+    assert_eq!(finished.len(), 300);
     for key in 0..3 {
         let of_key: Vec<u64> = finished.iter().copied().filter(|n| n % 3 == key).collect();
         assert!(of_key.is_sorted());
     }
-    assert_eq!(seen.most, 3);
+    assert_eq!(activity.running_max, 3);
+
     let lines = (1..=300).map(|n| line(n, &n.to_string(), 1)).collect();
-    let (_, finished, seen) = driven(given(lines), |_| false).await;
-    assert_eq!((finished.len(), seen.most), (300, KEYS_AT_ONCE));
+    let (_, finished, activity) = run_import(stream_of(lines), |_| false).await;
+    assert_eq!((finished.len(), activity.running_max), (300, CONCURRENT_KEYS));
 }
 
 #[tokio::test]
 async fn import_stops_reading_at_its_memory_and_line_limits() {
     // A value of any size is accepted, but the next one must wait for free space.
     let lines = (1..=5).map(|n| line(n, &n.to_string(), BYTES_HELD_MAX)).collect();
-    assert_eq!(driven(given(lines), |_| false).await.2.most, 1);
+    assert_eq!(run_import(stream_of(lines), |_| false).await.2.running_max, 1);
+
     // Lines that wait for their key count as well, so the source is not read further.
-    let pulled = Arc::new(Mutex::new(0));
-    let counting = Arc::clone(&pulled);
+    let lines_read = Arc::new(Mutex::new(0));
+    let counter = Arc::clone(&lines_read);
     let endless = stream::iter((1..).map(move |n| {
-        *counting.lock() = n;
+        *counter.lock() = n;
         Ok::<_, ImportError<&'static str>>(line(n, "a", 1))
     }));
+
     let work =
         |_: ImportLine| -> BoxFuture<'static, FinishedLine> { std::future::pending().boxed() };
-    let driving = drive(endless, work, |_, _| ());
-    tokio::pin!(driving);
-    assert!(futures_util::poll!(&mut driving).is_pending());
-    assert_eq!(*pulled.lock(), LINES_HELD_MAX as u64);
+    let import = drive(endless, work, |_, _| ());
+    tokio::pin!(import);
+    assert!(futures_util::poll!(&mut import).is_pending());
+    assert_eq!(*lines_read.lock(), BUFFERED_LINES_MAX as u64);
 }
 
 #[tokio::test]
 async fn earliest_failed_line_is_reported_once_started_lines_end() {
     let lines = (1..=500).map(|n| line(n, &n.to_string(), 1)).collect();
-    let (result, finished, seen) = driven(given(lines), |n| n == 20 || n == 14 || n == 15).await;
+    let (result, finished, activity) =
+        run_import(stream_of(lines), |n| n == 20 || n == 14 || n == 15).await;
+
     assert!(matches!(result, Err(ImportError::Line { number: 14, .. })), "{result:?}");
-    assert!(seen.begun.len() < 300, "no more lines are started");
-    let mut ended: Vec<u64> = finished;
-    ended.extend([14, 15, 20]);
-    ended.sort_unstable();
-    let mut begun = seen.begun;
-    begun.sort_unstable();
-    assert_eq!(ended, begun, "every started line ended");
+    assert!(activity.started.len() < 300, "no more lines are started");
+
+    let mut completed: Vec<u64> = finished;
+    completed.extend([14, 15, 20]);
+    completed.sort_unstable();
+    let mut started = activity.started;
+    started.sort_unstable();
+    assert_eq!(completed, started, "every started line ended");
 }
 
 #[tokio::test]
 async fn complete_lines_are_imported_before_a_source_error() {
     let lines = (1..=9).map(|n| Ok(line(n, "a", 1)));
     let (result, finished, _) =
-        driven(stream::iter(lines.chain([Err(ImportError::Source("gone"))])), |_| false).await;
+        run_import(stream::iter(lines.chain([Err(ImportError::Source("gone"))])), |_| false).await;
     assert!(matches!(result, Err(ImportError::Source("gone"))));
     assert_eq!(finished, [1, 2, 3, 4, 5, 6, 7, 8, 9]);
 }

@@ -1,22 +1,22 @@
-//! The replica: checks the requests of coordinators and passes each message to the store as one
+//! The replica: validates requests from coordinators and passes each message to the store as one
 //! batch.
 //!
 //! Invariants:
-//! - Only valid requests reach the store. The replica rejects timestamps too far ahead, values too
-//!   large, records with a wrong checksum, and keys that it does not serve.
-//! - `VALUE_BYTES_MAX` limits clients, in `http`, and not replicas. Larger values from before the
-//!   setting was lowered are still repaired.
-//! - While the node is being rebuilt (`topology::transfer`), every request is rejected, as the node
+//! - Only valid requests reach the store. The replica rejects timestamps that are too far ahead,
+//!   oversized values, bad checksums, and keys that it does not serve.
+//! - `VALUE_BYTES_MAX` is enforced in `http` rather than here, so values that were written before
+//!   the setting was lowered can still be repaired.
+//! - While the node is being rebuilt (`topology::transfer`), it rejects every request, because it
 //!   may have lost the key.
-//! - A message stays one batch in its order, so that its writes become one transaction.
+//! - A message's requests stay together and in order, so that its writes share one transaction.
 //!
-//! A request with an older epoch gets the current topology as its reply. A request with the next
-//! epoch is served if this node serves the key by its own ring, too. Every other request with a
-//! newer epoch waits until that topology is fetched (`epoch_wait`). A node that missed two epochs
-//! may have to transfer the slot from the start. It would then drop writes that it had
-//! acknowledged.
+//! A request from an older epoch is answered with the current topology. A request from the next
+//! epoch is served if this node's own ring also assigns it the key. Any other request from a newer
+//! epoch waits until that topology has been fetched (`epoch_wait`). This matters because a node
+//! that has missed two epochs may have to transfer the slot from scratch, which would discard
+//! writes that it had acknowledged.
 //!
-//! Caveat: the checksums of this node's own requests are not checked, as they were just computed.
+//! Caveat: checksums in this node's own requests are not verified, because it just computed them.
 
 #[cfg(test)]
 mod tests;
@@ -39,127 +39,136 @@ use crate::topology::consensus::TopologyConsensus;
 use crate::trace::{self, debug_log};
 
 metrics::table! {
-    CLOCK_REFUSED: Counter = "a3_clock_stamps_refused_total",
+    TIMESTAMPS_REJECTED: Counter = "a3_clock_stamps_refused_total",
         "Records rejected because their timestamp was too far in the future.";
 }
 
-/// This node as a replica: it serves reads and writes of its slots.
+/// Serves reads and writes for the slots that this node replicates.
 pub struct Replica {
     parts: NodeParts,
     timestamps_rejected: Counter,
     epoch_wait: EpochWait,
     /// Read-locked while a message is checked and queued. A write lock thus waits until all earlier
     /// messages are queued.
-    under_way: RwLock<()>,
+    epoch_barrier: RwLock<()>,
 }
 
 impl Replica {
     pub fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            timestamps_rejected: metrics::counter(CLOCK_REFUSED, &[]),
+            timestamps_rejected: metrics::counter(TIMESTAMPS_REJECTED, &[]),
             epoch_wait: EpochWait::default(),
-            under_way: RwLock::new(()),
+            epoch_barrier: RwLock::new(()),
         })
     }
 
     /// Waits until every message that was accepted under an older topology is queued at the store.
     pub fn drain_older_epochs(&self) {
-        drop(self.under_way.write());
+        drop(self.epoch_barrier.write());
     }
 
     /// Returns a guard that blocks [`Self::drain_older_epochs`]. Requests that were checked against
     /// the current topology must be queued before the guard is dropped.
     pub(crate) fn hold_epoch(&self) -> impl Drop + '_ {
-        self.under_way.read()
+        self.epoch_barrier.read()
     }
 
-    /// Checks a message of requests and queues the valid ones, without waiting for the store. A
-    /// rejected request gets its reply at once, the others when the store has them on disk.
+    /// Validates a message's requests and queues the valid ones, without waiting for the store.
+    /// Rejections are sent immediately. The store replies to the rest once they are on disk.
     pub fn deliver(&self, from: NodeNum, batch: Deliveries) {
-        self.take(from, batch, false);
+        self.validate_and_submit(from, batch, false);
     }
 
-    /// Fetches newer topologies for the requests that wait for them, and then checks these requests
-    /// again. Runs for the node's life.
-    pub(crate) async fn keep_redelivering(self: Arc<Self>, consensus: Arc<TopologyConsensus>) {
+    /// Fetches the topology that waiting requests need, and then delivers them again. Runs until
+    /// the node stops.
+    pub(crate) async fn run_redelivery(self: Arc<Self>, consensus: Arc<TopologyConsensus>) {
         loop {
             let waiting = self.epoch_wait.next().await;
             let Some((newest, _)) = waiting.iter().max_by_key(|(_, delivery)| delivery.call.epoch)
             else {
                 continue;
             };
+
             // Requests that arrive during the fetch wait for the next one, as they may need an even
             // newer topology.
             consensus.fetch_from(*newest).await;
+
+            // Consecutive requests from the same sender are delivered as one batch.
             let mut waiting = waiting.into_iter().peekable();
             while let Some((from, first)) = waiting.next() {
-                let same = |(next, _): &(NodeNum, Delivery)| *next == from;
-                let rest = std::iter::from_fn(|| Some(waiting.next_if(same)?.1));
-                self.take(from, std::iter::once(first).chain(rest).collect(), true);
+                let mut batch = Deliveries::from_iter([first]);
+                while let Some((_, delivery)) = waiting.next_if(|(sender, _)| *sender == from) {
+                    batch.push(delivery);
+                }
+                self.validate_and_submit(from, batch, true);
             }
         }
     }
 
-    /// `late`: the requests have already waited for a newer topology.
-    fn take(&self, from: NodeNum, batch: Deliveries, late: bool) {
-        let _under_way = self.under_way.read();
-        let Some(ring) = self.parts.routing.ring().filter(|_| !self.parts.routing.is_rebuilding())
-        else {
-            return refuse_all(batch, Refusal::NotReady);
+    /// `is_redelivery` is true if the requests have already waited for a newer topology.
+    fn validate_and_submit(&self, from: NodeNum, batch: Deliveries, is_redelivery: bool) {
+        let _epoch_guard = self.epoch_barrier.read();
+        let ring = match self.parts.routing.ring() {
+            Some(ring) if !self.parts.routing.is_rebuilding() => ring,
+            _ => return refuse_all(batch, Refusal::NotReady),
         };
+
         let is_member = ring.topology().member(from).is_some();
         let now = self.parts.clock.read();
-        let check = RequestCheck { replica: self, ring: &ring, from, latest_ms: now.latest.ms() };
-        let mut passed = Submissions::with_capacity(batch.len());
+        let latest_ms = now.latest.ms();
+        let validator = RequestValidator { replica: self, ring: &ring, from, latest_ms };
+        let should_log = trace::wanted();
+
+        let mut submissions = Submissions::with_capacity(batch.len());
         let mut newest = Hlc::ZERO;
-        let log = trace::wanted();
-        for delivery in batch {
-            let call = delivery.call;
+
+        for Delivery { call, mut reply_to } in batch {
+            // A coordinator with an outdated topology may be talking to the wrong replicas.
             if call.epoch < ring.epoch() {
                 let topology = Arc::clone(ring.topology());
-                delivery.reply_to.send(Ok(ReplicaReply::WrongEpoch { topology }));
+                reply_to.send(Ok(ReplicaReply::WrongEpoch { topology }));
                 continue;
             }
-            let far_behind = call.epoch.0 > ring.epoch().0 + 1;
-            let checked = if is_member && !far_behind {
-                check.check(&call.request)
+
+            let is_far_behind = call.epoch.0 > ring.epoch().0 + 1;
+            let validation = if is_member && !is_far_behind {
+                validator.check(&call.request)
             } else {
                 Err(Refusal::NotMember)
             };
-            match checked {
+
+            match validation {
                 Ok((token, timestamp)) => {
                     newest = newest.max(timestamp);
-                    let reply_to = match log {
-                        true => debug_log::log_reply(self.parts.me, from, &call, delivery.reply_to),
-                        false => delivery.reply_to,
-                    };
-                    passed.push(Submission {
+                    if should_log {
+                        reply_to = debug_log::log_reply(self.parts.me, from, &call, reply_to);
+                    }
+                    submissions.push(Submission {
                         token,
                         request: call.request,
                         reply_to,
                         kind: call.kind,
                     });
                 }
-                Err(refusal @ Refusal::NotMember) if call.epoch > ring.epoch() && !late => {
-                    self.epoch_wait.enqueue(
-                        from,
-                        Delivery { call, reply_to: delivery.reply_to },
-                        refusal,
-                    );
+                Err(refusal @ Refusal::NotMember)
+                    if call.epoch > ring.epoch() && !is_redelivery =>
+                {
+                    self.epoch_wait.enqueue(from, Delivery { call, reply_to }, refusal);
                 }
-                Err(refusal) => delivery.reply_to.send(Ok(ReplicaReply::Refused(refusal))),
+                Err(refusal) => reply_to.send(Ok(ReplicaReply::Refused(refusal))),
             }
         }
-        if passed.is_empty() {
+
+        if submissions.is_empty() {
             return;
         }
-        self.parts
-            .served
-            .add(passed.iter().filter(|submission| !submission.kind.is_background()).count() as u64);
+
+        let foreground = submissions.iter().filter(|submission| !submission.kind.is_background());
+        self.parts.served.add(foreground.count() as u64);
         self.parts.clock.observe(newest);
         self.parts.store.set_time(now.middle.earlier);
-        self.parts.store.submit(passed);
+        self.parts.store.submit(submissions);
     }
 }
 
@@ -170,51 +179,31 @@ fn refuse_all(batch: Deliveries, refusal: Refusal) {
 }
 
 /// The node, sender and ring against which the requests of one message are checked.
-struct RequestCheck<'a> {
+struct RequestValidator<'a> {
     replica: &'a Replica,
     ring: &'a Ring,
     from: NodeNum,
-    /// This node's hybrid clock. It still accepts timestamps from a time when the wall clock was
-    /// ahead.
+    /// This node's hybrid clock. Unlike the wall clock, it still accepts timestamps that were
+    /// issued while a wall clock was running ahead.
     latest_ms: u64,
 }
 
-impl RequestCheck<'_> {
+impl RequestValidator<'_> {
     /// Returns the key's token and the newest timestamp in the request, or why the request is
     /// rejected.
     fn check(&self, request: &ReplicaRequest) -> Result<(Token, Hlc), Refusal> {
-        let me = self.replica.parts.me;
         let token = self.ring.token(request.key());
-        let placement = self.ring.placement(token.slot());
-        let home = placement.is_home(me);
-        let serves = match request {
-            ReplicaRequest::Read { hints: true, .. } => home || placement.fallbacks.contains(&me),
-            // A member that joins or leaves takes no hints, because they must not remain on a node
-            // that is no member after the change.
-            ReplicaRequest::Hint { .. } if self.ring.topology().transient_member() == Some(me) => {
-                false
-            }
-            ReplicaRequest::Hint { target, .. } => {
-                *target != me
-                    && placement.is_home(*target)
-                    && (home || placement.fallbacks.contains(&me))
-            }
-            ReplicaRequest::Read { hints: false, .. }
-            | ReplicaRequest::Write { .. }
-            | ReplicaRequest::Prepare { .. }
-            | ReplicaRequest::Accept { .. }
-            | ReplicaRequest::Remember { .. } => home,
-        };
-        if !serves {
+        if !self.serves(request, token) {
             return Err(Refusal::NotMember);
         }
         if self.replica.parts.missed_slots(self.ring.topology()).contains(token.slot()) {
             return Err(Refusal::NotReady);
         }
         if request.is_write() && self.replica.parts.health.is_frozen() {
-            // The coordinator then goes on without this node, instead of waiting for it.
+            // Fail fast, so that the coordinator does not wait for this node.
             return Err(Refusal::NotWriting);
         }
+
         let timestamp = match request {
             ReplicaRequest::Read { .. } | ReplicaRequest::Remember { .. } => Hlc::ZERO,
             ReplicaRequest::Write { key, record } | ReplicaRequest::Hint { key, record, .. } => {
@@ -222,19 +211,41 @@ impl RequestCheck<'_> {
             }
             ReplicaRequest::Prepare { ballot, .. } => self.check_timestamp(ballot.hlc)?,
             ReplicaRequest::Accept { key, accepted, next } => {
-                let record = accepted
-                    .record
-                    .as_ref()
-                    .map(|record| self.check_record(key, record))
-                    .transpose()?;
-                self.check_timestamp(accepted.ballot.max(*next).hlc)?
-                    .max(record.unwrap_or_default())
+                let record_timestamp = match &accepted.record {
+                    Some(record) => self.check_record(key, record)?,
+                    None => Hlc::ZERO,
+                };
+                let ballot_timestamp = self.check_timestamp(accepted.ballot.max(*next).hlc)?;
+                ballot_timestamp.max(record_timestamp)
             }
         };
         Ok((token, timestamp))
     }
 
-    /// Rejects a timestamp far ahead. No other node could write a newer version of the key.
+    /// Whether the ring makes this node responsible for the request.
+    fn serves(&self, request: &ReplicaRequest, token: Token) -> bool {
+        let me = self.replica.parts.me;
+        let placement = self.ring.placement(token.slot());
+        let is_home = placement.is_home(me);
+        let may_hold_hints = || is_home || placement.fallbacks.contains(&me);
+
+        match request {
+            ReplicaRequest::Read { hints: true, .. } => may_hold_hints(),
+            ReplicaRequest::Hint { target, .. } => {
+                // A joining or leaving node may not be a member after the change, which would leave
+                // its hints stranded.
+                let is_transient = self.ring.topology().transient_member() == Some(me);
+                !is_transient && *target != me && placement.is_home(*target) && may_hold_hints()
+            }
+            ReplicaRequest::Read { hints: false, .. }
+            | ReplicaRequest::Write { .. }
+            | ReplicaRequest::Prepare { .. }
+            | ReplicaRequest::Accept { .. }
+            | ReplicaRequest::Remember { .. } => is_home,
+        }
+    }
+
+    /// Rejects a timestamp that is far in the future, because no later write could supersede it.
     fn check_timestamp(&self, timestamp: Hlc) -> Result<Hlc, Refusal> {
         match too_far_ahead(timestamp, self.latest_ms, self.replica.parts.clock.skew_max_ms()) {
             None => Ok(timestamp),
@@ -251,6 +262,7 @@ impl RequestCheck<'_> {
         {
             return Err(Refusal::TooLarge { bytes: bytes.len() as u64 });
         }
+
         let timestamp = self.check_timestamp(record.version.hlc.max(record.written))?;
         if self.from != self.replica.parts.me && !record.is_intact(key) {
             return Err(Refusal::Corrupt);

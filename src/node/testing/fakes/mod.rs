@@ -1,4 +1,4 @@
-//! Fakes of the ports, for the tests of drivers.
+//! Fake ports for testing drivers.
 
 mod peers;
 mod store;

@@ -1,4 +1,4 @@
-//! Peers with replies that the test sets.
+//! Fake peers whose replies are scripted by the test.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Returns a peer's reply to a request.
-pub(crate) type Behaviour = Box<dyn Fn(ReplicaCall) -> ReplicaResult + Send>;
+pub(crate) type Behavior = Box<dyn Fn(ReplicaCall) -> ReplicaResult + Send>;
 
-/// Peers that reply at once, as set by the test. Other nodes are not connected.
+/// Peers that reply immediately. A node counts as connected once the test has set its behavior.
 #[derive(Default)]
 pub(crate) struct FakePeers {
-    peers: Mutex<BTreeMap<NodeNum, Behaviour>>,
+    peers: Mutex<BTreeMap<NodeNum, Behavior>>,
     sent: AtomicU64,
     introduced: Mutex<Vec<(NodeNum, InstanceId)>>,
-    meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    set_peer_hook: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 impl FakePeers {
@@ -33,9 +33,9 @@ impl FakePeers {
     pub(crate) fn set(
         &self,
         node: NodeNum,
-        behaviour: impl Fn(ReplicaCall) -> ReplicaResult + Send + 'static,
+        behavior: impl Fn(ReplicaCall) -> ReplicaResult + Send + 'static,
     ) {
-        self.peers.lock().insert(node, Box::new(behaviour));
+        self.peers.lock().insert(node, Box::new(behavior));
     }
 
     pub(crate) fn remove(&self, node: NodeNum) {
@@ -47,9 +47,9 @@ impl FakePeers {
         self.introduced.lock().clone()
     }
 
-    /// Sets an action that runs while the next address is set.
-    pub(crate) fn set_meanwhile(&self, happens: impl FnOnce() + Send + 'static) {
-        *self.meanwhile.lock() = Some(Box::new(happens));
+    /// Registers a hook that runs during the next call to `set_peer`.
+    pub(crate) fn on_next_set_peer(&self, hook: impl FnOnce() + Send + 'static) {
+        *self.set_peer_hook.lock() = Some(Box::new(hook));
     }
 
     pub(crate) fn sent(&self) -> u64 {
@@ -60,9 +60,9 @@ impl FakePeers {
 impl Peers for FakePeers {
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         self.sent.fetch_add(1, Ordering::SeqCst);
-        let answer =
+        let reply =
             self.peers.lock().get(&to).map_or(Err(PeerError::Unreachable), |peer| peer(call));
-        reply_to.send(answer);
+        reply_to.send(reply);
     }
 
     fn call(
@@ -75,8 +75,8 @@ impl Peers for FakePeers {
     }
 
     fn set_peer(&self, node: NodeNum, instance: InstanceId, _: &str) {
-        if let Some(happens) = self.meanwhile.lock().take() {
-            happens();
+        if let Some(hook) = self.set_peer_hook.lock().take() {
+            hook();
         }
         self.introduced.lock().push((node, instance));
     }

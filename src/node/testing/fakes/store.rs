@@ -1,4 +1,4 @@
-//! The store of a node in memory. It can fail, and its rows can be damaged.
+//! An in-memory store that can be made to fail or to corrupt its rows.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,10 +14,9 @@ use uuid::Uuid;
 
 use super::CLUSTER;
 
-/// The duration of a disk sync.
-const SYNC: Duration = Duration::from_millis(2);
+const SYNC_LATENCY: Duration = Duration::from_millis(2);
 
-/// The disk of a node. It survives the node.
+/// A node's persistent state, which survives restarts.
 pub(crate) type Disk = Mutex<DiskState>;
 
 /// Returns the disk of a node that belongs to no cluster yet.
@@ -26,11 +25,11 @@ pub(crate) fn new_disk(node: u16, instance: u128) -> Arc<Disk> {
     Arc::new(Mutex::new(DiskState::new(Identity { generation: 1, ..identity }, Box::default())))
 }
 
-/// The access of a node to its disk.
+/// A running node's handle to its disk.
 pub(crate) struct FakeStore {
     pub(crate) disk: Arc<Disk>,
     changes: Arc<ChangeLog>,
-    failing: Mutex<Option<StoreError>>,
+    injected_error: Mutex<Option<StoreError>>,
     writes: AtomicU64,
     batches: Mutex<Vec<usize>>,
     time: Mutex<Hlc>,
@@ -51,25 +50,24 @@ impl FakeStore {
     }
 
     pub(crate) fn on(disk: &Arc<Disk>) -> Arc<ModelStore<Self>> {
-        let (changes, failing, writes, batches, time, is_set_aside) = Default::default();
-        let disk = Arc::clone(disk);
         Arc::new(ModelStore(Arc::new(Self {
-            disk,
-            changes,
-            failing,
-            writes,
-            batches,
-            time,
-            is_set_aside,
+            disk: Arc::clone(disk),
+            changes: Arc::default(),
+            injected_error: Mutex::default(),
+            writes: AtomicU64::default(),
+            batches: Mutex::default(),
+            time: Mutex::default(),
+            is_set_aside: AtomicBool::default(),
         })))
     }
 
-    /// Makes all rare requests fail with this error from now on.
+    /// Makes every operation except replica requests fail with `error`, until it is reset to
+    /// `None`.
     pub(crate) fn fail_with(&self, error: Option<StoreError>) {
-        *self.failing.lock() = error;
+        *self.injected_error.lock() = error;
     }
 
-    /// Returns the reply of a replica with this store.
+    /// Executes a replica request and returns its reply.
     pub(crate) fn apply(&self, request: ReplicaRequest) -> ReplicaReply {
         let mut disk = self.disk.lock();
         let token = request.key().token(disk.seed().unwrap());
@@ -111,7 +109,7 @@ impl FakeStore {
         self.rows().raise(&Slot::all().map(|slot| (slot, raised)).collect::<Vec<_>>());
     }
 
-    /// Returns the number of rare changes on the disk.
+    /// Returns the number of disk writes, not counting replica requests.
     pub(crate) fn writes(&self) -> u64 {
         self.writes.load(Ordering::SeqCst)
     }
@@ -121,7 +119,7 @@ impl FakeStore {
         self.batches.lock().clone()
     }
 
-    /// Returns the last time that was set.
+    /// Returns the value most recently passed to `set_time`.
     pub(crate) fn time(&self) -> Hlc {
         *self.time.lock()
     }
@@ -144,29 +142,29 @@ impl DiskAccess for FakeStore {
 
     fn submit(&self, batch: Submissions) {
         self.batches.lock().push(batch.len());
-        batch
-            .into_iter()
-            .for_each(|submission| submission.reply_to.send(Ok(self.apply(submission.request))));
+        for submission in batch {
+            submission.reply_to.send(Ok(self.apply(submission.request)));
+        }
     }
 
     fn change<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut DiskState) -> T + Send + 'static,
     ) -> StoreFuture<T> {
-        let access = self.clone();
+        let store = self.clone();
         async move {
-            sleep(SYNC).await;
-            if let Some(error) = access.failing.lock().clone() {
+            sleep(SYNC_LATENCY).await;
+            if let Some(error) = store.injected_error.lock().clone() {
                 return Err(error);
             }
-            access.writes.fetch_add(1, Ordering::SeqCst);
-            Ok(change(&mut access.disk.lock()))
+            store.writes.fetch_add(1, Ordering::SeqCst);
+            Ok(change(&mut store.disk.lock()))
         }
         .boxed()
     }
 
     fn reply<T: Send + 'static>(&self, read: T) -> StoreFuture<T> {
-        std::future::ready(self.failing.lock().clone().map_or(Ok(read), Err)).boxed()
+        std::future::ready(self.injected_error.lock().clone().map_or(Ok(read), Err)).boxed()
     }
 
     fn set_time(&self, now: Hlc) {

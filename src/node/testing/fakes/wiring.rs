@@ -7,7 +7,7 @@ use a3_types::{InstanceId, NodeNum};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-/// The replies of a test's members. A test defines what it needs; everything else is unreachable.
+/// Defines how a test's members reply. Requests that a test does not handle fail as unreachable.
 pub(crate) trait Wiring: Send + Sync + Sized + 'static {
     fn send(&self, _from: NodeNum, _to: NodeNum, _: ReplicaCall, reply_to: ReplyTo) {
         reply_to.send(Err(PeerError::Unreachable));
@@ -50,7 +50,8 @@ impl<W: Wiring> Peers for WiredPeers<W> {
         request: PeerRequest,
         deadline: Instant,
     ) -> BoxFuture<'static, CallResult> {
-        let (me, wiring) = (self.me, Arc::clone(&self.wiring));
+        let me = self.me;
+        let wiring = Arc::clone(&self.wiring);
         Box::pin(async move {
             let Destination::Member(to) = to else { return Err(PeerError::Unreachable) };
             wiring.call(me, to, request, deadline).await

@@ -1,4 +1,4 @@
-//! How a coordinator uses the members' clocks, which come with replies.
+//! Tests how a coordinator uses the clock samples that arrive with replies.
 
 use std::sync::atomic::AtomicU64;
 
@@ -10,20 +10,20 @@ use crate::kv::request::{ConditionalPut, Edit, FailureKind};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// The fake replicas of a world. Replies of the other members show the time `NOW_MS`.
-struct Showing {
+/// Wraps the fake replicas so that every reply from a peer carries a clock sample of `NOW_MS`.
+struct SamplingNet {
     net: Arc<Net>,
     clock: Arc<NodeClock>,
-    /// Number of replies that show no clock yet, as if they had waited while this process was
+    /// How many more replies carry no sample, as if they had arrived while this process was
     /// suspended.
     late: AtomicU64,
 }
 
-impl Wiring for Showing {
+impl Wiring for SamplingNet {
     fn send(&self, from: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
-        let one_less = |late: u64| late.checked_sub(1);
+        let decrement = |late: u64| late.checked_sub(1);
         if to != NodeNum(1)
-            && self.late.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_err()
+            && self.late.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_err()
         {
             self.clock.observe_wall(to, NOW_MS, Duration::ZERO);
         }
@@ -32,28 +32,32 @@ impl Wiring for Showing {
 }
 
 impl World {
-    /// Returns this world with a clock that uses the members' clocks. The first `late` replies show
-    /// none.
-    fn comparing(self, late: u64) -> Self {
+    /// Makes the coordinator sample its peers' clocks, except in the first `late` replies.
+    fn with_clock_samples(self, late: u64) -> Self {
         let parts = self.coordinator.parts.clone();
-        let (routing, reserved) = (Arc::clone(&parts.routing), Hlc::from_ms(NOW_MS - 1));
+        let routing = Arc::clone(&parts.routing);
+        let reserved = Hlc::from_ms(NOW_MS - 1);
         let clock =
             NodeClock::among(routing, self.clock.clone(), Duration::from_secs(300), reserved);
         parts.spawn.spawn(Arc::clone(&clock).keep_reserved(Arc::clone(&parts.store)).boxed());
-        let (net, late) = (Arc::clone(&self.net), AtomicU64::new(late));
-        let showing = Arc::new(Showing { net, clock: Arc::clone(&clock), late });
-        let coordinator = with_peers(&NodeParts { clock, ..parts }, showing);
+
+        let net = Arc::clone(&self.net);
+        let late = AtomicU64::new(late);
+        let wiring = Arc::new(SamplingNet { net, clock: Arc::clone(&clock), late });
+        let coordinator = with_peers(&NodeParts { clock, ..parts }, wiring);
         World { coordinator, ..self }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_with_a_wrong_clock_serves_reads_but_no_writes() {
-    let w = world(3, 2).comparing(0);
+    let w = world(3, 2).with_clock_samples(0);
     let key = w.key(2);
     w.put(&key, "v", Level::Quorum).await.unwrap();
+
     w.clock.advance(HOUR_MS);
     assert_eq!(w.get(&key, Level::Quorum).await.unwrap().unwrap(), "v");
+
     let failure = w.put(&key, "poison", Level::Quorum).await.unwrap_err();
     assert!(
         matches!(failure.kind, FailureKind::ClockSkew { by_ms } if by_ms > 3_000_000),
@@ -71,9 +75,11 @@ async fn write_that_needs_other_nodes_gets_no_timestamp_from_an_unconfirmed_cloc
         (Mode::Up, FailureKind::ClockSkew { by_ms: HOUR_MS as i64 }),
     ];
     for (mode, kind) in cases {
-        let w = world(3, 3).comparing(if mode == Mode::Up { 0 } else { u64::MAX });
-        [2, 3].into_iter().for_each(|node| w.net.set(node, mode.clone()));
+        let w = world(3, 3).with_clock_samples(if mode == Mode::Up { 0 } else { u64::MAX });
+        w.net.set(2, mode.clone());
+        w.net.set(3, mode.clone());
         w.clock.advance(HOUR_MS);
+
         let failure = w.put(&w.key(1), "v", Level::Quorum).await.unwrap_err();
         assert_eq!((failure.kind, failure.outcome), (kind, Some(Outcome::NotApplied)));
         assert!(w.coordinator.parts.clock.last().ms() < NOW_MS, "{mode:?}");
@@ -82,9 +88,11 @@ async fn write_that_needs_other_nodes_gets_no_timestamp_from_an_unconfirmed_cloc
 
 #[tokio::test(start_paused = true)]
 async fn node_without_other_clocks_still_writes_alone_or_with_slow_replicas() {
-    let w = world(3, 3).comparing(u64::MAX);
+    let w = world(3, 3).with_clock_samples(u64::MAX);
     assert_eq!(w.put(&w.key(1), "v", Level::Quorum).await.unwrap().version.hlc.ms(), NOW_MS);
-    [2, 3].into_iter().for_each(|node| w.net.set(node, Mode::Down));
+
+    w.net.set(2, Mode::Down);
+    w.net.set(3, Mode::Down);
     w.clock.advance(HOUR_MS);
     let receipt = w.put(&w.key(1), "v", Level::One).await.unwrap();
     assert_eq!(receipt.version.hlc.ms(), NOW_MS + HOUR_MS);
@@ -92,20 +100,23 @@ async fn node_without_other_clocks_still_writes_alone_or_with_slow_replicas() {
 
 #[tokio::test(start_paused = true)]
 async fn two_wrong_clocks_of_five_do_not_outvote_a_replica_that_they_need() {
-    let w = world(5, 5).comparing(u64::MAX);
-    [4, 5].into_iter().for_each(|node| w.net.set(node, Mode::Down));
+    let w = world(5, 5).with_clock_samples(u64::MAX);
+    w.net.set(4, Mode::Down);
+    w.net.set(5, Mode::Down);
     w.clock.advance(HOUR_MS);
     let clock = &w.coordinator.parts.clock;
     clock.observe_wall(NodeNum(2), NOW_MS + HOUR_MS, Duration::ZERO);
     clock.observe_wall(NodeNum(3), NOW_MS, Duration::ZERO);
+
     let failure = w.put(&w.key(1), "v", Level::Quorum).await.unwrap_err();
     assert_eq!(failure.kind, FailureKind::ClockSkew { by_ms: HOUR_MS as i64 });
 }
 
 #[tokio::test(start_paused = true)]
 async fn probes_keep_the_median_clock_of_an_idle_node_current() {
-    let w = world(5, 3).comparing(0);
+    let w = world(5, 3).with_clock_samples(0);
     assert_eq!(w.coordinator.parts.clock.median_time().earlier, Hlc::ZERO);
+
     w.coordinator.parts.spawn.spawn(Arc::clone(&w.coordinator).probe_peers().boxed());
     for _ in 0..60 {
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -115,8 +126,9 @@ async fn probes_keep_the_median_clock_of_an_idle_node_current() {
 
 #[tokio::test(start_paused = true)]
 async fn value_does_not_expire_by_a_wrong_clock_after_a_late_reply() {
-    let w = world(2, 2).comparing(1);
-    let (key, version) = (w.key(2), ahead(0));
+    let w = world(2, 2).with_clock_samples(1);
+    let key = w.key(2);
+    let version = version_ahead(0);
     let content = Content::Value {
         bytes: "v".into(),
         content_type: None,
@@ -126,14 +138,19 @@ async fn value_does_not_expire_by_a_wrong_clock_after_a_late_reply() {
     for disk in w.net.disks.values() {
         disk.apply(ReplicaRequest::Write { key: key.clone(), record: record.clone() });
     }
+
     w.clock.advance(HOUR_MS);
     assert_eq!(w.get(&key, Level::Quorum).await.unwrap().unwrap(), "v");
-    assert_eq!(w.on(2, &key).map(|record| record.version), Some(version), "it has no tombstone");
+    assert_eq!(
+        w.record_on(2, &key).map(|record| record.version),
+        Some(version),
+        "it has no tombstone"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn ttl_does_not_start_by_a_wrong_clock_after_a_late_promise() {
-    let w = world(3, 3).comparing(2);
+    let w = world(3, 3).with_clock_samples(2);
     w.clock.set(NOW_MS - 90_000);
     let conditional = ConditionalWrites::new(&w.coordinator.parts, &w.coordinator);
     let content =
@@ -145,5 +162,6 @@ async fn ttl_does_not_start_by_a_wrong_clock_after_a_late_promise() {
         idempotency: None,
         deadline: Instant::now() + Duration::from_secs(1),
     };
+
     assert_eq!(conditional.put(lock).await.unwrap().expires_at_ms, Some(NOW_MS + 60_000));
 }

@@ -5,17 +5,17 @@ use a3_types::{PendingChange, Slot, TopologyChange};
 use super::*;
 use crate::kv::request::FailureKind;
 
-type Newer = dyn Fn(NodeNum, &ReplicaCall) -> Option<Arc<Topology>> + Send + Sync;
+type TopologyLookup = dyn Fn(NodeNum, &ReplicaCall) -> Option<Arc<Topology>> + Send + Sync;
 
-/// The replicas of a world, some of which have a newer topology.
-struct Ahead {
+/// Wraps the fake replicas so that some of them report a newer topology.
+struct NewerReplicas {
     net: Arc<Net>,
-    newer: Box<Newer>,
+    newer: Box<TopologyLookup>,
     /// The nodes that were asked to write, and the epoch of each request.
     writes: Mutex<Vec<(NodeNum, Epoch)>>,
 }
 
-impl Wiring for Ahead {
+impl Wiring for NewerReplicas {
     fn send(&self, from: NodeNum, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         if let ReplicaRequest::Write { .. } = call.request {
             self.writes.lock().push((to, call.epoch));
@@ -28,18 +28,18 @@ impl Wiring for Ahead {
 }
 
 impl World {
-    /// Returns this world with replicas that have a newer topology if `newer` returns one.
-    fn ahead(
+    /// Makes a replica reject a request whenever `newer` returns a later topology for it.
+    fn with_newer_topology(
         self,
         newer: impl Fn(NodeNum, &ReplicaCall) -> Option<Arc<Topology>> + Send + Sync + 'static,
-    ) -> (Self, Arc<Ahead>) {
-        let ahead = Arc::new(Ahead {
+    ) -> (Self, Arc<NewerReplicas>) {
+        let replicas = Arc::new(NewerReplicas {
             net: Arc::clone(&self.net),
             newer: Box::new(newer),
             writes: Mutex::default(),
         });
-        let coordinator = with_peers(&self.coordinator.parts, Arc::clone(&ahead) as _);
-        (World { coordinator, ..self }, ahead)
+        let coordinator = with_peers(&self.coordinator.parts, Arc::clone(&replicas) as _);
+        (World { coordinator, ..self }, replicas)
     }
 }
 
@@ -48,16 +48,19 @@ const THREE: NodeNum = NodeNum(3);
 
 #[tokio::test(start_paused = true)]
 async fn acknowledgement_is_valid_for_one_topology_change() {
-    for (epoch, asked_again) in [(2, false), (3, false), (4, true)] {
+    for (epoch, expects_resend) in [(2, false), (3, false), (4, true)] {
         let w = world(3, 2);
         let key = w.key(2);
-        let (w, ahead) = w.ahead(move |to, _| (to == THREE).then(|| topology(epoch, 3, 2)));
+        let (w, replicas) =
+            w.with_newer_topology(move |to, _| (to == THREE).then(|| topology(epoch, 3, 2)));
+
         let receipt = w.put(&key, "v", Level::Quorum).await.unwrap();
         assert_eq!(receipt.acked, [TWO, THREE]);
-        let writes = std::mem::take(&mut *ahead.writes.lock());
-        let again = writes.contains(&(TWO, Epoch(epoch)));
+
+        let writes = std::mem::take(&mut *replicas.writes.lock());
+        let was_resent = writes.contains(&(TWO, Epoch(epoch)));
         assert_eq!(
-            again, asked_again,
+            was_resent, expects_resend,
             "meanwhile the replica may have lost the slot and restarted empty: {writes:?}"
         );
         assert!(writes.contains(&(THREE, Epoch(epoch))));
@@ -68,13 +71,15 @@ async fn acknowledgement_is_valid_for_one_topology_change() {
 async fn read_restarts_if_its_repair_finds_a_newer_topology() {
     let w = world(3, 2);
     let key = w.key(2);
-    w.plant(2, &key, ahead(1), "newer");
-    w.plant(3, &key, ahead(0), "older");
-    let writes = |call: &ReplicaCall| matches!(call.request, ReplicaRequest::Write { .. });
-    let (w, ahead) = w.ahead(move |_, call| writes(call).then(|| topology(2, 3, 2)));
+    w.store_value(2, &key, version_ahead(1), "newer");
+    w.store_value(3, &key, version_ahead(0), "older");
+    let is_write = |call: &ReplicaCall| matches!(call.request, ReplicaRequest::Write { .. });
+    let (w, replicas) =
+        w.with_newer_topology(move |_, call| is_write(call).then(|| topology(2, 3, 2)));
+
     assert_eq!(w.get(&key, Level::Quorum).await.unwrap().unwrap(), "newer");
-    assert_eq!(w.on(3, &key), w.on(2, &key));
-    let epochs: Vec<u64> = ahead.writes.lock().iter().map(|(_, epoch)| epoch.0).collect();
+    assert_eq!(w.record_on(3, &key), w.record_on(2, &key));
+    let epochs: Vec<u64> = replicas.writes.lock().iter().map(|(_, epoch)| epoch.0).collect();
     assert_eq!((epochs.first(), epochs.last()), (Some(&1), Some(&2)));
 }
 
@@ -88,19 +93,22 @@ async fn moving_slot_needs_a_majority_of_both_write_sets() {
     next.moving = Some(PendingChange { since: Epoch(2), change, rf: 2, ring: next.ring.clone() });
     next.ring[slot.index()] = vec![THREE, NodeNum(4)];
     let next = Arc::new(next);
-    let (w, _) = w.ahead(move |_, _| Some(Arc::clone(&next)));
+    let (w, _) = w.with_newer_topology(move |_, _| Some(Arc::clone(&next)));
+
     let receipt = w.put(&key, "v", Level::Linearizable).await.unwrap();
     assert_eq!((receipt.replicas.len(), receipt.acked.len(), receipt.strict), (3, 3, true));
-    for gone in [2, 4] {
-        w.net.set(gone, Mode::Broken(PeerError::Unreachable));
+
+    for down_node in [2, 4] {
+        w.net.set(down_node, Mode::Broken(PeerError::Unreachable));
         let failure = w.put(&key, "w", Level::Linearizable).await.unwrap_err();
-        assert_eq!(failure.kind, FailureKind::Unavailable, "without {gone}");
-        assert_eq!(failure.required, 2, "without {gone}");
+        assert_eq!(failure.kind, FailureKind::Unavailable, "without {down_node}");
+        assert_eq!(failure.required, 2, "without {down_node}");
         let read = w.get(&key, Level::All).await.unwrap_err();
         for failure in [failure, read] {
-            assert_eq!(failure.placement.unwrap().write_sets.len(), 2, "without {gone}");
+            assert_eq!(failure.placement.unwrap().write_sets.len(), 2, "without {down_node}");
         }
-        w.net.set(gone, Mode::Up);
+        w.net.set(down_node, Mode::Up);
     }
+
     assert_eq!(w.get(&key, Level::All).await.unwrap().unwrap(), "v");
 }

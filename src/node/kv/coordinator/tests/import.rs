@@ -1,5 +1,4 @@
-//! Imports of records with their versions, over floors that differ between replicas, and with
-//! repeated attempts.
+//! Tests importing records with their versions, including retries and replicas whose floors differ.
 
 use a3_ports::PurgeStore as _;
 use a3_protocol::quorum::ImportVerdict;
@@ -10,6 +9,7 @@ use crate::kv::coordinator::{ActiveImport, ImportOutcome};
 use crate::kv::request::{Failure, FailureKind};
 
 const OLDER: ImportOutcome = ImportOutcome::Done(ImportVerdict::Older { take_back: false });
+const RETRACTED: ImportOutcome = ImportOutcome::Done(ImportVerdict::Older { take_back: true });
 const STORED: ImportOutcome = ImportOutcome::Done(ImportVerdict::Stored);
 const UNCHANGED: ImportOutcome = ImportOutcome::Done(ImportVerdict::Unchanged);
 
@@ -25,19 +25,23 @@ fn tombstone(key: &Key, version: Version) -> Record {
     Record::seal(key, version, version.hlc, Content::Tombstone)
 }
 
-fn importing(key: &Key, record: Record) -> ActiveImport {
+fn new_import(key: &Key, record: Record) -> ActiveImport {
     let written = record.written;
     ActiveImport::new(key.clone(), record, written)
 }
 
 impl World {
     async fn import(&self, key: &Key, record: Record) -> Result<ImportOutcome, Failure> {
-        let deadline = Instant::now() + Duration::from_secs(1);
-        self.coordinator.import_until_deadline(&mut importing(key, record), deadline).await
+        self.attempt(&mut new_import(key, record)).await
     }
 
-    /// Raises the floor of the key's slot on this node, up to this time.
-    async fn raise(&self, node: u16, key: &Key, up_to: u64) {
+    async fn attempt(&self, import: &mut ActiveImport) -> Result<ImportOutcome, Failure> {
+        let deadline = Instant::now() + Duration::from_secs(1);
+        self.coordinator.import_until_deadline(import, deadline).await
+    }
+
+    /// Raises the purge floor of the key's slot on one node.
+    async fn raise_floor(&self, node: u16, key: &Key, up_to: u64) {
         let slot: Slot = self.net.ring.token(key).slot();
         let floor =
             Floor { written: Hlc::from_ms(up_to), version: at(up_to), ballot: Ballot::default() };
@@ -50,16 +54,20 @@ async fn import_keeps_the_version_and_is_idempotent() {
     let world = world(3, 3);
     let key = world.key(1);
     let record = value(&key, at(5));
+
     assert_eq!(world.import(&key, record.clone()).await.unwrap(), STORED);
     for node in 1..=3 {
-        assert_eq!(world.on(node, &key), Some(record.clone()));
+        assert_eq!(world.record_on(node, &key), Some(record.clone()));
     }
+
     assert_eq!(world.import(&key, record.clone()).await.unwrap(), UNCHANGED);
     assert_eq!(world.import(&key, value(&key, at(4))).await.unwrap(), OLDER);
     assert_eq!(world.import(&key, value(&key, at(6))).await.unwrap(), STORED);
+
     // A client's write supersedes the record, like any other.
     let receipt = world.put(&key, "new", Level::Quorum).await.unwrap();
-    assert!(receipt.version > at(6) && receipt.strict);
+    assert!(receipt.version > at(6));
+    assert!(receipt.strict);
 }
 
 #[tokio::test(start_paused = true)]
@@ -74,6 +82,7 @@ async fn older_import_does_not_restore_a_deleted_key() {
         .put(Put { key: key.clone(), content, level: Level::Quorum, deadline })
         .await
         .unwrap();
+
     assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), OLDER);
     assert_eq!(world.get(&key, Level::Quorum).await.unwrap(), None);
 }
@@ -84,15 +93,20 @@ async fn import_below_the_purge_floor_stores_no_record_or_hint() {
     let key = world.key(1);
     let homes = world.net.ring.placement(world.net.ring.token(&key).slot()).home_replicas();
     for node in homes.iter() {
-        world.raise(node.0, &key, 10).await;
+        world.raise_floor(node.0, &key, 10).await;
     }
+
     assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), OLDER);
     world.net.set(homes[2].0, Mode::Down);
     assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), OLDER);
     world.net.set(homes[1].0, Mode::Down);
     assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), OLDER);
+
     for node in 1..=4 {
-        assert_eq!((world.on(node, &key), world.net.disks[&NodeNum(node)].hint_count()), (None, 0));
+        assert_eq!(
+            (world.record_on(node, &key), world.net.disks[&NodeNum(node)].hint_count()),
+            (None, 0)
+        );
     }
 }
 
@@ -101,13 +115,14 @@ async fn version_below_a_purged_one_is_older_whenever_it_was_written() {
     let world = world(3, 3);
     let key = world.key(1);
     for node in 1..=3 {
-        world.raise(node, &key, 10).await;
+        world.raise_floor(node, &key, 10).await;
     }
+
     let conditional = at(5).conditional().unwrap();
     let written_later = Record::seal(&key, conditional, Hlc::from_ms(20), Content::value("v"));
     for record in [tombstone(&key, at(5)), tombstone(&key, at(10)), written_later] {
         assert_eq!(world.import(&key, record).await.unwrap(), OLDER);
-        assert_eq!([1, 2, 3].map(|node| world.on(node, &key)), [None, None, None]);
+        assert_eq!([1, 2, 3].map(|node| world.record_on(node, &key)), [None, None, None]);
     }
     assert_eq!(world.import(&key, tombstone(&key, at(11))).await.unwrap(), STORED);
 }
@@ -116,21 +131,20 @@ async fn version_below_a_purged_one_is_older_whenever_it_was_written() {
 async fn import_is_removed_if_one_replica_rejects_it_by_its_floor() {
     let world = world(3, 3);
     let key = world.key(1);
-    world.raise(3, &key, 10).await;
+    world.raise_floor(3, &key, 10).await;
     let record = value(&key, at(5));
-    let taken_back = ImportOutcome::Done(ImportVerdict::Older { take_back: true });
-    assert_eq!(world.import(&key, record.clone()).await.unwrap(), taken_back);
-    let left = world.on(1, &key).unwrap();
-    assert!(
-        left.is_tombstone()
-            && left.version == record.version.expiry()
-            && left.written == Hlc::from_ms(NOW_MS)
-    );
+
+    assert_eq!(world.import(&key, record.clone()).await.unwrap(), RETRACTED);
+    let stored = world.record_on(1, &key).unwrap();
+    assert!(stored.is_tombstone());
+    assert_eq!(stored.version, record.version.expiry());
+    assert_eq!(stored.written, Hlc::from_ms(NOW_MS));
     assert_eq!(
-        (world.on(2, &key), world.on(3, &key)),
-        (Some(left.clone()), Some(left)),
+        (world.record_on(2, &key), world.record_on(3, &key)),
+        (Some(stored.clone()), Some(stored)),
         "no floor covers the tombstone"
     );
+
     assert_eq!(world.import(&key, record).await.unwrap(), OLDER);
     assert!(world.put(&key, "new", Level::Quorum).await.unwrap().strict);
     assert_eq!(world.get(&key, Level::Quorum).await.unwrap(), Some("new".into()));
@@ -140,19 +154,19 @@ async fn import_is_removed_if_one_replica_rejects_it_by_its_floor() {
 async fn removal_is_retried_before_the_import_returns() {
     let world = world(3, 3);
     let key = world.key(1);
-    world.raise(3, &key, 10).await;
-    let mut of = importing(&key, value(&key, at(5)));
-    let soon = || Instant::now() + Duration::from_secs(1);
+    world.raise_floor(3, &key, 10).await;
+    let mut import = new_import(&key, value(&key, at(5)));
+
     // The other replicas fail after they have replied.
-    of.replacement = Some(tombstone(&key, at(5).expiry()));
-    world.plant(1, &key, at(5), "v");
+    import.replacement = Some(tombstone(&key, at(5).expiry()));
+    world.store_value(1, &key, at(5), "v");
     world.net.set(2, Mode::Broken(PeerError::Lost));
     world.net.set(3, Mode::Broken(PeerError::Lost));
-    assert!(world.coordinator.import_until_deadline(&mut of, soon()).await.is_err());
+    assert!(world.attempt(&mut import).await.is_err());
+
     world.net.set(2, Mode::Up);
-    let taken_back = ImportOutcome::Done(ImportVerdict::Older { take_back: true });
-    assert_eq!(world.coordinator.import_until_deadline(&mut of, soon()).await.unwrap(), taken_back);
-    assert!(world.on(2, &key).unwrap().is_tombstone());
+    assert_eq!(world.attempt(&mut import).await.unwrap(), RETRACTED);
+    assert!(world.record_on(2, &key).unwrap().is_tombstone());
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,14 +174,17 @@ async fn imported_tombstone_ages_from_now_and_is_stored_once() {
     let world = world(3, 2);
     let key = world.key(1);
     let record = tombstone(&key, at(5));
+
     assert_eq!(world.import(&key, record.clone()).await.unwrap(), STORED);
-    let kept = world.on(1, &key).unwrap();
-    assert_eq!((kept.version, kept.written), (at(5), Hlc::from_ms(NOW_MS)));
+    let stored = world.record_on(1, &key).unwrap();
+    assert_eq!((stored.version, stored.written), (at(5), Hlc::from_ms(NOW_MS)));
+
     world.clock.set(NOW_MS + 5_000);
     assert_eq!(world.import(&key, record).await.unwrap(), UNCHANGED);
-    assert_eq!(world.on(1, &key), Some(kept));
+    assert_eq!(world.record_on(1, &key), Some(stored));
     assert_eq!(world.import(&key, value(&key, at(4))).await.unwrap(), OLDER);
-    // A tombstone supersedes an older value, and no newer one.
+
+    // A tombstone supersedes an older value, but not a newer one.
     assert_eq!(world.import(&key, value(&key, at(9))).await.unwrap(), STORED);
     assert_eq!(world.import(&key, tombstone(&key, at(8))).await.unwrap(), OLDER);
     assert_eq!(world.import(&key, tombstone(&key, at(9).expiry())).await.unwrap(), STORED);
@@ -176,15 +193,16 @@ async fn imported_tombstone_ages_from_now_and_is_stored_once() {
 
 #[tokio::test(start_paused = true)]
 async fn retried_import_sends_the_same_tombstone() {
-    let (world, later) = (world(3, 3), world(3, 3));
+    let later = world(3, 3);
+    let world = world(3, 3);
     let key = world.key(1);
-    let mut of = importing(&key, tombstone(&key, at(5)));
-    let soon = || Instant::now() + Duration::from_secs(1);
-    world.coordinator.import_until_deadline(&mut of, soon()).await.unwrap();
-    // As if the replicas with the tombstone had not replied, and others get it later.
+    let mut import = new_import(&key, tombstone(&key, at(5)));
+    world.attempt(&mut import).await.unwrap();
+
+    // Retry against fresh replicas, as if those that stored the tombstone had never replied.
     later.clock.set(NOW_MS + 5_000);
-    later.coordinator.import_until_deadline(&mut of, soon()).await.unwrap();
-    assert_eq!(later.on(1, &key).unwrap(), world.on(1, &key).unwrap());
+    later.attempt(&mut import).await.unwrap();
+    assert_eq!(later.record_on(1, &key).unwrap(), world.record_on(1, &key).unwrap());
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,6 +212,7 @@ async fn only_recent_records_leave_hints_for_unreachable_replicas() {
     let homes = world.net.ring.placement(world.net.ring.token(&key).slot()).home_replicas();
     let fallback = (1..=3).find(|n| !homes.contains(&NodeNum(*n))).unwrap();
     world.net.set(homes[1].0, Mode::Down);
+
     // An old record needs its home replicas, and no hint may replace them.
     let failure = world.import(&key, value(&key, at(5))).await.unwrap_err();
     assert_eq!(
@@ -201,8 +220,10 @@ async fn only_recent_records_leave_hints_for_unreachable_replicas() {
         (FailureKind::Unavailable, 2, 1)
     );
     assert_eq!(world.net.disks[&NodeNum(fallback)].hint_count(), 0);
+
     assert_eq!(world.import(&key, value(&key, at(NOW_MS - 9_000))).await.unwrap(), STORED);
     assert_eq!(world.net.disks[&NodeNum(fallback)].hint_count(), 1);
+
     world.net.set(fallback, Mode::Down);
     let failure = world.import(&key, value(&key, at(NOW_MS - 8_000))).await.unwrap_err();
     assert_eq!((failure.kind, failure.required), (FailureKind::Unavailable, 2));
@@ -212,14 +233,15 @@ async fn only_recent_records_leave_hints_for_unreachable_replicas() {
 async fn retried_import_counts_its_first_attempt_as_stored() {
     let world = world(2, 2);
     let key = world.key(1);
-    let mut of = importing(&key, value(&key, at(5)));
-    let soon = || Instant::now() + Duration::from_secs(1);
+    let mut import = new_import(&key, value(&key, at(5)));
+
     world.net.lose_writes(2, true);
-    assert!(world.coordinator.import_until_deadline(&mut of, soon()).await.is_err());
-    assert!(world.on(1, &key).is_some());
+    assert!(world.attempt(&mut import).await.is_err());
+    assert!(world.record_on(1, &key).is_some());
+
     world.net.lose_writes(2, false);
     assert_eq!(
-        world.coordinator.import_until_deadline(&mut of, soon()).await.unwrap(),
+        world.attempt(&mut import).await.unwrap(),
         STORED,
         "the read has repaired the second copy"
     );
@@ -234,17 +256,20 @@ async fn import_never_replaces_other_content_of_the_same_version() {
         let record = |text: &'static str| {
             Record::seal(&key, conditional, Hlc::from_ms(8), Content::value(text))
         };
-        // An acknowledged write of a client, on a majority.
+
+        // A majority has acknowledged a client's write.
         for node in [2, 3] {
-            world.plant_record(node, &key, record(mine));
+            world.store_record(node, &key, record(mine));
         }
         assert_eq!(world.import(&key, record(theirs)).await.unwrap(), ImportOutcome::Differs);
+
         // A tombstone with this version would delete the value as well.
         let deletion = Record::seal(&key, conditional, Hlc::from_ms(8), Content::Tombstone);
         assert_eq!(world.import(&key, deletion).await.unwrap(), ImportOutcome::Differs);
         for node in [2, 3] {
-            assert_eq!(world.on(node, &key), Some(record(mine)));
+            assert_eq!(world.record_on(node, &key), Some(record(mine)));
         }
+
         // The same content counts as the same record, although it was written at another time.
         let again = Record::seal(&key, conditional, Hlc::from_ms(9), Content::value(mine));
         assert_eq!(world.import(&key, again).await.unwrap(), UNCHANGED);
@@ -255,38 +280,35 @@ async fn import_never_replaces_other_content_of_the_same_version() {
 #[tokio::test(start_paused = true)]
 async fn value_written_later_survives_an_import_of_a_higher_version() {
     let created = |rmw| Version { rmw, ..Version::default() };
-    let (gone, held) = (Content::Tombstone, Content::value("theirs"));
+    let deletion = Content::Tombstone;
+    let their_value = Content::value("theirs");
     let lines = [
-        ("expired", created(3), 60, gone.clone()),
-        ("released", created(4), 40, gone.clone()),
-        ("counted on", created(6), 40, held.clone()),
-        ("deleted by a plain write", at(40), 40, gone),
-        ("a plain write", at(40), 40, held),
+        ("expired", created(3), 60, deletion.clone()),
+        ("released", created(4), 40, deletion.clone()),
+        ("incremented", created(6), 40, their_value.clone()),
+        ("deleted by a plain write", at(40), 40, deletion),
+        ("a plain write", at(40), 40, their_value),
     ];
+
     for (line, version, written, content) in lines {
         let world = world(3, 3);
         let key = world.key(1);
         let lock = Record::seal(&key, created(2), Hlc::from_ms(50), Content::value("mine"));
-        (1..=3).for_each(|node| world.plant_record(node, &key, lock.clone()));
+        for node in 1..=3 {
+            world.store_record(node, &key, lock.clone());
+        }
         let record = Record::seal(&key, version, Hlc::from_ms(written), content);
-        let soon = Instant::now() + Duration::from_secs(1);
-        let mut of = ActiveImport::new(key.clone(), record.clone(), Hlc::from_ms(40));
+
+        let mut import = ActiveImport::new(key.clone(), record.clone(), Hlc::from_ms(40));
+        assert_eq!(world.attempt(&mut import).await.unwrap(), OLDER, "{line}");
         assert_eq!(
-            world.coordinator.import_until_deadline(&mut of, soon).await.unwrap(),
-            OLDER,
-            "{line}"
-        );
-        assert_eq!(
-            [1, 2, 3].map(|node| world.on(node, &key)),
+            [1, 2, 3].map(|node| world.record_on(node, &key)),
             [(); 3].map(|()| Some(lock.clone())),
             "{line}"
         );
-        let mut of = ActiveImport::new(key.clone(), record, Hlc::from_ms(51));
-        assert_eq!(
-            world.coordinator.import_until_deadline(&mut of, soon).await.unwrap(),
-            STORED,
-            "{line}, but later"
-        );
+
+        let mut import = ActiveImport::new(key.clone(), record, Hlc::from_ms(51));
+        assert_eq!(world.attempt(&mut import).await.unwrap(), STORED, "{line}, but later");
     }
 }
 
@@ -301,6 +323,7 @@ async fn imported_expiry_tombstone_does_not_expire_a_live_value() {
         expires_at_ms: Some(NOW_MS + 1000),
     };
     let lock = Record::seal(&key, at(5), at(5).hlc, content);
+
     assert_eq!(world.import(&key, lock.clone()).await.unwrap(), STORED);
     assert_eq!(world.import(&key, lock.expiry_tombstone(&key).unwrap()).await.unwrap(), UNCHANGED);
     assert_eq!(world.get(&key, Level::Quorum).await.unwrap(), Some("mine".into()));
@@ -310,21 +333,22 @@ async fn imported_expiry_tombstone_does_not_expire_a_live_value() {
 async fn record_of_an_earlier_attempt_is_removed_below_a_floor() {
     let world = world(3, 3);
     let key = world.key(1);
-    let mut of = importing(&key, value(&key, at(5)));
-    let soon = || Instant::now() + Duration::from_secs(1);
+    let mut import = new_import(&key, value(&key, at(5)));
+
     world.net.lose_writes(2, true);
     world.net.lose_writes(3, true);
-    assert!(world.coordinator.import_until_deadline(&mut of, soon()).await.is_err());
-    assert!(world.on(1, &key).is_some_and(|left| !left.is_tombstone()));
-    // Meanwhile the floor was raised on a replica without the record. The next read repairs the
-    // record on another one.
-    world.raise(3, &key, 10).await;
+    assert!(world.attempt(&mut import).await.is_err());
+    assert!(world.record_on(1, &key).is_some_and(|stored| !stored.is_tombstone()));
+
+    // Before the retry, n3 raises its floor above the record. The retry's read then copies the
+    // record to n2.
+    world.raise_floor(3, &key, 10).await;
     world.net.lose_writes(2, false);
     world.net.lose_writes(3, false);
-    let taken_back = ImportOutcome::Done(ImportVerdict::Older { take_back: true });
-    assert_eq!(world.coordinator.import_until_deadline(&mut of, soon()).await.unwrap(), taken_back);
+
+    assert_eq!(world.attempt(&mut import).await.unwrap(), RETRACTED);
     for node in 1..=3 {
-        assert!(world.on(node, &key).unwrap().is_tombstone(), "{node}");
+        assert!(world.record_on(node, &key).unwrap().is_tombstone(), "{node}");
     }
 }
 
@@ -333,12 +357,12 @@ async fn import_over_a_partly_purged_tombstone_is_removed() {
     let world = world(3, 3);
     let key = world.key(1);
     for node in [1, 2] {
-        world.plant_record(node, &key, tombstone(&key, at(3)));
+        world.store_record(node, &key, tombstone(&key, at(3)));
     }
-    world.raise(3, &key, 10).await;
-    let taken_back = ImportOutcome::Done(ImportVerdict::Older { take_back: true });
+    world.raise_floor(3, &key, 10).await;
+
     // The read does not repair the tombstone on the replica that purged it.
-    assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), taken_back);
+    assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), RETRACTED);
     assert_eq!(world.get(&key, Level::Quorum).await.unwrap(), None);
 }
 
@@ -346,23 +370,27 @@ async fn import_over_a_partly_purged_tombstone_is_removed() {
 async fn rejected_import_is_removed_after_the_client_disconnects() {
     let world = world(3, 3);
     let key = world.key(1);
-    world.raise(3, &key, 10).await;
+    world.raise_floor(3, &key, 10).await;
+
     // The third replica has received the write, and has not replied yet when the client
     // disconnects.
     world.net.hold_writes(3, true);
-    let of = Arc::new(tokio::sync::Mutex::new(importing(&key, value(&key, at(5)))));
+    let import = Arc::new(tokio::sync::Mutex::new(new_import(&key, value(&key, at(5)))));
     {
-        let request = world.coordinator.import(&of, Instant::now() + Duration::from_secs(1));
+        let request = world.coordinator.import(&import, Instant::now() + Duration::from_secs(1));
         tokio::pin!(request);
-        while world.on(1, &key).is_none() {
+        while world.record_on(1, &key).is_none() {
             assert!(futures_util::poll!(&mut request).is_pending());
             tokio::task::yield_now().await;
         }
     }
+
     world.net.hold_writes(3, false);
-    let until = Instant::now() + Duration::from_secs(5);
-    while !(1..=3).all(|node| world.on(node, &key).is_some_and(|left| left.is_tombstone())) {
-        assert!(Instant::now() < until, "the stored record is removed");
+    let deadline = Instant::now() + Duration::from_secs(5);
+    while !(1..=3)
+        .all(|node| world.record_on(node, &key).is_some_and(|stored| stored.is_tombstone()))
+    {
+        assert!(Instant::now() < deadline, "the stored record is removed");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -372,22 +400,33 @@ async fn rejected_import_is_removed_after_the_client_disconnects() {
 #[tokio::test(start_paused = true)]
 async fn all_attempts_of_a_new_write_have_one_version() {
     let world = world(3, 3);
-    let (key, mut sent) = (world.key(1), None);
+    let key = world.key(1);
+    let mut sent = None;
     let put = || {
         let deadline = Instant::now() + Duration::from_secs(1);
         Put { key: key.clone(), content: NewContent::value("line"), level: Level::Quorum, deadline }
     };
-    let set_others = |mode: Mode| [2, 3].iter().for_each(|node| world.net.set(*node, mode.clone()));
+    let set_others = |mode: Mode| {
+        world.net.set(2, mode.clone());
+        world.net.set(3, mode);
+    };
+
     set_others(Mode::Down);
     assert!(world.coordinator.import_new(put(), &mut sent).await.is_err());
     assert!(sent.is_none(), "nothing was stored");
+
     set_others(Mode::Silent);
     let failure = world.coordinator.import_new(put(), &mut sent).await.unwrap_err();
     assert_eq!(failure.outcome, Some(Outcome::Unknown));
-    let first = world.on(1, &key).unwrap();
+    let first = world.record_on(1, &key).unwrap();
+
     set_others(Mode::Up);
     assert_eq!(world.coordinator.import_new(put(), &mut sent).await.unwrap(), STORED);
-    assert_eq!([1, 2, 3].map(|node| world.on(node, &key)), [(); 3].map(|()| Some(first.clone())));
+    assert_eq!(
+        [1, 2, 3].map(|node| world.record_on(node, &key)),
+        [(); 3].map(|()| Some(first.clone()))
+    );
+
     world.put(&key, "newer", Level::Quorum).await.unwrap();
     assert_eq!(world.coordinator.import_new(put(), &mut sent).await.unwrap(), OLDER);
     assert_eq!(world.get(&key, Level::Quorum).await.unwrap(), Some("newer".into()));

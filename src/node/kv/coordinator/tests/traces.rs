@@ -19,10 +19,10 @@ fn lines(recording: &Recording) -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_in_order(recording: &Recording, wanted: &[&str]) {
+fn assert_in_order(recording: &Recording, expected: &[&str]) {
     let lines = lines(recording);
     let mut rest = lines.iter();
-    for part in wanted {
+    for part in expected {
         assert!(rest.any(|line| line.contains(part)), "{part}: {lines:#?}");
     }
 }
@@ -31,8 +31,11 @@ fn assert_in_order(recording: &Recording, wanted: &[&str]) {
 async fn write_names_the_missed_replica_and_its_hint() {
     let w = world(3, 3);
     w.net.set(3, Mode::Down);
+
     let (result, recording) = recorded(w.put(&w.key(2), "secret", Level::Quorum)).await;
-    assert!(result.is_ok() && recording.read().is_complete);
+
+    assert!(result.is_ok());
+    assert!(recording.read().is_complete);
     assert_eq!(
         lines(&recording),
         [
@@ -52,14 +55,16 @@ async fn write_names_the_missed_replica_and_its_hint() {
 async fn trace_is_complete_after_the_last_late_reply() {
     let w = world(3, 3);
     w.net.set(3, Mode::Silent);
+
     let (_, recording) = recorded(w.put(&w.key(1), "v", Level::Quorum)).await;
     tokio::time::sleep(Duration::from_millis(210)).await;
     assert!(!recording.read().is_complete);
+
     w.net.set(3, Mode::Up);
     tokio::time::sleep(Duration::from_millis(100)).await;
     let recorded = recording.read();
     assert!(recorded.is_complete);
-    // The reply has the time of its arrival, not that of the next poll at 250 ms.
+    // The step is timed at the reply's arrival, not at the next poll at 250 ms.
     assert!((210_000..220_000).contains(&recorded.steps.last().unwrap().at_us));
     assert_in_order(&recording, &["2 of 2: enough", "reply n3 on disk: late; 3 now, 2 needed"]);
 }
@@ -70,8 +75,10 @@ async fn counted_hint_and_refused_write_are_explained() {
     let key = w.key(1);
     let other = w.net.ring.placement(w.net.ring.token(&key).slot()).home_replicas()[1];
     w.net.set(other.0, Mode::Down);
+
     let (_, recording) = recorded(w.put(&key, "v", Level::Quorum)).await;
     assert_in_order(&recording, &["counts in place of", "hint stored: 2 of 2: enough"]);
+
     let (_, recording) = recorded(w.put(&key, "v", Level::All)).await;
     assert_in_order(&recording, &["level all needs 2", "n1 not asked: too few", "unreachable"]);
 }
@@ -81,8 +88,9 @@ async fn read_repair_names_the_newest_and_the_older_copy() {
     let w = world(3, 3);
     let key = w.key(1);
     w.net.set(3, Mode::Down);
-    w.plant(1, &key, ahead(1), "old");
-    w.plant(2, &key, ahead(2), "new");
+    w.store_value(1, &key, version_ahead(1), "old");
+    w.store_value(2, &key, version_ahead(2), "new");
+
     let (_, recording) = recorded(w.get(&key, Level::Quorum)).await;
     assert_in_order(
         &recording,
@@ -99,7 +107,7 @@ async fn read_repair_names_the_newest_and_the_older_copy() {
 
 #[tokio::test(start_paused = true)]
 async fn replicas_get_the_same_requests_with_and_without_a_recorder() {
-    let sent = async |is_recorded: bool| {
+    let sent_requests = async |is_recorded: bool| {
         let w = world(3, 3);
         let key = w.key(1);
         w.net.set(3, Mode::Silent);
@@ -110,7 +118,8 @@ async fn replicas_get_the_same_requests_with_and_without_a_recorder() {
             .map(|(_, call, _)| (call.request.clone(), call.trace.clone()))
             .collect::<Vec<_>>()
     };
-    let plain = sent(false).await;
+
+    let plain = sent_requests(false).await;
     assert!(matches!(plain[..], [(ReplicaRequest::Write { .. }, None)]));
-    assert_eq!(sent(true).await, plain);
+    assert_eq!(sent_requests(true).await, plain);
 }
