@@ -10,8 +10,9 @@ use a3_types::{DropRequest, DropResult, Floor, Hlc, Key, Slot, SlotFloor, TokenS
 
 use super::Batch;
 use crate::query::tombstones::PurgeCandidate;
+use crate::tables::register::{self, RegisterReadError};
 use crate::tables::row::LoadedRow;
-use crate::tables::{floors, record, register};
+use crate::tables::{floors, record};
 
 impl Batch<'_> {
     /// Returns the slot's floor and seal, including this batch's changes.
@@ -92,10 +93,12 @@ impl Batch<'_> {
 
         let register = match register::promise_and_results(conn, slot, key) {
             Ok(register) => register,
-            Err(reason) => {
+            Err(RegisterReadError::Damaged(reason)) => {
                 self.metrics.report_damaged_row(slot, key, &reason);
                 return Ok(dropped);
             }
+            // SQLite may have rolled back the transaction, so the batch cannot continue.
+            Err(RegisterReadError::Sqlite(error)) => return Err(error),
         };
         let promised = register.as_ref().map(|(promised, _)| *promised);
 
@@ -136,5 +139,38 @@ impl Batch<'_> {
             dropped.registers += 1;
         }
         Ok(dropped)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use a3_types::{ClusterId, NodeNum};
+    use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+
+    use super::*;
+    use crate::database::connection::SyncMode;
+    use crate::engine::{BatchTime, Engine, Mutation};
+
+    #[test]
+    fn batch_fails_when_sqlite_cannot_read_a_register() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut engine =
+            Engine::open(&dir.path().join("db"), NodeNum(1), SyncMode::Normal, 0).unwrap();
+        let batch = [Mutation::Purge {
+            seed: TokenSeed::of(ClusterId(uuid::Uuid::nil())),
+            drop: DropRequest { slot: Slot(7), floor: Floor::default(), up_to: Hlc::ZERO },
+            age: RegisterAge { now: Hlc::ZERO, promised_up_to: Hlc::ZERO },
+            keys: vec![(b"key".to_vec(), None)],
+        }];
+        engine.apply(BatchTime::default(), &batch).unwrap();
+
+        let deny_registers = |context: AuthContext<'_>| match context.action {
+            AuthAction::Read { table_name: "registers", .. } => Authorization::Deny,
+            _ => Authorization::Allow,
+        };
+        engine.conn.authorizer(Some(deny_registers)).unwrap();
+        let applied = engine.apply(BatchTime::default(), &batch);
+
+        assert!(applied.is_err(), "{applied:?}");
     }
 }
