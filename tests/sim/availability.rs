@@ -1,10 +1,10 @@
-//! Availability: a healthy cluster serves every plain request at the default level, at every
-//! member.
+//! Checks that every member of a healthy cluster serves every plain request at the default
+//! consistency level.
 //!
-//! This phase begins once a recovered world has passed its checks. Requests go to each member for
-//! each key, and any failure is a violation. First all members are up, then slots move to other
-//! members and back, then one of three or more members is down. There are no other faults: the
-//! clocks are correct, and the network loses nothing.
+//! This phase begins once the recovered cluster has passed its checks. It sends requests for each
+//! key to each member, and treats any failure as a violation. It does so first with all members up,
+//! then while slots move away and back, and finally with one of at least three members down. No
+//! other faults are injected.
 //!
 //! Listings must be strict while all members are up, and at least covered while one is down.
 
@@ -18,129 +18,140 @@ use a3_protocol::topology::change::TopologyRequest as Change;
 use a3_types::{Key, Level, Topology};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::clients::operation;
-use crate::healing::PATIENCE;
-use crate::history::{Ask, Request, Terms, Told, Wish};
+use crate::clients::send_recorded;
+use crate::healing::WAIT_TIMEOUT;
+use crate::history::{Action, Conditional, Precondition, Request, Response};
 use crate::listing;
-use crate::machine::Seeded;
-use crate::world::{Place, World};
+use crate::runtime::SimRng;
+use crate::world::{Machine, World};
 
 /// How soon a node accepts writes after its clock was corrected.
-pub(crate) const CLOCK_CORRECTED_FOR: Duration = Duration::from_secs(5);
-/// How soon fallbacks take writes for a dead member. It takes no time, because the member's
-/// connections break when it dies.
-const DOWN_FOR: Duration = Duration::ZERO;
-/// The time within which members decide on a topology change.
-const CHANGE_BEGINS_WITHIN: Duration = Duration::from_secs(15);
-const DELETED_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const CLOCK_CORRECTION_DELAY: Duration = Duration::from_secs(5);
+/// Fallbacks must take over immediately, because a member's connections break when it dies.
+const FAILOVER_DELAY: Duration = Duration::ZERO;
+/// How long the members may take to agree on a topology change.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two rounds of requests while slots move.
-const PAUSE: Duration = Duration::from_millis(50);
+const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 const PAGE_SIZE: usize = 100;
-/// The client number of this phase in the history.
+/// Identifies this phase's requests in the history.
 const CLIENT: usize = 92;
 
 type Verdict = Result<(), String>;
 
-/// Whether this world has the phase. One in four has it, and each world that changes the topology
-/// and purges tombstones.
-pub(crate) fn is_in(world: &World) -> bool {
-    Seeded::new(world.seed, 44).below(4) == 0 || world.changes() && world.grace.is_some()
+/// Enabled in a quarter of all runs, and in every run with both topology changes and purges.
+pub(crate) fn is_enabled(world: &World) -> bool {
+    SimRng::new(world.seed, 44).below(4) == 0 || world.changes_topology() && world.grace.is_some()
 }
 
-/// Runs the whole phase. `corrected` is when the clocks were corrected.
-pub(crate) async fn holds(world: &Arc<World>, corrected: Instant) -> Verdict {
-    sleep_until(corrected + CLOCK_CORRECTED_FOR).await;
-    let mut requests = Requests { world, random: Seeded::new(world.seed, 45), count: 0 };
-    requests.everywhere("all members up", Coverage::Strict).await?;
-    if world.changes() {
-        requests.while_slots_move().await?;
+pub(crate) async fn run(world: &Arc<World>, clocks_corrected_at: Instant) -> Verdict {
+    sleep_until(clocks_corrected_at + CLOCK_CORRECTION_DELAY).await;
+    let mut prober = Prober { world, random: SimRng::new(world.seed, 45), count: 0 };
+
+    prober.probe_all_members("all members up", Coverage::Strict).await?;
+    if world.changes_topology() {
+        prober.while_slots_move().await?;
     }
-    requests.with_one_down().await
+    prober.with_one_down().await
 }
 
-struct Requests<'a> {
+struct Prober<'a> {
     world: &'a Arc<World>,
-    random: Arc<Seeded>,
+    random: Arc<SimRng>,
     count: u64,
 }
 
-impl Requests<'_> {
+impl Prober<'_> {
     /// Writes and reads each key at each member that is up, then lists the keys at one of them.
-    async fn everywhere(&mut self, when: &str, required: Coverage) -> Verdict {
+    async fn probe_all_members(&mut self, situation: &str, required: Coverage) -> Verdict {
         for key in self.world.keys() {
-            for at in self.members_up() {
+            for index in self.members_up() {
                 let text = self.text();
-                self.succeeds(at, key, Ask::Put(text), when).await?;
-                self.succeeds(at, key, Ask::Get, when).await?;
+                self.expect_success(index, key, Action::Put(text), situation).await?;
+                self.expect_success(index, key, Action::Get, situation).await?;
             }
         }
+
         match listing::list(self.world, self.any_member(), PAGE_SIZE).await {
             Some(coverage) if coverage >= required => Ok(()),
-            Some(coverage) => Err(format!("with {when}, a listing was only {coverage:?}")),
-            None => Err(format!("with {when}, a listing failed")),
+            Some(coverage) => Err(format!("with {situation}, a listing was only {coverage:?}")),
+            None => Err(format!("with {situation}, a listing failed")),
         }
     }
 
-    async fn succeeds(&self, at: usize, key: &Key, ask: Ask, when: &str) -> Verdict {
-        let request = Request::plain(key.clone(), Level::Quorum, ask);
-        let told = operation(self.world, CLIENT, at, request.clone()).await;
-        self.world.history.count(&format!("availability: {when}"));
-        match told {
-            Told::Wrote(_) | Told::Found { .. } => Ok(()),
+    async fn expect_success(
+        &self,
+        index: usize,
+        key: &Key,
+        action: Action,
+        situation: &str,
+    ) -> Verdict {
+        let request = Request::plain(key.clone(), Level::Quorum, action);
+        let response = send_recorded(self.world, CLIENT, index, request.clone()).await;
+        self.world.history.count(&format!("availability: {situation}"));
+
+        match response {
+            Response::Wrote(_) | Response::Found { .. } => Ok(()),
             _ => {
-                let socket = self.world.places[at].socket;
-                Err(format!("with {when}, a plain request failed at {socket}: {request}: {told:?}"))
+                let socket = self.world.machines[index].socket;
+                Err(format!("{socket} was unavailable with {situation}: {request}: {response:?}"))
             }
         }
     }
 
-    /// Stops one random member, and sends all requests. More members would show nothing else.
+    /// Stops a random member and repeats the requests. Trying each member in turn would add
+    /// nothing.
     async fn with_one_down(&mut self) -> Verdict {
-        let members = self.world.member_places();
+        let members = self.world.member_machines();
         if members.len() < 3 || self.world.keys().iter().any(|key| self.world.replicas(key) < 2) {
             return Ok(());
         }
+
         self.world.crash(members[self.random.below(members.len() as u64) as usize]);
-        sleep(DOWN_FOR).await;
-        self.everywhere("one member down", Coverage::Covered).await
+        sleep(FAILOVER_DELAY).await;
+        self.probe_all_members("one member down", Coverage::Covered).await
     }
 
     /// Moves slots away from some members and back. Meanwhile it reads all keys, and retries
     /// requests with an `Idempotency-Key`. The values are older than the purge floors of their
     /// slots, and a member that gets a slot back must accept them again.
     async fn while_slots_move(&mut self) -> Verdict {
-        self.repeats_with_names().await;
+        self.prepare_retries().await;
         if self.world.grace.is_some() {
-            self.purge_a_neighbour().await?;
+            self.raise_purge_floors().await?;
         }
+
         let Some(topology) = self.world.topology() else { return Ok(()) };
         for (step, change) in self.away_and_back(&topology).into_iter().enumerate() {
-            if !self.begins(change).await {
+            if !self.try_begin(change).await {
                 return Ok(());
             }
-            let until = Instant::now() + PATIENCE;
-            while !self.world.is_settled() {
-                if Instant::now() > until {
-                    return Err(format!("not within {PATIENCE:?}: slots have moved"));
+
+            let deadline = Instant::now() + WAIT_TIMEOUT;
+            while !self.world.is_topology_stable() {
+                if Instant::now() > deadline {
+                    return Err(format!("slots were still moving after {WAIT_TIMEOUT:?}"));
                 }
                 for key in self.world.keys() {
-                    // A read and a retry each hide what the other would find, so each round sends
-                    // one of them. A retry gives the register a new ballot, so it waits until the
-                    // slots return.
+                    // A read would mask the bugs that a retry finds and vice versa, so send only
+                    // one of them. Retries wait until the slots move back, because they give the
+                    // register a new ballot.
                     if step == 1 && self.random.below(2) == 0 {
                         self.retry(key).await;
                     } else {
-                        self.succeeds(self.any_member(), key, Ask::Get, "slots moving").await?;
+                        self.expect_success(self.any_member(), key, Action::Get, "slots moving")
+                            .await?;
                     }
                 }
-                sleep(PAUSE).await;
+                sleep(ROUND_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    /// Returns two topology changes. With one copy, the slots of a member move. With more, each key
-    /// loses all copies but one.
+    /// Returns a change that takes slots away from a replica, and one that undoes it. If keys have
+    /// several replicas, all but one are dropped.
     fn away_and_back(&self, topology: &Topology) -> Vec<Change> {
         let home = self.world.keys().first().and_then(|key| self.world.homes(key).first().copied());
         let member = home.and_then(|home| topology.member(home));
@@ -155,54 +166,59 @@ impl Requests<'_> {
         }
     }
 
-    async fn begins(&self, change: Change) -> bool {
-        let Some((node, _)) = self.world.places[self.any_member()].node() else { return false };
-        let begun = timeout(CHANGE_BEGINS_WITHIN, node.begin_change(change.clone())).await;
-        self.world.trace.note(format_args!("{change:?} begins: {}", matches!(begun, Ok(Ok(_)))));
-        matches!(begun, Ok(Ok(_)))
+    async fn try_begin(&self, change: Change) -> bool {
+        let Some((node, _)) = self.world.machines[self.any_member()].node() else { return false };
+        let result = timeout(CHANGE_TIMEOUT, node.begin_change(change.clone())).await;
+        self.world.trace.log(format_args!("{change:?} begins: {}", matches!(result, Ok(Ok(_)))));
+        matches!(result, Ok(Ok(_)))
     }
 
     /// Writes each key with an `Idempotency-Key`, and then writes a newer value.
-    async fn repeats_with_names(&mut self) {
+    async fn prepare_retries(&mut self) {
         for key in self.world.keys() {
-            if let Some(name) = self.world.new_name(key) {
-                let terms = Terms { wish: Wish::Nothing, idempotency: Some(name) };
-                let (key, ask) = (key.clone(), Ask::Put(self.text()));
+            if let Some(name) = self.world.new_idempotency_key(key) {
+                let conditional = Conditional {
+                    precondition: Precondition::Unconditional,
+                    idempotency: Some(name),
+                };
+                let action = Action::Put(self.text());
                 self.world.remember(Request {
-                    key,
+                    key: key.clone(),
                     level: Level::Linearizable,
-                    ask,
-                    terms: Some(terms),
+                    action,
+                    conditional: Some(conditional),
                 });
             }
             self.retry(key).await;
-            let put = Request::plain(key.clone(), Level::Quorum, Ask::Put(self.text()));
-            operation(self.world, CLIENT, self.any_member(), put).await;
+
+            let put = Request::plain(key.clone(), Level::Quorum, Action::Put(self.text()));
+            send_recorded(self.world, CLIENT, self.any_member(), put).await;
         }
     }
 
     /// Retries a request with an `Idempotency-Key`. `checks::retries` verifies the result.
     async fn retry(&self, key: &Key) {
-        let named = self.world.repeatable(key);
-        if !named.is_empty() {
-            let request = self.random.pick(&named).clone();
-            operation(self.world, CLIENT, self.any_member(), request).await;
+        let candidates = self.world.retryable_requests(key);
+        if !candidates.is_empty() {
+            let request = self.random.pick(&candidates).clone();
+            send_recorded(self.world, CLIENT, self.any_member(), request).await;
         }
     }
 
-    /// Deletes and purges another key of each slot. The slot's floor is then above every existing
-    /// version.
-    async fn purge_a_neighbour(&self) -> Verdict {
+    /// Deletes and purges an unused key in each slot, which raises the slot's purge floor above
+    /// every existing version.
+    async fn raise_purge_floors(&self) -> Verdict {
         for key in self.world.keys() {
-            let (node, _) = self.world.places[self.any_member()].node().ok_or("no member is up")?;
-            let (key, deadline) =
-                (self.world.neighbour(key).ok_or("no cluster")?, Instant::now() + DELETED_WITHIN);
+            let (node, _) =
+                self.world.machines[self.any_member()].node().ok_or("no member is up")?;
+            let key = self.world.unused_key_in_slot(key).ok_or("no disk has a topology")?;
+            let deadline = Instant::now() + DELETE_TIMEOUT;
             let put = Put { key, content: NewContent::Tombstone, level: Level::Quorum, deadline };
             node.put(put)
                 .await
-                .map_err(|failure| format!("a neighbour cannot be deleted: {failure:?}"))?;
+                .map_err(|failure| format!("failed to delete an unused key: {failure:?}"))?;
         }
-        self.world.purged().await
+        self.world.wait_for_purge().await
     }
 
     fn text(&mut self) -> String {
@@ -211,8 +227,10 @@ impl Requests<'_> {
     }
 
     fn members_up(&self) -> Vec<usize> {
-        let serves = |place: &Place| self.world.is_member(place) && place.node().is_some();
-        (0..self.world.places.len()).filter(|at| serves(&self.world.places[*at])).collect()
+        let serves = |machine: &Machine| self.world.is_member(machine) && machine.node().is_some();
+        (0..self.world.machines.len())
+            .filter(|index| serves(&self.world.machines[*index]))
+            .collect()
     }
 
     fn any_member(&self) -> usize {

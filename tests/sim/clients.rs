@@ -1,5 +1,5 @@
-//! The clients: each sends one request after the other, to any node, and remembers the version that
-//! it received.
+//! The main workload. Each client sends one request at a time to a random node, and remembers the
+//! versions it sees for use in later preconditions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,67 +16,68 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::healing::is_serving;
-use crate::history::{Ask, HOUR_MS, Operation, Request, Terms, Told, Wish};
-use crate::machine::Seeded;
+use crate::history::{Action, Conditional, HOUR_MS, Operation, Precondition, Request, Response};
+use crate::runtime::SimRng;
 use crate::world::World;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
-/// A live node replies at its deadline. This margin is longer than one of its steps.
-pub(crate) const SLACK: Duration = Duration::from_millis(500);
+/// How long a client waits beyond the request's deadline before it considers the node stuck.
+pub(crate) const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// The maximum number of operations per key. The linearizability check takes too long for longer
 /// histories.
 const OPERATIONS_MAX: usize = 300;
 
 /// State that all clients of a world share.
 #[derive(Default)]
-pub(crate) struct Shared {
-    asked: Mutex<BTreeMap<Key, usize>>,
+pub(crate) struct ClientState {
+    request_counts: Mutex<BTreeMap<Key, usize>>,
     touches: Mutex<u64>,
-    quiet: AtomicBool,
+    paused: AtomicBool,
 }
 
-impl Shared {
-    /// Whether clients pause, except the one that requested the pause.
-    pub(crate) fn is_quiet(&self) -> bool {
-        self.quiet.load(Ordering::SeqCst)
+impl ClientState {
+    /// Whether the regular clients are paused so that a scenario can run undisturbed.
+    pub(crate) fn are_paused(&self) -> bool {
+        self.paused.load(Ordering::SeqCst)
     }
 
     pub(crate) fn allow_more_operations(&self) {
-        self.asked.lock().clear();
+        self.request_counts.lock().clear();
     }
 
-    pub(crate) fn set_quiet(&self, quiet: bool) {
-        self.quiet.store(quiet, Ordering::SeqCst);
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.paused.store(paused, Ordering::SeqCst);
     }
 }
 
 /// Longer than any storm.
-const LONG_MS: u64 = 600_000;
+const LONG_TTL_MS: u64 = 600_000;
 
 fn ttl(ms: u64) -> Ttl {
-    Ttl::from_ms(ms).expect("some milliseconds")
+    Ttl::from_ms(ms).expect("the TTL is in range")
 }
 
 pub(crate) struct Client {
     world: Arc<World>,
     number: usize,
-    random: Arc<Seeded>,
+    random: Arc<SimRng>,
     count: u64,
-    /// The last version that this client received of each key.
+    /// The last version that this client saw for each key.
     last: BTreeMap<Key, Version>,
 }
 
 /// Runs one client until the storm ends.
-pub(crate) async fn client(world: Arc<World>, number: usize, until: Instant) {
-    let random = Seeded::new(world.seed, 10 + number as u64);
+pub(crate) async fn client(world: Arc<World>, number: usize, deadline: Instant) {
+    let random = SimRng::new(world.seed, 10 + number as u64);
     let pause_ms = *random.pick(&[15, 50, 200, 600]);
     let mut client = Client::new(&world, number, random);
-    while Instant::now() < until {
-        if !world.shared.is_quiet() {
-            client.act().await;
+
+    while Instant::now() < deadline {
+        if !world.clients.are_paused() {
+            client.send_random_request().await;
         }
         if client.world.grace.is_some() && client.random.per_mille(40) {
-            // Tombstones grow older than the grace period.
+            // Stay idle long enough for tombstones to outlive the grace period.
             sleep(Duration::from_millis(client.random.between(1_000, 15_000))).await;
         }
         sleep(Duration::from_millis(client.random.between(1, pause_ms))).await;
@@ -84,244 +85,285 @@ pub(crate) async fn client(world: Arc<World>, number: usize, until: Instant) {
 }
 
 impl Client {
-    pub(crate) fn new(world: &Arc<World>, number: usize, random: Arc<Seeded>) -> Self {
+    pub(crate) fn new(world: &Arc<World>, number: usize, random: Arc<SimRng>) -> Self {
         Self { world: world.clone(), number, random, count: 0, last: BTreeMap::new() }
     }
 
     /// Writes the first key, with a plain or a linearizable write.
-    pub(crate) async fn write(&mut self, at: usize) {
-        let ask = self.put();
-        self.ask_strictly(at, ask).await;
+    pub(crate) async fn write(&mut self, index: usize) {
+        let action = self.put();
+        self.send_to_first_key(index, action).await;
     }
 
-    pub(crate) async fn read(&self, at: usize) {
-        self.ask_strictly(at, Ask::Get).await;
+    pub(crate) async fn read(&self, index: usize) {
+        self.send_to_first_key(index, Action::Get).await;
     }
 
-    async fn ask_strictly(&self, at: usize, ask: Ask) {
+    async fn send_to_first_key(&self, index: usize, action: Action) {
         let Some(key) = self.world.keys().first().cloned() else { return };
-        let level = if self.random.per_mille(self.world.exact) {
+        let level = if self.random.per_mille(self.world.linearizable_per_mille) {
             Level::Linearizable
         } else {
             Level::Quorum
         };
-        operation(&self.world, self.number, at, Request::plain(key, level, ask)).await;
+        send_recorded(&self.world, self.number, index, Request::plain(key, level, action)).await;
     }
 
-    pub(crate) async fn act(&mut self) {
+    /// Sends one random request, unless the chosen key has reached [`OPERATIONS_MAX`].
+    pub(crate) async fn send_random_request(&mut self) {
         let keys = self.world.keys();
-        let key = self.random.pick(if self.world.has_crowd() { &keys[..1] } else { keys }).clone();
+        let key =
+            self.random.pick(if self.world.has_contention() { &keys[..1] } else { keys }).clone();
         {
-            let mut asked = self.world.shared.asked.lock();
-            let asked = asked.entry(key.clone()).or_default();
-            if *asked >= OPERATIONS_MAX {
+            let mut request_counts = self.world.clients.request_counts.lock();
+            let count = request_counts.entry(key.clone()).or_default();
+            if *count >= OPERATIONS_MAX {
                 return;
             }
-            *asked += 1;
+            *count += 1;
         }
-        let at = self.whom();
+
+        let index = self.pick_node();
         let request = self.request(key.clone());
-        let told = operation(&self.world, self.number, at, request).await;
-        let seen = match told {
-            Told::Wrote(receipt) => Some(receipt.version),
-            Told::Found { version, .. } => version,
-            Told::Failed(failure) => failure.failed_condition.and_then(|met| met.version),
-            Told::Imported | Told::Died | Told::Stuck => None,
+        let response = send_recorded(&self.world, self.number, index, request).await;
+
+        let seen = match response {
+            Response::Wrote(receipt) => Some(receipt.version),
+            Response::Found { version, .. } => version,
+            Response::Failed(failure) => {
+                failure.failed_condition.and_then(|failed_on| failed_on.version)
+            }
+            Response::Imported | Response::Died | Response::Stuck => None,
         };
         if let Some(version) = seen {
             self.last.insert(key, version);
         }
     }
 
-    /// Chooses the node to call, and prefers one that serves. While two instances of one node
-    /// number live, half of the requests go to one of them.
-    fn whom(&self) -> usize {
-        let two = self.world.rivals_for_a_place();
-        if two.len() == 2 && self.random.below(2) == 0 {
-            return *self.random.pick(&two);
+    /// Picks a coordinator, preferring nodes that are serving. While a replaced instance and its
+    /// successor are both running, at least half of the requests go to one of those two.
+    fn pick_node(&self) -> usize {
+        let instances = self.world.overlapping_instances();
+        if instances.len() == 2 && self.random.below(2) == 0 {
+            return *self.random.pick(&instances);
         }
-        let serves = |at: &usize| is_serving(&self.world.places[*at]);
-        let any = || self.random.below(self.world.places.len() as u64) as usize;
+        let serves = |index: &usize| is_serving(&self.world.machines[*index]);
+        let any = || self.random.below(self.world.machines.len() as u64) as usize;
         (0..3).map(|_| any()).find(serves).unwrap_or_else(any)
     }
 
     fn request(&mut self, key: Key) -> Request {
-        let random = self.random.clone();
-        if !random.per_mille(self.world.exact) {
-            let level = *random.pick(&[
-                Level::One,
-                Level::All,
-                Level::Quorum,
-                Level::Quorum,
-                Level::Quorum,
-            ]);
-            let ask = match random.below(10) {
-                0..5 if self.world.grace.is_some() && random.below(2) == 0 => Ask::Delete,
-                0..5 => self.put(),
-                5..9 => Ask::Get,
-                _ => Ask::Delete,
-            };
-            return Request::plain(key, level, ask);
+        if self.random.per_mille(self.world.linearizable_per_mille) {
+            self.linearizable_request(key)
+        } else {
+            self.plain_request(key)
         }
-        let (level, terms) = match random.below(20) {
-            0..6 => return Request::plain(key, Level::Linearizable, Ask::Get),
-            6..8 => return Request::plain(key, Level::Linearizable, self.put()),
-            8 => return Request::plain(key, Level::Linearizable, Ask::Delete),
-            9..12 => match self.again(&key) {
-                Some(request) => return request,
-                None => (Level::Linearizable, self.terms(&key)),
-            },
-            _ => (Level::Linearizable, self.terms(&key)),
+    }
+
+    fn plain_request(&mut self, key: Key) -> Request {
+        let random = self.random.clone();
+        let level =
+            *random.pick(&[Level::One, Level::All, Level::Quorum, Level::Quorum, Level::Quorum]);
+        let action = match random.below(10) {
+            0..5 if self.world.grace.is_some() && random.below(2) == 0 => Action::Delete,
+            0..5 => self.put(),
+            5..9 => Action::Get,
+            _ => Action::Delete,
         };
-        let ask = match random.below(10) {
-            0..2 => Ask::Delete,
-            2..5 if self.world.grace.is_some() => Ask::Delete,
-            2..5 if self.world.ending > 0 => self.touch(),
-            5..6 if self.world.grace.is_some() && self.world.ending > 0 => self.touch(),
+
+        Request::plain(key, level, action)
+    }
+
+    fn linearizable_request(&mut self, key: Key) -> Request {
+        let random = self.random.clone();
+        let conditional = match random.below(20) {
+            0..6 => return Request::plain(key, Level::Linearizable, Action::Get),
+            6..8 => return Request::plain(key, Level::Linearizable, self.put()),
+            8 => return Request::plain(key, Level::Linearizable, Action::Delete),
+            9..12 => match self.pick_retry(&key) {
+                Some(request) => return request,
+                None => self.random_conditional(&key),
+            },
+            _ => self.random_conditional(&key),
+        };
+
+        let action = match random.below(10) {
+            0..2 => Action::Delete,
+            2..5 if self.world.grace.is_some() => Action::Delete,
+            2..5 if self.world.expiring_per_mille > 0 => self.touch(),
+            5..6 if self.world.grace.is_some() && self.world.expiring_per_mille > 0 => self.touch(),
             _ => self.put(),
         };
-        let request = Request { key, level, ask, terms: Some(terms) };
+
+        let request =
+            Request { key, level: Level::Linearizable, action, conditional: Some(conditional) };
         if request.idempotency().is_some() {
             self.world.remember(request.clone());
         }
         request
     }
 
-    fn put(&mut self) -> Ask {
+    fn put(&mut self) -> Action {
         self.count += 1;
         let text = format!("c{}-{}", self.number, self.count);
-        if !self.random.per_mille(self.world.ending) {
-            return Ask::Put(text);
+        if !self.random.per_mille(self.world.expiring_per_mille) {
+            return Action::Put(text);
         }
-        let about_ms = *self.random.pick(&[100, 300, 800, 2_000, LONG_MS]);
-        Ask::PutFor(text, ttl(about_ms + self.random.below(100)))
+        let about_ms = *self.random.pick(&[100, 300, 800, 2_000, LONG_TTL_MS]);
+        Action::PutWithTtl(text, ttl(about_ms + self.random.below(100)))
     }
 
-    /// Returns a touch with a lifetime that no other touch has.
-    fn touch(&self) -> Ask {
-        let mut touches = self.world.shared.touches.lock();
+    /// Returns a touch with a TTL that is unique within the run.
+    fn touch(&self) -> Action {
+        let mut touches = self.world.clients.touches.lock();
         *touches += 1;
-        Ask::Touch(ttl(*touches * HOUR_MS))
+        Action::Touch(ttl(*touches * HOUR_MS))
     }
 
-    /// Returns an earlier request of any client, or another request under its `Idempotency-Key`.
-    fn again(&mut self, key: &Key) -> Option<Request> {
-        let of_key = self.world.repeatable(key);
-        let last = of_key.len().checked_sub(1)?;
+    /// Returns a retry of any client's earlier request, or occasionally a different request that
+    /// reuses its `Idempotency-Key`.
+    fn pick_retry(&mut self, key: &Key) -> Option<Request> {
+        let for_key = self.world.retryable_requests(key);
+        let last = for_key.len().checked_sub(1)?;
+
         // Prefer the latest ones, which may still be in progress.
-        let back = self.random.below(self.random.below(of_key.len() as u64) + 1) as usize;
-        let before = of_key[last - back].clone();
-        let other = self.random.below(5) == 0;
-        Some(if other { Request { ask: self.put(), ..before } } else { before })
+        let back = self.random.below(self.random.below(for_key.len() as u64) + 1) as usize;
+        let original = for_key[last - back].clone();
+        let reuses_key = self.random.below(5) == 0;
+        Some(if reuses_key { Request { action: self.put(), ..original } } else { original })
     }
 
-    fn terms(&self, key: &Key) -> Terms {
+    fn random_conditional(&self, key: &Key) -> Conditional {
         let random = &self.random;
-        let is_named = random.below(3) > 0 || self.world.has_crowd();
-        let idempotency = self.world.new_name(key).filter(|_| is_named);
-        let wish = match random.below(12) {
-            0..7 => self.last.get(key).map_or(Wish::None, |version| Wish::Match(*version)),
+        let is_idempotent = random.below(3) > 0 || self.world.has_contention();
+        let idempotency = if is_idempotent { self.world.new_idempotency_key(key) } else { None };
+
+        let precondition = match random.below(12) {
+            0..7 => self
+                .last
+                .get(key)
+                .map_or(Precondition::Absent, |version| Precondition::Match(*version)),
             7 => {
                 // Use a version of another key, if one is known.
                 let other = self.last.iter().find(|(k, _)| *k != key);
-                other.map_or(Wish::Match(Version::default()), |(_, version)| Wish::Match(*version))
+                other.map_or(Precondition::Match(Version::default()), |(_, version)| {
+                    Precondition::Match(*version)
+                })
             }
-            8 => Wish::Some,
-            9 if idempotency.is_some() => Wish::Nothing,
-            _ => Wish::None,
+            8 => Precondition::Exists,
+            9 if idempotency.is_some() => Precondition::Unconditional,
+            _ => Precondition::Absent,
         };
-        Terms { wish, idempotency }
+        Conditional { precondition, idempotency }
     }
 }
 
-/// Sends one request, and returns its result.
-pub(crate) async fn operation(world: &World, client: usize, at: usize, request: Request) -> Told {
-    recorded(world, client, at, request.clone(), unrecorded(world, at, request)).await
+/// Sends a request to a node and records it in the history.
+pub(crate) async fn send_recorded(
+    world: &World,
+    client: usize,
+    index: usize,
+    request: Request,
+) -> Response {
+    record_operation(world, client, index, request.clone(), send_unrecorded(world, index, request))
+        .await
 }
 
-/// Does the same for a key that the history does not have.
-pub(crate) async fn unrecorded(world: &World, at: usize, request: Request) -> Told {
-    let Some((node, life)) = world.places[at].node() else { return Told::Died };
-    let (work, (tell, told)) = (perform(node, request).boxed(), oneshot::channel());
-    life.spawn(async move { drop(tell.send(work.await)) }.boxed());
-    match timeout(TIMEOUT + SLACK, told).await {
-        Ok(Ok(told)) if life.is_alive() => told,
-        Err(_) if !life.was_suspended() => Told::Stuck,
-        _ => Told::Died,
+/// Sends a request without recording it, for keys that the checks should not know about.
+pub(crate) async fn send_unrecorded(world: &World, index: usize, request: Request) -> Response {
+    let Some((node, process)) = world.machines[index].node() else { return Response::Died };
+    let work = perform(node, request).boxed();
+    let (sender, receiver) = oneshot::channel();
+    process.spawn(async move { drop(sender.send(work.await)) }.boxed());
+
+    match timeout(TIMEOUT + RESPONSE_MARGIN, receiver).await {
+        Ok(Ok(response)) if process.is_alive() => response,
+        Err(_) if !process.was_suspended() => Response::Stuck,
+        _ => Response::Died,
     }
 }
 
 /// Waits for the result of a request, and adds both to the history.
-pub(crate) async fn recorded(
+pub(crate) async fn record_operation(
     world: &World,
     client: usize,
-    at: usize,
+    index: usize,
     request: Request,
-    answer: impl Future<Output = Told>,
-) -> Told {
-    let place = &world.places[at];
-    let Some((_, life)) = place.node() else { return Told::Died };
-    let began = world.tick();
-    world.trace.note(format_args!("client {client} asks {}: {request}", place.socket));
-    let told = answer.await;
+    pending_response: impl Future<Output = Response>,
+) -> Response {
+    let machine = &world.machines[index];
+    let Some((_, process)) = machine.node() else { return Response::Died };
+
+    let started_at = world.tick();
+    world.trace.log(format_args!("client {client} sends to {}: {request}", machine.socket));
+    let response = pending_response.await;
     // The client does not receive a reply that a dying node sent.
-    let told = if life.is_alive() { told } else { Told::Died };
-    let ended = world.tick();
-    let settled = world.settled(&request.key);
+    let response = if process.is_alive() { response } else { Response::Died };
+    let finished_at = world.tick();
+
+    let majority_version = world.majority_version(&request.key);
     let mut disks = 0;
-    if let Told::Wrote(receipt) = &told {
+    if let Response::Wrote(receipt) = &response {
         disks = world.disks_with(&request.key, receipt.version);
-        world.promise(&receipt.acked, &request.key, receipt.version);
+        world.record_acks(&receipt.acked, &request.key, receipt.version);
     }
-    if let Told::Found { version: Some(version), .. } = &told
+    if let Response::Found { version: Some(version), .. } = &response
         && version.is_expiry()
     {
         disks = world.disks_with(&request.key, *version);
     }
+
     let operation = Operation {
         client,
-        at: place.socket,
-        buried: world.witness.buried(&request.key).map(|(version, _)| version),
+        node: machine.socket,
+        purged_tombstone: world
+            .record_log
+            .purged_tombstone(&request.key)
+            .map(|(version, _)| version),
         floor: world.floor(&request.key),
         request,
-        began,
-        ended,
-        told: told.clone(),
-        settled,
+        started_at,
+        finished_at,
+        response: response.clone(),
+        majority_version,
         disks,
     };
-    world.trace.note(&operation);
-    world.history.ended(operation);
-    told
+
+    world.trace.log(&operation);
+    world.history.record(operation);
+    response
 }
 
-async fn perform(node: Arc<Node>, request: Request) -> Told {
+async fn perform(node: Arc<Node>, request: Request) -> Response {
     let deadline = Instant::now() + TIMEOUT;
-    let Request { key, level, ask, terms } = request.clone();
-    let edit = match ask {
-        Ask::Get => {
+    let Request { key, level, action, conditional } = request.clone();
+    let edit = match action {
+        Action::Get => {
             let found = node.get(Get { key, level, deadline, purpose: ReadPurpose::Value }).await;
-            return found.map_or_else(Told::Failed, |found| Told::found(&found));
+            return found.map_or_else(Response::Failed, |found| Response::found(&found));
         }
-        Ask::Put(text) => Edit::Write(NewContent::value(text)),
-        Ask::PutFor(text, ttl) => Edit::Write(NewContent::Value {
+        Action::Put(text) => Edit::Write(NewContent::value(text)),
+        Action::PutWithTtl(text, ttl) => Edit::Write(NewContent::Value {
             bytes: text.into(),
             content_type: None,
             ttl: Some(ttl),
         }),
-        Ask::Touch(ttl) => Edit::Touch { ttl: Some(ttl) },
-        Ask::Delete => Edit::Write(NewContent::Tombstone),
+        Action::Touch(ttl) => Edit::Touch { ttl: Some(ttl) },
+        Action::Delete => Edit::Write(NewContent::Tombstone),
     };
-    let written = match (terms, edit) {
-        (None, Edit::Touch { .. } | Edit::Update { .. }) => unreachable!("it has terms"),
+
+    let written = match (conditional, edit) {
+        (None, Edit::Touch { .. } | Edit::Update { .. }) => {
+            unreachable!("touches and updates are always conditional")
+        }
         (None, Edit::Write(content)) => node.put(Put { key, content, level, deadline }).await,
-        (Some(Terms { wish, idempotency }), edit) => {
+        (Some(Conditional { precondition, idempotency }), edit) => {
             let parts = request.to_string();
             let idempotency =
                 idempotency.map(|name| IdempotencyId::of(name.as_bytes(), &[parts.as_bytes()]));
-            let condition = wish.condition();
+            let condition = precondition.condition();
             node.put_if(ConditionalPut { key, condition, edit, idempotency, deadline }).await
         }
     };
-    written.map_or_else(Told::Failed, Told::Wrote)
+    written.map_or_else(Response::Failed, Response::Wrote)
 }

@@ -1,9 +1,9 @@
-//! A crowd that adds to one counter, and merges members into one object.
+//! Clients that concurrently increment one counter and merge fields into one object.
 //!
-//! These clients have two keys and a history of their own, because an update does not name the
-//! value that it writes. Each addition is of 1 and each member is new, so the results alone show
-//! the order of the updates. `checks::counters` has the rules. In some worlds, the clients also
-//! send batches, whose updates reach the proposer as a sequence.
+//! These clients use their own keys and history, because an update does not specify the value that
+//! it writes. Every increment adds 1 and every merged field is new, so the results alone reveal the
+//! order of the updates, which `checks::counters` verifies. In some runs the clients also send
+//! batches, whose updates reach the proposer as a sequence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,108 +23,115 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clients::{SLACK, TIMEOUT};
+use crate::clients::{RESPONSE_MARGIN, TIMEOUT};
 use crate::healing::is_serving;
-use crate::history::Told;
-use crate::machine::Seeded;
-use crate::world::{Place, World};
+use crate::history::Response;
+use crate::runtime::SimRng;
+use crate::world::{Machine, World};
 use crate::{imports, operator};
 
-/// With this stream, no seed that a planted bug named had counters when they were added.
+/// Chosen so that enabling counters did not disturb the seeds known to expose planted bugs.
 const STREAM: u64 = 26_606;
-/// Selects the worlds with batches.
+/// The random stream that decides whether a run sends batches.
 const BATCH_STREAM: u64 = STREAM + 100;
 const ADDERS: u64 = 6;
 const MERGERS: u64 = 3;
-/// The most requests of one client. The checks compare each request with each other one.
+/// The request limit per client, which is low because the checks compare every pair of requests.
 const REQUESTS_MAX: u64 = 60;
 
-/// The keys of the crowd, and all that it has sent.
+/// The workload's keys and limits, and every attempt made so far.
 pub(crate) struct Counters {
     pub(crate) counter: Key,
     pub(crate) object: Key,
-    /// The bound of every addition.
+    /// The value that the counter must not exceed.
     pub(crate) max: i64,
-    /// The bound of every merge.
+    /// The size that the object must not exceed.
     bytes_max: usize,
     pub(crate) attempts: Mutex<Vec<Attempt>>,
 }
 
-/// One sending of a request.
+/// A single try of a request, which may be a retry.
 #[derive(Clone, Debug)]
 pub(crate) struct Attempt {
     pub(crate) key: Key,
-    /// The name of the request. A merge adds the member with this name.
+    /// Identifies the request. A merge adds a field with this name.
     pub(crate) name: String,
-    pub(crate) began: u64,
-    pub(crate) ended: u64,
-    pub(crate) answer: Answer,
+    pub(crate) started_at: u64,
+    pub(crate) finished_at: u64,
+    pub(crate) result: UpdateResult,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
-    /// A repeated merge has no value.
+pub(crate) enum UpdateResult {
+    /// The update took effect. A retried merge returns no value.
     Applied {
         version: Version,
         value: Option<String>,
     },
     Unfit(UpdateError),
-    /// This attempt had no effect. Another one of its request may have one.
+    /// This attempt had no effect, although another attempt of the same request might.
     Rejected,
     Unknown,
 }
 
-impl Answer {
+impl UpdateResult {
     fn of(result: Result<Receipt, Failure>) -> Self {
         match result {
             Ok(Receipt { version, value, .. }) => {
                 let value = value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-                Answer::Applied { version, value }
+                UpdateResult::Applied { version, value }
             }
-            Err(Failure { kind: FailureKind::Unfit { error, .. }, .. }) => Answer::Unfit(error),
-            Err(Failure { outcome: Some(Outcome::NotApplied), .. }) => Answer::Rejected,
-            Err(_) => Answer::Unknown,
+            Err(Failure { kind: FailureKind::Unfit { error, .. }, .. }) => {
+                UpdateResult::Unfit(error)
+            }
+            Err(Failure { outcome: Some(Outcome::NotApplied), .. }) => UpdateResult::Rejected,
+            Err(_) => UpdateResult::Unknown,
         }
     }
 
     fn of_batch(result: Result<BatchResult, NotExecuted>) -> Self {
         match result {
-            Ok(BatchResult::Wrote(receipt)) => Answer::of(Ok(receipt)),
+            Ok(BatchResult::Wrote(receipt)) => UpdateResult::of(Ok(receipt)),
             Ok(BatchResult::Found(_)) => unreachable!("the batch contains only writes"),
-            Err(NotExecuted::Failed(failure)) => Answer::of(Err(failure)),
-            Err(NotExecuted::Late | NotExecuted::Full) => Answer::Rejected,
+            Err(NotExecuted::Failed(failure)) => UpdateResult::of(Err(failure)),
+            Err(NotExecuted::Late | NotExecuted::Full) => UpdateResult::Rejected,
         }
     }
 
-    /// Whether every retry must get this answer.
+    /// Whether every retry must return this same result.
     pub(crate) fn is_final(&self) -> bool {
-        matches!(self, Answer::Applied { .. } | Answer::Unfit(_))
+        matches!(self, UpdateResult::Applied { .. } | UpdateResult::Unfit(_))
     }
 }
 
-/// Whether this world has the crowd. Imports would write older values over its keys, and worlds
-/// with wrong clocks or an operator have only clients of their own.
-pub(crate) fn is_in(world: &World) -> bool {
-    let others =
-        world.clocks.is_some() || operator::is_in(world.seed) || imports::is_in(world.seed);
-    !others && Seeded::new(world.seed, STREAM).below(9) < 2
+/// Whether this run includes the workload. Imports would overwrite its keys with older values, and
+/// clock and operator runs use only their own clients.
+pub(crate) fn is_enabled(world: &World) -> bool {
+    let others = world.clocks.is_some()
+        || operator::is_enabled(world.seed)
+        || imports::is_enabled(world.seed);
+    !others && SimRng::new(world.seed, STREAM).below(9) < 2
 }
 
-/// Whether the crowd of this world also sends batches.
 pub(crate) fn has_batches(world: &World) -> bool {
-    is_in(world) && Seeded::new(world.seed, BATCH_STREAM).below(4) == 0
+    is_enabled(world) && SimRng::new(world.seed, BATCH_STREAM).below(4) == 0
 }
 
-/// Starts the crowd, if the world has one.
-pub(crate) fn live(world: &Arc<World>, until: Instant) -> Option<Arc<Counters>> {
-    let seed = TokenSeed::of(world.topology().filter(|_| is_in(world))?.cluster_id);
-    // The faults and the changes of the topology aim at the slots of the world's keys.
+/// Starts the clients, or returns `None` if the workload is not enabled.
+pub(crate) fn spawn(world: &Arc<World>, deadline: Instant) -> Option<Arc<Counters>> {
+    if !is_enabled(world) {
+        return None;
+    }
+
+    // Share a slot with the main keys, because faults and topology changes target those slots.
+    let seed = TokenSeed::of(world.topology()?.cluster_id);
     let slot = world.keys().first()?.token(seed).slot();
     let in_slot = |name: &str| {
         let mut keys = (0..).filter_map(|n| Key::new(format!("{name}{n}")).ok());
         keys.find(|key| key.token(seed).slot() == slot)
     };
-    let random = Seeded::new(world.seed, STREAM + 1);
+
+    let random = SimRng::new(world.seed, STREAM + 1);
     let counters = Arc::new(Counters {
         counter: in_slot("counter")?,
         object: in_slot("object")?,
@@ -132,10 +139,11 @@ pub(crate) fn live(world: &Arc<World>, until: Instant) -> Option<Arc<Counters>> 
         bytes_max: *random.pick(&[200, 4_000]),
         attempts: Mutex::default(),
     });
+
     for number in 0..ADDERS + MERGERS {
-        let random = Seeded::new(world.seed, STREAM + 2 + number);
+        let random = SimRng::new(world.seed, STREAM + 2 + number);
         let client = Client { world: world.clone(), counters: counters.clone(), number, random };
-        world.life.spawn(client.run(until).boxed());
+        world.harness.spawn(client.run(deadline).boxed());
     }
     Some(counters)
 }
@@ -144,34 +152,35 @@ struct Client {
     world: Arc<World>,
     counters: Arc<Counters>,
     number: u64,
-    random: Arc<Seeded>,
+    random: Arc<SimRng>,
 }
 
 impl Client {
-    async fn run(self, until: Instant) {
+    async fn run(self, deadline: Instant) {
         // The requests are spread over the storm, and come in bursts so that they share ballots.
-        let beat = (until - Instant::now()) / REQUESTS_MAX as u32;
+        let burst_interval = (deadline - Instant::now()) / REQUESTS_MAX as u32;
         for count in (0..REQUESTS_MAX).rev() {
-            tokio::time::sleep_until(until - beat * (count as u32 + 1)).await;
-            let (name, is_named) = (format!("c{}-{count}", self.number), self.random.below(4) > 0);
-            let made = Instant::now();
+            tokio::time::sleep_until(deadline - burst_interval * (count as u32 + 1)).await;
+            let name = format!("c{}-{count}", self.number);
+            let is_idempotent = self.random.below(4) > 0;
+            let created_at = Instant::now();
 
-            let is_active = made < until && !self.world.shared.is_quiet();
+            let is_active = created_at < deadline && !self.world.clients.are_paused();
             if is_active && has_batches(&self.world) && self.random.below(4) == 0 {
-                self.send_batch(&name, is_named).await;
+                self.send_batch(&name, is_idempotent).await;
                 // With an idempotency key, the last update is then retried on its own.
-                if !is_named {
+                if !is_idempotent {
                     continue;
                 }
             }
 
-            while Instant::now() < until
-                && !self.world.shared.is_quiet()
-                && self.world.is_result_kept(made)
+            while Instant::now() < deadline
+                && !self.world.clients.are_paused()
+                && self.world.is_result_kept(created_at)
             {
-                let answer = self.send(&name, is_named).await;
-                // An answer may also be lost on its way to the client.
-                if !is_named || answer.is_final() && self.random.below(5) > 0 {
+                let result = self.send(&name, is_idempotent).await;
+                // Occasionally retry even after a final result, as if the response had been lost.
+                if !is_idempotent || result.is_final() && self.random.below(5) > 0 {
                     break;
                 }
                 sleep(Duration::from_millis(self.random.between(1, 300))).await;
@@ -179,7 +188,7 @@ impl Client {
         }
     }
 
-    fn request(&self, name: &str, is_named: bool) -> ConditionalPut {
+    fn request(&self, name: &str, is_idempotent: bool) -> ConditionalPut {
         let Counters { counter, object, max, bytes_max, .. } = &*self.counters;
         let (key, update) = if self.number < ADDERS {
             (counter, Update::Add(Addition { max: *max, ..Addition::of(1) }))
@@ -187,101 +196,121 @@ impl Client {
             let patch = MergePatch::new(format!(r#"{{"{name}":1}}"#).into()).unwrap();
             (object, Update::Merge { patch, bytes_max: *bytes_max })
         };
+
         ConditionalPut {
             key: key.clone(),
             condition: Condition::default(),
             edit: Edit::Update { update, ttl: None },
-            idempotency: is_named.then(|| IdempotencyId::of(name.as_bytes(), &[])),
+            idempotency: is_idempotent.then(|| IdempotencyId::of(name.as_bytes(), &[])),
             deadline: Instant::now() + TIMEOUT,
         }
     }
 
-    /// Sends a request to any node, and records its answer.
-    async fn send(&self, name: &str, is_named: bool) -> Answer {
-        let (world, put) = (&self.world, self.request(name, is_named));
-        let (place, key) = (self.random.pick(&world.places), put.key.clone());
-        if place.node().is_none() {
-            return Answer::Rejected;
+    /// Sends a request to a random node and records the result.
+    async fn send(&self, name: &str, is_idempotent: bool) -> UpdateResult {
+        let world = &self.world;
+        let put = self.request(name, is_idempotent);
+        let key = put.key.clone();
+        let machine = self.random.pick(&world.machines);
+        if machine.node().is_none() {
+            return UpdateResult::Rejected;
         }
-        let began = world.tick();
-        world.trace.note(format_args!("{name} updates {key:?} at {}", place.socket));
-        let result = at(world, place, async move |node| node.put_if(put).await).await;
-        if let Some(Err(Failure { kind: FailureKind::NotUpgraded, .. })) = result {
+
+        let started_at = world.tick();
+        world.trace.log(format_args!("{name} updates {key:?} at {}", machine.socket));
+        let response = run_on_node(world, machine, async move |node| node.put_if(put).await).await;
+        if let Some(Err(Failure { kind: FailureKind::NotUpgraded, .. })) = response {
             world.history.count("counters: not upgraded");
         }
-        let answer = result.map_or(Answer::Unknown, Answer::of);
-        world.trace.note(format_args!("{name} of {key:?} at {}: {answer:?}", place.socket));
-        let (name, ended) = (name.to_owned(), world.tick());
-        let attempt = Attempt { key, name, began, ended, answer: answer.clone() };
+
+        let result = response.map_or(UpdateResult::Unknown, UpdateResult::of);
+        world.trace.log(format_args!("{name} of {key:?} at {}: {result:?}", machine.socket));
+        let finished_at = world.tick();
+        let attempt =
+            Attempt { key, name: name.to_owned(), started_at, finished_at, result: result.clone() };
         self.counters.attempts.lock().push(attempt);
-        answer
+        result
     }
 
-    /// Sends a batch of new updates to any node, records their answers, and checks their order.
-    async fn send_batch(&self, last_name: &str, is_named: bool) {
+    /// Sends a batch of new updates to a random node, records the results and checks their order.
+    async fn send_batch(&self, last_name: &str, is_idempotent: bool) {
         let world = &self.world;
-        let place = self.random.pick(&world.places);
-        if place.node().is_none() {
+        let machine = self.random.pick(&world.machines);
+        if machine.node().is_none() {
             return;
         }
 
         let others = (0..self.random.between(2, 5)).map(|index| format!("{last_name}.{index}"));
         let names: Vec<_> = others.chain([last_name.to_owned()]).collect();
-        let puts: Vec<_> = names.iter().map(|name| self.request(name, is_named)).collect();
+        let puts: Vec<_> = names.iter().map(|name| self.request(name, is_idempotent)).collect();
         let key = puts[0].key.clone();
         let deadline = puts[0].deadline;
         let batch = puts.into_iter().map(Write::Conditional).map(BatchOperation::Write).collect();
 
-        let began = world.tick();
-        world.trace.note(format_args!("{names:?} update {key:?} at {}", place.socket));
+        let started_at = world.tick();
+        world.trace.log(format_args!("{names:?} update {key:?} at {}", machine.socket));
         let request = async move |node: Arc<Node>| node.batch(batch, deadline, |_| true).await;
-        let answers = match at(world, place, request).await {
-            Some(results) => results.into_iter().map(Answer::of_batch).collect(),
-            None => vec![Answer::Unknown; names.len()],
+        let results = match run_on_node(world, machine, request).await {
+            Some(results) => results.into_iter().map(UpdateResult::of_batch).collect(),
+            None => vec![UpdateResult::Unknown; names.len()],
         };
-        let ended = world.tick();
-        world.trace.note(format_args!("{names:?} of {key:?} at {}: {answers:?}", place.socket));
+        let finished_at = world.tick();
+        world.trace.log(format_args!("{names:?} of {key:?} at {}: {results:?}", machine.socket));
 
-        let versions = answers.iter().filter_map(|answer| match answer {
-            Answer::Applied { version, .. } => Some(version),
+        let versions = results.iter().filter_map(|result| match result {
+            UpdateResult::Applied { version, .. } => Some(version),
             _ => None,
         });
         if !versions.is_sorted() {
-            world.broken.lock().push(format!("{key:?}: a batch ran out of order: {answers:?}"));
+            world.violations.lock().push(format!("{key:?}: a batch ran out of order: {results:?}"));
         }
 
-        for (name, answer) in names.into_iter().zip(answers) {
-            let attempt = Attempt { key: key.clone(), name, began, ended, answer };
+        for (name, result) in names.into_iter().zip(results) {
+            let attempt = Attempt { key: key.clone(), name, started_at, finished_at, result };
             self.counters.attempts.lock().push(attempt);
         }
     }
 }
 
-/// Runs a request in the process of a node. It has no result if the node is down or dies.
-async fn at<T, F>(world: &World, place: &Place, request: impl FnOnce(Arc<Node>) -> F) -> Option<T>
+/// Runs a request inside a node's process. Returns `None` if the node is down or dies.
+async fn run_on_node<T, F>(
+    world: &World,
+    machine: &Machine,
+    request: impl FnOnce(Arc<Node>) -> F,
+) -> Option<T>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
-    let (node, life) = place.node()?;
-    let (tell, told) = oneshot::channel();
-    life.spawn(request(node).map(|result| drop(tell.send(result))).boxed());
-    let told = timeout(TIMEOUT + SLACK, told).await;
-    if told.is_err() && !life.was_suspended() {
-        world.broken.lock().push(format!("a request of the crowd at {} never ended", place.socket));
+    let (node, process) = machine.node()?;
+    let (sender, receiver) = oneshot::channel();
+    process.spawn(request(node).map(|result| drop(sender.send(result))).boxed());
+
+    let response = timeout(TIMEOUT + RESPONSE_MARGIN, receiver).await;
+    if response.is_err() && !process.was_suspended() {
+        world
+            .violations
+            .lock()
+            .push(format!("a counter request on {} never finished", machine.socket));
     }
-    told.ok()?.ok().filter(|_| life.is_alive())
+    if process.is_alive() { response.ok()?.ok() } else { None }
 }
 
-/// Reads a key of a recovered world. An absent key has the empty text.
+/// Reads a key's final value after recovery. Returns an empty string if the key is absent.
 pub(crate) async fn last_value(world: &World, key: &Key) -> Result<String, String> {
-    for place in
-        world.member_places().into_iter().filter(|place| is_serving(place)).cycle().take(30)
+    for machine in
+        world.member_machines().into_iter().filter(|machine| is_serving(machine)).cycle().take(30)
     {
-        let (level, deadline) = (Level::Linearizable, Instant::now() + TIMEOUT);
-        let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Value };
-        if let Some(Ok(found)) = at(world, place, async move |node| node.get(get).await).await
-            && let Told::Found { text, .. } = Told::found(&found)
+        let deadline = Instant::now() + TIMEOUT;
+        let get = Get {
+            key: key.clone(),
+            level: Level::Linearizable,
+            deadline,
+            purpose: ReadPurpose::Value,
+        };
+        if let Some(Ok(found)) =
+            run_on_node(world, machine, async move |node| node.get(get).await).await
+            && let Response::Found { text, .. } = Response::found(&found)
         {
             return Ok(text.unwrap_or_default());
         }

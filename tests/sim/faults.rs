@@ -1,4 +1,4 @@
-//! The faults of a world while its clients are active. The seed draws them. Several may overlap.
+//! Random faults that are injected while the clients are active. Several may overlap.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,50 +9,50 @@ use a3_protocol::faults::FaultName;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::aging;
-use crate::machine::Seeded;
 use crate::network::socket::Socket;
-use crate::world::{Place, World};
+use crate::rollback;
+use crate::runtime::SimRng;
+use crate::world::{Machine, World};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     /// The process dies, and starts again when the fault ends.
     Crash,
-    /// All processes die at once.
+    /// All processes die at the same moment.
     PowerLoss,
-    /// The process dies and starts again at once, with its clock set back.
+    /// The process restarts almost immediately, with its clock set back.
     Restart,
     /// The process dies after its next batch is on disk, and before it acknowledges the batch.
-    CrashBeforeAnswer,
+    CrashBeforeReply,
     /// No message passes between two groups of nodes.
     Cut,
     /// No message passes from one group of nodes to the other.
     CutOneWay,
-    /// The messages of a node are held back, in both directions.
+    /// Messages to and from a node are held back.
     Hang,
-    /// The clock of a node steps.
-    Step,
-    /// The clock of a node runs faster or slower.
-    Drift,
-    /// The disk of a node rejects writes.
-    Full,
-    /// No sync of a node's disk returns.
+    /// A node's clock jumps forward or backward.
+    ClockStep,
+    /// A node's clock runs too fast or too slow.
+    ClockDrift,
+    /// A node's disk rejects writes.
+    DiskFull,
+    /// Syncs on a node's disk hang.
     Freeze,
-    /// The messages of a node are late.
+    /// Messages to and from a node are delayed.
     Slow,
     /// The process dies, and its disk loses everything.
     Wipe,
 }
 
 impl Fault {
-    /// Whether a process ends, and with it its memory of the other nodes' disks.
-    fn ends_lives(self) -> bool {
+    /// Whether the fault kills a process, which then forgets what it knew about its peers' disks.
+    fn kills_process(self) -> bool {
         matches!(
             self,
             Fault::Crash
                 | Fault::PowerLoss
                 | Fault::Restart
-                | Fault::CrashBeforeAnswer
+                | Fault::CrashBeforeReply
                 | Fault::Wipe
         )
     }
@@ -63,117 +63,134 @@ const FAULTS: [(Fault, u64); 13] = [
     (Fault::Crash, 8),
     (Fault::PowerLoss, 2),
     (Fault::Restart, 3),
-    (Fault::CrashBeforeAnswer, 4),
+    (Fault::CrashBeforeReply, 4),
     (Fault::Cut, 6),
     (Fault::CutOneWay, 3),
     (Fault::Hang, 6),
-    (Fault::Step, 2),
-    (Fault::Drift, 1),
-    (Fault::Full, 2),
+    (Fault::ClockStep, 2),
+    (Fault::ClockDrift, 1),
+    (Fault::DiskFull, 2),
     (Fault::Freeze, 2),
     (Fault::Slow, 2),
     (Fault::Wipe, 1),
 ];
 
-fn draw(random: &Seeded) -> Fault {
-    let mut at = random.below(FAULTS.iter().map(|(_, weight)| weight).sum());
+fn draw(random: &SimRng) -> Fault {
+    let mut roll = random.below(FAULTS.iter().map(|(_, weight)| weight).sum());
     for (fault, weight) in FAULTS {
-        if at < weight {
+        if roll < weight {
             return fault;
         }
-        at -= weight;
+        roll -= weight;
     }
     Fault::Crash
 }
 
-/// Starts faults until the storm ends. All of them end with it.
-pub(crate) async fn faults(world: Arc<World>, until: Instant) {
-    let random = Seeded::new(world.seed, 2);
+/// Injects random faults until the storm is over.
+pub(crate) async fn run(world: Arc<World>, deadline: Instant) {
+    let random = SimRng::new(world.seed, 2);
     // Some seeds have almost no faults.
     let pause_ms = *random.pick(&[100, 300, 600, 1_000, 2_000, 1_000_000]);
+
     loop {
         sleep(Duration::from_millis(random.between(1, pause_ms))).await;
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return;
         }
-        if world.predecessor.is_some() && world.shared.is_quiet() {
-            // A replacement needs members that have seen the old instance down for a minute. A
-            // restarted member has not.
+        if world.predecessor.is_some() && world.clients.are_paused() {
+            // A replacement requires the members to have seen the old instance down for a minute,
+            // and a restart would reset that timer.
             continue;
         }
-        let lasts = Duration::from_millis(*random.pick(&[30, 100, 300, 1_000, 3_000]))
+
+        let duration = Duration::from_millis(*random.pick(&[30, 100, 300, 1_000, 3_000]))
             .mul_f64(random.between(50, 150) as f64 / 100.0);
-        let ends = (Instant::now() + lasts).min(until);
-        let at = random.below(world.places.len() as u64) as usize;
-        let (drawn, chance) = (draw(&random), random.u64());
-        if aging::is_in(&world) && drawn.ends_lives() {
+        let ends_at = (Instant::now() + duration).min(deadline);
+        let index = random.below(world.machines.len() as u64) as usize;
+        let kind = draw(&random);
+        let random_bits = random.u64();
+        if rollback::is_enabled(&world) && kind.kills_process() {
             continue;
         }
-        let fault = befall(world.clone(), drawn, at, ends, chance);
-        world.life.spawn(fault.boxed());
+
+        let fault = inject(world.clone(), kind, index, ends_at, random_bits);
+        world.harness.spawn(fault.boxed());
     }
 }
 
-async fn befall(world: Arc<World>, fault: Fault, at: usize, ends: Instant, chance: u64) {
-    let place = &world.places[at];
-    let (me, trace) = (place.socket, &world.trace);
-    let one = std::slice::from_ref(place);
+/// Applies one fault. Its details, such as the size of a clock jump, are derived from `random_bits`.
+async fn inject(world: Arc<World>, fault: Fault, index: usize, ends_at: Instant, random_bits: u64) {
+    let machine = &world.machines[index];
+    let socket = machine.socket;
+    let trace = &world.trace;
+    let victim = std::slice::from_ref(machine);
+
     match fault {
-        Fault::Crash => crash(&world, one, ends).await,
-        Fault::PowerLoss => crash(&world, &world.places, ends).await,
+        Fault::Crash => crash(&world, victim, ends_at).await,
+        Fault::PowerLoss => crash(&world, &world.machines, ends_at).await,
         Fault::Restart => {
-            place.clock.step(-((chance % 8_000) as i64));
-            crash(&world, one, Instant::now() + Duration::from_millis(chance % 50)).await;
+            machine.clock.step(-((random_bits % 8_000) as i64));
+            crash(&world, victim, Instant::now() + Duration::from_millis(random_bits % 50)).await;
         }
-        Fault::CrashBeforeAnswer => {
-            if timeout_at(ends, place.disk.synced.notified()).await.is_ok() {
-                crash(&world, one, ends.min(Instant::now() + Duration::from_millis(chance % 500)))
-                    .await;
+        Fault::CrashBeforeReply => {
+            if timeout_at(ends_at, machine.disk.synced.notified()).await.is_ok() {
+                crash(
+                    &world,
+                    victim,
+                    ends_at.min(Instant::now() + Duration::from_millis(random_bits % 500)),
+                )
+                .await;
             }
         }
-        Fault::Cut => cut(&world, &between_groups(&world, chance, false), sleep_until(ends)).await,
+        Fault::Cut => {
+            cut(&world, &partition_links(&world, random_bits, false), sleep_until(ends_at)).await
+        }
         Fault::CutOneWay => {
-            cut(&world, &between_groups(&world, chance, true), sleep_until(ends)).await
+            cut(&world, &partition_links(&world, random_bits, true), sleep_until(ends_at)).await
         }
         Fault::Hang => {
-            trace.note(format_args!("{me} hangs for {:?}", ends - Instant::now()));
-            world.network.hang(me, ends);
+            trace.log(format_args!("{socket} hangs for {:?}", ends_at - Instant::now()));
+            world.network.hang(socket, ends_at);
         }
-        Fault::Step => {
-            let by_ms = (chance % 6_000) as i64 - 3_000;
-            trace.note(format_args!("{}, from where it was", FaultName::Clock(me, by_ms)));
-            place.clock.step(by_ms);
+        Fault::ClockStep => {
+            let by_ms = (random_bits % 6_000) as i64 - 3_000;
+            trace.log(format_args!(
+                "{}, relative to its previous offset",
+                FaultName::Clock(socket, by_ms)
+            ));
+            machine.clock.step(by_ms);
         }
-        Fault::Drift => {
-            let gains_ms = (chance % 400) as i64 - 200;
-            trace.note(format_args!("the clock of {me} gains {gains_ms} ms a second"));
-            place.clock.drift(gains_ms);
+        Fault::ClockDrift => {
+            let drift_ms_per_sec = (random_bits % 400) as i64 - 200;
+            trace.log(format_args!("{socket}'s clock drifts by {drift_ms_per_sec} ms per second"));
+            machine.clock.drift(drift_ms_per_sec);
         }
-        Fault::Full => {
-            trace.note(format_args!("the disk of {me} is full"));
-            place.disk.set_full(true);
-            sleep_until(ends).await;
-            trace.note(format_args!("the disk of {me} has room"));
-            place.disk.set_full(false);
+        Fault::DiskFull => {
+            trace.log(format_args!("{socket}'s disk is full"));
+            machine.disk.set_full(true);
+            sleep_until(ends_at).await;
+            trace.log(format_args!("{socket}'s disk has free space again"));
+            machine.disk.set_full(false);
         }
         Fault::Freeze => {
-            trace.note(format_args!("the disk of {me} is frozen for {:?}", ends - Instant::now()));
-            place.disk.freeze(ends);
+            trace.log(format_args!("{socket}'s disk is frozen for {:?}", ends_at - Instant::now()));
+            machine.disk.freeze(ends_at);
         }
         Fault::Slow => {
-            trace.note(FaultName::Slow(me, chance % 400));
-            world.network.slow(me, Duration::from_millis(chance % 400));
-            sleep_until(ends).await;
-            world.network.slow(me, Duration::ZERO);
+            trace.log(FaultName::Slow(socket, random_bits % 400));
+            world.network.slow(socket, Duration::from_millis(random_bits % 400));
+            sleep_until(ends_at).await;
+            world.network.slow(socket, Duration::ZERO);
         }
-        Fault::Wipe if world.may_wipe(place) => {
-            world.crash(place);
-            // Two of three wiped disks that keep their identity get a restored backup.
-            let backup = (!chance.is_multiple_of(3)).then_some(chance / 6);
-            world.wipe(place, chance.is_multiple_of(2), backup);
-            sleep_until(ends).await;
-            if place.node().is_none() {
-                world.start(place).await;
+        Fault::Wipe if world.may_wipe(machine) => {
+            world.crash(machine);
+            // A wiped disk that keeps its identity is restored from a backup two times out of
+            // three.
+            let backup = (!random_bits.is_multiple_of(3)).then_some(random_bits / 6);
+            world.wipe(machine, random_bits.is_multiple_of(2), backup);
+            sleep_until(ends_at).await;
+            if machine.node().is_none() {
+                world.start(machine).await;
             }
         }
         Fault::Wipe => {}
@@ -181,55 +198,67 @@ async fn befall(world: Arc<World>, fault: Fault, at: usize, ends: Instant, chanc
 }
 
 /// Kills the nodes that are up, and starts them again when the fault ends.
-async fn crash(world: &World, places: &[Place], ends: Instant) {
-    let up: Vec<&Place> = places.iter().filter(|p| p.node().is_some()).collect();
-    up.iter().for_each(|p| world.crash(p));
-    sleep_until(ends).await;
-    for place in up.into_iter().filter(|p| p.node().is_none()) {
-        world.start(place).await;
+async fn crash(world: &World, machines: &[Machine], ends_at: Instant) {
+    let up: Vec<&Machine> = machines.iter().filter(|p| p.node().is_some()).collect();
+    for machine in &up {
+        world.crash(machine);
+    }
+
+    sleep_until(ends_at).await;
+    for machine in up.into_iter().filter(|p| p.node().is_none()) {
+        world.start(machine).await;
     }
 }
 
-/// Whether this world has two rival replicas.
-pub(crate) fn are_rivals(world: &World) -> bool {
+/// Whether two replicas compete as Paxos proposers in this run.
+pub(crate) fn has_rival_proposers(world: &World) -> bool {
     world.rf >= 3
-        && !world.changes()
+        && !world.changes_topology()
         && world.predecessor.is_none()
         && world.clocks.is_none()
-        && Seeded::new(world.seed, 24).below(8) == 0
+        && SimRng::new(world.seed, 24).below(8) == 0
 }
 
 /// Cuts the link between the first two home replicas of the first key. Both still reach the other
 /// replicas. After some seconds each finds the other disconnected, and both propose for the key.
-pub(crate) async fn rivals(world: Arc<World>, until: Instant) {
+pub(crate) async fn separate_proposers(world: Arc<World>, deadline: Instant) {
     let set = world.keys().first().and_then(|key| world.write_sets(key).pop());
-    if let Some([one, other, ..]) = set.as_deref() {
-        let (one, other) = (Socket::of(*one), Socket::of(*other));
-        cut(&world, &BTreeSet::from([(one, other), (other, one)]), sleep_until(until)).await;
+    if let Some([first, second, ..]) = set.as_deref() {
+        let first = Socket::of(*first);
+        let second = Socket::of(*second);
+        cut(&world, &BTreeSet::from([(first, second), (second, first)]), sleep_until(deadline))
+            .await;
     }
 }
 
-fn between_groups(world: &World, chance: u64, one_way: bool) -> BTreeSet<(Socket, Socket)> {
-    let side = |at: usize| chance >> (at + 1) & 1 == 1;
+/// Splits the nodes into two groups by the bits of `random_bits`, and returns the links between them.
+fn partition_links(world: &World, random_bits: u64, one_way: bool) -> BTreeSet<(Socket, Socket)> {
+    let side = |index: usize| random_bits >> (index + 1) & 1 == 1;
     let crosses = |a: usize, b: usize| side(a) && !side(b) || !one_way && !side(a) && side(b);
-    let all = 0..world.places.len();
+    let all = 0..world.machines.len();
     let pairs = all.clone().flat_map(|a| all.clone().map(move |b| (a, b)));
     pairs
         .filter(|(a, b)| crosses(*a, *b))
-        .map(|(a, b)| (world.places[a].socket, world.places[b].socket))
+        .map(|(a, b)| (world.machines[a].socket, world.machines[b].socket))
         .collect()
 }
 
-/// Cuts these links until `meanwhile` ends.
+/// Keeps the links cut while `meanwhile` runs.
 pub(crate) async fn cut(
     world: &World,
     links: &BTreeSet<(Socket, Socket)>,
     meanwhile: impl Future<Output = ()>,
 ) {
     let names = FaultName::of_cuts(links);
-    names.iter().for_each(|name| world.trace.note(name));
+    for name in &names {
+        world.trace.log(name);
+    }
     world.network.cut(links);
+
     meanwhile.await;
-    names.iter().for_each(|name| world.trace.note(format_args!("healed: {name}")));
+
+    for name in &names {
+        world.trace.log(format_args!("healed: {name}"));
+    }
     world.network.heal(links);
 }

@@ -1,52 +1,54 @@
-//! The recovery of a world: all faults end, and the cluster must repair itself.
+//! The recovery phase, in which all faults are cleared and the cluster must repair itself.
 
 use std::time::Duration;
 
 use a3_ports::NodeState;
 use tokio::time::{sleep, timeout};
 
-use crate::weather::Weather;
-use crate::world::{Place, World};
+use crate::network_profile::NetworkProfile;
+use crate::world::{Machine, World};
 
-/// The maximum virtual time for a start, and for each step of the recovery.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+/// How long to wait, in virtual time, for startup and for each step of the recovery.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl World {
-    /// Recovers from all faults, and waits for the purge if the world has one.
+    /// Recovers from all faults, and waits for tombstones to be purged if this run purges them.
     pub(crate) async fn heal(&self) -> Result<(), String> {
         self.recover_without_purge().await?;
         if self.grace.is_some() {
-            self.purged().await?;
-            self.until("all copies are still equal", || {
-                self.keys().iter().all(|k| self.are_equal(k))
+            self.wait_for_purge().await?;
+            self.wait_until("the replicas agree after the purge", || {
+                self.keys().iter().all(|k| self.has_converged(k))
             })
             .await?;
         }
         Ok(())
     }
 
-    /// Ends all faults, starts all members, and waits until hints are delivered and all copies are
-    /// in sync.
+    /// Clears all faults, starts all members, and waits until hints are delivered and the replicas
+    /// have converged.
     pub(crate) async fn recover_without_purge(&self) -> Result<(), String> {
-        self.trace.note("healing");
-        self.network.set_weather(Weather::default());
-        for place in &self.places {
-            place.disk.set_full(false);
+        self.trace.log("clearing all faults");
+        self.network.set_profile(NetworkProfile::default());
+        for machine in &self.machines {
+            machine.disk.set_full(false);
             // A replica rejects a timestamp too far ahead of its own clock, until that clock has
             // caught up.
-            place.clock.set_right();
+            machine.clock.correct();
         }
-        self.bring_back().await?;
+
+        self.restart_members().await?;
         tokio::select! {
             biased;
-            settled = self.finish_changes() => settled?,
+            stable = self.finish_changes() => stable?,
             () = self.start_late_members() => {}
         }
+
         // Requests in flight may still leave hints.
         sleep(Duration::from_secs(3)).await;
-        self.until("every hint is delivered", || self.hints() == 0).await?;
-        self.until("all copies are equal, though nobody reads", || {
-            self.keys().iter().all(|k| self.are_equal(k))
+        self.wait_until("every hint is delivered", || self.hints() == 0).await?;
+        self.wait_until("the replicas converge without read repair", || {
+            self.keys().iter().all(|k| self.has_converged(k))
         })
         .await?;
         sleep(Duration::from_secs(1)).await;
@@ -54,84 +56,92 @@ impl World {
     }
 
     async fn finish_changes(&self) -> Result<(), String> {
-        if self.is_upgraded_meanwhile() {
+        if self.has_rolling_upgrade() {
             self.finish_upgrade().await?;
         }
-        // A member may just have been replaced. Its new instance still fetches its slots.
-        let settled = || self.is_settled() && self.all_ready();
-        self.until("every change of the topology ends, every member knows, and serves", settled)
-            .await
+        // A member may have just been replaced, with its new instance still fetching slots.
+        let stable = || self.is_topology_stable() && self.all_ready();
+        self.wait_until("the topology is stable and every member is serving", stable).await
     }
 
-    /// Starts nodes that become members while they are down. A vote on their join may end only after
-    /// the faults.
+    /// Starts nodes that become members while they are down. This happens if the vote on a join
+    /// only completes once the faults are cleared.
     async fn start_late_members(&self) {
-        let outsiders = Vec::from_iter(self.places.iter().filter(|place| !self.is_member(place)));
+        let non_members =
+            Vec::from_iter(self.machines.iter().filter(|machine| !self.is_member(machine)));
         loop {
-            sleep(PATIENCE / 4).await;
-            for place in &outsiders {
-                if self.is_member(place) && place.node().is_none() {
-                    self.start(place).await;
+            sleep(WAIT_TIMEOUT / 4).await;
+            for machine in &non_members {
+                if self.is_member(machine) && machine.node().is_none() {
+                    self.start(machine).await;
                 }
             }
         }
     }
 
     /// Waits until the slots of the keys have nothing left to purge.
-    pub(crate) async fn purged(&self) -> Result<(), String> {
-        self.until("tombstones are purged, and registers without a record", || {
-            self.to_be_purged() == 0
+    pub(crate) async fn wait_for_purge(&self) -> Result<(), String> {
+        self.wait_until("tombstones and orphaned registers are purged", || {
+            self.purgeable_count() == 0
         })
         .await
     }
 
-    fn to_be_purged(&self) -> u64 {
+    fn purgeable_count(&self) -> u64 {
         let slots = self.slots();
-        let members = self.member_places();
+        let members = self.member_machines();
         members
             .iter()
-            .flat_map(|place| slots.iter().map(|slot| place.disk.to_be_purged(*slot)))
+            .flat_map(|machine| slots.iter().map(|slot| machine.disk.purgeable_count(*slot)))
             .sum()
     }
 
-    /// Starts members until they serve, as a process supervisor does. A node with a lost disk is a
-    /// new instance, and exits while the members consider the old instance alive.
-    async fn bring_back(&self) -> Result<(), String> {
-        let again = async {
+    /// Restarts members until they all serve requests, like a process supervisor. A node that lost
+    /// its disk is a new instance, and keeps exiting while its peers believe the old one is alive.
+    async fn restart_members(&self) -> Result<(), String> {
+        let restart_loop = async {
             while !self.all_ready() {
-                for place in self.member_places().into_iter().filter(|place| place.node().is_none())
+                for machine in
+                    self.member_machines().into_iter().filter(|machine| machine.node().is_none())
                 {
-                    self.start(place).await;
+                    self.start(machine).await;
                 }
                 sleep(Duration::from_millis(500)).await;
             }
         };
-        timeout(PATIENCE, again)
+
+        timeout(WAIT_TIMEOUT, restart_loop)
             .await
-            .map_err(|_| format!("not within {PATIENCE:?}: every member serves again"))
+            .map_err(|_| format!("some members were still not serving after {WAIT_TIMEOUT:?}"))
     }
 
     /// Returns the number of hints on the members' disks.
     fn hints(&self) -> u64 {
-        self.member_places().iter().map(|p| p.disk.hints()).sum()
+        self.member_machines().iter().map(|p| p.disk.hints()).sum()
     }
 
-    /// Whether every member serves.
     fn all_ready(&self) -> bool {
-        self.member_places().into_iter().all(is_serving)
+        self.member_machines().into_iter().all(is_serving)
     }
 
-    pub(crate) async fn until(&self, what: &str, done: impl Fn() -> bool) -> Result<(), String> {
+    /// Polls until `done` returns true. `condition` describes the condition for the timeout error.
+    pub(crate) async fn wait_until(
+        &self,
+        condition: &str,
+        done: impl Fn() -> bool,
+    ) -> Result<(), String> {
         let wait = async {
             while !done() {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(PATIENCE, wait).await.map_err(|_| format!("not within {PATIENCE:?}: {what}"))
+        timeout(WAIT_TIMEOUT, wait)
+            .await
+            .map_err(|_| format!("timed out after {WAIT_TIMEOUT:?} waiting until {condition}"))
     }
 }
 
-/// Whether the node answers clients. Its clock may be wrong.
-pub(crate) fn is_serving(place: &Place) -> bool {
-    place.node().is_some_and(|(node, _)| node.state() == NodeState::Serving)
+/// Whether the node is serving client requests, even if its clock is wrong.
+pub(crate) fn is_serving(machine: &Machine) -> bool {
+    machine.node().is_some_and(|(node, _)| node.state() == NodeState::Serving)
 }

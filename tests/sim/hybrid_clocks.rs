@@ -1,8 +1,8 @@
-//! The invariant "no clock follows a minority", and the clients that test it in worlds with wrong
-//! clocks.
+//! Checks that a minority of fast clocks cannot drag the other nodes' hybrid logical clocks
+//! forward, and runs clients that try to make that happen.
 //!
-//! A node whose wall clock is right has no timestamp more than `CLOCK_SKEW_MAX` ahead. The only
-//! excuse is that enough clocks were ahead: half of all, or as many as acknowledge a write alone.
+//! A node with a correct wall clock must never have a timestamp more than `CLOCK_SKEW_MAX` ahead.
+//! The check is waived if half of all clocks were fast, or enough of them to acknowledge a write.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,111 +14,124 @@ use a3_types::{Content, Hlc, Key, Level, Version, Writer, majority};
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep};
 
-use crate::clients::operation;
-use crate::clocks::{SKEW_MAX, Trouble};
-use crate::history::{Ask, Request};
+use crate::clients::send_recorded;
+use crate::clocks::{ClockFault, SKEW_MAX};
+use crate::history::{Action, Request};
 use crate::imports;
-use crate::machine::Seeded;
+use crate::runtime::SimRng;
 use crate::world::World;
 
-/// How long other members may still count a clock that was corrected.
-const REMEMBERED: Duration = Duration::from_secs(31);
-const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// How far the lines of the client without an administrator's rights are ahead of the hybrid clock.
+/// How long other members may keep using a clock's old reading after it is corrected.
+const READING_LIFETIME: Duration = Duration::from_secs(31);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How far ahead of the hybrid clock the unprivileged client dates its imports.
 const LINES_AHEAD_MS: u64 = 240_000;
-/// The number of the client with plain writes.
+/// Identifies the client that sends plain writes.
 const WRITER: usize = 63;
 
 /// Starts the check and the clients.
-pub(crate) fn live(world: &Arc<World>, until: Instant) {
-    world.life.spawn(check(world.clone()).boxed());
-    let random = Seeded::new(world.seed, 64);
+pub(crate) fn spawn(world: &Arc<World>, deadline: Instant) {
+    world.harness.spawn(check(world.clone()).boxed());
+    let random = SimRng::new(world.seed, 64);
     if random.below(4) > 0 {
-        world.life.spawn(writer(world.clone(), until).boxed());
+        world.harness.spawn(writer(world.clone(), deadline).boxed());
     }
     if random.below(2) == 0 {
-        world.life.spawn(imports::client(world.clone(), until).boxed());
-        world.life.spawn(import_lines_ahead(world.clone(), until).boxed());
+        world.harness.spawn(imports::client(world.clone(), deadline).boxed());
+        world.harness.spawn(import_lines_ahead(world.clone(), deadline).boxed());
     }
 }
 
-/// Returns the levels of the world's plain writes. Few worlds have `one`, as it excuses any clock.
+/// Returns the consistency levels for plain writes. `one` is rare because it waives the check.
 fn levels(world: &World) -> &'static [Level] {
-    match Seeded::new(world.seed, 65).below(4) {
+    match SimRng::new(world.seed, 65).below(4) {
         0 => &[Level::One, Level::Quorum, Level::All, Level::Linearizable],
         _ => &[Level::Quorum, Level::All, Level::Linearizable],
     }
 }
 
-/// Checks the invariant until the world ends.
+/// Checks the invariant periodically for the rest of the run.
 async fn check(world: Arc<World>) {
     let Some(clocks) = &world.clocks else { return };
-    let write_needs =
+    let write_quorum =
         if levels(&world).contains(&Level::One) { 1 } else { majority(world.rf.into()) };
-    let enough = write_needs.min(world.places.len().div_ceil(2));
+    let threshold = write_quorum.min(world.machines.len().div_ceil(2));
+
     loop {
-        sleep(CHECK_EVERY).await;
-        let allowed_ms = excused_ms(&clocks.troubles.lock(), enough) + SKEW_MAX.as_millis() as u64;
-        for place in &world.places {
-            let (Some((node, _)), right_ms) = (place.node(), place.clock.right_ms()) else {
-                continue;
-            };
-            let is_right = place.clock.wall_ms().abs_diff(right_ms) < 1_000;
-            let ahead_ms = node.header(None).hlc.ms().saturating_sub(right_ms);
+        sleep(CHECK_INTERVAL).await;
+        let allowed_ms =
+            tolerated_skew_ms(&clocks.faults.lock(), threshold) + SKEW_MAX.as_millis() as u64;
+        for machine in &world.machines {
+            let Some((node, _)) = machine.node() else { continue };
+            let true_time_ms = machine.clock.true_time_ms();
+            let is_right = machine.clock.wall_ms().abs_diff(true_time_ms) < 1_000;
+            let ahead_ms = node.header(None).hlc.ms().saturating_sub(true_time_ms);
+
             if is_right && ahead_ms > allowed_ms {
-                let (at, seconds) = (place.socket, world.trace.seconds(Instant::now()));
-                return world.broken.lock().push(format!(
-                    "a clock follows a minority: at {seconds:.3}, the timestamps of {at} are {ahead_ms} ms ahead"
+                let socket = machine.socket;
+                let seconds = world.trace.seconds(Instant::now());
+                return world.violations.lock().push(format!(
+                    "a minority of fast clocks advanced a hybrid clock: at {seconds:.3}, \
+                     {socket}'s timestamps are {ahead_ms} ms ahead"
                 ));
             }
         }
     }
 }
 
-/// Returns the most that `enough` clocks were ahead at one time.
-fn excused_ms(troubles: &[Trouble], enough: usize) -> u64 {
-    let is_ahead = |trouble: &&Trouble| trouble.by_ms > 0;
-    let has_enough = |trouble: &&Trouble| {
-        let counts = |other: &&Trouble| {
-            other.from <= trouble.from
-                && other.until.is_none_or(|end| end + REMEMBERED >= trouble.from)
+/// Returns the largest skew injected while at least `threshold` clocks were fast.
+fn tolerated_skew_ms(faults: &[ClockFault], threshold: usize) -> u64 {
+    let is_ahead = |fault: &&ClockFault| fault.by_ms > 0;
+    let has_enough = |fault: &&ClockFault| {
+        let overlaps = |other: &&ClockFault| {
+            other.from <= fault.from
+                && other.to.is_none_or(|end| end + READING_LIFETIME >= fault.from)
         };
-        let ahead = troubles.iter().filter(is_ahead).filter(counts);
-        ahead.flat_map(|other| &other.clocks).collect::<BTreeSet<_>>().len() >= enough
+        let ahead = faults.iter().filter(is_ahead).filter(overlaps);
+        ahead.flat_map(|other| &other.clocks).collect::<BTreeSet<_>>().len() >= threshold
     };
-    let excused = troubles.iter().filter(is_ahead).filter(has_enough);
-    excused.map(|trouble| trouble.by_ms.unsigned_abs()).max().unwrap_or(0)
+
+    let excused = faults.iter().filter(is_ahead).filter(has_enough);
+    excused.map(|fault| fault.by_ms.unsigned_abs()).max().unwrap_or(0)
 }
 
 /// Writes and deletes the keys without conditions.
-async fn writer(world: Arc<World>, until: Instant) {
-    let random = Seeded::new(world.seed, WRITER as u64);
+async fn writer(world: Arc<World>, deadline: Instant) {
+    let random = SimRng::new(world.seed, WRITER as u64);
     let mut count = 0;
-    while Instant::now() < until {
+
+    while Instant::now() < deadline {
         sleep(Duration::from_millis(random.between(50, 2_000))).await;
         count += 1;
-        let ask =
-            if random.below(2) == 0 { Ask::Delete } else { Ask::Put(format!("c{WRITER}-{count}")) };
-        let (key, level) = (random.pick(world.keys()).clone(), *random.pick(levels(&world)));
-        let at = random.below(world.places.len() as u64) as usize;
-        operation(&world, WRITER, at, Request::plain(key, level, ask)).await;
+        let action = if random.below(2) == 0 {
+            Action::Delete
+        } else {
+            Action::Put(format!("c{WRITER}-{count}"))
+        };
+        let key = random.pick(world.keys()).clone();
+        let level = *random.pick(levels(&world));
+        let index = random.below(world.machines.len() as u64) as usize;
+        send_recorded(&world, WRITER, index, Request::plain(key, level, action)).await;
     }
 }
 
-/// Imports lines that are each some minutes ahead of the cluster's timestamps.
-async fn import_lines_ahead(world: Arc<World>, until: Instant) {
-    let random = Seeded::new(world.seed, 66);
-    while Instant::now() < until {
+/// Imports records dated a few minutes ahead of the cluster's timestamps.
+async fn import_lines_ahead(world: Arc<World>, deadline: Instant) {
+    let random = SimRng::new(world.seed, 66);
+    while Instant::now() < deadline {
         sleep(Duration::from_millis(random.between(500, 5_000))).await;
-        let at = random.below(world.places.len() as u64) as usize;
-        let Some((node, _)) = world.places[at].node() else { continue };
+        let index = random.below(world.machines.len() as u64) as usize;
+        let Some((node, _)) = world.machines[index].node() else { continue };
+
         let written = Hlc::from_ms(node.header(None).hlc.ms() + LINES_AHEAD_MS);
-        let (version, content) = (Version::plain(written, Writer(u32::MAX)), Content::value("v"));
+        let version = Version::plain(written, Writer(u32::MAX));
+        let content = Content::value("v");
         let entry = ImportEntry::Exact { version, written, content };
         let line = ImportLine { number: 1, key: Key::new("ahead").unwrap(), entry };
-        world.witness.may_be_taken_back(&line.key, version);
-        if let Some(Ok(LineResult::Refused(_))) = imports::import(&world, at, line, None).await {
-            world.history.count("clocks: a line ahead of the time was refused");
+
+        world.record_log.allow_retraction(&line.key, version);
+        if let Some(Ok(LineResult::Refused(_))) = imports::import(&world, index, line, None).await {
+            world.history.count("clocks: an import from the future was rejected");
         }
     }
 }

@@ -1,11 +1,11 @@
-//! A client that moves data: it exports all keys now and then, and imports lines.
+//! A client that occasionally exports all keys and imports individual lines.
 //!
-//! - Lines with a version come from any earlier export, from before later writes, deletes and
-//!   purges. Some are sent twice. Each is stored unchanged, or changes nothing.
-//! - A majority mostly has such a line already, and the import sends nothing. So other lines come
-//!   from another cluster: no disk has their version. Their key is one that no other client uses.
-//! - Lines without a version, and lines of an import with `restamp`, are new writes. Each has a
-//!   value of its own, so the checks of plain writes apply to them, too.
+//! - Versioned lines come from any earlier export, so they may predate writes, deletes and purges.
+//!   Some are sent twice. Each must either be stored unchanged or have no effect.
+//! - A majority usually has such a line already, in which case the import sends nothing. The client
+//!   therefore also imports *foreign* lines, with versions that no disk has, under a separate key.
+//! - Unversioned and restamped lines are new writes. Each has a unique value, so the checks for
+//!   plain writes apply to them too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,28 +23,27 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clients::recorded;
-use crate::history::{Ask, Request, Told};
-use crate::machine::Seeded;
+use crate::clients::record_operation;
+use crate::history::{Action, Request, Response};
+use crate::runtime::SimRng;
 use crate::world::World;
 
-/// The timeout of one attempt to write a line, and of one page of an export.
-const ATTEMPT: Duration = Duration::from_secs(1);
-/// The time within which an import of a few lines ends.
-const ENDS_WITHIN: Duration = PATIENCE.saturating_add(Duration::from_secs(2));
-/// The client number in the history.
+/// The timeout for one attempt to write a line, or to read one page of an export.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// An import that takes longer than this is considered stuck.
+const IMPORT_TIMEOUT: Duration = PATIENCE.saturating_add(Duration::from_secs(2));
+/// Identifies this client in the history.
 const CLIENT: usize = 93;
-/// The age of the lines from another cluster. A world has one of them. Only recent lines get hints.
+/// Each run picks one of these ages for its foreign lines. Only recent lines produce hints.
 const FOREIGN_AGES_MS: [u64; 2] = [0, 60_000];
 
-/// Whether this world has the client: one in eight.
-pub(crate) fn is_in(seed: u64) -> bool {
-    Seeded::new(seed, 46).below(8) == 0
+pub(crate) fn is_enabled(seed: u64) -> bool {
+    SimRng::new(seed, 46).below(8) == 0
 }
 
 /// A line of an export.
 #[derive(Clone, Debug)]
-pub(crate) struct Exported {
+pub(crate) struct ExportLine {
     pub(crate) key: Key,
     pub(crate) version: Version,
     pub(crate) written: Hlc,
@@ -52,26 +51,27 @@ pub(crate) struct Exported {
 }
 
 /// Exports and imports until the storm ends.
-pub(crate) async fn client(world: Arc<World>, until: Instant) {
-    let random = Seeded::new(world.seed, 47);
-    let mut exported: Vec<Exported> = Vec::new();
+pub(crate) async fn client(world: Arc<World>, deadline: Instant) {
+    let random = SimRng::new(world.seed, 47);
+    let mut exported: Vec<ExportLine> = Vec::new();
     let mut count = 0;
     let foreign_age_ms = *random.pick(&FOREIGN_AGES_MS);
-    while Instant::now() < until {
+
+    while Instant::now() < deadline {
         sleep(Duration::from_millis(random.between(50, 1_000))).await;
-        let at = random.below(world.places.len() as u64) as usize;
+        let index = random.below(world.machines.len() as u64) as usize;
         match random.below(6) {
-            0 => exported.extend(export(&world, at).await),
+            0 => exported.extend(export(&world, index).await),
             1 | 2 if !exported.is_empty() => {
                 let line = random.pick(&exported).clone();
                 for _ in 0..random.between(1, 2) {
-                    import_as_it_was(&world, at, &line).await;
+                    import_with_version(&world, index, &line).await;
                 }
             }
             3 | 4 => {
                 count += 1;
-                let written = Hlc::from_ms(world.places[at].clock.wall_ms() - foreign_age_ms);
-                import_as_it_was(&world, at, &foreign_line(written, count)).await;
+                let written = Hlc::from_ms(world.machines[index].clock.wall_ms() - foreign_age_ms);
+                import_with_version(&world, index, &foreign_line(written, count)).await;
             }
             _ => {
                 count += 1;
@@ -79,7 +79,7 @@ pub(crate) async fn client(world: Arc<World>, until: Instant) {
                     (!exported.is_empty() && random.below(2) == 0).then(|| random.pick(&exported));
                 import_as_new(
                     &world,
-                    at,
+                    index,
                     restamped,
                     random.pick(world.keys()),
                     format!("m{count}"),
@@ -90,9 +90,9 @@ pub(crate) async fn client(world: Arc<World>, until: Instant) {
     }
 }
 
-/// Returns a line of another cluster's export. Each `count` gives another version and value.
-fn foreign_line(written: Hlc, count: u32) -> Exported {
-    Exported {
+/// Makes up a line exported by another cluster. Each `count` yields a distinct version and value.
+fn foreign_line(written: Hlc, count: u32) -> ExportLine {
+    ExportLine {
         key: Key::new("foreign").unwrap(),
         version: Version::plain(written, Writer(u32::MAX - count)),
         written,
@@ -100,23 +100,35 @@ fn foreign_line(written: Hlc, count: u32) -> Exported {
     }
 }
 
-/// Exports the keys of the clients in one page. Returns nothing if the export fails.
-async fn export(world: &World, at: usize) -> Vec<Exported> {
-    let Some((node, life)) = world.places[at].node() else { return Vec::new() };
-    let (prefix, delimiter, from) = (Bytes::new(), Bytes::new(), Bytes::new());
-    let question =
-        ListRequest { prefix, delimiter, from, limit: 100, values: true, partial: false };
-    let page = timeout(ENDS_WITHIN, node.list(question, Instant::now() + ATTEMPT)).await;
-    let Some(page) = page.ok().and_then(Result::ok).filter(|_| life.is_alive()) else {
-        return Vec::new();
+/// Exports the clients' keys as a single page. Returns no lines if the export fails.
+async fn export(world: &World, index: usize) -> Vec<ExportLine> {
+    let Some((node, process)) = world.machines[index].node() else { return Vec::new() };
+    let request = ListRequest {
+        prefix: Bytes::new(),
+        delimiter: Bytes::new(),
+        from: Bytes::new(),
+        limit: 100,
+        values: true,
+        partial: false,
     };
-    world.history.count("import: exported before");
+
+    let result =
+        timeout(IMPORT_TIMEOUT, node.list(request, Instant::now() + ATTEMPT_TIMEOUT)).await;
+    let page = match result {
+        Ok(Ok(page)) if process.is_alive() => page,
+        _ => return Vec::new(),
+    };
+    world.history.count("import: export succeeded");
+
     let items = page.items.into_iter().filter(|item| world.keys().contains(&item.key));
     let lines = items.filter_map(|item| {
         let outline = item.outline?;
-        let (content_type, expires_at_ms) = (outline.content_type, outline.expires_at_ms);
-        let content = Content::Value { bytes: outline.value?, content_type, expires_at_ms };
-        Some(Exported {
+        let content = Content::Value {
+            bytes: outline.value?,
+            content_type: outline.content_type,
+            expires_at_ms: outline.expires_at_ms,
+        };
+        Some(ExportLine {
             key: item.key,
             version: outline.version,
             written: outline.written,
@@ -129,63 +141,74 @@ async fn export(world: &World, at: usize) -> Vec<Exported> {
 /// Imports one line. Returns `None` if the node died before it replied.
 pub(crate) async fn import(
     world: &World,
-    at: usize,
+    index: usize,
     line: ImportLine,
     restamp: Option<NewWrites>,
-) -> Option<Result<LineResult, Told>> {
-    let (node, life) = world.places[at].node()?;
-    let (tell, told) = oneshot::channel();
-    // An administrator may move the clocks, which `hybrid_clocks` would report.
+) -> Option<Result<LineResult, Response>> {
+    let (node, process) = world.machines[index].node()?;
+    let (sender, receiver) = oneshot::channel();
+    // An administrator's import may advance the clocks, which `hybrid_clocks` would flag.
     let is_admin = world.clocks.is_none();
+
     let work = async move {
-        let became = Mutex::new(None);
+        let line_result = Mutex::new(None);
         let lines = stream::iter([Ok::<_, ()>(line)]);
         let new_writes = restamp.unwrap_or(NewWrites::Quorum);
         let options =
-            Options { restamp: restamp.is_some(), new_writes, is_admin, attempt: ATTEMPT };
-        let ended = node.import(lines, options, |_, result| *became.lock() = Some(result)).await;
-        let answer = match (ended, became.into_inner()) {
-            (Ok(()), Some(became)) => Ok(became),
+            Options { restamp: restamp.is_some(), new_writes, is_admin, attempt: ATTEMPT_TIMEOUT };
+        let status =
+            node.import(lines, options, |_, result| *line_result.lock() = Some(result)).await;
+
+        let result = match (status, line_result.into_inner()) {
+            (Ok(()), Some(line_result)) => Ok(line_result),
             // The failure describes the last attempt only. An earlier attempt may have stored the
             // line.
             (Err(ImportError::Line { mut failure, .. }), _) => {
                 failure.outcome = Some(Outcome::Unknown);
-                Err(Told::Failed(failure))
+                Err(Response::Failed(failure))
             }
-            _ => Err(Told::Stuck),
+            _ => Err(Response::Stuck),
         };
-        drop(tell.send(answer));
+        drop(sender.send(result));
     };
-    life.spawn(work.boxed());
-    match timeout(ENDS_WITHIN, told).await {
-        Err(_) if life.was_suspended() => None,
-        Err(_) => Some(Err(Told::Stuck)),
-        Ok(answer) => answer.ok().filter(|_| life.is_alive()),
+    process.spawn(work.boxed());
+
+    match timeout(IMPORT_TIMEOUT, receiver).await {
+        Err(_) if process.was_suspended() => None,
+        Err(_) => Some(Err(Response::Stuck)),
+        Ok(result) if process.is_alive() => result.ok(),
+        Ok(_) => None,
     }
 }
 
 /// Imports a record with its own version.
-pub(crate) async fn import_as_it_was(world: &World, at: usize, line: &Exported) {
-    let Exported { key, version, written, content } = line.clone();
-    world.trace.note(format_args!(
+pub(crate) async fn import_with_version(world: &World, index: usize, line: &ExportLine) {
+    let ExportLine { key, version, written, content } = line.clone();
+    world.trace.log(format_args!(
         "client {CLIENT} imports {key:?} {version:?} at {}",
-        world.places[at].socket
+        world.machines[index].socket
     ));
-    world.witness.may_be_taken_back(&key, version);
+
+    world.record_log.allow_retraction(&key, version);
     let entry = ImportEntry::Exact { version, written, content };
-    let answer = import(world, at, ImportLine { number: 1, key: key.clone(), entry }, None).await;
-    world.trace.note(format_args!("client {CLIENT} imported {key:?} {version:?}: {answer:?}"));
-    let word = match answer {
+    let result =
+        import(world, index, ImportLine { number: 1, key: key.clone(), entry }, None).await;
+    world.trace.log(format_args!("client {CLIENT} imported {key:?} {version:?}: {result:?}"));
+
+    let label = match result {
         None => "died",
-        Some(Err(Told::Stuck)) => {
-            return world.broken.lock().push(format!("an import of {key:?} never ended"));
+        Some(Err(Response::Stuck)) => {
+            return world.violations.lock().push(format!("an import of {key:?} never finished"));
         }
         Some(Err(_)) => "not written",
-        Some(Ok(became)) => {
-            if let Some(wrong) = is_wrong(world, &key, version, became) {
-                world.broken.lock().push(format!("{wrong}: {became:?}, {key:?} {version:?}"));
+        Some(Ok(line_result)) => {
+            if let Some(violation) = find_violation(world, &key, version, line_result) {
+                world
+                    .violations
+                    .lock()
+                    .push(format!("{violation}: {line_result:?}, {key:?} {version:?}"));
             }
-            match became {
+            match line_result {
                 LineResult::Stored | LineResult::Replaced => "stored",
                 LineResult::Unchanged => "unchanged",
                 LineResult::Older(_) => "older",
@@ -194,21 +217,22 @@ pub(crate) async fn import_as_it_was(world: &World, at: usize, line: &Exported) 
             }
         }
     };
-    world.history.count(&format!("import: {word}"));
+    world.history.count(&format!("import: {label}"));
 }
 
 /// Compares the result of an import with the disks, and returns the violation if they differ.
-fn is_wrong(
+fn find_violation(
     world: &World,
     key: &Key,
     version: Version,
-    became: LineResult,
+    line_result: LineResult,
 ) -> Option<&'static str> {
-    if world.changes() || world.wiped().is_some() {
-        // This check does not know which disks count there.
+    if world.changes_topology() || world.wiped().is_some() {
+        // In these runs, it is unclear which disks should hold the record.
         return None;
     }
-    match became {
+
+    match line_result {
         LineResult::Stored | LineResult::Replaced | LineResult::Unchanged => {
             let missing = world.disks_with(key, version) < majority(world.replicas(key));
             missing.then_some("an imported record is on too few disks")
@@ -217,9 +241,9 @@ fn is_wrong(
             let newer = Version { rmw: version.rmw + 1, ..version };
             let purged = world.floor(key) >= version;
             // A conditional write may be newer by time, though its version is smaller.
-            let conditional = world.copies(key).into_iter().flatten().any(|there| there.rmw > 0);
+            let conditional = world.copies(key).into_iter().flatten().any(|stored| stored.rmw > 0);
             (!purged && !conditional && world.disks_with(key, newer) == 0)
-                .then_some("an import was told of a newer record that is nowhere")
+                .then_some("an import was skipped for a newer record that no disk holds")
         }
         LineResult::Expired | LineResult::Refused(_) => None,
     }
@@ -228,13 +252,13 @@ fn is_wrong(
 /// Imports a line as a new write: without a version, or restamped.
 async fn import_as_new(
     world: &World,
-    at: usize,
-    restamped: Option<&Exported>,
+    index: usize,
+    restamped: Option<&ExportLine>,
     key: &Key,
     text: String,
 ) {
     let (key, entry) = match restamped.cloned() {
-        Some(Exported { key, version, written, .. }) => {
+        Some(ExportLine { key, version, written, .. }) => {
             let content = Content::Value {
                 bytes: text.clone().into(),
                 content_type: None,
@@ -248,22 +272,24 @@ async fn import_as_new(
         ),
     };
     let line = ImportLine { number: 1, key: key.clone(), entry };
+
     // A restamped line is written as `a3 restore --overwrite` does.
     let level = if restamped.is_some() { Level::Linearizable } else { Level::Quorum };
-    let request = Request::plain(key, level, Ask::Put(text));
+    let request = Request::plain(key, level, Action::Put(text));
+
     let import = async {
-        match import(world, at, line, restamped.map(|_| NewWrites::Linearizable)).await {
-            None => Told::Died,
+        match import(world, index, line, restamped.map(|_| NewWrites::Linearizable)).await {
+            None => Response::Died,
             // A later attempt may find the record of an earlier one, or a newer one.
             Some(Ok(
                 LineResult::Stored
                 | LineResult::Replaced
                 | LineResult::Unchanged
                 | LineResult::Older(_),
-            )) => Told::Imported,
-            Some(Ok(_)) => Told::Stuck,
-            Some(Err(told)) => told,
+            )) => Response::Imported,
+            Some(Ok(_)) => Response::Stuck,
+            Some(Err(response)) => response,
         }
     };
-    recorded(world, CLIENT, at, request, import).await;
+    record_operation(world, CLIENT, index, request, import).await;
 }

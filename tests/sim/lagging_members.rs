@@ -1,9 +1,9 @@
-//! Members that learn late of a new epoch: one or two are cut off when it begins, and continue
-//! under the previous one.
+//! Makes members lag behind the topology. One or two are cut off just as a new epoch begins, so
+//! they keep operating under the previous one.
 //!
-//! A fault shows between two requests: one runs under the older epoch, and one under the newer
-//! epoch should see its effect. This client sends both at the right moments. Requests of other
-//! clients could hide the fault or repair it, so the other clients mostly pause.
+//! Exposing a bug here takes two requests: one under the old epoch, and one under the new epoch
+//! that should see its effect. This client times both carefully. The other clients are usually
+//! paused, because their requests could mask or repair the damage.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,132 +15,139 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::clients::Client;
 use crate::faults::cut;
-use crate::machine::Seeded;
+use crate::runtime::SimRng;
 use crate::world::World;
 
 /// How often the disks are checked for a new epoch.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
-/// The maximum time for which a member is cut off until the others have caught up.
-const OVERTAKEN_WITHIN: Duration = Duration::from_secs(10);
-/// The client number in the history.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The longest that a member stays cut off while the new replicas catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Identifies this client in the history.
 const CLIENT: usize = 90;
 
-/// Runs this client until the storm ends.
-pub(crate) async fn hearers(world: Arc<World>, until: Instant) {
+pub(crate) async fn run(world: Arc<World>, deadline: Instant) {
     let Some(key) = world.keys().first().cloned() else { return };
-    let random = Seeded::new(world.seed, 21);
+    let random = SimRng::new(world.seed, 21);
     let client = Client::new(&world, CLIENT, random.clone());
-    Late { world, client, key, random, until }.run().await;
+    EpochClient { world, client, key, random, deadline }.run().await;
 }
 
 /// A client that writes and reads the first key around each new epoch.
-struct Late {
+struct EpochClient {
     world: Arc<World>,
     client: Client,
     key: Key,
-    random: Arc<Seeded>,
-    until: Instant,
+    random: Arc<SimRng>,
+    deadline: Instant,
 }
 
-impl Late {
+impl EpochClient {
     async fn run(mut self) {
         self.client.write(0).await;
-        let mut known = self.world.topology().map(|topology| topology.epoch);
-        let mut kept = None;
-        while Instant::now() < self.until {
-            sleep(LOOK_EVERY).await;
+        let mut known_epoch = self.world.topology().map(|topology| topology.epoch);
+        let mut durable_version = None;
+
+        while Instant::now() < self.deadline {
+            sleep(POLL_INTERVAL).await;
             let Some(topology) =
-                self.world.topology().filter(|topology| Some(topology.epoch) != known)
+                self.world.topology().filter(|topology| Some(topology.epoch) != known_epoch)
             else {
-                kept = self.world.settled(&self.key);
+                durable_version = self.world.majority_version(&self.key);
                 continue;
             };
-            known = Some(topology.epoch);
-            let lacking = self.world.settled(&self.key) < kept;
-            let drawn = self.random.below(6);
+            known_epoch = Some(topology.epoch);
+
+            let is_catching_up = self.world.majority_version(&self.key) < durable_version;
+            let roll = self.random.below(6);
             match self.bystander() {
-                _ if drawn == 0 => continue,
-                Some(at) if lacking && drawn < 5 => {
-                    self.world.shared.set_quiet(true);
-                    self.overtaken(at, kept).await;
+                _ if roll == 0 => continue,
+                Some(index) if is_catching_up && roll < 5 => {
+                    self.world.clients.set_paused(true);
+                    self.isolate_until_caught_up(index, durable_version).await;
                 }
                 _ => {
-                    self.world.shared.set_quiet(drawn > 2);
-                    self.in_between().await;
+                    self.world.clients.set_paused(roll > 2);
+                    self.isolate_briefly().await;
                 }
             }
-            self.world.shared.set_quiet(false);
+            self.world.clients.set_paused(false);
         }
     }
 
     /// Cuts off one or two nodes when an epoch begins, and sends requests to them and to others
     /// meanwhile.
-    async fn in_between(&mut self) {
-        let (at, other) = (self.anywhere(), self.anywhere());
-        let elsewhere = self.elsewhere(at);
-        let ends =
+    async fn isolate_briefly(&mut self) {
+        let index = self.random_node();
+        let other = self.random_node();
+        let another_node = self.another_node(index);
+        let ends_at =
             Instant::now() + Duration::from_millis(*self.random.pick(&[100, 300, 1_000, 3_000]));
-        let late = BTreeSet::from([at, other]);
-        let cut_off = cut_off(&self.world, &late, sleep_until(ends.min(self.until)));
+
+        let lagging = BTreeSet::from([index, other]);
+        let cut_off = cut_off(&self.world, &lagging, sleep_until(ends_at.min(self.deadline)));
         tokio::join!(cut_off, async {
-            self.client.write(elsewhere).await;
-            self.client.read(at).await;
+            self.client.write(another_node).await;
+            self.client.read(index).await;
         });
-        self.client.write(at).await;
-        self.ended().await;
-        self.client.read(elsewhere).await;
+
+        self.client.write(index).await;
+        self.wait_for_change().await;
+        self.client.read(another_node).await;
     }
 
-    /// Cuts off one member until the new home replicas have the key's last settled version. Then it
-    /// sends a request to that member at once.
-    async fn overtaken(&mut self, at: usize, kept: Option<Version>) {
-        let ends = self.until.min(Instant::now() + OVERTAKEN_WITHIN);
+    /// Cuts off one member until the new home replicas have caught up to `durable_version`, and then
+    /// immediately sends it a write.
+    async fn isolate_until_caught_up(&mut self, index: usize, durable_version: Option<Version>) {
+        let ends_at = self.deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
         let world = &self.world;
-        let overtaken = async {
-            while Instant::now() < ends && world.settled(&self.key) < kept {
-                sleep(LOOK_EVERY).await;
+        let catch_up = async {
+            while Instant::now() < ends_at && world.majority_version(&self.key) < durable_version {
+                sleep(POLL_INTERVAL).await;
             }
         };
-        cut_off(world, &BTreeSet::from([at]), overtaken).await;
-        self.client.write(at).await;
-        self.ended().await;
-        self.client.read(self.elsewhere(at)).await;
+        cut_off(world, &BTreeSet::from([index]), catch_up).await;
+
+        self.client.write(index).await;
+        self.wait_for_change().await;
+        self.client.read(self.another_node(index)).await;
     }
 
     /// Waits until the current topology change has ended.
-    async fn ended(&self) {
+    async fn wait_for_change(&self) {
         let moves = || self.world.topology().is_some_and(|topology| topology.moving.is_some());
-        while Instant::now() < self.until && moves() {
-            sleep(LOOK_EVERY).await;
+        while Instant::now() < self.deadline && moves() {
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn anywhere(&self) -> usize {
-        self.random.below(self.world.places.len() as u64) as usize
+    fn random_node(&self) -> usize {
+        self.random.below(self.world.machines.len() as u64) as usize
     }
 
-    fn elsewhere(&self, at: usize) -> usize {
-        let many = self.world.places.len() as u64;
-        (at + self.random.between(1, many - 1) as usize) % many as usize
+    fn another_node(&self, index: usize) -> usize {
+        let count = self.world.machines.len() as u64;
+        (index + self.random.between(1, count - 1) as usize) % count as usize
     }
 
-    /// Returns a member that is no home replica of the key before or after the change. No home
-    /// replica waits for it.
+    /// Picks a member that is not a home replica of the key before or after the change, so that no
+    /// home replica waits for it.
     fn bystander(&self) -> Option<usize> {
-        let (members, homes) = (self.world.members(), self.world.homes(&self.key));
-        let is_one = |number: &NodeNum| members.contains(number) && !homes.contains(number);
-        let all = (0..self.world.places.len()).filter(|at| is_one(&self.world.places[*at].number));
+        let members = self.world.members();
+        let homes = self.world.homes(&self.key);
+        let is_bystander = |number: &NodeNum| members.contains(number) && !homes.contains(number);
+        let all = (0..self.world.machines.len())
+            .filter(|index| is_bystander(&self.world.machines[*index].number));
         let all = Vec::from_iter(all);
         (!all.is_empty()).then(|| *self.random.pick(&all))
     }
 }
 
-/// Cuts these nodes off from all others until `meanwhile` ends.
-async fn cut_off(world: &World, late: &BTreeSet<usize>, meanwhile: impl Future<Output = ()>) {
-    let socket = |at: &usize| world.places[*at].socket;
-    let others = (0..world.places.len()).filter(|at| !late.contains(at));
-    let pairs =
-        others.flat_map(|other| late.iter().map(move |late| (socket(late), socket(&other))));
+/// Isolates these nodes from all others while `meanwhile` runs.
+async fn cut_off(world: &World, lagging: &BTreeSet<usize>, meanwhile: impl Future<Output = ()>) {
+    let socket = |index: &usize| world.machines[*index].socket;
+    let others = (0..world.machines.len()).filter(|index| !lagging.contains(index));
+    let pairs = others
+        .flat_map(|other| lagging.iter().map(move |lagging| (socket(lagging), socket(&other))));
     let links: BTreeSet<_> = pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect();
     cut(world, &links, meanwhile).await;
 }

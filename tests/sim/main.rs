@@ -1,17 +1,17 @@
-//! The simulator: whole clusters in one thread and in virtual time. The nodes run the real code.
-//! Their disks, clocks, network and randomness are simulated. A seed decides everything, so a
-//! failure can be replayed.
+//! A deterministic simulator that runs whole clusters on one thread, in virtual time. The nodes
+//! execute the real code, while their disks, clocks, network and randomness are simulated. One seed
+//! determines everything, so any failure can be replayed.
 //!
-//! One seed is one run. A cluster is bootstrapped, and clients read and write. Meanwhile nodes
-//! crash, hang, lose the network, lose disks, and run with wrong clocks. Then all faults end, the
-//! cluster recovers, and `checks` verifies the result. `docs/simulation.md` describes it in full.
+//! Each run bootstraps a cluster and then enters the *storm*, during which clients read and write
+//! while nodes crash, hang, become partitioned, lose disks and suffer clock skew. Afterward the
+//! faults are cleared, the cluster recovers, and `checks` verifies the history. See
+//! `docs/simulation.md` for details.
 //!
-//! `SIM_SEEDS=first..last` runs these seeds, without the last one. `SIM_ONLY` runs only the seeds
-//! of one kind. `SIM_LINES` is the number of events to print for a failure, or for a single seed
-//! that passes.
+//! `SIM_SEEDS=start..end` selects a half-open range of seeds, and `SIM_ONLY` narrows it to one kind
+//! of run. `SIM_LINES` sets how many events are printed for a failure, or for a single seed that
+//! passes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod aging;
 mod availability;
 mod changes;
 mod checks;
@@ -25,19 +25,21 @@ mod full_disks;
 mod healing;
 mod history;
 mod hybrid_clocks;
+mod idempotency;
 mod imports;
 mod lagging_members;
 mod listing;
-mod machine;
-mod names;
 mod network;
+mod network_profile;
 mod operator;
+mod record_log;
 mod replaced_instance;
 mod restores;
+mod rollback;
+mod runtime;
 mod streams;
 mod tokens;
 mod watch;
-mod weather;
 mod world;
 
 use std::ops::Range;
@@ -46,6 +48,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use a3_ports::Spawn;
+use a3_types::Hlc;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -53,35 +56,34 @@ use tokio::time::{Instant, sleep, sleep_until};
 use history::Tally;
 use world::World;
 
-/// The allocator of the program. The system allocator would cost a fifth of the run time.
+/// The same allocator as in production. The system allocator would cost a fifth of the run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The seeds that `cargo test` runs.
 const SEEDS: Range<u64> = 0..16;
-/// The seeds that reach all events of [`MET`].
+/// Together, these seeds trigger every event in [`REQUIRED_EVENTS`].
 const COVERING_SEEDS: Range<u64> = 0..200;
 /// How long clients and faults are active, in virtual seconds.
-const STORM: Range<u64> = 2..7;
-/// As `STORM`, in worlds with rivals: two replicas become rivals only after some seconds.
-const RIVALS_STORM: Range<u64> = 6..10;
-/// As `STORM`, in worlds where a disk goes back in time: its node starts three times until it
-/// serves again.
-const AGING_STORM: Range<u64> = 14..24;
-/// As `STORM`, in worlds whose topology changes: a change takes a second or more.
-const CHANGING_STORM: Range<u64> = 6..14;
-/// As `STORM`, in worlds where a live member is replaced: the replacement takes a minute.
-const SUCCESSION_STORM: Range<u64> = 86..90;
-/// As `STORM`, in worlds that purge tombstones.
-const LONG_STORM: Range<u64> = 20..60;
+const STORM_SECS: Range<u64> = 2..7;
+/// Two replicas take a few seconds to notice a cut link and start competing as proposers.
+const RIVALS_STORM_SECS: Range<u64> = 6..10;
+/// After a disk rollback, a node has to start three times before it serves requests again.
+const ROLLBACK_STORM_SECS: Range<u64> = 14..24;
+/// Each topology change takes at least a second.
+const TOPOLOGY_STORM_SECS: Range<u64> = 6..14;
+/// Replacing a live member takes a minute.
+const REPLACEMENT_STORM_SECS: Range<u64> = 86..90;
+/// Tombstones must outlive the grace period before they can be purged.
+const PURGE_STORM_SECS: Range<u64> = 20..60;
 /// The number of trace lines that a failure prints, unless `SIM_LINES` sets it.
-const SHOWN: usize = 160;
+const DEFAULT_TRACE_LINES: usize = 160;
 
-/// Events that the covering seeds must reach. Without them the seeds prove little.
-const MET: &[&str] = &[
+/// Events that must occur in the covering seeds, because an uneventful run passes every check.
+const REQUIRED_EVENTS: &[&str] = &[
     "touch: written",
     "touch: condition failed",
-    "linearizable read: read, ended",
+    "linearizable read: read, expired",
     "conditional: written",
     "conditional: condition failed",
     "conditional: conflict",
@@ -98,44 +100,44 @@ const MET: &[&str] = &[
     "counters: out of range",
     "counters: too large",
     "counters: not upgraded",
-    "counters: a repeat got the same answer",
-    "counters: additions shared a ballot",
-    "counters: additions of a batch shared a ballot",
+    "counters: a retry returned the same result",
+    "counters: increments shared a ballot",
+    "counters: batched increments shared a ballot",
     "restore: a client wrote the same key",
     "tokens: revoked",
     "tokens: a revocation failed",
     "tokens: a node waited for the list",
     "list: Strict",
     "list: Covered",
-    "watch: told",
+    "watch: reported changes",
     "watch: moved",
-    "watch: forgotten",
-    "watch: ended by a lasting fault",
-    "change: a world came to another topology",
-    "change: joins",
-    "change: leaves",
-    "change: taken back",
-    "change: moves to a zone",
-    "change: copies, 5 to 3",
-    "change: copies, 3 to 1",
-    "succession: another instance had the place of one that lived",
-    "succession: both were asked",
-    "aging: a disk went back in time",
-    "aging: its node got the lost data back",
+    "watch: cursor expired",
+    "watch: closed during a long fault",
+    "change: the epoch advanced",
+    "change: join",
+    "change: leave",
+    "change: aborted",
+    "change: new zone",
+    "change: replication factor 5 to 3",
+    "change: replication factor 3 to 1",
+    "succession: a live member was replaced",
+    "succession: the replaced instance received requests",
+    "rollback: a disk was rolled back",
+    "rollback: the node recovered its data",
     "operator: a record from before a purge was imported",
-    "operator: an older disk after a rolling restart",
+    "operator: a disk rollback after a rolling restart",
     "operator: the cluster was recovered",
-    "clocks: a lock was taken again",
+    "clocks: a lock was reacquired",
     "clocks: a minority started first, with its clocks ahead",
-    "clocks: a line ahead of the time was refused",
-    "full disks: all rejected a write",
-    "full disks: an overruled request was repeated",
-    "sickness: Firewall",
-    "sickness: Frozen",
-    "sickness: Full",
-    "sickness: Slow",
-    "sickness: Stalls",
-    "upgrade: the features were switched on",
+    "clocks: an import from the future was rejected",
+    "full disks: every replica rejected a write",
+    "full disks: a preempted request was retried",
+    "degradation: Firewall",
+    "degradation: Frozen",
+    "degradation: Full",
+    "degradation: Slow",
+    "degradation: Stalls",
+    "upgrade: the features were enabled",
 ];
 
 struct Run {
@@ -153,145 +155,186 @@ fn run(seed: u64, traced: bool) -> Run {
         .unwrap();
     runtime.block_on(async {
         let world = World::new(seed, traced);
-        let verdict = live(&world).await;
+        let verdict = simulate(&world).await;
         world.close();
+
         Run { verdict, tally: world.history.tally(), trace: world.trace.lines() }
     })
 }
 
-fn storm_of(world: &World) -> Range<u64> {
-    match () {
-        () if world.clocks.is_some() => clocks::storm(world.seed),
-        () if world.predecessor.is_some() => SUCCESSION_STORM,
-        () if world.grace.is_some() => LONG_STORM,
-        () if world.changes() => CHANGING_STORM,
-        () if aging::is_in(world) => AGING_STORM,
-        () if faults::are_rivals(world) => RIVALS_STORM,
-        () => STORM,
+fn storm_secs(world: &World) -> Range<u64> {
+    if world.clocks.is_some() {
+        clocks::storm(world.seed)
+    } else if world.predecessor.is_some() {
+        REPLACEMENT_STORM_SECS
+    } else if world.grace.is_some() {
+        PURGE_STORM_SECS
+    } else if world.changes_topology() {
+        TOPOLOGY_STORM_SECS
+    } else if rollback::is_enabled(world) {
+        ROLLBACK_STORM_SECS
+    } else if faults::has_rival_proposers(world) {
+        RIVALS_STORM_SECS
+    } else {
+        STORM_SECS
     }
 }
 
-async fn live(world: &Arc<World>) -> Result<(), String> {
-    clocks::before_the_start(world);
-    let lost_at = restores::time_of_the_loss(world);
-    world.found().await?;
-    if operator::is_in(world.seed) {
-        return operator::live(world).await;
+async fn simulate(world: &Arc<World>) -> Result<(), String> {
+    clocks::skew_before_start(world);
+    let lost_at = restores::lost_cluster_time(world);
+    world.bootstrap().await?;
+    if operator::is_enabled(world.seed) {
+        return operator::run(world).await;
     }
-    let storm = storm_of(world);
-    let until = Instant::now() + Duration::from_secs(world.random.between(storm.start, storm.end));
-    if world.clocks.is_some() {
-        clocks::live(world, until);
-        hybrid_clocks::live(world, until);
-    } else {
-        world.life.spawn(faults::faults(world.clone(), until).boxed());
-        let clients = world.random.between(2, 5) + if world.has_crowd() { 6 } else { 0 };
-        for number in 0..clients as usize {
-            world.life.spawn(clients::client(world.clone(), number, until).boxed());
-        }
-    }
-    if faults::are_rivals(world) {
-        world.life.spawn(faults::rivals(world.clone(), until).boxed());
-    }
-    world.life.spawn(replaced_instance::succeed(world.clone(), until).boxed());
-    if aging::is_in(world) {
-        world.life.spawn(aging::go_back(world.clone(), until).boxed());
-    }
-    if world.changes() {
-        world.life.spawn(changes::changes(world.clone(), until).boxed());
-        world.life.spawn(lagging_members::hearers(world.clone(), until).boxed());
-    }
-    if listing::is_in(world.seed) && world.clocks.is_none() {
-        world.life.spawn(listing::client(world.clone(), until).boxed());
-    }
-    if imports::is_in(world.seed) && world.clocks.is_none() {
-        world.life.spawn(imports::client(world.clone(), until).boxed());
-        world.life.spawn(restores::client(world.clone(), lost_at, until).boxed());
-    }
-    if watch::is_in(world.seed) && world.clocks.is_none() {
-        world.life.spawn(watch::client(world.clone()).boxed());
-    }
-    let tokens = tokens::live(world, until);
-    let counters = counters::live(world, until);
-    sleep_until(until).await;
-    // Requests in flight end, and nodes start again.
+
+    let storm = storm_secs(world);
+    let deadline =
+        Instant::now() + Duration::from_secs(world.random.between(storm.start, storm.end));
+    spawn_storm(world, deadline);
+    spawn_optional_clients(world, lost_at, deadline);
+    let tokens = tokens::spawn(world, deadline);
+    let counters = counters::spawn(world, deadline);
+    sleep_until(deadline).await;
+
+    // Let pending requests finish and crashed nodes restart.
     sleep(Duration::from_secs(2)).await;
-    let corrected = Instant::now();
-    judge(world).await?;
+    let clocks_corrected_at = Instant::now();
+    recover_and_check(world).await?;
     if let Some(counters) = counters {
         checks::counters::all(world, &counters).await?;
     }
-    if degradation::is_in(world.seed) {
-        degradation::costs_no_more_than_death(world, corrected).await?;
-        judge(world).await?;
-    }
-    if full_disks::is_in(world) {
-        full_disks::results_are_true(world, corrected).await?;
-        judge(world).await?;
-    }
-    if availability::is_in(world) {
-        availability::holds(world, corrected).await?;
-        judge(world).await?;
-    }
-    tokens::agree(world, &tokens).await?;
-    if watch::is_in(world.seed) && world.clocks.is_none() {
-        streams::stay_truthful(world).await?;
+
+    run_phases_after_recovery(world, clocks_corrected_at).await?;
+    tokens::wait_for_agreement(world, &tokens).await?;
+    if has_watches(world) {
+        streams::run(world).await?;
     }
     Ok(())
 }
 
-/// Ends all faults, waits until the cluster has recovered, and runs every check.
-async fn judge(world: &World) -> Result<(), String> {
+/// Starts the main clients and every source of faults.
+fn spawn_storm(world: &Arc<World>, deadline: Instant) {
+    if world.clocks.is_some() {
+        clocks::spawn(world, deadline);
+        hybrid_clocks::spawn(world, deadline);
+    } else {
+        world.harness.spawn(faults::run(world.clone(), deadline).boxed());
+        let clients = world.random.between(2, 5) + if world.has_contention() { 6 } else { 0 };
+        for number in 0..clients as usize {
+            world.harness.spawn(clients::client(world.clone(), number, deadline).boxed());
+        }
+    }
+
+    if faults::has_rival_proposers(world) {
+        world.harness.spawn(faults::separate_proposers(world.clone(), deadline).boxed());
+    }
+    world.harness.spawn(replaced_instance::run(world.clone(), deadline).boxed());
+    if rollback::is_enabled(world) {
+        world.harness.spawn(rollback::roll_back(world.clone(), deadline).boxed());
+    }
+    if world.changes_topology() {
+        world.harness.spawn(changes::run(world.clone(), deadline).boxed());
+        world.harness.spawn(lagging_members::run(world.clone(), deadline).boxed());
+    }
+}
+
+fn spawn_optional_clients(world: &Arc<World>, lost_at: Hlc, deadline: Instant) {
+    if listing::is_enabled(world.seed) && world.clocks.is_none() {
+        world.harness.spawn(listing::client(world.clone(), deadline).boxed());
+    }
+    if imports::is_enabled(world.seed) && world.clocks.is_none() {
+        world.harness.spawn(imports::client(world.clone(), deadline).boxed());
+        world.harness.spawn(restores::client(world.clone(), lost_at, deadline).boxed());
+    }
+    if has_watches(world) {
+        world.harness.spawn(watch::client(world.clone()).boxed());
+    }
+}
+
+fn has_watches(world: &World) -> bool {
+    watch::is_enabled(world.seed) && world.clocks.is_none()
+}
+
+/// Runs the scenarios that need a healthy cluster to start from.
+async fn run_phases_after_recovery(
+    world: &Arc<World>,
+    clocks_corrected_at: Instant,
+) -> Result<(), String> {
+    if degradation::is_enabled(world.seed) {
+        degradation::run(world, clocks_corrected_at).await?;
+        recover_and_check(world).await?;
+    }
+    if full_disks::is_enabled(world) {
+        full_disks::run(world, clocks_corrected_at).await?;
+        recover_and_check(world).await?;
+    }
+    if availability::is_enabled(world) {
+        availability::run(world, clocks_corrected_at).await?;
+        recover_and_check(world).await?;
+    }
+
+    Ok(())
+}
+
+/// Clears all faults, waits for the cluster to recover, and runs every check.
+async fn recover_and_check(world: &World) -> Result<(), String> {
     world.heal().await?;
-    if watch::is_in(world.seed) && world.clocks.is_none() {
-        sleep(watch::LAST_WORDS).await;
+    if has_watches(world) {
+        sleep(watch::CATCH_UP_DELAY).await;
     }
     checks::all(world).await
 }
 
-/// Returns the seeds of `SIM_SEEDS`, or the usual ones.
+/// Returns the range in `SIM_SEEDS`, or the default range if the variable is not set.
 fn seeds() -> Range<u64> {
     let Ok(wanted) = std::env::var("SIM_SEEDS") else { return SEEDS };
     let parsed = wanted.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
-    parsed.unwrap_or_else(|| panic!("SIM_SEEDS={wanted} is not like 0..200"))
+    parsed.unwrap_or_else(|| panic!("invalid SIM_SEEDS={wanted}; expected a range such as 0..200"))
 }
 
 /// Returns the filter of `SIM_ONLY`, which selects the seeds to run.
-fn only() -> fn(u64) -> bool {
+fn seed_filter() -> fn(u64) -> bool {
     match std::env::var("SIM_ONLY").as_deref() {
-        Ok("changes") => |seed| changes::outsiders(seed) > 0,
+        Ok("changes") => |seed| changes::spare_count(seed) > 0,
         Ok("clocks") => |seed| World::new(seed, false).clocks.is_some(),
         Ok("succession") => |seed| World::new(seed, false).predecessor.is_some(),
-        Ok("aging") => |seed| aging::is_in(&World::new(seed, false)),
-        Ok("availability") => |seed| availability::is_in(&World::new(seed, false)),
+        Ok("aging") => |seed| rollback::is_enabled(&World::new(seed, false)),
+        Ok("availability") => |seed| availability::is_enabled(&World::new(seed, false)),
         Ok("batches") => |seed| counters::has_batches(&World::new(seed, false)),
-        Ok("counters") => |seed| counters::is_in(&World::new(seed, false)),
-        Ok("crowds") => |seed| World::new(seed, false).has_crowd(),
-        Ok("full") => |seed| full_disks::is_in(&World::new(seed, false)),
+        Ok("counters") => |seed| counters::is_enabled(&World::new(seed, false)),
+        Ok("crowds") => |seed| World::new(seed, false).has_contention(),
+        Ok("full") => |seed| full_disks::is_enabled(&World::new(seed, false)),
         Ok("purges") => |seed| World::new(seed, false).grace.is_some(),
-        Ok("rivals") => |seed| faults::are_rivals(&World::new(seed, false)),
-        Ok("sickness") => degradation::is_in,
-        Ok("imports") => imports::is_in,
-        Ok("listings") => listing::is_in,
-        Ok("operator") => operator::is_in,
-        Ok("tokens") => tokens::is_in,
-        Ok("watches") => watch::is_in,
+        Ok("rivals") => |seed| faults::has_rival_proposers(&World::new(seed, false)),
+        Ok("sickness") => degradation::is_enabled,
+        Ok("imports") => imports::is_enabled,
+        Ok("listings") => listing::is_enabled,
+        Ok("operator") => operator::is_enabled,
+        Ok("tokens") => tokens::is_enabled,
+        Ok("watches") => watch::is_enabled,
         Ok(other) => panic!(
-            "SIM_ONLY={other} is none of aging, availability, batches, changes, clocks, counters, crowds, full, imports, listings, operator, purges, rivals, sickness, succession, tokens and watches"
+            "unknown SIM_ONLY={other}; expected aging, availability, batches, changes, clocks, \
+             counters, crowds, full, imports, listings, operator, purges, rivals, sickness, \
+             succession, tokens or watches"
         ),
         Err(_) => |_| true,
     }
 }
 
-/// Returns the last events of the key that a verdict names, or the last events of all keys.
-fn transcript(trace: &[String], why: &str) -> String {
-    let shown =
-        std::env::var("SIM_LINES").ok().and_then(|lines| lines.parse().ok()).unwrap_or(SHOWN);
-    let key = why.find("Key(").and_then(|at| why[at..].split_inclusive(')').next());
-    let concerns =
+/// Returns the tail of the trace. If the violation mentions a key, events about other keys are left
+/// out.
+fn transcript(trace: &[String], reason: &str) -> String {
+    let line_limit = std::env::var("SIM_LINES")
+        .ok()
+        .and_then(|lines| lines.parse().ok())
+        .unwrap_or(DEFAULT_TRACE_LINES);
+    let key = reason.find("Key(").and_then(|index| reason[index..].split_inclusive(')').next());
+    let is_relevant =
         |line: &&String| key.is_none_or(|key| line.contains(key) || !line.contains("Key("));
+
     let mut last: Vec<&str> =
-        trace.iter().rev().filter(concerns).take(shown).map(String::as_str).collect();
+        trace.iter().rev().filter(is_relevant).take(line_limit).map(String::as_str).collect();
     last.reverse();
     last.join("\n")
 }
@@ -299,28 +342,36 @@ fn transcript(trace: &[String], why: &str) -> String {
 /// Runs the seeds on two threads until one fails. Returns the lowest seed that failed, and the
 /// counted events.
 fn run_all(seeds: Range<u64>) -> (Option<u64>, Tally) {
-    let (next, failed, total) =
-        (AtomicU64::new(seeds.start), AtomicU64::new(u64::MAX), Mutex::new(Tally::new()));
-    let only = only();
+    let next = AtomicU64::new(seeds.start);
+    let failed = AtomicU64::new(u64::MAX);
+    let total = Mutex::new(Tally::new());
+
+    let seed_filter = seed_filter();
     let work = || loop {
         let seed = next.fetch_add(1, Ordering::SeqCst);
         if seed >= seeds.end || seed > failed.load(Ordering::SeqCst) {
             return;
         }
-        if !only(seed) {
+        if !seed_filter(seed) {
             continue;
         }
+
         let Run { verdict, tally, .. } = run(seed, false);
         if verdict.is_err() {
             failed.fetch_min(seed, Ordering::SeqCst);
         }
+
         let mut total = total.lock();
-        tally.into_iter().for_each(|(what, count)| *total.entry(what).or_default() += count);
+        for (event, count) in tally {
+            *total.entry(event).or_default() += count;
+        }
     };
+
     std::thread::scope(|threads| {
         threads.spawn(work);
         work();
     });
+
     let failed = Some(failed.into_inner()).filter(|seed| *seed < u64::MAX);
     (failed, total.into_inner())
 }
@@ -331,21 +382,24 @@ fn same_seed_produces_the_same_trace() {
 }
 
 fn check_replay(seeds: Range<u64>) {
-    let mut registers = false;
+    let mut covers_paxos = false;
     for seed in seeds {
-        let (once, again) = (run(seed, true).trace, run(seed, true).trace);
-        registers |= once.iter().any(|line| line.contains(" accepts "));
-        let differs = once.iter().zip(&again).position(|(a, b)| a != b);
-        if let Some(at) = differs {
+        let original = run(seed, true).trace;
+        let replay = run(seed, true).trace;
+        covers_paxos |= original.iter().any(|line| line.contains(" accepts "));
+
+        let first_difference = original.iter().zip(&replay).position(|(a, b)| a != b);
+        if let Some(index) = first_difference {
             panic!(
-                "seed {seed} went another way at line {at}:\n{}\n{}",
-                once[..=at].join("\n"),
-                again[at]
+                "seed {seed} is not deterministic; the traces diverge at line {index}:\n{}\n{}",
+                original[..=index].join("\n"),
+                replay[index]
             );
         }
-        assert_eq!(once.len(), again.len());
+        assert_eq!(original.len(), replay.len());
     }
-    assert!(registers, "of registers too");
+
+    assert!(covers_paxos, "the replayed seeds must exercise Paxos");
 }
 
 #[test]
@@ -367,23 +421,29 @@ fn covering_seeds_hold_and_reach_all_events() {
 
 fn check_seeds(seeds: Range<u64>) {
     let (failed, tally) = run_all(seeds.clone());
-    for (what, count) in &tally {
-        println!("{count:>9} {what}");
+    for (event, count) in &tally {
+        println!("{count:>9} {event}");
     }
+
     let Some(seed) = failed else {
         if std::env::var_os("SIM_LINES").is_some() && seeds.clone().count() == 1 {
             println!("{}", transcript(&run(seeds.start, true).trace, ""));
         }
+
         let missing: Vec<&str> =
-            MET.iter().copied().filter(|what| !tally.contains_key(*what)).collect();
-        assert!(seeds != COVERING_SEEDS || missing.is_empty(), "never met: {missing:?}");
+            REQUIRED_EVENTS.iter().copied().filter(|event| !tally.contains_key(*event)).collect();
+        assert!(
+            seeds != COVERING_SEEDS || missing.is_empty(),
+            "these required events never occurred: {missing:?}"
+        );
         return;
     };
+
     let Run { verdict, trace, .. } = run(seed, true);
-    let why = verdict
-        .err()
-        .unwrap_or_else(|| "it held when it was run once more: it does not replay".into());
-    let last = transcript(&trace, &why);
+    let reason = verdict.err().unwrap_or_else(|| {
+        "the failure did not recur on replay, so the run is not deterministic".into()
+    });
+    let last = transcript(&trace, &reason);
     let replay = format!("SIM_SEEDS={seed}..{} cargo test --test sim every_seed_holds", seed + 1);
-    panic!("{last}\n\nseed {seed}: {why}\n\nreplay it: {replay}");
+    panic!("{last}\n\nseed {seed}: {reason}\n\nreplay it: {replay}");
 }

@@ -1,11 +1,11 @@
-//! The backup of a lost cluster is restored while clients write and delete the same keys.
+//! Restores the backup of a lost cluster while a client writes and deletes the same keys.
 //!
-//! - Each version that a client gets is above all that the lost cluster may have issued.
-//! - No acknowledged write is lost: a read after both returns it.
-//! - A restore of missing keys replaces no value.
+//! - Every new version is higher than any that the lost cluster could have issued.
+//! - The restore never undoes an acknowledged write.
+//! - Restoring only missing keys never replaces a value.
 //!
-//! The keys are its own, so that the other checks need not know of writes from before the cluster.
-//! Restores with new versions are in [`imports`], where the usual checks judge them.
+//! This scenario uses its own keys, so the other checks need not handle writes that predate the
+//! cluster. Restores that assign new versions are covered by [`imports`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +15,22 @@ use a3_ports::{Clock, Entropy};
 use a3_types::{Content, Hlc, Key, Level, Version, Writer};
 use tokio::time::{Instant, sleep};
 
-use crate::clients::unrecorded;
-use crate::history::{Ask, Request, Terms, Told, Wish};
-use crate::imports::{self, Exported};
-use crate::machine::Seeded;
+use crate::clients::send_unrecorded;
+use crate::history::{Action, Conditional, Precondition, Request, Response};
+use crate::imports::{self, ExportLine};
+use crate::runtime::SimRng;
 use crate::world::World;
 
-/// Returns a time before the start, by every clock.
-pub(crate) fn time_of_the_loss(world: &World) -> Hlc {
-    Hlc::from_ms(world.places.iter().map(|place| place.clock.wall_ms()).min().unwrap() - 1_000)
+/// Returns a time that precedes the start of the run on every clock.
+pub(crate) fn lost_cluster_time(world: &World) -> Hlc {
+    Hlc::from_ms(
+        world.machines.iter().map(|machine| machine.clock.wall_ms()).min().unwrap() - 1_000,
+    )
 }
 
 /// Restores one key after the other until the storm ends.
-pub(crate) async fn client(world: Arc<World>, lost_at: Hlc, until: Instant) {
-    let random = Seeded::new(world.seed, 148);
+pub(crate) async fn client(world: Arc<World>, lost_at: Hlc, deadline: Instant) {
+    let random = SimRng::new(world.seed, 148);
     // A cluster with members of release 0.2.0 cannot record when it began.
     if world
         .topology()
@@ -36,56 +38,66 @@ pub(crate) async fn client(world: Arc<World>, lost_at: Hlc, until: Instant) {
     {
         return;
     }
-    for number in (0..).take_while(|_| Instant::now() < until) {
-        let line = Exported {
+
+    for number in (0..).take_while(|_| Instant::now() < deadline) {
+        let line = ExportLine {
             key: Key::new(format!("restored{number}")).unwrap(),
             version: Version::plain(lost_at, Writer(1)),
             written: lost_at,
             content: Content::value(format!("saved{number}")),
         };
-        if let Err(violation) = restore_beside_a_write(&world, &random, &line).await {
-            world.broken.lock().push(format!("{violation}: {:?}", line.key));
+        if let Err(violation) = race_restore_with_write(&world, &random, &line).await {
+            world.violations.lock().push(format!("{violation}: {:?}", line.key));
         }
     }
 }
 
-async fn restore_beside_a_write(
+async fn race_restore_with_write(
     world: &World,
-    random: &Seeded,
-    line: &Exported,
+    random: &SimRng,
+    line: &ExportLine,
 ) -> Result<(), &'static str> {
-    let any_node = || random.below(world.places.len() as u64) as usize;
+    let any_node = || random.below(world.machines.len() as u64) as usize;
     let pause = || sleep(Duration::from_millis(random.between(100, 200)));
-    let Exported { key, version, written, content } = line.clone();
-    let ask = random.pick(&[Ask::Delete, Ask::Put(format!("new {key}"))]).clone();
-    let request = |ask| Request::plain(key.clone(), Level::Linearizable, ask);
+    let ExportLine { key, version, written, content } = line.clone();
+    let action = random.pick(&[Action::Delete, Action::Put(format!("new {key}"))]).clone();
+    let request = |action| Request::plain(key.clone(), Level::Linearizable, action);
+
     let write = async {
         pause().await;
-        let terms = Some(Terms { wish: Wish::Nothing, idempotency: Some("once".into()) });
-        unrecorded(world, any_node(), Request { terms, ..request(ask.clone()) }).await
+        let conditional = Some(Conditional {
+            precondition: Precondition::Unconditional,
+            idempotency: Some("once".into()),
+        });
+        send_unrecorded(world, any_node(), Request { conditional, ..request(action.clone()) }).await
     };
     let restore = async {
         pause().await;
-        imports::import_as_it_was(world, any_node(), line).await;
+        imports::import_with_version(world, any_node(), line).await;
     };
-    let (Told::Wrote(receipt), ()) = tokio::join!(biased; write, restore) else { return Ok(()) };
+    let (Response::Wrote(receipt), ()) = tokio::join!(biased; write, restore) else {
+        return Ok(());
+    };
     world.history.count("restore: a client wrote the same key");
+
     if receipt.version.hlc <= written {
-        return Err("the lost cluster may have issued this version");
+        return Err("a new write got a version that the lost cluster may have used");
     }
-    if ask != Ask::Delete {
+
+    if action != Action::Delete {
         let line = ImportLine {
             number: 1,
             key: key.clone(),
             entry: ImportEntry::Exact { version, written, content },
         };
-        let again = imports::import(world, any_node(), line, Some(NewWrites::IfAbsent)).await;
-        if matches!(again, Some(Ok(LineResult::Stored))) {
+        let result = imports::import(world, any_node(), line, Some(NewWrites::IfAbsent)).await;
+        if matches!(result, Some(Ok(LineResult::Stored))) {
             return Err("a restore of missing keys replaced a value");
         }
     }
-    match unrecorded(world, any_node(), request(Ask::Get)).await {
-        Told::Found { text, .. } if text.as_deref() != request(ask.clone()).text() => {
+
+    match send_unrecorded(world, any_node(), request(Action::Get)).await {
+        Response::Found { text, .. } if text.as_deref() != request(action.clone()).text() => {
             Err("a restore undid an acknowledged write")
         }
         _ => Ok(()),

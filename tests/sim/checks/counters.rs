@@ -1,178 +1,212 @@
-//! Additions and merges. Each takes effect once at most, in the order of real time, and within its
-//! bound. An acknowledged one is never lost, and a rejected one never appears.
+//! Checks that each increment and merge takes effect at most once, in real-time order and within
+//! its bound. An acknowledged update is never lost, and a rejected one never appears.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use a3_types::{Key, UpdateError, Version};
 
 use super::Verdict;
-use crate::counters::{Answer, Attempt, Counters, last_value};
+use crate::counters::{Attempt, Counters, UpdateResult, last_value};
 use crate::world::World;
 
-/// A request that had an effect, or may have one.
+/// All attempts of one update, combined.
 #[derive(Debug)]
 struct Request<'a> {
     /// When its first attempt began.
-    began: u64,
-    /// The first attempt with a final answer. Without one, an attempt with an unknown outcome.
-    told: &'a Attempt,
+    started_at: u64,
+    /// The first attempt with a final result, or else one whose outcome is unknown.
+    attempt: &'a Attempt,
 }
 
 impl Request<'_> {
     fn applied(&self) -> Option<(Version, Option<&str>)> {
-        let Answer::Applied { version, value } = &self.told.answer else { return None };
+        let UpdateResult::Applied { version, value } = &self.attempt.result else { return None };
         Some((*version, value.as_deref()))
     }
 
     fn may_be_applied(&self) -> bool {
-        !matches!(self.told.answer, Answer::Unfit(_))
+        !matches!(self.attempt.result, UpdateResult::Unfit(_))
     }
 
     fn is_before(&self, other: &Self) -> bool {
-        self.told.answer.is_final() && self.told.ended < other.began
+        self.attempt.result.is_final() && self.attempt.finished_at < other.started_at
     }
 }
 
 pub(crate) async fn all(world: &World, counters: &Counters) -> Verdict {
     let attempts = counters.attempts.lock().clone();
-    let (counter, object) = (&counters.counter, &counters.object);
+    let Counters { counter, object, .. } = counters;
+
     let additions = requests(world, &attempts, counter)?;
-    let last = last_value(world, counter).await?;
-    let last = if last.is_empty() { Ok(0) } else { last.parse() };
-    let last = last.map_err(|_| format!("{counter:?} is no number at last"))?;
-    sums(world, &additions, counters.max, last).map_err(|why| format!("{counter:?}: {why}"))?;
+    let final_value = last_value(world, counter).await?;
+    let final_value = if final_value.is_empty() { Ok(0) } else { final_value.parse() };
+    let final_value =
+        final_value.map_err(|_| format!("the final value of {counter:?} is not a number"))?;
+    check_totals(world, &additions, counters.max, final_value)
+        .map_err(|reason| format!("{counter:?}: {reason}"))?;
+
     let merges = requests(world, &attempts, object)?;
-    let last = last_value(world, object).await?;
-    members(world, &merges, &last).map_err(|why| format!("{object:?}: {why}"))?;
+    let final_value = last_value(world, object).await?;
+    check_merges(world, &merges, &final_value).map_err(|reason| format!("{object:?}: {reason}"))?;
+
     // Only the last version of a ballot is accepted.
-    let accepted = world.witness.ever_accepted().into_iter().filter(|(key, ..)| key == counter);
+    let accepted = world.record_log.ever_accepted().into_iter().filter(|(key, ..)| key == counter);
     let accepted: BTreeSet<Version> = accepted.map(|(_, version, _)| version).collect();
     if additions.iter().filter_map(Request::applied).any(|(v, _)| !accepted.contains(&v)) {
-        world.history.count("counters: additions shared a ballot");
+        world.history.count("counters: increments shared a ballot");
     }
     if attempts.array_windows().any(|[a, b]| a.key == *counter && is_sequence(a, b, &accepted)) {
-        world.history.count("counters: additions of a batch shared a ballot");
+        world.history.count("counters: batched increments shared a ballot");
     }
     Ok(())
 }
 
 /// Whether two attempts were sent in one batch and applied in one ballot.
 fn is_sequence(first: &Attempt, second: &Attempt, accepted: &BTreeSet<Version>) -> bool {
-    let Answer::Applied { version: earlier, .. } = first.answer else { return false };
-    let Answer::Applied { version: later, .. } = second.answer else { return false };
-    first.began == second.began && accepted.range(earlier..).next() >= Some(&later)
+    let UpdateResult::Applied { version: earlier, .. } = first.result else { return false };
+    let UpdateResult::Applied { version: later, .. } = second.result else { return false };
+    first.started_at == second.started_at && accepted.range(earlier..).next() >= Some(&later)
 }
 
-/// Joins the attempts of each request, and checks that all final answers to it agree.
+/// Groups the attempts by request, and checks that each request's final results agree.
 fn requests<'a>(
     world: &World,
     attempts: &'a [Attempt],
     key: &Key,
 ) -> Result<Vec<Request<'a>>, String> {
-    let mut named: BTreeMap<&str, Vec<&Attempt>> = BTreeMap::new();
-    for attempt in attempts.iter().filter(|a| a.key == *key && a.answer != Answer::Rejected) {
-        named.entry(&attempt.name).or_default().push(attempt);
+    let mut by_name: BTreeMap<&str, Vec<&Attempt>> = BTreeMap::new();
+    for attempt in attempts.iter().filter(|a| a.key == *key && a.result != UpdateResult::Rejected) {
+        by_name.entry(&attempt.name).or_default().push(attempt);
     }
+
     let mut requests = Vec::new();
-    for of_name in named.values() {
-        let mut finals = of_name.iter().filter(|attempt| attempt.answer.is_final());
-        let told = *finals.next().unwrap_or(&of_name[0]);
-        for again in finals {
-            if !is_retry(&told.answer, &again.answer) {
-                return Err(format!("a repeat was told something else:\n  {told:?}\n  {again:?}"));
+    for same_id in by_name.values() {
+        let mut finals = same_id.iter().filter(|a| a.result.is_final());
+        let attempt = *finals.next().unwrap_or(&same_id[0]);
+        for retry in finals {
+            if !is_valid_retry(&attempt.result, &retry.result) {
+                return Err(format!(
+                    "idempotency violated: a retry's result differs:\n  {attempt:?}\n  {retry:?}"
+                ));
             }
-            world.history.count("counters: a repeat got the same answer");
+            world.history.count("counters: a retry returned the same result");
         }
-        requests.push(Request { began: of_name[0].began, told });
+        requests.push(Request { started_at: same_id[0].started_at, attempt });
     }
     Ok(requests)
 }
 
-/// The object of a merge is not kept for retries. A sum is.
-fn is_retry(first: &Answer, again: &Answer) -> bool {
-    match (first, again) {
-        (Answer::Applied { version, value: Some(text) }, _) if text.starts_with('{') => {
-            *again == Answer::Applied { version: *version, value: None }
+/// Whether a retry returned the right result. Retries get an increment's total again, but not a
+/// merged object, which is not retained.
+fn is_valid_retry(first: &UpdateResult, retry: &UpdateResult) -> bool {
+    match (first, retry) {
+        (UpdateResult::Applied { version, value: Some(text) }, _) if text.starts_with('{') => {
+            *retry == UpdateResult::Applied { version: *version, value: None }
         }
-        _ => first == again,
+        _ => first == retry,
     }
 }
 
-fn sums(world: &World, additions: &[Request<'_>], max: i64, last: i64) -> Verdict {
+/// Checks the totals that the increments returned against each other and the final value.
+fn check_totals(world: &World, additions: &[Request<'_>], max: i64, final_value: i64) -> Verdict {
     let mut by_sum: BTreeMap<i64, &Request<'_>> = BTreeMap::new();
     for request in additions {
-        if let Answer::Unfit(error) = request.told.answer {
-            if error != (UpdateError::OutOfRange { counter: max }) || last != max {
-                return Err(format!("unfit, with {last} of {max} at last: {request:?}"));
+        if let UpdateResult::Unfit(error) = request.attempt.result {
+            if error != (UpdateError::OutOfRange { counter: max }) || final_value != max {
+                return Err(format!(
+                    "wrongly rejected increment (final value {final_value}, limit {max}): {request:?}"
+                ));
             }
             if let Some(later) =
                 additions.iter().find(|r| request.is_before(r) && r.applied().is_some())
             {
-                return Err(format!("added after the bound:\n  {request:?}\n  {later:?}"));
+                return Err(format!(
+                    "an increment succeeded after the limit was reached:\n  {request:?}\n  {later:?}"
+                ));
             }
             world.history.count("counters: out of range");
         }
+
         let Some((_, value)) = request.applied() else { continue };
         let sum = value.and_then(|text| text.parse().ok());
-        let sum = sum.ok_or_else(|| format!("an addition without its sum: {request:?}"))?;
-        let begun =
+        let sum = sum.ok_or_else(|| format!("an increment returned no total: {request:?}"))?;
+        let started_count =
             additions.iter().filter(|r| r.may_be_applied() && !request.is_before(r)).count();
-        if !(1..=last.min(begun as i64)).contains(&sum) {
-            return Err(format!("{begun} additions had begun, and {last} is last: {request:?}"));
+        if !(1..=final_value.min(started_count as i64)).contains(&sum) {
+            return Err(format!(
+                "impossible total ({started_count} increments, final value {final_value}): {request:?}"
+            ));
         }
+
         if let Some(other) = by_sum.insert(sum, request) {
-            return Err(format!("two additions got one sum:\n  {other:?}\n  {request:?}"));
+            return Err(format!(
+                "lost update: two increments returned the same total:\n  {other:?}\n  {request:?}"
+            ));
         }
         world.history.count("counters: added");
     }
+
     for (sum, lower) in &by_sum {
         let is_wrong = |higher: &&Request<'_>| {
             higher.is_before(lower) || higher.applied().map(|a| a.0) <= lower.applied().map(|a| a.0)
         };
         if let Some(higher) = by_sum.range(sum + 1..).map(|(_, r)| *r).find(is_wrong) {
-            return Err(format!("sums against time or versions:\n  {higher:?}\n  {lower:?}"));
+            return Err(format!(
+                "the totals contradict real-time or version order:\n  {higher:?}\n  {lower:?}"
+            ));
         }
     }
-    // The sums differ and none is above the last value, so that counts all acknowledged additions.
+
+    // The totals are distinct and none exceeds the final value, so no acknowledged increment was
+    // lost. It remains to check that none was applied twice.
     let possible = additions.iter().filter(|request| request.may_be_applied()).count() as i64;
-    if last > possible.min(max) {
-        return Err(format!("{last} at last, after at most {possible} additions up to {max}"));
+    if final_value > possible.min(max) {
+        return Err(format!(
+            "the final value {final_value} is too high for {possible} increments with limit {max}"
+        ));
     }
     Ok(())
 }
 
-/// Checks each object that a merge returned, and the last one.
-fn members(world: &World, merges: &[Request<'_>], last: &str) -> Verdict {
+/// Checks the object returned by each merge, as well as the final object.
+fn check_merges(world: &World, merges: &[Request<'_>], final_value: &str) -> Verdict {
     for request in merges {
         if let Some((version, Some(object))) = request.applied() {
-            has_members(merges, object, Some((version, request)))?;
+            check_fields(merges, object, Some((version, request)))?;
             world.history.count("counters: merged");
         }
         if !request.may_be_applied() {
             world.history.count("counters: too large");
         }
     }
-    has_members(merges, last, None)
+    check_fields(merges, final_value, None)
 }
 
-/// Checks that an object has the members of all merges up to the one that made it, and no others.
-fn has_members(
+/// Checks that an object contains exactly the fields merged up to and including `made_by`.
+fn check_fields(
     merges: &[Request<'_>],
     object: &str,
     made_by: Option<(Version, &Request<'_>)>,
 ) -> Verdict {
     let mut names: BTreeSet<&str> = object.split('"').skip(1).step_by(2).collect();
     for request in merges.iter().filter(|request| request.may_be_applied()) {
-        let is_present = names.remove(request.told.name.as_str());
+        let is_present = names.remove(request.attempt.name.as_str());
         let is_right = match (request.applied(), made_by) {
             (_, Some((_, maker))) if maker.is_before(request) => !is_present,
             (Some(_), Some((_, maker))) if request.is_before(maker) => is_present,
-            (Some((version, _)), _) => is_present == made_by.is_none_or(|(at, _)| version <= at),
+            (Some((version, _)), _) => {
+                is_present == made_by.is_none_or(|(latest, _)| version <= latest)
+            }
             (None, _) => true,
         };
         if !is_right {
-            return Err(format!("{object} of {made_by:?} is wrong about\n  {request:?}"));
+            return Err(format!(
+                "{object}, returned by {made_by:?}, is inconsistent with this merge:\n  {request:?}"
+            ));
         }
     }
-    names.first().map_or(Ok(()), |name| Err(format!("{name} was rejected, and is in {object}")))
+
+    names
+        .first()
+        .map_or(Ok(()), |name| Err(format!("the rejected merge {name} appears in {object}")))
 }

@@ -1,6 +1,6 @@
-//! The contents of listings. A strict or covered listing contains every key that was proved to
-//! exist before the listing began, with at least that version. A key may be missing only if a later
-//! write removed it. No listing contains a version that never existed.
+//! Checks that a strict or covered listing contains every key known to exist before it began, at
+//! that version or a newer one, unless a later write removed the key. No listing may contain a
+//! version that never existed.
 //!
 //! A node could pass this check by marking every page as partial, so `availability` checks the
 //! coverage that a healthy cluster reports.
@@ -9,53 +9,59 @@ use a3_protocol::listing::Coverage;
 
 use super::Verdict;
 use super::events::Event;
-use super::order::proves;
+use super::order::observed_version;
 use crate::listing::List;
 use crate::world::World;
 
 pub(super) fn all(world: &World, events: &[Event<'_>]) -> Verdict {
     let lists = world.lists.lock().clone();
-    lists.iter().try_for_each(|list| one(world, events, list))
+    lists.iter().try_for_each(|list| check_listing(world, events, list))
 }
 
-fn one(world: &World, events: &[Event<'_>], list: &List) -> Verdict {
-    if !list.told.is_sorted_by(|(a, _), (b, _)| a < b) {
-        return Err(format!("a list's keys out of order, or one twice: {list:?}"));
+fn check_listing(world: &World, events: &[Event<'_>], list: &List) -> Verdict {
+    if !list.listed.is_sorted_by(|(a, _), (b, _)| a < b) {
+        return Err(format!("a listing has unsorted or duplicate keys: {list:?}"));
     }
-    let seen = world.witness.seen();
-    for (key, version) in &list.told {
-        let version = version.ok_or_else(|| format!("memory is not damaged: {list:?}"))?;
-        if seen.get(&(key.clone(), version)).is_none_or(|held| held.text.is_none()) {
+
+    let contents = world.record_log.contents();
+    for (key, version) in &list.listed {
+        let version = version
+            .ok_or_else(|| format!("a listing reported an intact record as corrupt: {list:?}"))?;
+        if contents.get(&(key.clone(), version)).is_none_or(|stored| stored.text.is_none()) {
             return Err(format!(
-                "{key:?} was listed with {version:?}, which is no value: {list:?}"
+                "{key:?} was listed with {version:?}, which was never a stored value: {list:?}"
             ));
         }
     }
+
     if list.coverage == Coverage::Partial {
         return Ok(());
     }
     for key in world.keys() {
-        let told = list.told.iter().find(|(k, _)| k == key).and_then(|(_, version)| *version);
-        let of_key = events.iter().filter(|e| e.operation.key() == key && e.ended < list.began);
-        let proved = of_key
-            .filter_map(|e| Some((proves(e.operation)?, e.operation)))
+        let listed = list.listed.iter().find(|(k, _)| k == key).and_then(|(_, version)| *version);
+        let for_key =
+            events.iter().filter(|e| e.operation.key() == key && e.finished_at < list.started_at);
+        let newest_observed = for_key
+            .filter_map(|e| Some((observed_version(e.operation)?, e.operation)))
             .max_by_key(|(v, _)| *v);
-        let Some((version, operation)) = proved else { continue };
-        if let Some(told) = told {
-            if told < version {
+        let Some((version, operation)) = newest_observed else { continue };
+
+        if let Some(listed) = listed {
+            if listed < version {
                 return Err(format!(
-                    "{key:?} was listed with {told:?}, less than was there before:\n  {operation}\n  {list:?}"
+                    "stale listing: {key:?} has the outdated {listed:?}:\n  {operation}\n  {list:?}"
                 ));
             }
             continue;
         }
-        // Check whether a newer tombstone or an expiry removed the key. Later writes than the
-        // listing count, too.
-        let newer = seen.range((key.clone(), version)..).take_while(|((k, _), _)| k == key);
-        let took_away = newer.clone().any(|(_, held)| held.text.is_none() || held.ttl.is_some());
-        if !took_away && newer.count() > 0 {
+
+        // The key may be missing if it was deleted or could have expired, even after the listing.
+        let newer = contents.range((key.clone(), version)..).take_while(|((k, _), _)| k == key);
+        let may_be_removed =
+            newer.clone().any(|(_, stored)| stored.text.is_none() || stored.ttl.is_some());
+        if !may_be_removed && newer.count() > 0 {
             return Err(format!(
-                "{key:?} was not listed, and was there before:\n  {operation}\n  {list:?}"
+                "a listing omitted {key:?}, which existed before it began:\n  {operation}\n  {list:?}"
             ));
         }
     }

@@ -1,6 +1,6 @@
-//! Locks in worlds with wrong clocks. A value with a `ttl` neither disappears nor gets another
-//! holder before it expires, and the lock is free some seconds later. Nodes reject writes only
-//! while a clock is wrong.
+//! Checks locks under clock skew. A lock must not disappear or change hands before its TTL is up,
+//! and must be free a few seconds afterward. Nodes may only reject writes for skew while some clock
+//! is wrong.
 //!
 //! Times are virtual times. A `ttl` counts from the moment when the request was sent, as the
 //! documentation tells clients.
@@ -13,88 +13,100 @@ use a3_types::Version;
 use tokio::time::Instant;
 
 use super::Verdict;
-use crate::clocks::{Attempt, RIGHT_WITHIN_MS, Trouble};
-use crate::history::{Ask, Told};
+use crate::clocks::{Attempt, ClockFault, NORMAL_SKEW_MS};
+use crate::history::{Action, Response};
 use crate::world::World;
 
-/// How much too early a value may expire: correct clocks differ a little, and replies take time.
-const EARLY: Duration = Duration::from_millis(4 * RIGHT_WITHIN_MS);
-/// How much too late a value may expire.
-const LATE: Duration = Duration::from_secs(3);
-/// The time within which a corrected clock is known to every member.
-const CORRECTED: Duration = Duration::from_secs(5);
+/// How early a value may expire, since even correct clocks differ slightly and replies take time.
+const EARLY_EXPIRY_MAX: Duration = Duration::from_millis(4 * NORMAL_SKEW_MS);
+/// How late a value may expire.
+const LATE_EXPIRY_MAX: Duration = Duration::from_secs(3);
+/// How long it takes every member to learn that a clock was corrected.
+const CORRECTION_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) fn all(world: &World) -> Verdict {
     let Some(clocks) = &world.clocks else { return Ok(()) };
-    let (attempts, troubles) = (clocks.attempts.lock(), clocks.troubles.lock());
+    let attempts = clocks.attempts.lock();
+    let faults = clocks.faults.lock();
+
     for attempt in attempts.iter() {
-        let calm = !overlap(&troubles, attempt.asked, attempt.answered);
-        if calm && was_refused(attempt) {
+        let clocks_were_correct = !has_fault_during(&faults, attempt.sent_at, attempt.received_at);
+        if clocks_were_correct && was_refused(attempt) {
             return Err(format!(
-                "refused, though every clock was right for {CORRECTED:?}: {}",
-                shown(world, attempt)
+                "rejected for clock skew after {CORRECTION_DELAY:?} of correct clocks: {}",
+                describe(world, attempt)
             ));
         }
-        let Some((version, ttl)) = lock_of(attempt) else { continue };
-        for other in attempts
-            .iter()
-            .filter(|a| a.asked > attempt.answered && a.request.key == attempt.request.key)
-        {
-            let ends = attempt.asked + ttl;
-            let (wrong, what) = match finds(other, version) {
-                Some(true) => (
-                    other.asked > ends + LATE && !overlap(&troubles, attempt.asked, other.answered),
-                    "a lock was not free after its time",
-                ),
-                Some(false) => {
-                    let most_wrong = most_were_wrong(
-                        &troubles,
-                        world.places.len(),
-                        attempt.asked,
-                        other.answered,
-                    );
-                    (
-                        other.answered + EARLY < ends && !most_wrong,
-                        "a lock was gone before its time",
-                    )
-                }
-                None => continue,
-            };
-            if wrong {
-                return Err(format!(
-                    "{what}:\n  {}\n  {}",
-                    shown(world, attempt),
-                    shown(world, other)
-                ));
-            }
-        }
+        check_expiry_time(world, attempt, &attempts, &faults)?;
+    }
+    Ok(())
+}
+
+/// If `holder` acquired a lock, checks that later attempts saw it expire neither early nor late.
+fn check_expiry_time(
+    world: &World,
+    holder: &Attempt,
+    attempts: &[Attempt],
+    faults: &[ClockFault],
+) -> Verdict {
+    let Some((version, ttl)) = lock_of(holder) else { return Ok(()) };
+    let expires_at = holder.sent_at + ttl;
+    let is_later =
+        |a: &&Attempt| a.sent_at > holder.received_at && a.request.key == holder.request.key;
+
+    for later in attempts.iter().filter(is_later) {
+        let is_overdue = || {
+            later.sent_at > expires_at + LATE_EXPIRY_MAX
+                && !has_fault_during(faults, holder.sent_at, later.received_at)
+        };
+        let is_premature = || {
+            later.received_at + EARLY_EXPIRY_MAX < expires_at
+                && !lacked_correct_majority(
+                    faults,
+                    world.machines.len(),
+                    holder.sent_at,
+                    later.received_at,
+                )
+        };
+
+        let violation = match saw_lock_held(later, version) {
+            Some(true) if is_overdue() => "a lock was still held after its TTL",
+            Some(false) if is_premature() => "mutual exclusion violated: a lock expired early",
+            _ => continue,
+        };
+        return Err(format!(
+            "{violation}:\n  {}\n  {}",
+            describe(world, holder),
+            describe(world, later)
+        ));
     }
     Ok(())
 }
 
 /// Returns the version of the value that the attempt wrote, and its lifetime.
 fn lock_of(attempt: &Attempt) -> Option<(Version, Duration)> {
-    match (&attempt.told, &attempt.request.ask) {
-        (Told::Wrote(receipt), Ask::PutFor(_, ttl)) => {
+    match (&attempt.response, &attempt.request.action) {
+        (Response::Wrote(receipt), Action::PutWithTtl(_, ttl)) => {
             Some((receipt.version, Duration::from_millis(ttl.ms())))
         }
         _ => None,
     }
 }
 
-/// Whether the attempt found that value alive. Returns `None` if its result does not show this.
-fn finds(attempt: &Attempt, version: Version) -> Option<bool> {
-    match &attempt.told {
-        Told::Wrote(receipt)
+/// Whether the attempt saw the lock at `version` as still held, or `None` if there is no telling.
+fn saw_lock_held(attempt: &Attempt, version: Version) -> Option<bool> {
+    match &attempt.response {
+        Response::Wrote(receipt)
             if receipt.created && Some(receipt.version) == version.conditional() =>
         {
             Some(false)
         }
-        Told::Found { version: Some(found), .. } if *found == version => Some(true),
-        Told::Found { version: Some(found), .. } if *found == version.expiry() => Some(false),
-        Told::Failed(failure) if failure.kind == FailureKind::ConditionFailed => {
-            let met = failure.failed_condition.as_ref().and_then(|met| met.version);
-            (met == Some(version)).then_some(true)
+        Response::Found { version: Some(found), .. } if *found == version => Some(true),
+        Response::Found { version: Some(found), .. } if *found == version.expiry() => Some(false),
+        Response::Failed(failure) if failure.kind == FailureKind::ConditionFailed => {
+            let failed_on =
+                failure.failed_condition.as_ref().and_then(|failed_on| failed_on.version);
+            (failed_on == Some(version)).then_some(true)
         }
         _ => None,
     }
@@ -102,38 +114,48 @@ fn finds(attempt: &Attempt, version: Version) -> Option<bool> {
 
 /// Whether the node or a replica rejected the attempt because of a clock.
 fn was_refused(attempt: &Attempt) -> bool {
-    let Told::Failed(failure) = &attempt.told else { return false };
+    let Response::Failed(failure) = &attempt.response else { return false };
     let by_a_replica = failure
         .failed
         .iter()
-        .any(|(_, why)| why.to_string().contains("ahead of the replica's clock"));
+        .any(|(_, reason)| reason.to_string().contains("ahead of the replica's clock"));
     by_a_replica || matches!(failure.kind, FailureKind::ClockSkew { .. })
 }
 
-/// Whether any trouble overlaps this period. Trouble counts for another [`CORRECTED`] after its
-/// end.
-fn overlap(troubles: &[Trouble], from: Instant, until: Instant) -> bool {
-    during(troubles, from, until).next().is_some()
+/// Whether any clock fault overlaps the period. A fault is considered active for another
+/// [`CORRECTION_DELAY`] after it is cleared.
+fn has_fault_during(faults: &[ClockFault], from: Instant, to: Instant) -> bool {
+    faults_during(faults, from, to).next().is_some()
 }
 
-fn during(troubles: &[Trouble], from: Instant, until: Instant) -> impl Iterator<Item = &Trouble> {
-    let over = move |t: &Trouble| t.until.is_some_and(|end| end + CORRECTED < from);
-    troubles.iter().filter(move |t| t.from <= until && !over(t))
+fn faults_during(
+    faults: &[ClockFault],
+    from: Instant,
+    to: Instant,
+) -> impl Iterator<Item = &ClockFault> {
+    let over = move |t: &ClockFault| t.to.is_some_and(|end| end + CORRECTION_DELAY < from);
+    faults.iter().filter(move |t| t.from <= to && !over(t))
 }
 
 /// Whether at some moment of this period no majority of the members had correct clocks. A corrected
 /// clock counts as wrong until every member has received its new time.
-fn most_were_wrong(troubles: &[Trouble], members: usize, from: Instant, until: Instant) -> bool {
-    during(troubles, from, until).any(|begun| {
+fn lacked_correct_majority(
+    faults: &[ClockFault],
+    members: usize,
+    from: Instant,
+    to: Instant,
+) -> bool {
+    faults_during(faults, from, to).any(|first| {
         let wrong: BTreeSet<_> =
-            during(troubles, begun.from, begun.from).flat_map(|trouble| &trouble.clocks).collect();
+            faults_during(faults, first.from, first.from).flat_map(|fault| &fault.clocks).collect();
         2 * wrong.len() >= members
     })
 }
 
-fn shown(world: &World, attempt: &Attempt) -> String {
-    let Attempt { asked, answered, at, request, told } = attempt;
-    let seconds = |at: &Instant| world.trace.seconds(*at);
-    let at = world.places[*at].socket;
-    format!("{:.3} to {:.3} at {at}: {request} -> {told:?}", seconds(asked), seconds(answered))
+fn describe(world: &World, attempt: &Attempt) -> String {
+    let Attempt { sent_at, received_at, index, request, response } = attempt;
+    let sent = world.trace.seconds(*sent_at);
+    let received = world.trace.seconds(*received_at);
+    let node = world.machines[*index].socket;
+    format!("{sent:.3} to {received:.3} at {node}: {request} -> {response:?}")
 }

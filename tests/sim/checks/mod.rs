@@ -1,11 +1,11 @@
-//! The rules that every run must obey, with any faults. Each check returns the first violation.
+//! The guarantees that must hold under any faults. Each check returns its first violation.
 //!
-//! - [`contents`]: a version has one content, and a write without effect is on no disk.
-//! - [`disks`]: an acknowledged write is on as many disks as its receipt says, and stays. Recovered
-//!   copies are in sync, and have no old values.
-//! - [`order`]: versions follow real time. A conditional write builds on the version that its
-//!   condition names.
-//! - [`ends`]: a value expires once, with the same tombstone everywhere.
+//! - [`contents`]: a version identifies one value, and a rejected write is never stored.
+//! - [`disks`]: an acknowledged write is durable on as many disks as its receipt says. After
+//!   recovery, the replicas agree and retain no superseded values.
+//! - [`order`]: versions follow real-time order, and a conditional write builds on the version in
+//!   its condition.
+//! - [`expiry`]: a value expires once, with the same tombstone everywhere.
 //! - [`locks`]: even with wrong clocks, a lock has one holder until it expires, and is free soon
 //!   after.
 //! - [`retries`]: a request with an `Idempotency-Key` runs once, and returns the same result each
@@ -20,8 +20,8 @@
 mod contents;
 pub(crate) mod counters;
 mod disks;
-mod ends;
 mod events;
+mod expiry;
 mod linear;
 mod listing;
 mod locks;
@@ -30,7 +30,7 @@ mod retries;
 mod search;
 pub(crate) mod watch;
 
-use crate::history::{Operation, Told};
+use crate::history::{Operation, Response};
 use crate::world::World;
 
 type Verdict = Result<(), String>;
@@ -38,61 +38,80 @@ type Verdict = Result<(), String>;
 /// Runs all checks on a recovered world.
 pub(crate) async fn all(world: &World) -> Verdict {
     let history = world.history.operations();
-    at_every_step(world, &history)?;
+    no_violations_during_run(world, &history)?;
+
     contents::all(world, &history)?;
-    disks::receipts_count_disks(world, &history)?;
-    disks::acknowledged_is_kept(world, &history)?;
-    disks::sums_are_of_rows(world)?;
-    disks::bytes_follow_live_values(world)?;
+    disks::receipts_meet_level(world, &history)?;
+    disks::acknowledged_writes_are_durable(world, &history)?;
+    disks::hashes_match_rows(world)?;
+    disks::no_superseded_values_remain(world)?;
     retries::all(&history)?;
-    ends::all(world, &history)?;
+    expiry::all(world, &history)?;
     locks::all(world)?;
+
     let events = events::of(&history);
     order::all(&history, &events)?;
-    ends::nothing_is_built_on_what_ended(&events)?;
+    expiry::expired_values_are_not_updated(&events)?;
     listing::all(world, &events)?;
     watch::misses_nothing(world, &events)?;
     linear::all(world, &events)?;
+
     for key in world.keys() {
-        disks::reading_settles(world, key).await?;
+        disks::read_repair_converges(world, key).await?;
     }
     Ok(())
 }
 
-/// Runs the checks that fit a world with an operator. Its histories are too long for [`linear`],
-/// and it may have lost several disks, or acknowledged writes.
-pub(crate) async fn of_operator(world: &World) -> Verdict {
+/// Runs the checks that apply to operator runs. Their histories are too long for [`linear`], and
+/// they may lose several disks or even acknowledged writes.
+pub(crate) async fn for_operator_run(world: &World) -> Verdict {
     let history = world.history.operations();
-    at_every_step(world, &history)?;
+    no_violations_during_run(world, &history)?;
     let events = events::of(&history);
-    order::versions_only_rise(&events)?;
-    disks::sums_are_of_rows(world)?;
-    disks::bytes_follow_live_values(world)?;
+    order::versions_increase(&events)?;
+    disks::hashes_match_rows(world)?;
+    disks::no_superseded_values_remain(world)?;
+
     if !world.operator.has_lost_data() {
         contents::all(world, &history)?;
-        disks::acknowledged_is_kept(world, &history)?;
+        disks::acknowledged_writes_are_durable(world, &history)?;
         retries::all(&history)?;
         order::all(&history, &events)?;
     }
+
     for key in world.keys() {
-        disks::reading_settles(world, key).await?;
+        disks::read_repair_converges(world, key).await?;
     }
     Ok(())
 }
 
 /// Returns the first violation that was found during the run.
-fn at_every_step(world: &World, history: &[Operation]) -> Verdict {
-    none(history.iter().filter(|o| matches!(o.told, Told::Stuck)), "never ended")?;
-    world.places.iter().for_each(|place| {
-        place.node().into_iter().for_each(|(node, _)| world.check_age(place, &node));
-    });
+fn no_violations_during_run(world: &World, history: &[Operation]) -> Verdict {
+    expect_none(
+        history.iter().filter(|op| matches!(op.response, Response::Stuck)),
+        "liveness violated: a request never finished",
+    )?;
+
+    for machine in &world.machines {
+        if let Some((node, _)) = machine.node() {
+            world.check_no_false_rollback(machine, &node);
+        }
+    }
+
     // A replaced instance that is cut off answers its own clients from its old rows.
-    let places = world.places.iter().filter(|place| Some(place.number) != world.predecessor);
-    let rows = places.filter_map(|place| place.disk.row_older_than_purged());
-    let broken = world.broken.lock().clone();
-    broken.into_iter().chain(rows).chain(world.witness.conflicts()).next().map_or(Ok(()), Err)
+    let machines =
+        world.machines.iter().filter(|machine| Some(machine.number) != world.predecessor);
+    let rows = machines.filter_map(|machine| machine.disk.row_older_than_purged());
+    let violations = world.violations.lock().clone();
+    violations
+        .into_iter()
+        .chain(rows)
+        .chain(world.record_log.conflicts())
+        .next()
+        .map_or(Ok(()), Err)
 }
 
-fn none<'a>(mut found: impl Iterator<Item = &'a Operation>, what: &str) -> Verdict {
-    found.next().map_or(Ok(()), |operation| Err(format!("{what}: {operation}")))
+/// Fails with `message` if `offenders` yields any operation.
+fn expect_none<'a>(mut offenders: impl Iterator<Item = &'a Operation>, message: &str) -> Verdict {
+    offenders.next().map_or(Ok(()), |operation| Err(format!("{message}: {operation}")))
 }

@@ -1,9 +1,9 @@
 //! Versions are totally ordered, so they can be compared with real time. This is cheap, and
 //! stricter than [`super::linear`].
 //!
-//! A strict request must see or supersede every version that was proved before it began. Strict
-//! requests are linearizable and conditional ones, reads that counted home replicas alone, and
-//! writes that a majority of the home replicas acknowledged.
+//! A strict request must see or supersede every version that was observed before it began. The
+//! strict requests are linearizable and conditional ones, reads that relied only on home replicas,
+//! and writes that a majority of the home replicas acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -11,141 +11,157 @@ use a3_types::{Key, Version};
 
 use super::Verdict;
 use super::events::Event;
-use crate::history::{Operation, Wish};
+use crate::history::{Operation, Precondition};
 
 pub(super) fn all(history: &[Operation], events: &[Event<'_>]) -> Verdict {
-    sessions_go_forward(history)?;
-    real_time_is_kept(events)?;
-    what_is_settled_is_seen(events)?;
-    conditions_name_the_base(events)?;
-    no_version_is_given_twice(events)
+    sessions_are_monotonic(history)?;
+    versions_follow_real_time(events)?;
+    majority_writes_are_visible(events)?;
+    writes_match_preconditions(events)?;
+    versions_are_unique(events)
 }
 
-/// The rules that hold even if acknowledged writes were lost, so that reads go back.
-pub(super) fn versions_only_rise(events: &[Event<'_>]) -> Verdict {
-    no_version_is_given_twice(events)?;
+/// Checks the rules that hold even after data loss, when reads may return older versions.
+pub(super) fn versions_increase(events: &[Event<'_>]) -> Verdict {
+    versions_are_unique(events)?;
+
     let operations = || events.iter().map(|event| (event, event.operation));
-    for (write, version) in operations().filter_map(|(e, o)| Some((e, o.strict_write()?))) {
-        let is_above = |(event, o): &(&Event<'_>, &Operation)| {
-            event.ended < write.began
-                && o.key() == write.operation.key()
-                && proves(o) >= Some(version)
+    for (write, version) in operations().filter_map(|(e, op)| Some((e, op.strict_write()?))) {
+        let is_above = |(event, op): &(&Event<'_>, &Operation)| {
+            event.finished_at < write.started_at
+                && op.key() == write.operation.key()
+                && observed_version(op) >= Some(version)
         };
         if let Some((_, earlier)) = operations().find(is_above) {
-            return Err(format!("a version went back:\n  {earlier}\n  {}", write.operation));
-        }
-    }
-    Ok(())
-}
-
-/// Returns the version that this operation proves to exist at its end.
-pub(super) fn proves(o: &Operation) -> Option<Version> {
-    o.strict_write().or_else(|| o.strict_read().flatten()).or_else(|| o.met().flatten())
-}
-
-/// Whether the operation may begin after that version existed.
-fn may_follow(o: &Operation, version: Version) -> bool {
-    match (o.strict_write(), o.strict_read(), o.met()) {
-        (Some(written), _, _) => written > version,
-        (_, Some(found), _) => found >= Some(version),
-        // The result does not name the tombstone that made the condition fail.
-        (_, _, Some(Some(met))) => met >= version,
-        _ => true,
-    }
-}
-
-/// Checks that the reads of a client never return a version older than one that it read or wrote
-/// before.
-fn sessions_go_forward(history: &[Operation]) -> Verdict {
-    let mut last: BTreeMap<(usize, &Key), (Version, &Operation)> = BTreeMap::new();
-    for o in history {
-        let session = (o.client, o.key());
-        if let (Some(found), Some((version, before))) = (o.strict_read(), last.get(&session))
-            && found < Some(*version)
-        {
-            return Err(format!("a client read what it had left behind:\n  {before}\n  {o}"));
-        }
-        // A repeated write returns its old version.
-        if let Some(version) =
-            proves(o).filter(|v| last.get(&session).is_none_or(|(before, _)| v > before))
-        {
-            last.insert(session, (version, o));
-        }
-    }
-    Ok(())
-}
-
-fn real_time_is_kept(events: &[Event<'_>]) -> Verdict {
-    match overlooked(events, proves) {
-        Some((_, earlier, later)) => {
-            Err(format!("not after what was there before it began:\n  {earlier}\n  {later}"))
-        }
-        None => Ok(()),
-    }
-}
-
-/// Checks that a strict request sees or supersedes what a majority of the home replicas had on disk
-/// before it began.
-fn what_is_settled_is_seen(events: &[Event<'_>]) -> Verdict {
-    match overlooked(events, |o| o.settled) {
-        Some((settled, earlier, later)) => Err(format!(
-            "{settled:?} was on a majority of home replicas after\n  {earlier}\n  before {later}"
-        )),
-        None => Ok(()),
-    }
-}
-
-/// Returns the first operation that may not follow the newest version that was known before it
-/// began. Also returns that version, and the operation that it is known from.
-fn overlooked<'a>(
-    events: &[Event<'a>],
-    known: impl Fn(&Operation) -> Option<Version>,
-) -> Option<(Version, &'a Operation, &'a Operation)> {
-    let mut by_end: Vec<_> = events.iter().map(|e| (e.ended, e.operation)).collect();
-    by_end.sort_by_key(|(ended, _)| *ended);
-    // Each key's newest versions, and since when they are known.
-    let mut newest: BTreeMap<&Key, Vec<(u64, Version, &Operation)>> = BTreeMap::new();
-    for (ended, operation) in by_end {
-        let of_key = newest.entry(operation.key()).or_default();
-        let version = known(operation).filter(|v| of_key.last().is_none_or(|last| *v > last.1));
-        of_key.extend(version.map(|version| (ended, version, operation)));
-    }
-    events.iter().find_map(|Event { operation: later, began, .. }| {
-        let of_key = newest.get(later.key())?;
-        let before = of_key.partition_point(|(ended, ..)| ended < began);
-        let (_, version, earlier) = *of_key[..before].last()?;
-        (!may_follow(later, version)).then_some((version, earlier, *later))
-    })
-}
-
-/// Checks that a conditional write gets the next even count above exactly the version that its
-/// condition names.
-fn conditions_name_the_base(events: &[Event<'_>]) -> Verdict {
-    for o in events.iter().map(|e| e.operation) {
-        let (Some(receipt), Some(terms)) = (o.receipt(), &o.request.terms) else { continue };
-        let right = match terms.wish {
-            Wish::Match(base) => base.conditional() == Some(receipt.version) && !receipt.created,
-            Wish::Some => !receipt.created,
-            Wish::None => receipt.created,
-            Wish::Nothing => true,
-        };
-        let right = right && !(o.request.touches().is_some() && receipt.created);
-        if !right || receipt.version.rmw == 0 || !receipt.version.rmw.is_multiple_of(2) {
             return Err(format!(
-                "a conditional write that is not above its condition's version: {o}"
+                "a write's version is not above an earlier one:\n  {earlier}\n  {}",
+                write.operation
             ));
         }
     }
     Ok(())
 }
 
-/// Checks that no two writes have one version. So no two conditional writes succeed on one base.
-fn no_version_is_given_twice(events: &[Event<'_>]) -> Verdict {
-    let mut given: BTreeMap<(&Key, Version), &Operation> = BTreeMap::new();
-    for o in events.iter().map(|e| e.operation) {
-        let Some(receipt) = o.receipt() else { continue };
-        if let Some(other) = given.insert((o.key(), receipt.version), o) {
-            return Err(format!("two writes were told one version:\n  {other}\n  {o}"));
+/// Returns the version that is known to exist once this operation has finished.
+pub(super) fn observed_version(op: &Operation) -> Option<Version> {
+    op.strict_write().or_else(|| op.strict_read().flatten()).or_else(|| op.failed_on().flatten())
+}
+
+/// Whether the operation's result is valid, given that `version` existed before it began.
+fn may_follow(op: &Operation, version: Version) -> bool {
+    match (op.strict_write(), op.strict_read(), op.failed_on()) {
+        (Some(written), _, _) => written > version,
+        (_, Some(found), _) => found >= Some(version),
+        // A condition that failed on a tombstone reports no version, so it cannot be checked.
+        (_, _, Some(Some(failed_on))) => failed_on >= version,
+        _ => true,
+    }
+}
+
+/// Checks monotonic reads and read-your-writes: a client never reads a version older than one that
+/// it has already read or written.
+fn sessions_are_monotonic(history: &[Operation]) -> Verdict {
+    let mut last: BTreeMap<(usize, &Key), (Version, &Operation)> = BTreeMap::new();
+    for op in history {
+        let session = (op.client, op.key());
+        if let (Some(found), Some((version, before))) = (op.strict_read(), last.get(&session))
+            && found < Some(*version)
+        {
+            return Err(format!(
+                "monotonic reads or read-your-writes violated:\n  {before}\n  {op}"
+            ));
+        }
+
+        // Keep the maximum, because a retried write returns its original version.
+        if let Some(version) =
+            observed_version(op).filter(|v| last.get(&session).is_none_or(|(before, _)| v > before))
+        {
+            last.insert(session, (version, op));
+        }
+    }
+    Ok(())
+}
+
+fn versions_follow_real_time(events: &[Event<'_>]) -> Verdict {
+    match find_missed_version(events, observed_version) {
+        Some((_, earlier, later)) => Err(format!(
+            "real-time order violated: a request missed an earlier version:\n  {earlier}\n  {later}"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Checks that a strict request sees or supersedes what a majority of the home replicas had on disk
+/// before it began.
+fn majority_writes_are_visible(events: &[Event<'_>]) -> Verdict {
+    match find_missed_version(events, |op| op.majority_version) {
+        Some((majority_version, earlier, later)) => Err(format!(
+            "quorum overlap violated: a majority had stored {majority_version:?} after\n  {earlier}\n  \
+             but it was missed by {later}"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Finds the first operation that missed a version known before it began. Returns the version, the
+/// operation that revealed it, and the operation that missed it.
+fn find_missed_version<'a>(
+    events: &[Event<'a>],
+    known: impl Fn(&Operation) -> Option<Version>,
+) -> Option<(Version, &'a Operation, &'a Operation)> {
+    let mut by_end: Vec<_> = events.iter().map(|e| (e.finished_at, e.operation)).collect();
+    by_end.sort_by_key(|(finished_at, _)| *finished_at);
+
+    // For each key, the times at which a newer version became known.
+    let mut newest: BTreeMap<&Key, Vec<(u64, Version, &Operation)>> = BTreeMap::new();
+    for (finished_at, operation) in by_end {
+        let for_key = newest.entry(operation.key()).or_default();
+        let version = known(operation).filter(|v| for_key.last().is_none_or(|last| *v > last.1));
+        for_key.extend(version.map(|version| (finished_at, version, operation)));
+    }
+
+    events.iter().find_map(|Event { operation: later, started_at, .. }| {
+        let for_key = newest.get(later.key())?;
+        let before = for_key.partition_point(|(finished_at, ..)| finished_at < started_at);
+        let (_, version, earlier) = *for_key[..before].last()?;
+        (!may_follow(later, version)).then_some((version, earlier, *later))
+    })
+}
+
+/// Checks that a conditional write's version directly follows the one in its condition, using the
+/// next even counter.
+fn writes_match_preconditions(events: &[Event<'_>]) -> Verdict {
+    for op in events.iter().map(|e| e.operation) {
+        let (Some(receipt), Some(conditional)) = (op.receipt(), &op.request.conditional) else {
+            continue;
+        };
+        let is_valid = match conditional.precondition {
+            Precondition::Match(base) => {
+                base.conditional() == Some(receipt.version) && !receipt.created
+            }
+            Precondition::Exists => !receipt.created,
+            Precondition::Absent => receipt.created,
+            Precondition::Unconditional => true,
+        };
+        let is_valid = is_valid && !(op.request.touch_ttl_ms().is_some() && receipt.created);
+
+        if !is_valid || receipt.version.rmw == 0 || !receipt.version.rmw.is_multiple_of(2) {
+            return Err(format!(
+                "compare-and-swap violated: the result contradicts the precondition: {op}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that versions are unique, which implies that at most one conditional write succeeds on
+/// each base version.
+fn versions_are_unique(events: &[Event<'_>]) -> Verdict {
+    let mut by_version: BTreeMap<(&Key, Version), &Operation> = BTreeMap::new();
+    for op in events.iter().map(|e| e.operation) {
+        let Some(receipt) = op.receipt() else { continue };
+        if let Some(other) = by_version.insert((op.key(), receipt.version), op) {
+            return Err(format!("two writes were given the same version:\n  {other}\n  {op}"));
         }
     }
     Ok(())

@@ -1,6 +1,6 @@
-//! Requests with an `Idempotency-Key`. A retry gets the result of the first request, at any node.
-//! Another request with the same name is rejected. Clients retry a request only while its
-//! result must be kept (`names`).
+//! Checks idempotency. A retry must return the original result on any node, and a different request
+//! with the same `Idempotency-Key` must be rejected. Clients only retry for as long as the store
+//! has to retain the result (see `idempotency`).
 
 use std::collections::BTreeMap;
 
@@ -12,41 +12,48 @@ use crate::history::Operation;
 
 /// A final result, which every retry must return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
+enum FinalResult {
     Wrote { version: Version, created: bool },
-    ConditionFailed { met: Option<Version> },
+    ConditionFailed { failed_on: Option<Version> },
 }
 
-fn answer(o: &Operation) -> Option<Answer> {
-    let wrote = o.receipt().map(|r| Answer::Wrote { version: r.version, created: r.created });
-    wrote.or_else(|| o.met().map(|met| Answer::ConditionFailed { met }))
+fn final_result(op: &Operation) -> Option<FinalResult> {
+    let wrote = op.receipt().map(|r| FinalResult::Wrote { version: r.version, created: r.created });
+    wrote.or_else(|| op.failed_on().map(|failed_on| FinalResult::ConditionFailed { failed_on }))
 }
 
 pub(super) fn all(history: &[Operation]) -> Verdict {
-    let mut named: BTreeMap<(&Key, &str), Vec<&Operation>> = BTreeMap::new();
-    for o in history {
-        if let Some(name) = o.request.idempotency() {
-            named.entry((o.key(), name)).or_default().push(o);
+    let mut by_idempotency_key: BTreeMap<(&Key, &str), Vec<&Operation>> = BTreeMap::new();
+    for op in history {
+        if let Some(name) = op.request.idempotency() {
+            by_idempotency_key.entry((op.key(), name)).or_default().push(op);
         }
     }
-    named.values().try_for_each(|of_name| told_once(of_name))
+
+    by_idempotency_key.values().try_for_each(|same_id| check_attempts_agree(same_id))
 }
 
-fn told_once(of_name: &[&Operation]) -> Verdict {
-    let Some((first, said)) = of_name.iter().find_map(|o| Some((*o, answer(o)?))) else {
+fn check_attempts_agree(same_id: &[&Operation]) -> Verdict {
+    let Some((first, original)) = same_id.iter().find_map(|op| Some((*op, final_result(op)?)))
+    else {
         return Ok(());
     };
-    for o in of_name {
-        let reused = o.failure().is_some_and(|f| f.kind == FailureKind::KeyReused);
-        let same = o.request == first.request;
-        let wrong = match answer(o) {
-            Some(_) if !same => Some("two requests were carried out under one Idempotency-Key"),
-            Some(again) if again != said => Some("a repeat was told something else"),
-            _ if reused && same => Some("a repeat was taken for another request"),
+
+    for op in same_id {
+        let reused = op.failure().is_some_and(|f| f.kind == FailureKind::KeyReused);
+        let same = op.request == first.request;
+        let violation = match final_result(op) {
+            Some(_) if !same => {
+                Some("two different requests were executed with one Idempotency-Key")
+            }
+            Some(result) if result != original => {
+                Some("idempotency violated: a retry's result differs")
+            }
+            _ if reused && same => Some("a retry was mistaken for a different request"),
             _ => None,
         };
-        if let Some(wrong) = wrong {
-            return Err(format!("{wrong}:\n  {first}\n  {o}"));
+        if let Some(violation) = violation {
+            return Err(format!("{violation}:\n  {first}\n  {op}"));
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! The search for an order of operations that explains their results, by Wing and Gong, with the
-//! cache of Lowe: a state that was reached with the same operations is not searched again.
+//! Wing and Gong's search for an order of operations that explains their results. It uses Lowe's
+//! memoization, so a state reached with the same set of operations is never explored twice.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ const BUDGET: u64 = 300_000;
 pub(super) trait Placeable {
     type State: Copy + Ord;
 
-    /// Returns when the operation began and ended. An operation without an end can be placed at any
-    /// later time, in every state.
+    /// Returns when the operation started and finished. An operation that never finished can be
+    /// placed at any later time, in any state.
     fn span(&self) -> (u64, Option<u64>);
 
     /// Returns the state after this operation, or `None` if it is impossible in this state.
@@ -20,51 +20,53 @@ pub(super) trait Placeable {
 
 /// Whether some order explains every result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Explained {
-    Yes,
-    No,
+pub(super) enum SearchResult {
+    Found,
+    Impossible,
     /// The search exceeded its budget.
-    GivenUp,
+    BudgetExceeded,
 }
 
 /// Searches for an order that begins in this state.
-pub(super) fn search<P: Placeable>(operations: &[P], mut state: P::State) -> Explained {
+pub(super) fn search<P: Placeable>(operations: &[P], mut state: P::State) -> SearchResult {
     let mut timeline = Timeline::of(operations);
     let mut placed = Placed(vec![0; operations.len().div_ceil(64)]);
-    let mut reached = BTreeSet::new();
+    let mut visited = BTreeSet::new();
     let mut path = Vec::new();
-    let has_ended = |at: usize| usize::from(operations[at].span().1.is_some());
-    let mut left: usize = (0..operations.len()).map(has_ended).sum();
-    let mut at = timeline.first();
+    let has_ended = |position: usize| usize::from(operations[position].span().1.is_some());
+    let mut remaining: usize = (0..operations.len()).map(has_ended).sum();
+
+    let mut position = timeline.first();
     for _ in 0..BUDGET {
-        if left == 0 {
-            return Explained::Yes;
+        if remaining == 0 {
+            return SearchResult::Found;
         }
-        let operation = at / 2;
-        if is_request(at) {
+
+        let operation = position / 2;
+        if is_request(position) {
             // Every operation that was requested before the first result may be the next one.
             match operations[operation].after(state) {
-                Some(after) if reached.insert((placed.flipped(operation), after)) => {
+                Some(after) if visited.insert((placed.flipped(operation), after)) => {
                     path.push((operation, state));
                     state = after;
                     placed = placed.flipped(operation);
-                    left -= has_ended(operation);
+                    remaining -= has_ended(operation);
                     timeline.remove(operation);
-                    at = timeline.first();
+                    position = timeline.first();
                 }
-                _ => at = timeline.next[at],
+                _ => position = timeline.next[position],
             }
         } else {
-            // None of them can be. Take the last one back and try the one after it.
-            let Some((last, before)) = path.pop() else { return Explained::No };
+            // No pending operation fits here, so backtrack and try the next candidate.
+            let Some((last, before)) = path.pop() else { return SearchResult::Impossible };
             state = before;
             placed = placed.flipped(last);
-            left += has_ended(last);
-            timeline.put_back(last);
-            at = timeline.next[request(last)];
+            remaining += has_ended(last);
+            timeline.reinsert(last);
+            position = timeline.next[request(last)];
         }
     }
-    Explained::GivenUp
+    SearchResult::BudgetExceeded
 }
 
 /// The set of placed operations: one bit each.
@@ -79,7 +81,7 @@ impl Placed {
     }
 }
 
-/// The requests and results of the operations that are not placed, in order of time: a linked list.
+/// A doubly linked list of the requests and results that are not placed yet, ordered by time.
 struct Timeline {
     next: Vec<usize>,
     previous: Vec<usize>,
@@ -100,20 +102,25 @@ fn is_request(entry: usize) -> bool {
 impl Timeline {
     fn of<P: Placeable>(operations: &[P]) -> Self {
         let end = operations.len() * 2;
-        let at = |entry: &usize| {
-            let (began, ended) = operations[entry / 2].span();
+        let position = |entry: &usize| {
+            let (started_at, finished_at) = operations[entry / 2].span();
             (
-                if is_request(*entry) { began } else { ended.unwrap_or(u64::MAX) },
+                if is_request(*entry) { started_at } else { finished_at.unwrap_or(u64::MAX) },
                 !is_request(*entry),
                 *entry,
             )
         };
         let mut entries: Vec<usize> = (0..end).collect();
-        entries.sort_unstable_by_key(at);
-        // The end is also what comes before the first entry.
-        let (mut next, mut previous, mut last) = (vec![end; end + 1], vec![end; end + 1], end);
+        entries.sort_unstable_by_key(position);
+
+        // The list is circular, with `end` as its sentinel.
+        let mut next = vec![end; end + 1];
+        let mut previous = vec![end; end + 1];
+        let mut last = end;
         for entry in entries {
-            (next[last], previous[entry], last) = (entry, last, entry);
+            next[last] = entry;
+            previous[entry] = last;
+            last = entry;
         }
         previous[end] = last;
         Self { next, previous }
@@ -125,16 +132,20 @@ impl Timeline {
 
     fn remove(&mut self, operation: usize) {
         for entry in [request(operation), result(operation)] {
-            let (previous, next) = (self.previous[entry], self.next[entry]);
-            (self.next[previous], self.previous[next]) = (next, previous);
+            let previous = self.previous[entry];
+            let next = self.next[entry];
+            self.next[previous] = next;
+            self.previous[next] = previous;
         }
     }
 
-    /// Undoes the last removal. A removed entry still knows its neighbours.
-    fn put_back(&mut self, operation: usize) {
+    /// Undoes the last removal. This works because a removed entry still points to its neighbors.
+    fn reinsert(&mut self, operation: usize) {
         for entry in [result(operation), request(operation)] {
-            let (previous, next) = (self.previous[entry], self.next[entry]);
-            (self.next[previous], self.previous[next]) = (entry, entry);
+            let previous = self.previous[entry];
+            let next = self.next[entry];
+            self.next[previous] = entry;
+            self.previous[next] = entry;
         }
     }
 }
@@ -143,7 +154,7 @@ impl Timeline {
 mod tests {
     use super::*;
 
-    /// An operation on a number: it sets the second one where it finds the first one.
+    /// A compare-and-swap on a number: `Swap(expected, new, start, finish)`.
     struct Swap(u8, u8, u64, Option<u64>);
 
     impl Placeable for Swap {
@@ -166,19 +177,22 @@ mod tests {
             Swap(0, 1, 0, Some(9)),
             Swap(3, 3, 5, Some(6)),
         ];
-        assert_eq!(search(&chain, 0), Explained::Yes);
+        assert_eq!(search(&chain, 0), SearchResult::Found);
+
         let read_too_early = [Swap(0, 1, 4, Some(9)), Swap(1, 1, 0, Some(3))];
-        assert_eq!(search(&read_too_early, 0), Explained::No);
+        assert_eq!(search(&read_too_early, 0), SearchResult::Impossible);
     }
 
     #[test]
     fn operation_without_end_may_happen_late_or_never() {
         let late = [Swap(0, 1, 0, None), Swap(0, 0, 5, Some(6)), Swap(1, 1, 7, Some(8))];
-        assert_eq!(search(&late, 0), Explained::Yes);
+        assert_eq!(search(&late, 0), SearchResult::Found);
+
         let never = [Swap(0, 1, 0, None), Swap(0, 0, 5, Some(6))];
-        assert_eq!(search(&never, 0), Explained::Yes);
+        assert_eq!(search(&never, 0), SearchResult::Found);
+
         let undone = [Swap(0, 1, 0, None), Swap(1, 1, 5, Some(6)), Swap(0, 0, 7, Some(8))];
-        assert_eq!(search(&undone, 0), Explained::No);
+        assert_eq!(search(&undone, 0), SearchResult::Impossible);
     }
 
     #[test]
@@ -186,6 +200,6 @@ mod tests {
         let mut hopeless: Vec<Swap> =
             (0..40).map(|n| Swap(0, 1, n % 2, Some(90))).chain([Swap(9, 9, 0, Some(99))]).collect();
         hopeless.extend((0..40).map(|n| Swap(1, 0, n % 2, Some(90))));
-        assert_eq!(search(&hopeless, 0), Explained::GivenUp);
+        assert_eq!(search(&hopeless, 0), SearchResult::BudgetExceeded);
     }
 }

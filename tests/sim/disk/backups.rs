@@ -2,42 +2,47 @@
 
 use super::{Disk, blank};
 
-/// The number of batches between two backups.
-const BACKUP_EVERY: u64 = 16;
+const BATCHES_PER_BACKUP: u64 = 16;
 
 impl Disk {
-    /// Wipes the disk. If the identity is lost too, the node is a new one. Otherwise the new
-    /// identity names the old instance, and a backup may be restored: older records, and nothing
-    /// else.
-    pub(crate) fn wipe(&self, identity_too: bool, restored: Option<u64>) {
+    /// Wipes the disk. If `lose_identity` is set, the node starts from scratch. Otherwise it becomes
+    /// the successor of its old instance, and `backup_choice` may select a backup to load. Backups
+    /// contain only records.
+    pub(crate) fn wipe(&self, lose_identity: bool, backup_choice: Option<u64>) {
         let mut content = self.content.lock();
         let node = content.identity.node;
         let old = std::mem::replace(&mut *content, blank(node, self.sql, &self.random)).identity;
-        if !identity_too && old.cluster.is_some() {
-            let identity = &mut content.identity;
-            (identity.cluster, identity.known_addresses) = (old.cluster, old.known_addresses);
-            identity.succeeds = old.succeeds;
-            identity.succeeds.push(old.instance);
-            identity.rebuilding = true;
-            let backups = self.backups.lock();
-            let chosen =
-                restored.filter(|_| !backups.is_empty()).map(|which| which % backups.len() as u64);
-            if let Some(backup) = chosen.and_then(|which| backups.get(which as usize)) {
-                self.trace.note(format_args!(
-                    "{} restores a backup of {} records",
-                    self.at,
-                    backup.len()
-                ));
-                content.rows.merge_entries(backup);
-            }
+        if lose_identity || old.cluster.is_none() {
+            return;
+        }
+
+        let identity = &mut content.identity;
+        identity.cluster = old.cluster;
+        identity.known_addresses = old.known_addresses;
+        identity.succeeds = old.succeeds;
+        identity.succeeds.push(old.instance);
+        identity.rebuilding = true;
+
+        let backups = self.backups.lock();
+        if let Some(choice) = backup_choice
+            && !backups.is_empty()
+        {
+            let backup = &backups[(choice % backups.len() as u64) as usize];
+            self.trace.log(format_args!(
+                "{} restores a backup of {} records",
+                self.socket,
+                backup.len()
+            ));
+            content.rows.merge_entries(backup);
         }
     }
 
-    /// Takes a backup after every [`BACKUP_EVERY`] batches.
+    /// Takes a backup after every [`BATCHES_PER_BACKUP`] batches.
     pub(super) fn back_up(&self) {
         let mut batches = self.batches.lock();
         *batches += 1;
-        if batches.is_multiple_of(BACKUP_EVERY) {
+
+        if batches.is_multiple_of(BATCHES_PER_BACKUP) {
             let content = self.content.lock();
             let Some(seed) = content.seed() else { return };
             let slots = self.watched.lock().clone();

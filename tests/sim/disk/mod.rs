@@ -1,15 +1,15 @@
-//! A simulated disk. [`Disk`] is its content, which survives its node. [`SimStore`] gives one life
-//! of the node access to it.
+//! A simulated disk. [`Disk`] holds the data and survives crashes, while [`SimStore`] gives one
+//! process access to it.
 //!
-//! A batch is applied when its virtual sync ends, and acknowledged a moment later. A crash may fall
-//! before the sync, or between sync and acknowledgement. A disk may be full or frozen for a while.
-//! A wiped disk belongs to a new instance.
+//! A batch is applied when its simulated sync completes, and acknowledged a moment later. A crash
+//! can therefore happen either before the sync or between the sync and the acknowledgement. A disk
+//! may also be temporarily full or frozen. Wiping it turns its node into a new instance.
 
-mod aging;
 mod backups;
-mod looks;
-mod notes;
+mod inspect;
+mod logging;
 mod purged;
+mod rollback;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -29,22 +29,21 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::history::Witness;
-use crate::machine::{Life, Seeded, SimClock, Trace};
 use crate::network::socket::Socket;
+use crate::record_log::RecordLog;
+use crate::runtime::{Process, SimClock, SimRng, Trace};
 
 use a3_ports::testing::{DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture};
 use a3_storage::testing::SqlRows;
-pub(crate) use aging::DiskCopy;
+pub(crate) use rollback::DiskSnapshot;
 
-use aging::{Ages, AgingRows};
+use rollback::{MarkHistory, RollbackRows};
 
-/// The content of a disk.
-type Content = DiskState<dyn AgingRows>;
+type Content = DiskState<dyn RollbackRows>;
 
-fn blank(node: NodeNum, sql: bool, random: &Seeded) -> Content {
+fn blank(node: NodeNum, sql: bool, random: &SimRng) -> Content {
     let engine = || Engine::open(Path::new(":memory:"), node, SyncMode::Normal, 1 << 30).unwrap();
-    let rows: Box<dyn AgingRows> = if sql {
+    let rows: Box<dyn RollbackRows> = if sql {
         // The log is small, so that a run also overflows into the sorted table.
         Box::new(SqlRows(engine().with_cache(1 << 20).with_result_log(8)))
     } else {
@@ -53,60 +52,67 @@ fn blank(node: NodeNum, sql: bool, random: &Seeded) -> Content {
     Content::new(Identity::fresh(node, InstanceId(random.uuid())), rows)
 }
 
-/// The disk of a node.
+#[derive(Clone, Copy, Default)]
+struct Freeze {
+    /// Syncs hang until this time.
+    thaws_at: Option<Instant>,
+    /// When the oldest hanging sync began to wait.
+    blocked_since: Option<Instant>,
+}
+
 pub(crate) struct Disk {
-    /// The address of its machine, which names the disk in the trace.
-    at: Socket,
+    /// The machine's address, which identifies the disk in the trace.
+    socket: Socket,
     sql: bool,
     content: Mutex<Content>,
     full: AtomicBool,
-    /// Whether only the reserve is left, which takes promises and tombstones.
+    /// Whether only the reserved space is left, which is kept for promises and tombstones.
     rejects_values: AtomicBool,
-    /// Until when no sync returns, and since when one has been waiting.
-    frozen: Mutex<(Option<Instant>, Option<Instant>)>,
+    frozen: Mutex<Freeze>,
     /// Notified when a batch is on disk and not yet acknowledged.
     pub(crate) synced: Notify,
     /// The maximum duration of most syncs, in milliseconds.
     sync_ms: u64,
-    random: Arc<Seeded>,
-    witness: Arc<Witness>,
+    random: Arc<SimRng>,
+    record_log: Arc<RecordLog>,
     trace: Arc<Trace>,
-    /// The slots of the world's keys. The trace shows only their floors.
+    /// The slots that contain the clients' keys. Purge floors are only traced for these slots.
     pub(crate) watched: Mutex<BTreeSet<Slot>>,
     batches: Mutex<u64>,
     /// The records of each backup of this disk, oldest first.
     backups: Mutex<Vec<Vec<(Token, SlotEntry)>>>,
-    ages: Mutex<Ages>,
+    mark_history: Mutex<MarkHistory>,
     older_than_purged: Mutex<Option<String>>,
 }
 
 impl Disk {
     pub(crate) fn new(
-        (node, at): (NodeNum, Socket),
+        node: NodeNum,
+        socket: Socket,
         sql: bool,
         sync_ms: u64,
-        random: Arc<Seeded>,
-        witness: Arc<Witness>,
+        random: Arc<SimRng>,
+        record_log: Arc<RecordLog>,
         trace: Arc<Trace>,
     ) -> Arc<Self> {
         let content = Mutex::new(blank(node, sql, &random));
-        let (full, frozen, synced, watched, batches, backups, ages) = Default::default();
+
         Arc::new(Self {
-            at,
+            socket,
             sql,
             content,
-            full,
+            full: AtomicBool::default(),
             rejects_values: AtomicBool::default(),
-            frozen,
-            synced,
+            frozen: Mutex::default(),
+            synced: Notify::default(),
             sync_ms,
             random,
-            witness,
+            record_log,
             trace,
-            watched,
-            batches,
-            backups,
-            ages,
+            watched: Mutex::default(),
+            batches: Mutex::default(),
+            backups: Mutex::default(),
+            mark_history: Mutex::default(),
             older_than_purged: Mutex::default(),
         })
     }
@@ -124,7 +130,7 @@ impl Disk {
         self.rejects_values.store(rejects, Ordering::SeqCst);
     }
 
-    fn has_room_for(&self, request: &ReplicaRequest) -> bool {
+    fn has_space_for(&self, request: &ReplicaRequest) -> bool {
         let record = match request {
             ReplicaRequest::Write { record, .. } | ReplicaRequest::Hint { record, .. } => {
                 Some(record)
@@ -139,18 +145,21 @@ impl Disk {
         self.full.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn freeze(&self, until: Instant) {
-        self.frozen.lock().0 = Some(until);
+    pub(crate) fn freeze(&self, deadline: Instant) {
+        self.frozen.lock().thaws_at = Some(deadline);
     }
 
     async fn sync(&self) {
         sleep(self.sync_time()).await;
-        let Some(until) = self.frozen.lock().0.filter(|until| *until > Instant::now()) else {
+
+        let Some(deadline) =
+            self.frozen.lock().thaws_at.filter(|deadline| *deadline > Instant::now())
+        else {
             return;
         };
-        self.frozen.lock().1.get_or_insert_with(Instant::now);
-        sleep_until(until).await;
-        self.frozen.lock().1 = None;
+        self.frozen.lock().blocked_since.get_or_insert_with(Instant::now);
+        sleep_until(deadline).await;
+        self.frozen.lock().blocked_since = None;
     }
 
     /// Returns the duration of the next sync.
@@ -171,63 +180,68 @@ impl Disk {
         changes: &ChangeLog,
     ) -> Vec<ReplicaReply> {
         if self.is_full() {
-            self.trace.note(format_args!("{} is full", self.at));
+            self.trace
+                .log(format_args!("{} rejects a batch because its disk is full", self.socket));
             return vec![ReplicaReply::Refused(Refusal::DiskFull); batch.len()];
         }
+
         self.back_up();
         let replies = {
             let mut content = self.content.lock();
-            self.count_mark(&mut content);
+            self.advance_mark(&mut content);
             content.apply(wall_ms, batch, changes)
         };
-        batch.iter().zip(&replies).for_each(|((_, request), reply)| self.note(request, reply));
+
+        for ((_, request), reply) in batch.iter().zip(&replies) {
+            self.log(request, reply);
+        }
         replies
     }
 }
 
-/// The access of one life of a node to its disk.
+/// One process's handle to its disk.
 pub(crate) struct SimStore {
     disk: Arc<Disk>,
-    life: Arc<Life>,
+    process: Arc<Process>,
     queue: Queue,
     changes: Arc<ChangeLog>,
 }
 
-/// Work that waits for the writer.
+/// Work queued for the writer task.
 enum Job {
     Request(Submission),
     Change(Change),
 }
 
-/// A change that is applied at the end of a sync, or gets `None` if the disk is full. The returned
-/// function sends the result to the caller a moment later.
-type Change = Box<dyn FnOnce(Option<&mut Content>) -> Told + Send>;
-type Told = Box<dyn FnOnce() + Send>;
+/// A change to apply once a sync completes. It is passed `None` if the disk is full, and returns a
+/// callback that reports the result to the caller.
+type Change = Box<dyn FnOnce(Option<&mut Content>) -> Completion + Send>;
+type Completion = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 struct Queue {
     writes: Mutex<Vec<Job>>,
     reads: Mutex<Vec<Submission>>,
-    wrote: Notify,
-    read: Notify,
+    write_queued: Notify,
+    read_queued: Notify,
 }
 
 impl SimStore {
     pub(crate) fn open(
         disk: Arc<Disk>,
         clock: Arc<SimClock>,
-        life: Arc<Life>,
+        process: Arc<Process>,
     ) -> Arc<ModelStore<Self>> {
         let changes = Arc::new(ChangeLog::new(disk.start()));
-        let writer = Arc::new(SimStore { disk, life, queue: Queue::default(), changes });
-        writer.life.spawn(write_batches(writer.clone(), clock).boxed());
-        writer.life.spawn(read_batches(writer.clone()).boxed());
+        let writer = Arc::new(SimStore { disk, process, queue: Queue::default(), changes });
+        writer.process.spawn(write_batches(writer.clone(), clock).boxed());
+        writer.process.spawn(read_batches(writer.clone()).boxed());
         Arc::new(ModelStore(writer))
     }
 }
 
 impl DiskAccess for SimStore {
-    type Rows = dyn AgingRows;
+    type Rows = dyn RollbackRows;
 
     fn disk(&self) -> &Mutex<Content> {
         &self.disk.content
@@ -238,43 +252,46 @@ impl DiskAccess for SimStore {
     }
 
     fn submit(&self, batch: Submissions) {
-        if !self.life.is_alive() {
+        if !self.process.is_alive() {
             return;
         }
+
         let (writes, reads): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|s| s.request.is_write());
         let (writes, rejected): (Vec<_>, Vec<_>) =
-            writes.into_iter().partition(|s| self.disk.has_room_for(&s.request));
+            writes.into_iter().partition(|s| self.disk.has_space_for(&s.request));
         for submission in rejected {
             submission.reply_to.send(Ok(ReplicaReply::Refused(Refusal::DiskFull)));
         }
+
         if !writes.is_empty() {
             self.queue.writes.lock().extend(writes.into_iter().map(Job::Request));
-            self.queue.wrote.notify_one();
+            self.queue.write_queued.notify_one();
         }
         if !reads.is_empty() {
             self.queue.reads.lock().extend(reads);
-            self.queue.read.notify_one();
+            self.queue.read_queued.notify_one();
         }
     }
 
-    /// Applies a rare change. It is on disk when the future returns, unless the node dies first.
+    /// Applies a change outside the write queue. It is durable once the future returns `Ok`.
     fn change<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut Content) -> T + Send + 'static,
     ) -> StoreFuture<T> {
-        let (disk, life) = (self.disk.clone(), self.life.clone());
+        let (disk, process) = (self.disk.clone(), self.process.clone());
         async move {
             disk.sync().await;
-            if !life.is_alive() {
+            if !process.is_alive() {
                 return Err(StoreError::Closing);
             }
             if disk.is_full() {
                 return Err(StoreError::DiskFull);
             }
+
             let changed = {
                 let mut content = disk.content.lock();
-                disk.count_mark(&mut content);
+                disk.advance_mark(&mut content);
                 change(&mut content)
             };
             sleep(Duration::from_millis(1)).await;
@@ -287,33 +304,38 @@ impl DiskAccess for SimStore {
         self: &Arc<Self>,
         change: impl FnOnce(&mut Content) -> T + Send + 'static,
     ) -> StoreFuture<T> {
-        let (tell, told) = oneshot::channel();
-        if self.life.is_alive() {
+        let (sender, receiver) = oneshot::channel();
+        if self.process.is_alive() {
             let change: Change = Box::new(move |content| {
                 let changed = content.map(change).ok_or(StoreError::DiskFull);
-                Box::new(move || drop(tell.send(changed)))
+                Box::new(move || drop(sender.send(changed)))
             });
             self.queue.writes.lock().push(Job::Change(change));
-            self.queue.wrote.notify_one();
+            self.queue.write_queued.notify_one();
         }
-        async move { told.await.unwrap_or(Err(StoreError::Closing)) }.boxed()
+
+        async move { receiver.await.unwrap_or(Err(StoreError::Closing)) }.boxed()
     }
 
     fn vitals(&self) -> Vitals {
-        let (until, waits_since) = *self.disk.frozen.lock();
-        let waits_since = waits_since.filter(|_| until > Some(Instant::now()));
-        let commit_delay = waits_since.map_or(Duration::ZERO, |since| since.elapsed());
+        let Freeze { thaws_at, blocked_since } = *self.disk.frozen.lock();
+        let commit_delay = match blocked_since {
+            Some(since) if thaws_at > Some(Instant::now()) => since.elapsed(),
+            _ => Duration::ZERO,
+        };
         Vitals { is_full: self.disk.is_full(), commit_delay, ..Vitals::default() }
     }
 
     fn stored(&self, key: &Key, record: &Record) {
-        self.disk.witness.stored(key, record);
+        self.disk.record_log.stored(key, record);
     }
 
     fn purged(&self, (key, record, register): &SlotEntry) {
         let version = record.as_ref().map(|r| r.version);
         self.trace(format_args!("purges {key:?} {version:?}, {register:?}"));
-        record.iter().for_each(|tombstone| self.disk.witness.purged(key, tombstone));
+        if let Some(tombstone) = record {
+            self.disk.record_log.purged(key, tombstone);
+        }
     }
 
     fn floor_raised(&self, slot: Slot, floor: &Floor) {
@@ -323,50 +345,54 @@ impl DiskAccess for SimStore {
     }
 
     fn trace(&self, what: fmt::Arguments<'_>) {
-        self.disk.trace.note(format_args!("{} {what}", self.disk.at));
+        self.disk.trace.log(format_args!("{} {what}", self.disk.socket));
     }
 }
 
 /// Runs the writer. Requests that arrive during a sync form the next batch.
 async fn write_batches(writer: Arc<SimStore>, clock: Arc<SimClock>) {
-    let SimStore { disk, life, queue, changes } = &*writer;
+    let SimStore { disk, process, queue, changes } = &*writer;
     loop {
         let batch = std::mem::take(&mut *queue.writes.lock());
         if batch.is_empty() {
-            queue.wrote.notified().await;
+            queue.write_queued.notified().await;
             continue;
         }
+
         disk.sync().await;
-        let mut told: Vec<Told> = Vec::new();
+        let mut completions: Vec<Completion> = Vec::new();
         let mut jobs = batch.into_iter().peekable();
         while let Some(job) = jobs.next() {
             match job {
                 Job::Change(change) => {
-                    let full = disk.is_full();
-                    told.push(change(Some(&mut *disk.content.lock()).filter(|_| !full)));
+                    let has_space = !disk.is_full();
+                    completions.push(change(has_space.then_some(&mut *disk.content.lock())));
                 }
                 Job::Request(first) => {
-                    let mut together = vec![first];
+                    let mut submissions = vec![first];
                     while let Some(Job::Request(next)) =
                         jobs.next_if(|job| matches!(job, Job::Request(_)))
                     {
-                        together.push(next);
+                        submissions.push(next);
                     }
                     let (requests, callers): (Vec<_>, Vec<_>) =
-                        together.into_iter().map(|s| ((s.token, s.request), s.reply_to)).unzip();
+                        submissions.into_iter().map(|s| ((s.token, s.request), s.reply_to)).unzip();
                     let replies = disk.apply(clock.wall_ms(), &requests, changes);
                     for (caller, reply) in callers.into_iter().zip(replies) {
-                        told.push(Box::new(move || caller.send(Ok(reply))));
+                        completions.push(Box::new(move || caller.send(Ok(reply))));
                     }
                 }
             }
         }
+
         disk.synced.notify_waiters();
         sleep(Duration::from_millis(1)).await;
-        if !life.is_alive() {
+        if !process.is_alive() {
             return;
         }
-        told.into_iter().for_each(|tell| tell());
+        for complete in completions {
+            complete();
+        }
     }
 }
 
@@ -375,9 +401,10 @@ async fn read_batches(writer: Arc<SimStore>) {
     loop {
         let batch = std::mem::take(&mut *queue.reads.lock());
         if batch.is_empty() {
-            queue.read.notified().await;
+            queue.read_queued.notified().await;
             continue;
         }
+
         for Submission { token, request, reply_to, .. } in batch {
             if let ReplicaRequest::Read { key, part, hints } = &request {
                 let reply = disk.content.lock().rows.read(token.slot(), key, *part, *hints);

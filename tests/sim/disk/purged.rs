@@ -1,7 +1,7 @@
 //! Checks at every step that no row is older than a purged tombstone of its key.
 //!
-//! A row counts when a request stores it, or when a reply has it. So the rows of a backup or of an
-//! older disk may exist, until their node uses them.
+//! A row is only checked when a request stores it or a reply returns it. A restored or rolled-back
+//! disk may therefore contain old rows, as long as its node does not use them.
 
 use a3_ports::{ReplicaReply, ReplicaRequest};
 
@@ -19,12 +19,16 @@ impl Disk {
             (_, ReplicaReply::Promised(promise)) => promise.record.as_ref().map(|r| r.version),
             _ => None,
         };
-        let (at, key) = (self.at, request.key());
-        if let Some((row, (purged, _))) = row.zip(self.witness.buried(key))
+
+        let node = self.socket;
+        let key = request.key();
+        if let Some((row, (purged, _))) = row.zip(self.record_log.purged_tombstone(key))
             && row < purged
         {
-            let violation = format!("{at} uses {row:?} of {key:?}, though {purged:?} was purged");
-            self.trace.note(&violation);
+            let violation = format!(
+                "resurrected data: {node} uses {row:?} of {key:?} after {purged:?} was purged"
+            );
+            self.trace.log(&violation);
             self.older_than_purged.lock().get_or_insert(violation);
         }
     }

@@ -1,12 +1,12 @@
-//! The simulated network. One function, [`Network::travel`], decides whether and when a message
+//! The simulated network. One function, [`Network::transmit`], decides whether and when a message
 //! arrives.
 //!
-//! Messages are delayed, lost, cut off in one or both directions, or held back while a node hangs.
-//! A request of the hot path may arrive twice, unless the node rejected it. A message arrives even
-//! if its sender has died or stopped waiting. Headers are built and checked as in the mesh, in both
-//! directions.
+//! Messages can be delayed, lost, blocked in one or both directions, or held back while a node
+//! hangs. A replica request may be delivered twice, unless the node rejected it. A message arrives
+//! even if its sender has died or stopped waiting. The headers of requests and replies are built
+//! and checked just as on the real mesh.
 //!
-//! Messages overtake each other more freely than on the mesh's two streams.
+//! Messages are reordered more freely than they can be on the mesh's two streams.
 
 pub(crate) mod peers;
 pub(crate) mod socket;
@@ -28,17 +28,17 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::machine::{Life, Seeded, Trace};
-use crate::weather::Weather;
+use crate::network_profile::NetworkProfile;
+use crate::runtime::{Process, SimRng, Trace};
 use socket::Socket;
 
 /// The delay after which an old request arrives a second time, in milliseconds.
-const HAUNTS_AFTER_MS: Range<u64> = 1_000..60_000;
+const REPLAY_DELAY_MS: Range<u64> = 1_000..60_000;
 
 /// A running node on the network.
 struct Host {
     handler: Arc<dyn PeerHandler>,
-    life: Arc<Life>,
+    process: Arc<Process>,
 }
 
 #[derive(Default)]
@@ -49,96 +49,105 @@ struct State {
     faults: NetworkFaults<Socket>,
     /// Nodes whose messages are held back, and until when.
     hung: BTreeMap<Socket, Instant>,
-    /// The node behind a firewall: it calls others, and cannot be called.
-    walled: Option<Socket>,
-    weather: Weather,
+    /// A node behind a firewall, which can call its peers but cannot be called.
+    firewalled: Option<Socket>,
+    profile: NetworkProfile,
 }
 
 pub(crate) struct Network {
     state: Mutex<State>,
-    began: Instant,
-    random: Arc<Seeded>,
+    started_at: Instant,
+    random: Arc<SimRng>,
     trace: Arc<Trace>,
     /// Owns the messages in flight, so that they survive their sender.
-    wire: Arc<Life>,
+    wire: Arc<Process>,
 }
 
-/// Both ends of a message, and the instance that it is for.
+/// A message's sender and recipient, and the instance it is addressed to.
 #[derive(Clone, Copy)]
-struct Way {
+struct Route {
     from: Socket,
     to: Socket,
     instance: Option<InstanceId>,
 }
 
 impl Network {
-    pub(crate) fn new(random: Arc<Seeded>, trace: Arc<Trace>) -> Arc<Self> {
-        let began = Instant::now();
-        Arc::new(Self { state: Mutex::default(), began, random, trace, wire: Life::new() })
+    pub(crate) fn new(random: Arc<SimRng>, trace: Arc<Trace>) -> Arc<Self> {
+        let started_at = Instant::now();
+        Arc::new(Self { state: Mutex::default(), started_at, random, trace, wire: Process::new() })
     }
 
-    pub(crate) fn plug(&self, at: Socket, handler: Arc<dyn PeerHandler>, life: Arc<Life>) {
+    pub(crate) fn connect(
+        &self,
+        socket: Socket,
+        handler: Arc<dyn PeerHandler>,
+        process: Arc<Process>,
+    ) {
         let mut state = self.state.lock();
-        state.gone.remove(&at);
-        state.hosts.insert(at, Host { handler, life });
+        state.gone.remove(&socket);
+        state.hosts.insert(socket, Host { handler, process });
     }
 
-    pub(crate) fn unplug(&self, at: Socket) {
+    pub(crate) fn disconnect(&self, socket: Socket) {
         let mut state = self.state.lock();
-        state.hosts.remove(&at);
-        state.gone.insert(at, Instant::now());
+        state.hosts.remove(&socket);
+        state.gone.insert(socket, Instant::now());
     }
 
-    pub(crate) fn set_weather(&self, weather: Weather) {
-        self.state.lock().weather = weather;
+    pub(crate) fn set_profile(&self, profile: NetworkProfile) {
+        self.state.lock().profile = profile;
     }
 
     pub(crate) fn cut(&self, links: &BTreeSet<(Socket, Socket)>) {
         let mut state = self.state.lock();
-        links.iter().for_each(|(from, to)| state.faults.cut(*from, *to, self.began.elapsed()));
+        for (from, to) in links {
+            state.faults.cut(*from, *to, self.started_at.elapsed());
+        }
     }
 
     pub(crate) fn heal(&self, links: &BTreeSet<(Socket, Socket)>) {
         let mut state = self.state.lock();
-        links.iter().for_each(|(from, to)| state.faults.heal(*from, *to));
+        for (from, to) in links {
+            state.faults.heal(*from, *to);
+        }
     }
 
-    pub(crate) fn hang(&self, at: Socket, until: Instant) {
-        self.state.lock().hung.insert(at, until);
+    pub(crate) fn hang(&self, socket: Socket, until: Instant) {
+        self.state.lock().hung.insert(socket, until);
     }
 
-    pub(crate) fn slow(&self, at: Socket, by: Duration) {
-        self.state.lock().faults.set_delay(at, by);
+    pub(crate) fn slow(&self, socket: Socket, delay: Duration) {
+        self.state.lock().faults.set_delay(socket, delay);
     }
 
-    pub(crate) fn set_firewall(&self, at: Option<Socket>) {
-        self.state.lock().walled = at;
+    pub(crate) fn set_firewall(&self, socket: Option<Socket>) {
+        self.state.lock().firewalled = socket;
     }
 
-    /// Like [`Self::travel`], for a request.
-    async fn reaches(&self, way: Way) -> bool {
-        self.travel(way.from, way.to).await && self.state.lock().walled != Some(way.to)
+    /// Like [`Self::transmit`], but also applies the firewall, which only blocks requests.
+    async fn transmit_request(&self, route: Route) -> bool {
+        self.transmit(route.from, route.to).await && self.state.lock().firewalled != Some(route.to)
     }
 
     /// Drops all messages in flight, and removes all nodes.
     pub(crate) fn close(&self) {
-        self.wire.end();
+        self.wire.kill();
         self.state.lock().hosts.clear();
     }
 
-    fn host(&self, at: Socket) -> Option<(Arc<dyn PeerHandler>, Arc<Life>)> {
+    fn host(&self, socket: Socket) -> Option<(Arc<dyn PeerHandler>, Arc<Process>)> {
         let state = self.state.lock();
-        let host = state.hosts.get(&at).filter(|host| host.life.is_alive())?;
-        Some((host.handler.clone(), host.life.clone()))
+        let host = state.hosts.get(&socket).filter(|host| host.process.is_alive())?;
+        Some((host.handler.clone(), host.process.clone()))
     }
 
     /// Waits until the message arrives. Returns false if it is lost.
-    async fn travel(&self, from: Socket, to: Socket) -> bool {
+    async fn transmit(&self, from: Socket, to: Socket) -> bool {
         let (delay, lost) = {
             let state = self.state.lock();
-            let late = self.random.per_mille(state.weather.late);
-            let late_ms = if late { self.random.below(state.weather.late_ms) } else { 0 };
-            let lost = self.random.per_mille(state.weather.lost);
+            let late = self.random.per_mille(state.profile.delay_rate);
+            let late_ms = if late { self.random.below(state.profile.delay_max_ms) } else { 0 };
+            let lost = self.random.per_mille(state.profile.loss_rate);
             let delay = Duration::from_millis(1 + self.random.below(3) + late_ms);
             match state.faults.fate(from, to) {
                 MessageFate::Lost => (delay, true),
@@ -146,13 +155,14 @@ impl Network {
             }
         };
         sleep(delay).await;
+
         loop {
-            let held = {
+            let held_until = {
                 let state = self.state.lock();
-                let until = |at: Socket| state.hung.get(&at).copied();
+                let until = |socket: Socket| state.hung.get(&socket).copied();
                 until(from).max(until(to)).filter(|until| *until > Instant::now())
             };
-            match held {
+            match held_until {
                 Some(until) => sleep_until(until).await,
                 None => {
                     return !lost && self.state.lock().faults.fate(from, to) != MessageFate::Lost;
@@ -161,146 +171,160 @@ impl Network {
         }
     }
 
-    /// Carries a request of the hot path to its node, and the reply back. Returns `None` if either
-    /// was lost.
-    async fn carry(
+    /// Delivers a replica request, possibly more than once, and returns the reply. Returns `None`
+    /// if the request or the reply was lost.
+    async fn deliver_replica_call(
         self: &Arc<Self>,
         from: Header,
-        way: Way,
+        route: Route,
         call: ReplicaCall,
     ) -> Option<ReplicaResult> {
-        let doubled = self.random.per_mille(self.state.lock().weather.doubled);
-        let (refused, executed) =
-            (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-        if doubled {
-            let (network, call) = (self.clone(), call.clone());
-            let (refused, executed) = (refused.clone(), executed.clone());
-            let again = async move {
-                let asked = Instant::now();
-                // The mesh sends a request once. A copy of a rejected request must therefore not be
-                // executed later.
-                if network.arrives(way, &call).await && !refused.load(Ordering::SeqCst) {
-                    drop(network.answered(from, way, call, asked, &executed).await);
+        let duplicated = self.random.per_mille(self.state.lock().profile.duplicate_rate);
+        let refused = Arc::new(AtomicBool::new(false));
+        let executed = Arc::new(AtomicBool::new(false));
+        if duplicated {
+            let network = self.clone();
+            let call = call.clone();
+            let refused = refused.clone();
+            let executed = executed.clone();
+            let duplicate = async move {
+                let sent_at = Instant::now();
+                // The real mesh sends each request once, so nodes rely on a rejection being final.
+                if network.arrives(route, &call).await && !refused.load(Ordering::SeqCst) {
+                    drop(network.execute_and_reply(from, route, call, sent_at, &executed).await);
                 }
             };
-            self.wire.spawn(again.boxed());
+            self.wire.spawn(duplicate.boxed());
         }
-        let Weather { haunting, spares_hints, .. } = self.state.lock().weather;
-        let is_spared = spares_hints && matches!(call.request, ReplicaRequest::Hint { .. });
-        let haunts =
-            (haunting > 0 && self.random.per_mille(haunting) && !is_spared).then(|| call.clone());
-        let answer = self.once(from, way, call).await;
-        if was_refused(answer.as_ref()) {
+
+        let NetworkProfile { replay_rate, exempts_hints, .. } = self.state.lock().profile;
+        let is_exempt = exempts_hints && matches!(call.request, ReplicaRequest::Hint { .. });
+        let replay = (replay_rate > 0 && self.random.per_mille(replay_rate) && !is_exempt)
+            .then(|| call.clone());
+
+        let reply = self.round_trip(from, route, call).await;
+        if was_refused(reply.as_ref()) {
             refused.store(true, Ordering::SeqCst);
-            // Nor may a request be rejected whose copy was executed: that reply is lost instead.
+            // If the duplicate was executed, the rejection would be a lie, so drop the reply.
             if executed.load(Ordering::SeqCst) {
                 return None;
             }
         }
-        if let Some(call) =
-            haunts.filter(|_| matches!(answer, Some(Ok(_))) && !was_refused(answer.as_ref()))
-        {
-            let (network, after) =
-                (self.clone(), self.random.between(HAUNTS_AFTER_MS.start, HAUNTS_AFTER_MS.end));
-            let again = async move {
-                sleep(Duration::from_millis(after)).await;
-                network.trace.note(format_args!(
-                    "once more: {:?} from {} to {}",
-                    call.request.key(),
-                    way.from,
-                    way.to
-                ));
-                drop(network.once(from, way, call).await);
-            };
-            self.wire.spawn(again.boxed());
+
+        let succeeded = matches!(reply, Some(Ok(_))) && !was_refused(reply.as_ref());
+        if succeeded && let Some(call) = replay {
+            self.schedule_replay(from, route, call);
         }
-        answer
+        reply
     }
 
-    async fn once(
+    /// Delivers a request again, up to a minute after it was executed.
+    fn schedule_replay(self: &Arc<Self>, from: Header, route: Route, call: ReplicaCall) {
+        let network = self.clone();
+        let delay_ms = self.random.between(REPLAY_DELAY_MS.start, REPLAY_DELAY_MS.end);
+
+        let duplicate = async move {
+            sleep(Duration::from_millis(delay_ms)).await;
+            network.trace.log(format_args!(
+                "late duplicate: {:?} from {} to {}",
+                call.request.key(),
+                route.from,
+                route.to
+            ));
+            drop(network.round_trip(from, route, call).await);
+        };
+        self.wire.spawn(duplicate.boxed());
+    }
+
+    async fn round_trip(
         self: &Arc<Self>,
         from: Header,
-        way: Way,
+        route: Route,
         call: ReplicaCall,
     ) -> Option<ReplicaResult> {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let executed = AtomicBool::new(false);
-        if self.arrives(way, &call).await {
-            self.answered(from, way, call, asked, &executed).await
+        if self.arrives(route, &call).await {
+            self.execute_and_reply(from, route, call, sent_at, &executed).await
         } else {
             None
         }
     }
 
-    /// Whether the request arrives.
-    async fn arrives(&self, way: Way, call: &ReplicaCall) -> bool {
-        let arrives = self.reaches(way).await;
+    /// Waits for the request to arrive. If it is lost, logs the loss and returns false.
+    async fn arrives(&self, route: Route, call: &ReplicaCall) -> bool {
+        let arrives = self.transmit_request(route).await;
         if !arrives {
             let key = call.request.key();
-            self.trace
-                .note(format_args!("lost: a request of {key:?} from {} to {}", way.from, way.to));
+            self.trace.log(format_args!(
+                "lost: a request for {key:?} from {} to {}",
+                route.from, route.to
+            ));
         }
         arrives
     }
 
     /// Executes the request on its node, and carries the reply back. `executed` is set if the node
     /// did not reject the request.
-    async fn answered(
+    async fn execute_and_reply(
         self: &Arc<Self>,
         from: Header,
-        way: Way,
+        route: Route,
         call: ReplicaCall,
-        asked: Instant,
+        sent_at: Instant,
         executed: &AtomicBool,
     ) -> Option<ReplicaResult> {
         let key = call.request.key().clone();
-        let Some((handler, life)) = self.host(way.to) else { return Some(Err(PeerError::Lost)) };
-        if let Err(error) = handler.admit(&from, way.instance) {
+        let Some((handler, process)) = self.host(route.to) else {
+            return Some(Err(PeerError::Lost));
+        };
+        if let Err(error) = handler.admit(&from, route.instance) {
             return Some(Err(error));
         }
-        let (inbox, answer) = OneAnswer::new();
+
+        let (inbox, reply) = OneshotInbox::new();
         let call = ReplicaCall { deadline: None, ..call };
         handler.deliver(
             from.node,
             Some(from.instance),
             Deliveries::from_iter([Delivery { call, reply_to: ReplyTo::new(inbox, 0) }]),
         );
-        let answer = answer.await.unwrap_or(Err(PeerError::Lost));
-        executed.fetch_or(!was_refused(Some(&answer)), Ordering::SeqCst);
-        if !life.is_alive() {
+        let reply = reply.await.unwrap_or(Err(PeerError::Lost));
+        executed.fetch_or(!was_refused(Some(&reply)), Ordering::SeqCst);
+        if !process.is_alive() {
             return Some(Err(PeerError::Lost));
         }
+
         let header = handler.header(Some(from.instance));
-        if !self.travel(way.to, way.from).await {
-            self.trace.note(format_args!(
-                "lost: an answer about {key:?} from {} to {}",
-                way.to, way.from
-            ));
+        if !self.transmit(route.to, route.from).await {
+            self.trace
+                .log(format_args!("lost: a reply for {key:?} from {} to {}", route.to, route.from));
             return None;
         }
-        let (caller, _) = self.host(way.from)?;
-        Some(admit_reply(&*caller, &header, from, asked).and(answer))
+        let (caller, _) = self.host(route.from)?;
+        Some(admit_reply(&*caller, &header, from, sent_at).and(reply))
     }
 
-    async fn carry_rare(
+    async fn deliver_peer_request(
         self: Arc<Self>,
         from: Header,
-        way: Way,
+        route: Route,
         request: PeerRequest,
     ) -> Option<Result<PeerReply, PeerError>> {
-        let asked = Instant::now();
-        if !self.reaches(way).await {
+        let sent_at = Instant::now();
+        if !self.transmit_request(route).await {
             return None;
         }
-        let Some((handler, life)) = self.host(way.to) else {
+        let Some((handler, process)) = self.host(route.to) else {
             return Some(Err(PeerError::Unreachable));
         };
-        let reply = match handler.admit(&from, way.instance) {
+
+        let reply = match handler.admit(&from, route.instance) {
             Ok(()) => {
-                let (tell, reply) = oneshot::channel();
+                let (sender, reply) = oneshot::channel();
                 let handler = handler.clone();
-                life.spawn(
-                    async move { drop(tell.send(handler.handle(from, request).await)) }.boxed(),
+                process.spawn(
+                    async move { drop(sender.send(handler.handle(from, request).await)) }.boxed(),
                 );
                 reply.await.unwrap_or(Err(PeerError::Lost))
             }
@@ -310,12 +334,13 @@ impl Network {
             }
             Err(error) => Err(error),
         };
+
         let header = handler.header(Some(from.instance));
-        if !self.travel(way.to, way.from).await {
+        if !self.transmit(route.to, route.from).await {
             return None;
         }
-        let (caller, _) = self.host(way.from)?;
-        Some(admit_reply(&*caller, &header, from, asked).and(reply))
+        let (caller, _) = self.host(route.from)?;
+        Some(admit_reply(&*caller, &header, from, sent_at).and(reply))
     }
 }
 
@@ -324,32 +349,32 @@ fn admit_reply(
     caller: &dyn PeerHandler,
     header: &Header,
     to: Header,
-    asked: Instant,
+    sent_at: Instant,
 ) -> Result<(), PeerError> {
     caller.admit(header, Some(to.instance))?;
-    caller.hear_clock(header, asked);
+    caller.hear_clock(header, sent_at);
     Ok(())
 }
 
-fn was_refused(answer: Option<&ReplicaResult>) -> bool {
-    matches!(answer, Some(Ok(ReplicaReply::Refused(_) | ReplicaReply::WrongEpoch { .. })))
+fn was_refused(reply: Option<&ReplicaResult>) -> bool {
+    matches!(reply, Some(Ok(ReplicaReply::Refused(_) | ReplicaReply::WrongEpoch { .. })))
 }
 
 /// Receives the reply to one delivery.
-struct OneAnswer(Mutex<Option<oneshot::Sender<ReplicaResult>>>);
+struct OneshotInbox(Mutex<Option<oneshot::Sender<ReplicaResult>>>);
 
-impl OneAnswer {
+impl OneshotInbox {
     fn new() -> (Arc<Self>, oneshot::Receiver<ReplicaResult>) {
-        let (tell, answer) = oneshot::channel();
-        (Arc::new(Self(Mutex::new(Some(tell)))), answer)
+        let (sender, reply) = oneshot::channel();
+        (Arc::new(Self(Mutex::new(Some(sender)))), reply)
     }
 }
 
-impl Inbox for OneAnswer {
-    fn deliver(&self, _: u64, answer: ReplicaResult) {
-        if let Some(tell) = self.0.lock().take() {
+impl Inbox for OneshotInbox {
+    fn deliver(&self, _: u64, reply: ReplicaResult) {
+        if let Some(sender) = self.0.lock().take() {
             // The receiver is gone if its node died.
-            let _ = tell.send(answer);
+            let _ = sender.send(reply);
         }
     }
 }

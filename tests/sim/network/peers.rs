@@ -1,4 +1,4 @@
-//! The network as the nodes see it: their port to the peers.
+//! The simulated implementation of the [`Peers`] port.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,48 +17,49 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::socket::Socket;
-use super::{Network, Way};
-use crate::machine::Life;
+use super::{Network, Route};
+use crate::runtime::Process;
 
 /// The timeout of a request without a deadline. The mesh waits longer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The network as one life of a node sees it.
+/// One process's connection to the simulated network.
 pub(crate) struct SimPeers {
     network: Arc<Network>,
     me: NodeNum,
-    at: Socket,
-    life: Arc<Life>,
-    introduced: Mutex<BTreeMap<NodeNum, (InstanceId, Socket)>>,
+    socket: Socket,
+    process: Arc<Process>,
+    known_peers: Mutex<BTreeMap<NodeNum, (InstanceId, Socket)>>,
 }
 
 impl SimPeers {
     pub(crate) fn new(
         network: &Arc<Network>,
-        (me, at): (NodeNum, Socket),
-        life: &Arc<Life>,
+        me: NodeNum,
+        socket: Socket,
+        process: &Arc<Process>,
     ) -> Arc<Self> {
         Arc::new(Self {
             network: network.clone(),
             me,
-            at,
-            life: life.clone(),
-            introduced: Mutex::default(),
+            socket,
+            process: process.clone(),
+            known_peers: Mutex::default(),
         })
     }
 
-    /// Returns the way to the peer that was set for this number.
-    fn way(&self, to: NodeNum) -> Option<Way> {
-        let introduced = self.introduced.lock();
-        introduced.get(&to).map(|(instance, at)| Way {
-            from: self.at,
-            to: *at,
+    /// Returns the route to a peer, or `None` if its address is not known yet.
+    fn route(&self, to: NodeNum) -> Option<Route> {
+        let known_peers = self.known_peers.lock();
+        known_peers.get(&to).map(|(instance, socket)| Route {
+            from: self.socket,
+            to: *socket,
             instance: Some(*instance),
         })
     }
 
     fn header(&self, to: Option<InstanceId>) -> Option<Header> {
-        self.network.host(self.at).map(|(handler, _)| handler.header(to))
+        self.network.host(self.socket).map(|(handler, _)| handler.header(to))
     }
 
     /// Handles a request that a node sends to itself. As on the mesh, it bypasses the network.
@@ -67,7 +68,7 @@ impl SimPeers {
         request: PeerRequest,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let host = self.network.host(self.at).filter(|_| self.life.is_alive());
+        let host = self.network.host(self.socket).filter(|_| self.process.is_alive());
         async move {
             let (handler, _) = host.ok_or(PeerError::Unreachable)?;
             let from = handler.header(None);
@@ -80,11 +81,12 @@ impl SimPeers {
 
 impl Peers for SimPeers {
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
-        if !self.life.is_alive() {
+        if !self.process.is_alive() {
             return;
         }
+
         if to == self.me {
-            match self.network.host(self.at) {
+            match self.network.host(self.socket) {
                 Some((handler, _)) => {
                     handler.deliver(to, None, Deliveries::from_iter([Delivery { call, reply_to }]))
                 }
@@ -92,23 +94,27 @@ impl Peers for SimPeers {
             }
             return;
         }
-        let way = self.way(to).filter(|_| self.is_connected(to));
-        let Some((way, from)) = way.and_then(|way| Some((way, self.header(way.instance)?))) else {
+
+        let route = self.route(to).filter(|_| self.is_connected(to));
+        let Some((route, from)) =
+            route.and_then(|route| Some((route, self.header(route.instance)?)))
+        else {
             return reply_to.send(Err(PeerError::Unreachable));
         };
+
         let network = self.network.clone();
         let deadline = call.deadline.unwrap_or_else(|| Instant::now() + REQUEST_TIMEOUT);
         let task = async move {
-            let mut carried = Box::pin(network.carry(from, way, call));
-            match timeout_at(deadline, &mut carried).await {
-                Ok(Some(answer)) => reply_to.send(answer),
+            let mut delivery = Box::pin(network.deliver_replica_call(from, route, call));
+            match timeout_at(deadline, &mut delivery).await {
+                Ok(Some(reply)) => reply_to.send(reply),
                 Ok(None) => {
                     sleep_until(deadline).await;
                     reply_to.send(Err(PeerError::TimedOut));
                 }
                 Err(_) => {
                     reply_to.send(Err(PeerError::TimedOut));
-                    carried.await;
+                    delivery.await;
                 }
             }
         };
@@ -121,42 +127,48 @@ impl Peers for SimPeers {
         request: PeerRequest,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
-        let way = match &to {
+        let route = match &to {
             Destination::Address(address) => {
-                Socket::at(address).map(|to| Way { from: self.at, to, instance: None })
+                Socket::parse(address).map(|to| Route { from: self.socket, to, instance: None })
             }
             Destination::Member(node) if *node == self.me => {
                 return self.call_locally(request, deadline);
             }
-            Destination::Member(node) => self.way(*node),
+            Destination::Member(node) => self.route(*node),
         };
-        let Some((way, from)) = way.and_then(|way| Some((way, self.header(way.instance)?))) else {
+        let Some((route, from)) =
+            route.and_then(|route| Some((route, self.header(route.instance)?)))
+        else {
             return async { Err(PeerError::Unreachable) }.boxed();
         };
+
         if !matches!(
             request,
             PeerRequest::Gossip(_) | PeerRequest::NodeInfo { .. } | PeerRequest::Changes { .. }
         ) {
-            self.network.trace.note(format_args!(
-                "{} asks {} for {}",
-                way.from,
-                way.to,
-                Named(&request)
+            self.network.trace.log(format_args!(
+                "{} calls {}: {}",
+                route.from,
+                route.to,
+                RequestLabel(&request)
             ));
         }
-        let (network, (tell, reply)) = (self.network.clone(), oneshot::channel());
-        let carried = network.clone().carry_rare(from, way, request);
+
+        let network = self.network.clone();
+        let (sender, reply) = oneshot::channel();
+        let delivery = network.clone().deliver_peer_request(from, route, request);
         network.wire.spawn(
             async move {
-                if let Some(reply) = carried.await {
-                    drop(tell.send(reply));
+                if let Some(reply) = delivery.await {
+                    drop(sender.send(reply));
                 } else {
                     sleep_until(deadline).await;
-                    drop(tell.send(Err(PeerError::TimedOut)));
+                    drop(sender.send(Err(PeerError::TimedOut)));
                 }
             }
             .boxed(),
         );
+
         async move {
             let reply = timeout_at(deadline, reply).await;
             reply.map_or(Err(PeerError::TimedOut), |reply| reply.unwrap_or(Err(PeerError::Lost)))
@@ -165,8 +177,8 @@ impl Peers for SimPeers {
     }
 
     fn set_peer(&self, node: NodeNum, instance: InstanceId, mesh_address: &str) {
-        if let Some(at) = Socket::at(mesh_address) {
-            self.introduced.lock().insert(node, (instance, at));
+        if let Some(socket) = Socket::parse(mesh_address) {
+            self.known_peers.lock().insert(node, (instance, socket));
         }
     }
 
@@ -174,48 +186,49 @@ impl Peers for SimPeers {
         if to == self.me {
             return true;
         }
-        let Some(Way { from, to, .. }) = self.way(to) else { return false };
+
+        let Some(Route { from, to, .. }) = self.route(to) else { return false };
         let state = self.network.state.lock();
-        let noticed = Duration::from_millis(50);
-        let up = state.gone.get(&to).is_none_or(|since| since.elapsed() < noticed);
-        up && state.walled != Some(to)
-            && !state.faults.is_disconnected(from, to, self.network.began.elapsed())
+        let detection_delay = Duration::from_millis(50);
+        let up = state.gone.get(&to).is_none_or(|since| since.elapsed() < detection_delay);
+        up && state.firewalled != Some(to)
+            && !state.faults.is_disconnected(from, to, self.network.started_at.elapsed())
     }
 }
 
 /// The name of a request in the trace.
-struct Named<'a>(&'a PeerRequest);
+struct RequestLabel<'a>(&'a PeerRequest);
 
-impl fmt::Display for Named<'_> {
+impl fmt::Display for RequestLabel<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match self.0 {
             PeerRequest::Gossip(_) => "gossip",
-            PeerRequest::NodeInfo { .. } => "its facts",
-            PeerRequest::Topology => "its topology",
-            PeerRequest::DiskReport(_) => "its marks and floors",
-            PeerRequest::Announce(_) => "its announcement",
-            PeerRequest::Access { .. } => "its access tokens",
-            PeerRequest::CatchUp { .. } => "how far it is",
-            PeerRequest::Found { .. } => "its acceptance",
-            PeerRequest::Founded { .. } => "its commit",
+            PeerRequest::NodeInfo { .. } => "node-info",
+            PeerRequest::Topology => "get-topology",
+            PeerRequest::DiskReport(_) => "disk-report",
+            PeerRequest::Announce(_) => "announce",
+            PeerRequest::Access { .. } => "sync-access-tokens",
+            PeerRequest::CatchUp { .. } => "catch-up",
+            PeerRequest::Found { .. } => "propose-bootstrap",
+            PeerRequest::Founded { .. } => "commit-bootstrap",
             PeerRequest::Replace { .. } => "replace",
             PeerRequest::Vote { epoch, ballot, proposal } => {
-                let what = proposal.as_ref().map_or("a promise", |_| "an acceptance");
-                return write!(f, "{what} of epoch {epoch} under {ballot:?}");
+                let phase = proposal.as_ref().map_or("prepare", |_| "accept");
+                return write!(f, "{phase} epoch {epoch} with {ballot:?}");
             }
             PeerRequest::GetChunkHash { .. } => "get-chunk-hash",
             PeerRequest::FetchRange(_) => "fetch-range",
             PeerRequest::Purge { step, .. } => {
-                return write!(f, "a step of purging: {}", step_name(step));
+                return write!(f, "purge step {}", step_name(step));
             }
             PeerRequest::Converge { .. } => "converge",
             PeerRequest::CompareSlot { .. } => "compare-slot",
             PeerRequest::FetchSlot { .. } => "fetch-slot",
             PeerRequest::FetchResults { .. } => "fetch-results",
-            PeerRequest::Scan { .. } => "a scan",
-            PeerRequest::Changes { .. } => "its changes",
+            PeerRequest::Scan { .. } => "scan",
+            PeerRequest::Changes { .. } => "get-changes",
             PeerRequest::Propose { proposal, .. } => {
-                return write!(f, "a verdict on {:?}: {}", proposal.key, proposal.op);
+                return write!(f, "propose {:?}: {}", proposal.key, proposal.op);
             }
         };
         f.write_str(name)

@@ -4,21 +4,21 @@ use std::fmt;
 
 use a3_types::NodeNum;
 
-/// The network address of a machine. Its number is the node number, except for the second machine
-/// with one node number.
+/// The network address of a machine. It equals the node number, except on the successor of a
+/// replaced member, which shares its predecessor's node number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Socket(u16);
 
 impl Socket {
-    /// The offset for the second machine with one node number.
-    const SECOND: u16 = 100;
+    /// Added to the node number to give a successor its own address.
+    const SUCCESSOR_OFFSET: u16 = 100;
 
     pub(crate) fn of(node: NodeNum) -> Self {
         Self(node.0)
     }
 
     pub(crate) fn second_of(node: NodeNum) -> Self {
-        Self(Self::SECOND + node.0)
+        Self(Self::SUCCESSOR_OFFSET + node.0)
     }
 
     pub(crate) fn host(self) -> String {
@@ -29,14 +29,14 @@ impl Socket {
         format!("{}:50050", self.host())
     }
 
-    pub(super) fn at(mesh_address: &str) -> Option<Self> {
+    pub(super) fn parse(mesh_address: &str) -> Option<Self> {
         mesh_address.strip_prefix("10.0.0.")?.strip_suffix(":50050")?.parse().ok().map(Self)
     }
 }
 
 impl fmt::Display for Socket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.checked_sub(Self::SECOND) {
+        match self.0.checked_sub(Self::SUCCESSOR_OFFSET) {
             Some(number) => write!(f, "n{number}-second"),
             None => write!(f, "n{}", self.0),
         }

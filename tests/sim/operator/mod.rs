@@ -1,9 +1,10 @@
-//! Worlds with an operator, in which the procedures of `docs/operations/` meet purges and
-//! imports.
+//! Runs in which an operator follows the procedures in `docs/operations/`, interleaved with purges
+//! and imports.
 //!
-//! Each round has three steps. The disks are copied. A storm follows, and then keys are deleted and
-//! purged. At last the operator runs one of the [`procedures`], which may put such a copy back.
-//! Clients are active during storms and procedures, and one of them imports old records.
+//! Each round starts by taking snapshots of the disks. A storm follows, after which keys are
+//! deleted and purged. Finally, the operator performs one of the [`procedures`], which may roll a
+//! disk back to its snapshot. Clients are active during storms and procedures, and one of them
+//! imports old records.
 
 mod procedures;
 
@@ -18,149 +19,165 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::clients::{Client, operation};
+use crate::clients::{Client, send_recorded};
 use crate::healing::is_serving;
-use crate::history::{Ask, Request};
-use crate::imports::{Exported, import_as_it_was};
-use crate::machine::Seeded;
-use crate::world::{Place, World};
+use crate::history::{Action, Request};
+use crate::imports::{ExportLine, import_with_version};
+use crate::runtime::SimRng;
+use crate::world::{Machine, World};
 use crate::{changes, checks, faults};
 
-/// The client number of the operator in the history.
+/// Identifies the operator's requests in the history.
 const OPERATOR: usize = 94;
 const CLIENTS: usize = 3;
 
-/// Whether this world has an operator.
-pub(crate) fn is_in(seed: u64) -> bool {
-    Seeded::new(seed, 60).below(16) == 0
+pub(crate) fn is_enabled(seed: u64) -> bool {
+    SimRng::new(seed, 60).below(16) == 0
 }
 
-/// The actions of the operator that the checks must know.
+/// What the checks need to know about the operator's actions.
 #[derive(Default)]
 pub(crate) struct Operator {
     has_lost_data: AtomicBool,
-    went_back: Mutex<BTreeSet<InstanceId>>,
+    rolled_back: Mutex<BTreeSet<InstanceId>>,
 }
 
 impl Operator {
-    /// Whether acknowledged writes or results may be gone, as the operator knew.
+    /// Whether the operator knowingly risked losing acknowledged writes or stored results.
     pub(crate) fn has_lost_data(&self) -> bool {
         self.has_lost_data.load(Ordering::SeqCst)
     }
 
     /// Whether this instance was started from an older copy of its disk.
-    pub(crate) fn has_put_back(&self, instance: InstanceId) -> bool {
-        self.went_back.lock().contains(&instance)
+    pub(crate) fn has_rolled_back(&self, instance: InstanceId) -> bool {
+        self.rolled_back.lock().contains(&instance)
     }
 }
 
-/// Runs the rounds of a world that has been bootstrapped, and checks it.
-pub(crate) async fn live(world: &Arc<World>) -> Result<(), String> {
-    let random = Seeded::new(world.seed, 61);
+/// Runs one to three rounds on a bootstrapped cluster, followed by the checks.
+pub(crate) async fn run(world: &Arc<World>) -> Result<(), String> {
+    let random = SimRng::new(world.seed, 61);
     // No client uses this key, so no read repairs it. Later purges raise the floor above it.
-    let bystander = world.keys().first().and_then(|key| world.neighbour(key)).ok_or("no key")?;
-    send(world, &bystander, Ask::Put("bystander".into())).await;
+    let idle_key = world
+        .keys()
+        .first()
+        .and_then(|key| world.unused_key_in_slot(key))
+        .ok_or("the run has no keys")?;
+    send(world, &idle_key, Action::Put("bystander".into())).await;
+
     for number in 0..CLIENTS {
-        world.life.spawn(client(world.clone(), number).boxed());
+        world.harness.spawn(client(world.clone(), number).boxed());
     }
-    world.life.spawn(importer(world.clone()).boxed());
+    world.harness.spawn(importer(world.clone()).boxed());
+
     for _ in 0..random.between(1, 3) {
-        let copies = world.places.iter().map(|place| place.disk.copy()).collect();
+        let snapshots = world.machines.iter().map(|machine| machine.disk.copy()).collect();
         storm(world, &random).await;
         for key in world.keys().iter().filter(|_| random.below(3) > 0) {
-            send(world, key, Ask::Delete).await;
+            send(world, key, Action::Delete).await;
         }
-        settle(world, &bystander).await?;
-        world.shared.set_quiet(false);
-        procedures::run_one(world, &random, copies).await?;
+        converge_and_purge(world, &idle_key).await?;
+
+        world.clients.set_paused(false);
+        procedures::run_one(world, &random, snapshots).await?;
         sleep(Duration::from_secs(2)).await;
         pause_clients(world).await;
-        reach_equal_copies(world, &bystander, async || world.recover_without_purge().await).await?;
+        converge(world, &idle_key, async || world.recover_without_purge().await).await?;
     }
-    settle(world, &bystander).await?;
-    checks::of_operator(world).await
+
+    converge_and_purge(world, &idle_key).await?;
+    checks::for_operator_run(world).await
 }
 
-/// Runs clients and faults for some seconds, and in every third storm topology changes.
-async fn storm(world: &Arc<World>, random: &Seeded) {
-    let until = Instant::now() + Duration::from_millis(random.between(2_000, 4_000));
-    world.network.set_weather(world.weather);
-    world.shared.allow_more_operations();
-    world.shared.set_quiet(false);
-    world.life.spawn(faults::faults(world.clone(), until).boxed());
+/// Runs clients and faults for a few seconds. One storm in three also changes the topology.
+async fn storm(world: &Arc<World>, random: &SimRng) {
+    let deadline = Instant::now() + Duration::from_millis(random.between(2_000, 4_000));
+    world.network.set_profile(world.profile);
+    world.clients.allow_more_operations();
+    world.clients.set_paused(false);
+
+    world.harness.spawn(faults::run(world.clone(), deadline).boxed());
     if random.below(3) == 0 {
-        world.life.spawn(changes::changes(world.clone(), until).boxed());
+        world.harness.spawn(changes::run(world.clone(), deadline).boxed());
     }
-    sleep_until(until).await;
+
+    sleep_until(deadline).await;
     pause_clients(world).await;
 }
 
 /// Stops the clients, and waits for their requests.
 async fn pause_clients(world: &World) {
-    world.shared.set_quiet(true);
+    world.clients.set_paused(true);
     sleep(Duration::from_secs(2)).await;
 }
 
 /// Waits until all copies are in sync, and all tombstones are purged.
-async fn settle(world: &World, bystander: &Key) -> Result<(), String> {
-    reach_equal_copies(world, bystander, async || world.heal().await).await
+async fn converge_and_purge(world: &World, idle_key: &Key) -> Result<(), String> {
+    converge(world, idle_key, async || world.heal().await).await
 }
 
-async fn reach_equal_copies(
+async fn converge(
     world: &World,
-    bystander: &Key,
+    idle_key: &Key,
     recover: impl AsyncFn() -> Result<(), String>,
 ) -> Result<(), String> {
     let attempt = async || {
         recover().await?;
-        world.until("the copies of an unused key are equal", || world.are_equal(bystander)).await
+        world
+            .wait_until("the replicas of an idle key converge", || world.has_converged(idle_key))
+            .await
     };
-    // A late message of an earlier life may show the loss of an older disk at any time. The node
-    // then ends, and the next attempt starts it again.
-    let has_ended = |place: &Place| {
-        place.node().is_none() && world.operator.has_put_back(place.disk.instance())
+
+    // A delayed message from before a restart can reveal a rollback at any time. The node then
+    // exits, and a second attempt is needed to restart it.
+    let exited_after_rollback = |machine: &Machine| {
+        machine.node().is_none() && world.operator.has_rolled_back(machine.disk.instance())
     };
     match attempt().await {
-        Err(_) if world.member_places().into_iter().any(has_ended) => attempt().await,
+        Err(_) if world.member_machines().into_iter().any(exited_after_rollback) => attempt().await,
         result => result,
     }
 }
 
-async fn send(world: &World, key: &Key, ask: Ask) {
-    if let Some(at) = world.places.iter().position(is_serving) {
-        operation(world, OPERATOR, at, Request::plain(key.clone(), Level::Quorum, ask)).await;
+async fn send(world: &World, key: &Key, action: Action) {
+    if let Some(index) = world.machines.iter().position(is_serving) {
+        send_recorded(world, OPERATOR, index, Request::plain(key.clone(), Level::Quorum, action))
+            .await;
     }
 }
 
 async fn client(world: Arc<World>, number: usize) {
-    let random = Seeded::new(world.seed, 10 + number as u64);
+    let random = SimRng::new(world.seed, 10 + number as u64);
     let mut client = Client::new(&world, number, random.clone());
     loop {
         sleep(Duration::from_millis(random.between(1, 400))).await;
-        if !world.shared.is_quiet() {
-            client.act().await;
+        if !world.clients.are_paused() {
+            client.send_random_request().await;
         }
     }
 }
 
-/// Imports records that some disk once had, as the export of a backup has them: with tombstones.
+/// Imports records that were once on some disk. As in a backup, these include tombstones.
 async fn importer(world: Arc<World>) {
-    let random = Seeded::new(world.seed, 62);
+    let random = SimRng::new(world.seed, 62);
     loop {
         sleep(Duration::from_millis(random.between(1, 600))).await;
-        if world.shared.is_quiet() {
+        if world.clients.are_paused() {
             continue;
         }
-        let mut records: Vec<_> = world.witness.records().into_iter().collect();
+
+        let mut records: Vec<_> = world.record_log.records().into_iter().collect();
         records.retain(|((key, _), _)| world.keys().contains(key));
         if records.is_empty() {
             continue;
         }
+
         let ((key, version), record) = random.pick(&records).clone();
-        if world.witness.buried(&key).is_some_and(|(purged, _)| version < purged) {
+        if world.record_log.purged_tombstone(&key).is_some_and(|(purged, _)| version < purged) {
             world.history.count("operator: a record from before a purge was imported");
         }
-        let line = Exported { key, version, written: record.written, content: record.content };
-        import_as_it_was(&world, random.below(world.places.len() as u64) as usize, &line).await;
+        let line = ExportLine { key, version, written: record.written, content: record.content };
+        import_with_version(&world, random.below(world.machines.len() as u64) as usize, &line)
+            .await;
     }
 }

@@ -1,36 +1,36 @@
-//! Linearizability of each key: some order of its operations, each between its request and its
-//! result, explains every result ([`search`](super::search)).
+//! Checks that each key's history is linearizable: its operations can be ordered, each between its
+//! request and its response, so that every result is explained ([`search`](super::search)).
 //!
 //! A history contains:
-//! - linearizable reads, and reads at `quorum` or `all` that counted home replicas alone. They
-//!   found exactly this version.
-//! - linearizable writes, and plain writes with a strict receipt. They happened.
-//! - conditional writes. Their condition was met, and they got the next even count above the
-//!   existing version. Or their condition failed, for the version that the result names. All
-//!   retries with one `Idempotency-Key` are one write.
-//! - **maybes**: all other versions that a disk ever had or accepted. A maybe happened at some
-//!   time, or never. A linearizable or conditional maybe happened after its request was first sent.
-//!   Maybes include writes that are not strict, writes with an unknown or lost result, and the
-//!   first version of a restamped write. Writes that share a ballot leave only their last record
-//!   on the disks, so the versions before it are maybes, too ([`unstored`]).
+//! - linearizable reads, and reads at `quorum` or `all` that relied only on home replicas.
+//! - linearizable writes, and plain writes with a strict receipt.
+//! - conditional writes, which either got the next even counter above the existing version or
+//!   failed on the version in their response. All retries with one `Idempotency-Key` count as one
+//!   write.
+//! - **indeterminate writes**: all other versions that a disk ever stored or accepted. Each may or
+//!   may not have taken effect, though a linearizable or conditional one cannot precede its
+//!   request. They include non-strict writes, writes with an unknown outcome, and the first version
+//!   of a restamped write. Writes that share a ballot leave only their last record on disk, so the
+//!   versions before it are indeterminate too ([`gap_writes`]).
 //!
-//! An expiry is no operation. A value with an expiry time may become its tombstone at any time, and
-//! `locks` checks when.
+//! Expiry is not modeled as an operation. A value with a TTL may turn into its tombstone at any
+//! point, and `locks` checks the timing.
 //!
-//! A register only ever gets newer, because replicas order writes by version. The version of a
-//! plain maybe comes from a clock that may lag. So a plain maybe may be ordered before a version
-//! that existed when the maybe was requested. `contents` checks that no read sees it before that.
+//! A register's version only increases, because replicas order writes by version. However, an
+//! indeterminate plain write is timestamped by a clock that may lag, so it may be ordered before a
+//! version that already existed when it was sent. `contents` checks that no read sees it early.
 //!
 //! A history omits:
 //! - reads at `one`, and reads that counted a fallback: they guarantee nothing.
-//! - reads at `quorum` and `all` that report an expiry, which bypass the register. `ends` checks
+//! - reads at `quorum` and `all` that report an expiry, which bypass the register. `expiry` checks
 //!   them.
-//! - requests without effect for another reason than their condition (409, 422, 503). `contents`
-//!   searches the disks for them.
-//! - maybes that no operation read, named or built upon: they constrain nothing.
+//! - requests rejected for a reason other than their condition (409, 422, 503). `contents` checks
+//!   that they were not stored.
+//! - indeterminate writes that no operation observed or built on, since they constrain nothing.
 //!
-//! All other maybes certainly happened. That makes the search cheap, because it is exponential in
-//! maybes. A search that exceeds its budget is counted, and its history is accepted.
+//! An indeterminate write that was observed must have happened. Using that fact keeps the search
+//! cheap, as its cost is exponential in the number of indeterminate writes. If a search still
+//! exceeds its budget, that is tallied and the history is accepted.
 
 #[cfg(test)]
 mod tests;
@@ -42,12 +42,13 @@ use a3_types::{Key, Level, TokenSeed, Version};
 
 use super::Verdict;
 use super::events::Event;
-use super::search::{Explained, Placeable, search};
-use crate::history::{Contents, Held, Operation, Told, Wish};
+use super::search::{Placeable, SearchResult, search};
+use crate::history::{Operation, Precondition, Response};
+use crate::record_log::{Contents, StoredContent};
 use crate::world::World;
 
-/// The number of operations that a failure shows before the wrong one.
-const SHOWN: usize = 14;
+/// How many operations a failure report shows.
+const OPERATIONS_PER_REPORT: usize = 14;
 
 /// The state of the key's register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +58,7 @@ enum State {
         version: Version,
         live: bool,
         /// Whether the value may expire.
-        ends: bool,
+        expires: bool,
     },
 }
 
@@ -71,10 +72,10 @@ impl State {
     }
 
     /// Returns the state after the value has expired, or `None` if it never expires.
-    fn ended(self) -> Option<State> {
+    fn after_expiry(self) -> Option<State> {
         match self {
-            State::Record { version, live: true, ends: true } => {
-                Some(State::Record { version: version.expiry(), live: false, ends: false })
+            State::Record { version, live: true, expires: true } => {
+                Some(State::Record { version: version.expiry(), live: false, expires: false })
             }
             _ => None,
         }
@@ -86,25 +87,25 @@ enum Effect {
     Read {
         found: Option<Version>,
     },
-    /// The condition failed, for this live version.
-    Refused {
-        wish: Wish,
+    /// The precondition failed when evaluated against `failed_on`.
+    ConditionFailed {
+        precondition: Precondition,
         /// Whether the write also requires a value.
         touches: bool,
-        met: Option<Version>,
+        failed_on: Option<Version>,
     },
     Write {
         version: Version,
         live: bool,
-        ends: bool,
+        expires: bool,
     },
     Conditional {
         version: Version,
         live: bool,
-        ends: bool,
-        wish: Wish,
+        expires: bool,
+        precondition: Precondition,
         touches: bool,
-        /// Whether the result says that the key was created. It is unknown for a maybe.
+        /// Whether the response said that the key was created. `None` for an indeterminate write.
         created: Option<bool>,
         /// A key without a record is created above this version. It is the slot's purge floor or
         /// the cluster's base version.
@@ -115,9 +116,9 @@ enum Effect {
 #[derive(Clone, Debug)]
 struct Step<'a> {
     effect: Effect,
-    began: u64,
-    /// `None` for a maybe.
-    ended: Option<u64>,
+    started_at: u64,
+    /// `None` for an indeterminate write.
+    finished_at: Option<u64>,
     operation: Option<&'a Operation>,
 }
 
@@ -125,40 +126,55 @@ impl Placeable for Step<'_> {
     type State = State;
 
     fn span(&self) -> (u64, Option<u64>) {
-        (self.began, self.ended)
+        (self.started_at, self.finished_at)
     }
 
     fn after(&self, state: State) -> Option<State> {
         match self.effect {
             Effect::Read { found } => {
-                let is = |state: &State| state.version() == found;
-                Some(state).filter(is).or(state.ended().filter(is))
+                let matches = |state: &State| state.version() == found;
+                Some(state).filter(matches).or(state.after_expiry().filter(matches))
             }
-            Effect::Refused { wish, touches, met } => {
-                let holds = wish.holds(met) && (met.is_some() || !touches);
-                let is = |state: &State| state.live() == met && !holds;
-                Some(state).filter(is).or(state.ended().filter(is))
+            Effect::ConditionFailed { precondition, touches, failed_on } => {
+                let holds = precondition.holds(failed_on) && (failed_on.is_some() || !touches);
+                let matches = |state: &State| state.live() == failed_on && !holds;
+                Some(state).filter(matches).or(state.after_expiry().filter(matches))
             }
-            Effect::Write { version, live, ends } => {
-                match (state.version() < Some(version), self.ended) {
-                    (true, _) => Some(State::Record { version, live, ends }),
-                    // The maybe arrived after a newer version, or never.
+            Effect::Write { version, live, expires } => {
+                match (state.version() < Some(version), self.finished_at) {
+                    (true, _) => Some(State::Record { version, live, expires }),
+                    // The indeterminate write was lost, or arrived after a newer version.
                     (false, None) => Some(state),
                     (false, Some(_)) => None,
                 }
             }
-            Effect::Conditional { version, live, ends, wish, touches, created, floor } => {
-                let right = |state: State| {
+            Effect::Conditional {
+                version,
+                live,
+                expires,
+                precondition,
+                touches,
+                created,
+                floor,
+            } => {
+                let can_apply = |state: State| {
                     let base = state.version().unwrap_or_default();
-                    let told = created.is_none_or(|created| created == state.live().is_none());
-                    let holds = wish.holds(state.live()) && (state.live().is_some() || !touches);
-                    let anew =
-                        || state.live().is_none() && version > base && is_anew(version, floor);
-                    holds && (base.conditional() == Some(version) || anew()) && told
+                    let is_absent = state.live().is_none();
+                    let matches_response = created.is_none_or(|created| created == is_absent);
+                    let holds = precondition.holds(state.live()) && !(is_absent && touches);
+                    let recreates =
+                        || is_absent && version > base && may_recreate_key(version, floor);
+                    holds
+                        && (base.conditional() == Some(version) || recreates())
+                        && matches_response
                 };
-                match (right(state) || state.ended().is_some_and(right), self.ended) {
-                    (true, _) => Some(State::Record { version, live, ends }),
-                    // The maybe never happened.
+
+                match (
+                    can_apply(state) || state.after_expiry().is_some_and(can_apply),
+                    self.finished_at,
+                ) {
+                    (true, _) => Some(State::Record { version, live, expires }),
+                    // The indeterminate write never took effect.
                     (false, None) => Some(state),
                     (false, Some(_)) => None,
                 }
@@ -172,104 +188,127 @@ impl Step<'_> {
     fn leaves_a_value(&self) -> bool {
         matches!(
             self.effect,
-            Effect::Write { live: true, ends: false, .. }
-                | Effect::Conditional { live: true, ends: false, .. }
+            Effect::Write { live: true, expires: false, .. }
+                | Effect::Conditional { live: true, expires: false, .. }
         )
     }
 
     fn version(&self) -> Option<Version> {
         match self.effect {
             Effect::Write { version, .. } | Effect::Conditional { version, .. } => Some(version),
-            Effect::Read { .. } | Effect::Refused { .. } => None,
+            Effect::Read { .. } | Effect::ConditionFailed { .. } => None,
         }
     }
 }
 
 /// Whether this version may have created a key without a record. Such a version is the next one
 /// above a purge floor or the cluster's base version. `floor` is the greatest of these.
-fn is_anew(version: Version, floor: Version) -> bool {
+fn may_recreate_key(version: Version, floor: Version) -> bool {
     floor != Version::default() && Some(version) <= floor.conditional()
 }
 
 pub(super) fn all(world: &World, events: &[Event<'_>]) -> Verdict {
-    let seen = world.witness.seen();
+    let contents = world.record_log.contents();
     for key in world.keys() {
-        let steps = steps(world, key, events, &seen);
+        let steps = steps(world, key, events, &contents);
         match search(&steps, State::Nothing) {
-            Explained::Yes => {}
-            Explained::No => return Err(explained(key, &steps)),
-            Explained::GivenUp => world.history.count("linear: given up"),
+            SearchResult::Found => {}
+            SearchResult::Impossible => return Err(describe_violation(key, &steps)),
+            SearchResult::BudgetExceeded => world.history.count("linear: search limit reached"),
         }
     }
     Ok(())
 }
 
-// ------------------------------------------------------------------------------ building a history
-
-fn steps<'a>(world: &World, key: &Key, events: &[Event<'a>], seen: &Contents) -> Vec<Step<'a>> {
+/// Builds the history of one key.
+fn steps<'a>(world: &World, key: &Key, events: &[Event<'a>], contents: &Contents) -> Vec<Step<'a>> {
     let base = world.topology().map_or_else(Version::default, |topology| {
         let slot = key.token(TokenSeed::of(topology.cluster_id)).slot();
         topology.base_after_loss(slot).max(Version::base_of(topology.cluster_id))
     });
-    let of_key = || events.iter().filter(|e| e.operation.key() == key);
-    let step = |effect, began, ended, operation| Step { effect, began, ended, operation };
-    let mut steps: Vec<Step<'a>> = of_key()
+
+    let for_key = || events.iter().filter(|e| e.operation.key() == key);
+    let step = |effect, started_at, finished_at, operation| Step {
+        effect,
+        started_at,
+        finished_at,
+        operation,
+    };
+    let mut steps: Vec<Step<'a>> = for_key()
         .filter_map(|e| {
             let (effect, definite) = effect_of(e.operation, base)?;
-            let (began, ended) = if definite { (e.began, Some(e.ended)) } else { (0, None) };
-            Some(step(effect, began, ended, Some(e.operation)))
+            let (started_at, finished_at) =
+                if definite { (e.started_at, Some(e.finished_at)) } else { (0, None) };
+            Some(step(effect, started_at, finished_at, Some(e.operation)))
         })
         .collect();
+
+    // Any other version that reached a disk is an indeterminate write.
     let claimed: BTreeSet<Version> = steps.iter().filter_map(Step::version).collect();
-    let rows = seen
-        .iter()
-        .filter(|((k, _), _)| k == key)
-        .map(|((_, version), held)| (*version, held.clone()));
-    let accepted = world
-        .witness
-        .ever_accepted()
-        .into_iter()
-        .filter(|(k, ..)| k == key)
-        .map(|(_, v, held)| (v, held));
-    let unclaimed: BTreeSet<(Version, Held)> = rows
-        .chain(accepted)
-        .filter(|(version, _)| !claimed.contains(version) && !version.is_expiry())
-        .collect();
-    for (version, held) in unclaimed {
-        let by = |e: &&Event<'a>| e.operation.request.made(&held);
-        let Some(first) = of_key().filter(by).min_by_key(|e| e.began) else { continue };
-        let (live, ends) = (held.text.is_some(), held.ttl.is_some());
+    for (version, content) in versions_on_disk(world, key, contents) {
+        if claimed.contains(&version) || version.is_expiry() {
+            continue;
+        }
+        let writers = for_key().filter(|e| e.operation.request.may_have_written(&content));
+        let Some(first) = writers.min_by_key(|e| e.started_at) else { continue };
+
+        let live = content.text.is_some();
+        let expires = content.ttl.is_some();
         let plain =
             version.rmw == 0 && (!live || first.operation.request.level != Level::Linearizable);
-        let began = if plain { 0 } else { first.began };
+        let started_at = if plain { 0 } else { first.started_at };
         let effect = if version.rmw == 0 {
-            Effect::Write { version, live, ends }
+            Effect::Write { version, live, expires }
         } else {
             // It is unknown which delete wrote a tombstone.
-            let terms = first.operation.request.terms.as_ref().filter(|_| live);
-            let wish = terms.map_or(Wish::Nothing, |terms| terms.wish);
-            let (touches, floor) = (held.is_touched(), world.floor(key).max(base));
-            Effect::Conditional { version, live, ends, wish, touches, created: None, floor }
+            let conditional = first.operation.request.conditional.as_ref().filter(|_| live);
+            let precondition = conditional
+                .map_or(Precondition::Unconditional, |conditional| conditional.precondition);
+            let touches = content.is_touched();
+            let floor = world.floor(key).max(base);
+            Effect::Conditional {
+                version,
+                live,
+                expires,
+                precondition,
+                touches,
+                created: None,
+                floor,
+            }
         };
-        steps.push(step(effect, began, None, live.then_some(first.operation)));
+        steps.push(step(effect, started_at, None, live.then_some(first.operation)));
     }
-    let unanswered = of_key().filter(|e| is_unanswered(e.operation)).collect::<Vec<_>>();
-    let is_row = |version: Version| seen.contains_key(&(key.clone(), version));
+
+    let unanswered = for_key().filter(|e| is_unanswered(e.operation)).collect::<Vec<_>>();
+    let is_row = |version: Version| contents.contains_key(&(key.clone(), version));
     let is_known = |version: Version| claimed.contains(&version) || is_row(version);
-    let unstored = unstored(&steps, &unanswered, is_known, world.floor(key).max(base));
-    let doubtful = unstored.iter().filter_map(Step::version).collect();
-    steps.extend(unstored);
-    with_what_was_seen(steps, doubtful)
+    let gap_writes = gap_writes(&steps, &unanswered, is_known, world.floor(key).max(base));
+    let contested = gap_writes.iter().filter_map(Step::version).collect();
+    steps.extend(gap_writes);
+    resolve_indeterminate(steps, contested)
+}
+
+/// Returns every version of the key that was ever stored or accepted, with its content.
+fn versions_on_disk(
+    world: &World,
+    key: &Key,
+    contents: &Contents,
+) -> BTreeSet<(Version, StoredContent)> {
+    let stored = contents.iter().filter(|((k, _), _)| k == key);
+    let stored = stored.map(|((_, version), content)| (*version, content.clone()));
+
+    let accepted = world.record_log.ever_accepted().into_iter().filter(|(k, ..)| k == key);
+    stored.chain(accepted.map(|(_, version, content)| (version, content))).collect()
 }
 
 /// Whether a conditional write may have happened without a receipt.
-fn is_unanswered(o: &Operation) -> bool {
-    o.request.terms.is_some() && o.receipt().is_none() && !o.without_effect()
+fn is_unanswered(op: &Operation) -> bool {
+    op.request.conditional.is_some() && op.receipt().is_none() && !op.had_no_effect()
 }
 
-/// Returns the maybes for the gaps below conditional versions. Each version of a gap is one of the
-/// unanswered writes, so a gap is no longer than their number.
-fn unstored<'a>(
+/// Returns indeterminate writes that fill the gaps below conditional versions. Each missing version
+/// must belong to an unanswered write, which limits the length of a gap.
+fn gap_writes<'a>(
     steps: &[Step<'a>],
     unanswered: &[&Event<'a>],
     is_known: impl Fn(Version) -> bool,
@@ -283,82 +322,108 @@ fn unstored<'a>(
         |top: Version| std::iter::successors(before(&top), before).take(unanswered.len());
     let gaps: BTreeSet<Version> =
         steps.iter().filter_map(Step::version).flat_map(gap_below).collect();
-    let mut first_began: BTreeMap<(bool, bool), u64> = BTreeMap::new();
+
+    let mut earliest_starts: BTreeMap<(bool, bool), u64> = BTreeMap::new();
     for event in unanswered {
-        let began = first_began.entry(event.operation.request.leaves()).or_insert(event.began);
-        *began = event.began.min(*began);
+        let started_at = earliest_starts
+            .entry(event.operation.request.resulting_state())
+            .or_insert(event.started_at);
+        *started_at = event.started_at.min(*started_at);
     }
-    let maybes = |version: Version| {
-        first_began.iter().map(move |(&(live, ends), &began)| {
-            let (wish, touches, created) = (Wish::Nothing, false, None);
-            let effect = Effect::Conditional { version, live, ends, wish, touches, created, floor };
-            Step { effect, began, ended: None, operation: None }
+
+    let indeterminate = |version: Version| {
+        earliest_starts.iter().map(move |(&(live, expires), &started_at)| {
+            let effect = Effect::Conditional {
+                version,
+                live,
+                expires,
+                precondition: Precondition::Unconditional,
+                touches: false,
+                created: None,
+                floor,
+            };
+            Step { effect, started_at, finished_at: None, operation: None }
         })
     };
-    gaps.into_iter().flat_map(maybes).collect()
+    gaps.into_iter().flat_map(indeterminate).collect()
 }
 
-/// Returns the effect of an operation by its result, and whether the effect is certain.
-fn effect_of(o: &Operation, base: Version) -> Option<(Effect, bool)> {
-    let ((live, ends), touches) = (o.request.leaves(), o.request.touches().is_some());
-    match (&o.told, &o.request.terms) {
-        (Told::Found { version, .. }, _) => {
-            let unregistered =
-                o.request.level != Level::Linearizable && version.is_some_and(|v| v.is_expiry());
-            o.strict_read().filter(|_| !unregistered).map(|found| (Effect::Read { found }, true))
+/// Derives an operation's effect from its response, and returns whether the effect is certain.
+fn effect_of(op: &Operation, base: Version) -> Option<(Effect, bool)> {
+    let (live, expires) = op.request.resulting_state();
+    let touches = op.request.touch_ttl_ms().is_some();
+
+    match (&op.response, &op.request.conditional) {
+        (Response::Found { version, .. }, _) => {
+            let bypassed_register =
+                op.request.level != Level::Linearizable && version.is_some_and(|v| v.is_expiry());
+            if bypassed_register {
+                return None;
+            }
+            Some((Effect::Read { found: op.strict_read()? }, true))
         }
-        (Told::Wrote(r), None) => {
-            Some((Effect::Write { version: r.version, live, ends }, r.strict))
+        (Response::Wrote(r), None) => {
+            Some((Effect::Write { version: r.version, live, expires }, r.strict))
         }
-        (Told::Wrote(r), Some(terms)) => {
-            let (version, created, floor) = (r.version, Some(r.created), o.floor.max(base));
-            Some((
-                Effect::Conditional {
-                    version,
-                    live,
-                    ends,
-                    wish: terms.wish,
+        (Response::Wrote(r), Some(conditional)) => {
+            let effect = Effect::Conditional {
+                version: r.version,
+                live,
+                expires,
+                precondition: conditional.precondition,
+                touches,
+                created: Some(r.created),
+                floor: op.floor.max(base),
+            };
+            Some((effect, true))
+        }
+        (_, Some(conditional)) => op.failed_on().map(|failed_on| {
+            (
+                Effect::ConditionFailed {
+                    precondition: conditional.precondition,
                     touches,
-                    created,
-                    floor,
+                    failed_on,
                 },
                 true,
-            ))
-        }
-        (_, Some(terms)) => {
-            o.met().map(|met| (Effect::Refused { wish: terms.wish, touches, met }, true))
-        }
+            )
+        }),
         _ => None,
     }
 }
 
-/// Drops the maybes that no operation saw, named or built upon. Each other maybe happened before
-/// the first operation that saw it returned. It can be placed right before that operation, because
-/// no result reveals the difference. That leaves little to search. The `contested` versions stay
-/// maybes.
-fn with_what_was_seen(steps: Vec<Step<'_>>, mut contested: BTreeSet<Version>) -> Vec<Step<'_>> {
-    let (mut kept, mut maybes): (Vec<_>, Vec<_>) =
-        steps.into_iter().partition(|s| s.ended.is_some());
-    let mut seen = Seen::default();
-    kept.iter().for_each(|step| seen.by(step));
+/// Shrinks the search by resolving indeterminate writes. Those that nobody observed are dropped.
+/// Each of the others took effect before its first observer returned, and can be placed right
+/// before that observer because no result would reveal the difference. The `contested` versions
+/// remain indeterminate.
+fn resolve_indeterminate(steps: Vec<Step<'_>>, mut contested: BTreeSet<Version>) -> Vec<Step<'_>> {
+    let (mut kept, mut indeterminate): (Vec<_>, Vec<_>) =
+        steps.into_iter().partition(|s| s.finished_at.is_some());
+    let mut observations = Observations::default();
+    for step in &kept {
+        observations.record(step);
+    }
+
     // A conditional write builds on an older version. With the newest versions first, every
     // operation that saw a version comes before it.
-    maybes.sort_unstable_by_key(|step| Reverse(step.version()));
-    let same = maybes.windows(2).filter(|two| two[0].version() == two[1].version());
-    contested.extend(same.filter_map(|two| two[0].version()));
-    for step in maybes {
-        let (Some(version), live) = (step.version(), step.leaves_a_value()) else { continue };
-        let witness = seen.versions.get(&version).copied();
-        let first =
-            witness.map(|(began, _)| began).into_iter().chain(seen.nothing.filter(|_| !live)).min();
+    indeterminate.sort_unstable_by_key(|step| Reverse(step.version()));
+    let same = indeterminate.windows(2).filter(|pair| pair[0].version() == pair[1].version());
+    contested.extend(same.filter_map(|pair| pair[0].version()));
+
+    for step in indeterminate {
+        let Some(version) = step.version() else { continue };
+        let observer = observations.versions.get(&version).copied();
+        let absent_at = if step.leaves_a_value() { None } else { observations.first_absence };
+        let first = observer.map(|(started_at, _)| started_at).into_iter().chain(absent_at).min();
         let Some(first) = first else { continue };
-        let began = step.began.max(first);
+
+        let started_at = step.started_at.max(first);
         // Two proposals may have been accepted under one version. At most one of them was chosen.
-        let alone = !contested.contains(&version);
-        let ended =
-            witness.map(|(_, told)| told.max(began)).filter(|told| alone && *told < u64::MAX);
-        let step = Step { began, ended, ..step };
-        seen.by(&step);
+        let is_uncontested = !contested.contains(&version);
+        let finished_at = observer
+            .map(|(_, returned_at)| returned_at.max(started_at))
+            .filter(|returned_at| is_uncontested && *returned_at < u64::MAX);
+        let step = Step { started_at, finished_at, ..step };
+        observations.record(&step);
         kept.push(step);
     }
     kept
@@ -366,71 +431,83 @@ fn with_what_was_seen(steps: Vec<Step<'_>>, mut contested: BTreeSet<Version>) ->
 
 /// The first operations that saw each version.
 #[derive(Default)]
-struct Seen {
+struct Observations {
     /// When the first operation that saw a version began, and when the first of them returned. The
     /// latter is `u64::MAX` if none did.
     versions: BTreeMap<Version, (u64, u64)>,
-    /// When the first operation began whose condition failed because there was no value. Its result
-    /// does not name the tombstone.
-    nothing: Option<u64>,
+    /// The start of the first operation whose condition failed because the key was absent. Such a
+    /// response does not say which tombstone it saw.
+    first_absence: Option<u64>,
 }
 
-impl Seen {
-    fn by(&mut self, step: &Step<'_>) {
+impl Observations {
+    fn record(&mut self, step: &Step<'_>) {
         let version = match step.effect {
             // An operation that saw an expiry tombstone proves that the value existed.
             Effect::Read { found } => {
                 found.map(|v| if v.is_expiry() { Version { rmw: v.rmw - 1, ..v } } else { v })
             }
-            Effect::Refused { met: None, .. } => {
-                self.nothing = Some(self.nothing.map_or(step.began, |began| began.min(step.began)));
+            Effect::ConditionFailed { failed_on: None, .. } => {
+                self.first_absence = Some(
+                    self.first_absence
+                        .map_or(step.started_at, |started_at| started_at.min(step.started_at)),
+                );
                 None
             }
-            Effect::Refused { met, .. } => met,
+            Effect::ConditionFailed { failed_on, .. } => failed_on,
             Effect::Conditional { version, floor, .. } => {
-                if is_anew(version, floor) {
-                    self.nothing =
-                        Some(self.nothing.map_or(step.began, |began| began.min(step.began)));
+                if may_recreate_key(version, floor) {
+                    self.first_absence = Some(
+                        self.first_absence
+                            .map_or(step.started_at, |started_at| started_at.min(step.started_at)),
+                    );
                 }
                 Some(Version { rmw: version.rmw.saturating_sub(2), ..version })
             }
             Effect::Write { .. } => None,
         };
+
         let Some(version) = version else { return };
-        let ended = step.ended.unwrap_or(u64::MAX);
-        let (first, told) = self.versions.entry(version).or_insert((step.began, ended));
-        (*first, *told) = (step.began.min(*first), ended.min(*told));
+        let finished_at = step.finished_at.unwrap_or(u64::MAX);
+        let (first, returned_at) =
+            self.versions.entry(version).or_insert((step.started_at, finished_at));
+        *first = step.started_at.min(*first);
+        *returned_at = finished_at.min(*returned_at);
     }
 }
 
-// ---------------------------------------------------------------------------- explaining a failure
-
 /// Returns the first result that no order explains, with the operations before it.
-fn explained(key: &Key, steps: &[Step<'_>]) -> String {
-    let mut ends: Vec<u64> = steps.iter().filter_map(|s| s.ended).collect();
-    ends.sort_unstable();
-    let wrong =
-        ends.into_iter().find(|end| search(&until(steps, *end), State::Nothing) == Explained::No);
-    let wrong = wrong.unwrap_or(u64::MAX);
-    let mut shown: Vec<&Step<'_>> = steps.iter().filter(|s| s.began <= wrong).collect();
-    shown.sort_by_key(|s| s.ended.unwrap_or(u64::MAX).min(wrong));
-    let line = |s: &&Step<'_>| match (s.ended, s.operation) {
+fn describe_violation(key: &Key, steps: &[Step<'_>]) -> String {
+    let mut finish_times: Vec<u64> = steps.iter().filter_map(|s| s.finished_at).collect();
+    finish_times.sort_unstable();
+    let failed_at = finish_times.into_iter().find(|end| {
+        search(&history_up_to(steps, *end), State::Nothing) == SearchResult::Impossible
+    });
+    let failed_at = failed_at.unwrap_or(u64::MAX);
+
+    let mut shown: Vec<&Step<'_>> = steps.iter().filter(|s| s.started_at <= failed_at).collect();
+    shown.sort_by_key(|s| s.finished_at.unwrap_or(u64::MAX).min(failed_at));
+    let line = |s: &&Step<'_>| match (s.finished_at, s.operation) {
         (Some(_), Some(operation)) => format!("  {operation}"),
         (_, operation) => {
-            let by =
-                operation.map_or_else(|| "some write".to_owned(), |o| format!("{}", o.request));
-            format!("  maybe, at {} or later: {:?} by {by}", s.began, s.version())
+            let writer =
+                operation.map_or_else(|| "some write".to_owned(), |op| format!("{}", op.request));
+            format!("  indeterminate, at {} or later: {:?} by {writer}", s.started_at, s.version())
         }
     };
-    let first = shown.len().saturating_sub(SHOWN);
+
+    let first = shown.len().saturating_sub(OPERATIONS_PER_REPORT);
     let lines: Vec<String> = shown[first..].iter().map(line).collect();
-    format!("{key:?} has no linear history up to event {wrong}:\n{}", lines.join("\n"))
+    format!(
+        "linearizability violated: no valid order for {key:?} up to event {failed_at}:\n{}",
+        lines.join("\n")
+    )
 }
 
 /// Returns the history up to an event. Operations in progress at that event may have happened.
 /// Reads in progress are dropped.
-fn until<'a>(steps: &[Step<'a>], end: u64) -> Vec<Step<'a>> {
-    let begun = steps.iter().filter(|s| s.began <= end).cloned();
-    let cut = begun.map(|s| Step { ended: s.ended.filter(|e| *e <= end), ..s });
-    cut.filter(|s| s.ended.is_some() || s.version().is_some()).collect()
+fn history_up_to<'a>(steps: &[Step<'a>], end: u64) -> Vec<Step<'a>> {
+    let begun = steps.iter().filter(|s| s.started_at <= end).cloned();
+    let cut = begun.map(|s| Step { finished_at: s.finished_at.filter(|e| *e <= end), ..s });
+    cut.filter(|s| s.finished_at.is_some() || s.version().is_some()).collect()
 }

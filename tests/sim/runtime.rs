@@ -1,5 +1,5 @@
-//! The machine of a simulated node, except its disk and network: a wall clock that may be wrong,
-//! seeded randomness, and tasks that die with the node. Also the trace, the log of every event.
+//! The runtime of a simulated node: a wall clock that may be wrong, seeded randomness, and tasks
+//! that die with their process. This module also contains the trace, which logs every event.
 
 use std::fmt::Display;
 use std::pin::Pin;
@@ -18,30 +18,30 @@ use tokio::time::Instant;
 /// The wall time at which the simulated world begins, in milliseconds.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// Every event of a run in order, one line each. It is kept only on request: a seed that fails runs
-/// once more with a trace.
+/// A log with one line per event. It is normally disabled for speed, and a failing seed is run a
+/// second time to produce it.
 pub(crate) struct Trace {
-    kept: bool,
-    began: Instant,
+    enabled: bool,
+    started_at: Instant,
     lines: Mutex<Vec<String>>,
 }
 
 impl Trace {
-    pub(crate) fn new(kept: bool) -> Arc<Self> {
-        Arc::new(Self { kept, began: Instant::now(), lines: Mutex::default() })
+    pub(crate) fn new(enabled: bool) -> Arc<Self> {
+        Arc::new(Self { enabled, started_at: Instant::now(), lines: Mutex::default() })
     }
 
-    pub(crate) fn note(&self, what: impl Display) {
-        if !self.kept {
+    pub(crate) fn log(&self, event: impl Display) {
+        if !self.enabled {
             return;
         }
-        let at = self.began.elapsed();
-        self.lines.lock().push(format!("{:3}.{:03} {what}", at.as_secs(), at.subsec_millis()));
+        let time = self.started_at.elapsed();
+        self.lines.lock().push(format!("{:3}.{:03} {event}", time.as_secs(), time.subsec_millis()));
     }
 
-    /// Returns this moment in seconds, as the lines of the trace show it.
-    pub(crate) fn seconds(&self, at: Instant) -> f64 {
-        (at - self.began).as_secs_f64()
+    /// Converts an instant to the seconds shown in the trace.
+    pub(crate) fn seconds(&self, time: Instant) -> f64 {
+        (time - self.started_at).as_secs_f64()
     }
 
     pub(crate) fn lines(&self) -> Vec<String> {
@@ -51,108 +51,110 @@ impl Trace {
 
 /// A wall clock: virtual time, plus the offset and the drift of this machine.
 pub(crate) struct SimClock {
-    began: Instant,
+    started_at: Instant,
     error: Mutex<ClockError>,
-    /// The least and the greatest error before the last change of the clock.
-    extremes_ms: Mutex<(i64, i64)>,
+    /// The lowest and highest offsets observed so far. Updated whenever the clock is adjusted.
+    offset_range_ms: Mutex<(i64, i64)>,
 }
 
 struct ClockError {
-    off_ms: i64,
+    offset_ms: i64,
     /// Milliseconds gained per second since `since`.
-    gains_ms: i64,
+    drift_ms_per_sec: i64,
     since: Instant,
 }
 
 impl ClockError {
     fn now_ms(&self) -> i64 {
-        self.off_ms + self.gains_ms * self.since.elapsed().as_millis() as i64 / 1000
+        self.offset_ms + self.drift_ms_per_sec * self.since.elapsed().as_millis() as i64 / 1000
     }
 }
 
 impl SimClock {
-    pub(crate) fn new(off_ms: i64) -> Arc<Self> {
+    pub(crate) fn new(offset_ms: i64) -> Arc<Self> {
         let now = Instant::now();
         Arc::new(Self {
-            began: now,
-            error: Mutex::new(ClockError { off_ms, gains_ms: 0, since: now }),
-            extremes_ms: Mutex::new((off_ms, off_ms)),
+            started_at: now,
+            error: Mutex::new(ClockError { offset_ms, drift_ms_per_sec: 0, since: now }),
+            offset_range_ms: Mutex::new((offset_ms, offset_ms)),
         })
     }
 
-    /// Returns the least and the greatest error so far.
-    pub(crate) fn extremes_ms(&self) -> (i64, i64) {
-        let (now_ms, mut extremes) = (self.error.lock().now_ms(), self.extremes_ms.lock());
+    /// Updates and returns the lowest and highest offsets that this clock has had.
+    pub(crate) fn offset_range_ms(&self) -> (i64, i64) {
+        let now_ms = self.error.lock().now_ms();
+        let mut extremes = self.offset_range_ms.lock();
         *extremes = (extremes.0.min(now_ms), extremes.1.max(now_ms));
         *extremes
     }
 
     /// Returns what a correct clock shows, in milliseconds since 1970.
-    pub(crate) fn right_ms(&self) -> u64 {
-        EPOCH_MS + self.began.elapsed().as_millis() as u64
+    pub(crate) fn true_time_ms(&self) -> u64 {
+        EPOCH_MS + self.started_at.elapsed().as_millis() as u64
     }
 
-    /// Steps the clock.
+    /// Makes the clock jump forward, or backward if `by_ms` is negative.
     pub(crate) fn step(&self, by_ms: i64) {
-        self.extremes_ms();
-        self.error.lock().off_ms += by_ms;
-        self.extremes_ms();
+        self.offset_range_ms();
+        self.error.lock().offset_ms += by_ms;
+        self.offset_range_ms();
     }
 
-    /// Corrects the clock, and ends its drift.
-    pub(crate) fn set_right(&self) {
-        self.extremes_ms();
-        *self.error.lock() = ClockError { off_ms: 0, gains_ms: 0, since: Instant::now() };
+    /// Resets the offset and the drift to zero.
+    pub(crate) fn correct(&self) {
+        self.offset_range_ms();
+        *self.error.lock() =
+            ClockError { offset_ms: 0, drift_ms_per_sec: 0, since: Instant::now() };
     }
 
     /// Sets how many milliseconds the clock gains per second.
-    pub(crate) fn drift(&self, gains_ms: i64) {
-        self.extremes_ms();
+    pub(crate) fn drift(&self, drift_ms_per_sec: i64) {
+        self.offset_range_ms();
         let mut error = self.error.lock();
-        *error = ClockError { off_ms: error.now_ms(), gains_ms, since: Instant::now() };
+        *error = ClockError { offset_ms: error.now_ms(), drift_ms_per_sec, since: Instant::now() };
     }
 }
 
 impl Clock for SimClock {
     fn wall_ms(&self) -> u64 {
-        self.right_ms().saturating_add_signed(self.error.lock().now_ms())
+        self.true_time_ms().saturating_add_signed(self.error.lock().now_ms())
     }
 }
 
 /// A random number generator whose numbers depend on the seed alone.
-pub(crate) struct Seeded(Mutex<StdRng>);
+pub(crate) struct SimRng(Mutex<StdRng>);
 
-impl Seeded {
-    /// `stream` separates the generators of one seed.
+impl SimRng {
+    /// Each `stream` yields an independent sequence for the same seed.
     pub(crate) fn new(seed: u64, stream: u64) -> Arc<Self> {
         let mixed =
             seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ stream.wrapping_mul(0xd6e8_feb8_6659_fd93);
         Arc::new(Self(Mutex::new(StdRng::seed_from_u64(mixed))))
     }
 
-    pub(crate) fn per_mille(&self, chance: u64) -> bool {
-        self.below(1000) < chance
+    pub(crate) fn per_mille(&self, rate: u64) -> bool {
+        self.below(1000) < rate
     }
 
-    /// Returns a number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub(crate) fn between(&self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    pub(crate) fn pick<'a, T>(&self, of: &'a [T]) -> &'a T {
-        &of[self.below(of.len() as u64) as usize]
+    pub(crate) fn pick<'a, T>(&self, choices: &'a [T]) -> &'a T {
+        &choices[self.below(choices.len() as u64) as usize]
     }
 }
 
-impl Entropy for Seeded {
+impl Entropy for SimRng {
     fn u64(&self) -> u64 {
         self.0.lock().next_u64()
     }
 }
 
-/// Tasks that end together: those of one life of a node, or those of the world.
-pub(crate) struct Life {
-    me: Weak<Life>,
+/// A group of tasks that are suspended and killed together, like the threads of a process.
+pub(crate) struct Process {
+    me: Weak<Process>,
     alive: AtomicBool,
     tasks: Mutex<Vec<AbortHandle>>,
     suspended: AtomicBool,
@@ -164,22 +166,22 @@ pub(crate) struct Life {
 /// A task that pauses while its process is suspended.
 struct Suspendable {
     task: BoxFuture<'static, ()>,
-    life: Arc<Life>,
+    process: Arc<Process>,
 }
 
 impl Future for Suspendable {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.life.suspended.load(Ordering::SeqCst) {
-            self.life.waiting.lock().push(context.waker().clone());
+        if self.process.suspended.load(Ordering::SeqCst) {
+            self.process.waiting.lock().push(context.waker().clone());
             return Poll::Pending;
         }
         self.task.as_mut().poll(context)
     }
 }
 
-impl Life {
+impl Process {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
             me: me.clone(),
@@ -200,10 +202,11 @@ impl Life {
     pub(crate) fn resume(&self) {
         self.suspended.store(false, Ordering::SeqCst);
         let waiting = std::mem::take(&mut *self.waiting.lock());
-        waiting.into_iter().for_each(Waker::wake);
+        for waker in waiting {
+            waker.wake();
+        }
     }
 
-    /// Whether the process was ever suspended.
     pub(crate) fn was_suspended(&self) -> bool {
         self.was_suspended.load(Ordering::SeqCst)
     }
@@ -213,24 +216,29 @@ impl Life {
     }
 
     /// Aborts all tasks.
-    pub(crate) fn end(&self) {
+    pub(crate) fn kill(&self) {
         self.alive.store(false, Ordering::SeqCst);
-        self.tasks.lock().iter().for_each(AbortHandle::abort);
+        for task in self.tasks.lock().iter() {
+            task.abort();
+        }
     }
 }
 
-impl Spawn for Life {
-    #[expect(clippy::disallowed_methods, reason = "this is the port Spawn of simulated nodes")]
+impl Spawn for Process {
+    #[expect(clippy::disallowed_methods, reason = "implements the Spawn port for simulated nodes")]
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         if self.is_alive() {
-            let task = Suspendable { task, life: self.me.upgrade().expect("it is alive") };
+            let task =
+                Suspendable { task, process: self.me.upgrade().expect("the process is in an Arc") };
             let mut tasks = self.tasks.lock();
-            // Finished tasks are only forgotten when the list is full, which is rare.
+
+            // Prune finished tasks only when the vector is full, to amortize the cost.
             if tasks.len() == tasks.capacity() {
                 tasks.retain(|task| !task.is_finished());
                 let alive = tasks.len();
                 tasks.reserve(alive + 1);
             }
+
             tasks.push(tokio::spawn(task).abort_handle());
         }
     }

@@ -1,4 +1,4 @@
-//! Disks that go back in time: they return to an earlier state, with its votes and promises.
+//! Rolls a disk back to an earlier state, including its votes and promises.
 
 use a3_ports::Entropy as _;
 use a3_types::{Identity, InstanceId, Renewal, Slot};
@@ -6,10 +6,10 @@ use tokio::time::{Duration, Instant};
 
 use super::{Content, Disk, MapRows, Rows, SqlRows};
 
-/// Rows of a disk that may go back in time.
-pub(crate) trait AgingRows: Rows {
+/// Row storage that may support rollbacks.
+pub(crate) trait RollbackRows: Rows {
     /// Returns a copy, if the rows can be copied.
-    fn copy(&self) -> Option<Box<dyn AgingRows>> {
+    fn copy(&self) -> Option<Box<dyn RollbackRows>> {
         None
     }
 
@@ -17,37 +17,37 @@ pub(crate) trait AgingRows: Rows {
     fn forget_promises(&mut self, _only_copies: &[Slot]) {}
 }
 
-impl AgingRows for SqlRows {}
+impl RollbackRows for SqlRows {}
 
-impl AgingRows for MapRows {
-    fn copy(&self) -> Option<Box<dyn AgingRows>> {
+impl RollbackRows for MapRows {
+    fn copy(&self) -> Option<Box<dyn RollbackRows>> {
         Some(Box::new(self.clone()))
     }
 
     fn forget_promises(&mut self, only_copies: &[Slot]) {
-        // Disks go back in time only in worlds where each slot has several copies.
+        // Disks are only rolled back in runs where every slot has several replicas.
         assert_eq!(only_copies, []);
         self.registers.clear();
         self.floors.clear();
     }
 }
 
-/// The time between two marks, as in the store's writer.
-const MARK_EVERY: Duration = Duration::from_secs(1);
+/// How often the disk's progress mark advances, as in the real store.
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The marks of this life, and the state of the disk before each of them.
+/// When the mark last advanced, and the state of the disk before each advance.
 #[derive(Default)]
-pub(super) struct Ages {
-    marked: Option<Instant>,
-    /// Earlier states. They are kept only if this disk is to go back.
+pub(super) struct MarkHistory {
+    marked_at: Option<Instant>,
+    /// Earlier states, which are only recorded if the disk will be rolled back.
     states: Vec<Content>,
-    kept: bool,
+    is_recording: bool,
 }
 
-/// The whole content of a disk at one moment.
-pub(crate) struct DiskCopy(Content);
+/// A snapshot of everything on a disk.
+pub(crate) struct DiskSnapshot(Content);
 
-impl DiskCopy {
+impl DiskSnapshot {
     pub(crate) fn instance(&self) -> InstanceId {
         self.0.identity.instance
     }
@@ -59,62 +59,71 @@ impl DiskCopy {
 
 impl Disk {
     /// Returns a copy, if the rows can be copied.
-    pub(crate) fn copy(&self) -> Option<DiskCopy> {
-        copy(&self.content.lock()).map(DiskCopy)
+    pub(crate) fn copy(&self) -> Option<DiskSnapshot> {
+        copy(&self.content.lock()).map(DiskSnapshot)
     }
 
     /// Replaces the content while the node is down.
-    pub(crate) fn put_back(&self, DiskCopy(state): DiskCopy) {
-        self.trace.note(format_args!("the disk of {} goes back to mark {}", self.at, state.mark));
+    pub(crate) fn restore_snapshot(&self, DiskSnapshot(state): DiskSnapshot) {
+        self.trace
+            .log(format_args!("{}'s disk is rolled back to mark {}", self.socket, state.mark));
         *self.content.lock() = state;
     }
 
     /// Keeps earlier states from now on.
     pub(crate) fn keep_states(&self) {
-        self.ages.lock().kept = true;
+        self.mark_history.lock().is_recording = true;
     }
 
-    /// Sets the next mark if it is due. It belongs to the transaction of the next batch.
-    pub(super) fn count_mark(&self, content: &mut Content) {
-        let mut ages = self.ages.lock();
-        if ages.marked.is_some_and(|at| at.elapsed() < MARK_EVERY) {
+    /// Advances the mark if it is due, as part of the next batch's transaction.
+    pub(super) fn advance_mark(&self, content: &mut Content) {
+        let mut mark_history = self.mark_history.lock();
+        if mark_history.marked_at.is_some_and(|index| index.elapsed() < MARK_INTERVAL) {
             return;
         }
-        ages.marked = Some(Instant::now());
-        if ages.kept {
-            ages.states.extend(copy(content));
+
+        mark_history.marked_at = Some(Instant::now());
+        if mark_history.is_recording {
+            mark_history.states.extend(copy(content));
         }
         content.mark += 1;
     }
 
-    /// Returns the disk of a node that is down to a state with a mark below `below_mark`: the
-    /// latest such state, or an earlier one. Returns false if there is none.
-    pub(crate) fn go_back(&self, below_mark: u64, chance: u64) -> bool {
-        let mut ages = self.ages.lock();
-        let older = ages
+    /// Rolls the disk of a stopped node back to a random state whose mark is below `below_mark`.
+    /// Returns false if there is no such state.
+    pub(crate) fn roll_back(&self, below_mark: u64, random_bits: u64) -> bool {
+        let mut mark_history = self.mark_history.lock();
+        let older = mark_history
             .states
             .iter()
             .filter(|state| state.mark < below_mark && state.identity.cluster.is_some())
             .count();
-        let back = if chance.is_multiple_of(2) { 0 } else { chance as usize / 2 % older.max(1) };
-        let Some(state) =
-            older.checked_sub(1 + back).and_then(|at| ages.states.get(at)).and_then(copy)
+
+        let back =
+            if random_bits.is_multiple_of(2) { 0 } else { random_bits as usize / 2 % older.max(1) };
+        let Some(state) = older
+            .checked_sub(1 + back)
+            .and_then(|index| mark_history.states.get(index))
+            .and_then(copy)
         else {
             return false;
         };
-        self.put_back(DiskCopy(state));
-        ages.states.clear();
+
+        self.restore_snapshot(DiskSnapshot(state));
+        mark_history.states.clear();
         true
     }
 
-    /// Starts a new life of the node, with a renewed identity if one is due, as the store does.
+    /// Opens the disk for a new process and returns its generation. Like the real store, this first
+    /// applies any pending renewal of the identity.
     pub(super) fn start(&self) -> u64 {
-        self.ages.lock().marked = None;
+        self.mark_history.lock().marked_at = None;
         let mut content = self.content.lock();
         if let Some(renewal) = content.identity.renewal.take() {
-            self.trace.note(format_args!("{} starts anew: {renewal:?}", self.at));
+            self.trace.log(format_args!("{} restarts after a rollback: {renewal:?}", self.socket));
             renew(&mut content, renewal, InstanceId(self.random.uuid()));
         }
+
         let mark = content.mark;
         content.identity.unconfirmed_mark.get_or_insert(mark);
         content.identity.generation += 1;
@@ -136,8 +145,8 @@ fn copy(content: &Content) -> Option<Content> {
     })
 }
 
-/// Handles a disk that went back in time, as the store does at a start. The node either waits
-/// for a member to compare the disk, or deletes its own promises and votes.
+/// Recovers from a rollback as the real store does at startup. The node either waits for a member
+/// to compare marks with, or discards its own promises and votes.
 fn renew(content: &mut Content, renewal: Renewal, instance: InstanceId) {
     let identity = content.identity.clone();
     let (keeps_instance_above, only_copies) = match renewal {
@@ -150,8 +159,10 @@ fn renew(content: &mut Content, renewal: Renewal, instance: InstanceId) {
             (keeps_instance_above, only_copies)
         }
     };
+
     content.rows.forget_promises(&only_copies);
-    (content.proposal, content.vote) = (None, None);
+    content.proposal = None;
+    content.vote = None;
     content.mark = keeps_instance_above.unwrap_or_default();
     content.identity = if let Some(mark) = keeps_instance_above {
         identity.renewed_above(mark)

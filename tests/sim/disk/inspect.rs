@@ -1,4 +1,4 @@
-//! Queries of the checks, which read a disk without its node.
+//! Lets the checks inspect a disk directly, bypassing its node.
 
 use a3_ports::{ReadPart, ReplicaReply};
 use a3_protocol::register::stub::is_stub;
@@ -13,29 +13,28 @@ impl Disk {
     }
 
     /// Whether the disk is complete, so that its node may serve from it.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         let content = self.content.lock();
         content.identity.cluster.is_some() && !content.identity.rebuilding
     }
 
     /// Whether the disk accepted a proposal for a later epoch, which may still be chosen.
-    pub(crate) fn may_go_on(&self, epoch: Epoch) -> bool {
+    pub(crate) fn has_pending_proposal(&self, epoch: Epoch) -> bool {
         let content = self.content.lock();
         content.vote.as_ref().is_some_and(|vote| vote.epoch > epoch && vote.accepted.is_some())
     }
 
-    /// Returns the version of the key: that of its record, or with `hints` the newest of record and
-    /// hints. For a purged key it is the version of the tombstone, if the slot's floor covers that
-    /// tombstone.
+    /// Returns the key's stored version, taking hints into account if `hints` is set. A purged
+    /// tombstone counts as still stored if the slot's floor covers it.
     pub(crate) fn version(&self, slot: Slot, key: &Key, hints: bool) -> Option<Version> {
         match self.content.lock().rows.read(slot, key, ReadPart::Version, hints) {
             ReplicaReply::Version { seen: Some(seen), .. } => Some(seen.version),
             ReplicaReply::Version { seen: None, floor } => {
-                let buried = self
-                    .witness
-                    .buried(key)
+                let purged_tombstone = self
+                    .record_log
+                    .purged_tombstone(key)
                     .filter(|(version, written)| floor.covers(version, *written));
-                buried.map(|(version, _)| version)
+                purged_tombstone.map(|(version, _)| version)
             }
             _ => None,
         }
@@ -47,7 +46,7 @@ impl Disk {
     }
 
     /// Returns the number of tombstones, and of registers without a record, in this slot.
-    pub(crate) fn to_be_purged(&self, slot: Slot) -> u64 {
+    pub(crate) fn purgeable_count(&self, slot: Slot) -> u64 {
         let content = self.content.lock();
         content
             .seed()
@@ -55,8 +54,8 @@ impl Disk {
             .map_or(0, |s| s.tombstones + s.orphans)
     }
 
-    /// Returns a key whose register has a value that the row has replaced.
-    pub(crate) fn needless_value(&self, slot: Slot) -> Option<Key> {
+    /// Finds a key whose register still holds a value that its row has superseded.
+    pub(crate) fn find_superseded_value(&self, slot: Slot) -> Option<Key> {
         let content = self.content.lock();
         content.rows.slot(content.seed()?, slot).into_iter().find_map(|(key, row, register)| {
             let copy = register?.accepted?.record.filter(|r| !r.is_tombstone() && !is_stub(r))?;
@@ -70,19 +69,21 @@ impl Disk {
     }
 
     /// Whether the hash sums of a slot match its rows, for each leaf and for the slot.
-    pub(crate) fn sums_are_of_rows(&self, slot: Slot) -> bool {
+    pub(crate) fn hashes_match_rows(&self, slot: Slot) -> bool {
         let content = self.content.lock();
         let Some(seed) = content.seed() else { return true };
+
         let mut leaves = vec![HashSum::default(); Leaf::IN_SLOT];
-        let mut whole = HashSum::default();
+        let mut slot_sum = HashSum::default();
         for (key, record, _) in content.rows.slot(seed, slot) {
             let Some(record) = record else { continue };
             let token = key.token(seed);
             let sum = HashSum::of(token, &record.version, record.checksum);
             leaves[Leaf::of(token).index() % Leaf::IN_SLOT].add(sum);
-            whole.add(sum);
+            slot_sum.add(sum);
         }
+
         content.rows.leaf_sums(seed, slot) == Some(leaves)
-            && content.rows.slot_sums(seed)[slot.index()] == Some(whole)
+            && content.rows.slot_sums(seed)[slot.index()] == Some(slot_sum)
     }
 }
