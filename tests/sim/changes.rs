@@ -28,7 +28,7 @@ pub(crate) fn spare_count(seed: u64) -> u16 {
     if changes { random.between(1, 2) as u16 } else { 0 }
 }
 
-/// Returns the initial replication factor of a world with topology changes. Low ones are preferred,
+/// Returns the initial replication factor of a run with topology changes. Low ones are preferred,
 /// because additional copies hide most faults.
 pub(crate) fn initial_rf(seed: u64) -> Option<u8> {
     let choices: &[u8] =
@@ -58,7 +58,7 @@ pub(crate) fn moving_slots(seed: u64, topology: &Topology) -> BTreeSet<Slot> {
     after.iter().flat_map(Topology::moving_slots).collect()
 }
 
-/// Returns the initial zone of a node. Some worlds have no zones.
+/// Returns the initial zone of a node. Some runs have no zones.
 pub(crate) fn zone(seed: u64, number: u16) -> Option<String> {
     let zones = SimRng::new(seed, 20).below(4) as u16;
     (spare_count(seed) > 0 && zones > 1).then(|| format!("z{}", number % zones))

@@ -27,7 +27,7 @@ pub(crate) const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// histories.
 const OPERATIONS_MAX: usize = 300;
 
-/// State that all clients of a world share.
+/// State that all clients share.
 #[derive(Default)]
 pub(crate) struct ClientState {
     request_counts: Mutex<BTreeMap<Key, usize>>,

@@ -118,7 +118,8 @@ pub(crate) async fn run(world: Arc<World>, deadline: Instant) {
     }
 }
 
-/// Applies one fault. Its details, such as the size of a clock jump, are derived from `random_bits`.
+/// Applies one fault. Its details, such as the size of a clock jump, are derived from
+/// `random_bits`.
 async fn inject(world: Arc<World>, fault: Fault, index: usize, ends_at: Instant, random_bits: u64) {
     let machine = &world.machines[index];
     let socket = machine.socket;
@@ -182,18 +183,22 @@ async fn inject(world: Arc<World>, fault: Fault, index: usize, ends_at: Instant,
             sleep_until(ends_at).await;
             world.network.slow(socket, Duration::ZERO);
         }
-        Fault::Wipe if world.may_wipe(machine) => {
-            world.crash(machine);
-            // A wiped disk that keeps its identity is restored from a backup two times out of
-            // three.
-            let backup = (!random_bits.is_multiple_of(3)).then_some(random_bits / 6);
-            world.wipe(machine, random_bits.is_multiple_of(2), backup);
-            sleep_until(ends_at).await;
-            if machine.node().is_none() {
-                world.start(machine).await;
-            }
-        }
+        Fault::Wipe if world.may_wipe(machine) => wipe(&world, machine, ends_at, random_bits).await,
         Fault::Wipe => {}
+    }
+}
+
+/// Kills a node, wipes its disk, and restarts it when the fault ends.
+async fn wipe(world: &World, machine: &Machine, ends_at: Instant, random_bits: u64) {
+    world.crash(machine);
+    // A wiped disk that keeps its identity is restored from a backup two times out of
+    // three.
+    let backup = (!random_bits.is_multiple_of(3)).then_some(random_bits / 6);
+    world.wipe(machine, random_bits.is_multiple_of(2), backup);
+
+    sleep_until(ends_at).await;
+    if machine.node().is_none() {
+        world.start(machine).await;
     }
 }
 
@@ -231,7 +236,8 @@ pub(crate) async fn separate_proposers(world: Arc<World>, deadline: Instant) {
     }
 }
 
-/// Splits the nodes into two groups by the bits of `random_bits`, and returns the links between them.
+/// Splits the nodes into two groups by the bits of `random_bits`, and returns the links between
+/// them.
 fn partition_links(world: &World, random_bits: u64, one_way: bool) -> BTreeSet<(Socket, Socket)> {
     let side = |index: usize| random_bits >> (index + 1) & 1 == 1;
     let crosses = |a: usize, b: usize| side(a) && !side(b) || !one_way && !side(a) && side(b);

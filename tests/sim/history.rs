@@ -206,8 +206,8 @@ impl Response {
     }
 }
 
-/// A client request together with its response. `started_at` and `finished_at` are logical times, as returned
-/// by [`History::tick`].
+/// A client request together with its response. `started_at` and `finished_at` are logical times,
+/// as returned by [`History::tick`].
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
     pub(crate) client: usize,
@@ -290,7 +290,8 @@ impl fmt::Display for Operation {
                 let Receipt { version, strict, created, acked, hinted, .. } = r;
                 write!(
                     f,
-                    "{version:?} strict={strict} created={created} acked={acked:?} hinted={hinted:?}"
+                    "{version:?} strict={strict} created={created} acked={acked:?} \
+                     hinted={hinted:?}"
                 )
             }
             Response::Found { version, text, strict } => {

@@ -95,8 +95,8 @@ impl EpochClient {
         self.client.read(another_node).await;
     }
 
-    /// Cuts off one member until the new home replicas have caught up to `durable_version`, and then
-    /// immediately sends it a write.
+    /// Cuts off one member until the new home replicas have caught up to `durable_version`, and
+    /// then immediately sends it a write.
     async fn isolate_until_caught_up(&mut self, index: usize, durable_version: Option<Version>) {
         let ends_at = self.deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
         let world = &self.world;

@@ -70,7 +70,8 @@ pub(crate) async fn client(world: Arc<World>) {
                     let count = slots.count();
                     let socket = machine.socket;
                     world.trace.log(format_args!(
-                        "watch failed on {socket}, {kind}: {count} slots, {failed:?}, from {cursor:?}"
+                        "watch failed on {socket}, {kind}: {count} slots, \
+                         {failed:?}, from {cursor:?}"
                     ));
                     "failed to open"
                 }

@@ -174,7 +174,8 @@ impl World {
 
         let network = Network::new(SimRng::new(seed, 1), trace.clone());
         trace.log(format_args!(
-            "{} nodes ({nodes} founding), rf {rf}, {linearizable_per_mille}/1000 requests linearizable, \
+            "{} nodes ({nodes} founding), rf {rf}, {linearizable_per_mille}/1000 \
+             requests linearizable, \
              {expiring_per_mille}/1000 values expire, clock skew up to {skew_ms} ms \
              (limit {clock_skew_max:?}), syncs up to {sync_ms} ms, sql {sql}, \
              grace period {grace:?}, {profile:?}",
@@ -446,7 +447,8 @@ impl World {
         {
             if self.stored_version(machine, key, false) < Some(*version) {
                 let lost = format!(
-                    "durability violated: {node} lost acknowledged {version:?} of {key:?} in a crash"
+                    "durability violated: {node} lost acknowledged {version:?} of \
+                     {key:?} in a crash"
                 );
                 self.violations.lock().push(lost);
             }

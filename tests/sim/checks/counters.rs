@@ -114,14 +114,16 @@ fn check_totals(world: &World, additions: &[Request<'_>], max: i64, final_value:
         if let UpdateResult::Unfit(error) = request.attempt.result {
             if error != (UpdateError::OutOfRange { counter: max }) || final_value != max {
                 return Err(format!(
-                    "wrongly rejected increment (final value {final_value}, limit {max}): {request:?}"
+                    "wrongly rejected increment (final value {final_value}, limit \
+                     {max}): {request:?}"
                 ));
             }
             if let Some(later) =
                 additions.iter().find(|r| request.is_before(r) && r.applied().is_some())
             {
                 return Err(format!(
-                    "an increment succeeded after the limit was reached:\n  {request:?}\n  {later:?}"
+                    "an increment succeeded after the limit was reached:\n  \
+                     {request:?}\n  {later:?}"
                 ));
             }
             world.history.count("counters: out of range");
@@ -134,7 +136,8 @@ fn check_totals(world: &World, additions: &[Request<'_>], max: i64, final_value:
             additions.iter().filter(|r| r.may_be_applied() && !request.is_before(r)).count();
         if !(1..=final_value.min(started_count as i64)).contains(&sum) {
             return Err(format!(
-                "impossible total ({started_count} increments, final value {final_value}): {request:?}"
+                "impossible total ({started_count} increments, final value \
+                 {final_value}): {request:?}"
             ));
         }
 

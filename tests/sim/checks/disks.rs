@@ -39,7 +39,8 @@ pub(super) fn receipts_meet_level(world: &World, history: &[Operation]) -> Verdi
             let listed = listed.len();
             let disks = op.disks;
             return Err(format!(
-                "write quorum not met: {needed} copies required, {listed} listed, {disks} stored: {op}"
+                "write quorum not met: {needed} copies required, {listed} listed, \
+                 {disks} stored: {op}"
             ));
         }
     }
@@ -165,7 +166,8 @@ pub(super) async fn read_repair_converges(world: &World, key: &Key) -> Verdict {
     };
     if !is_newest_or_its_expiry(found) {
         return Err(format!(
-            "stale read: reading all replicas of {key:?} returned {found:?}, but they hold {before:?}"
+            "stale read: reading all replicas of {key:?} returned {found:?}, but \
+             they hold {before:?}"
         ));
     }
 

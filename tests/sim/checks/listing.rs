@@ -61,7 +61,8 @@ fn check_listing(world: &World, events: &[Event<'_>], list: &List) -> Verdict {
             newer.clone().any(|(_, stored)| stored.text.is_none() || stored.ttl.is_some());
         if !may_be_removed && newer.count() > 0 {
             return Err(format!(
-                "a listing omitted {key:?}, which existed before it began:\n  {operation}\n  {list:?}"
+                "a listing omitted {key:?}, which existed before it began:\n  \
+                 {operation}\n  {list:?}"
             ));
         }
     }

@@ -35,7 +35,7 @@ use crate::world::World;
 
 type Verdict = Result<(), String>;
 
-/// Runs all checks on a recovered world.
+/// Runs all checks on a recovered cluster.
 pub(crate) async fn all(world: &World) -> Verdict {
     let history = world.history.operations();
     no_violations_during_run(world, &history)?;

@@ -96,7 +96,8 @@ fn versions_follow_real_time(events: &[Event<'_>]) -> Verdict {
 fn majority_writes_are_visible(events: &[Event<'_>]) -> Verdict {
     match find_missed_version(events, |op| op.majority_version) {
         Some((majority_version, earlier, later)) => Err(format!(
-            "quorum overlap violated: a majority had stored {majority_version:?} after\n  {earlier}\n  \
+            "quorum overlap violated: a majority had stored {majority_version:?} \
+             after\n  {earlier}\n  \
              but it was missed by {later}"
         )),
         None => Ok(()),

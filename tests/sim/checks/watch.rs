@@ -52,7 +52,8 @@ pub(crate) fn reports_or_closes(stream: &Stream, writes: &[StrictWrite]) -> Verd
             in_time.any(|(_, changed_key, reported)| changed_key == key && reported >= version);
         if *started_at > stream.started_at && stream.finished_at > due && !is_reported {
             return Err(format!(
-                "a watch neither reported {version:?} of {key:?} nor closed within {REPORT_TIMEOUT:?}"
+                "a watch neither reported {version:?} of {key:?} nor closed within \
+                 {REPORT_TIMEOUT:?}"
             ));
         }
     }

@@ -5,9 +5,9 @@ use super::{Disk, blank};
 const BATCHES_PER_BACKUP: u64 = 16;
 
 impl Disk {
-    /// Wipes the disk. If `lose_identity` is set, the node starts from scratch. Otherwise it becomes
-    /// the successor of its old instance, and `backup_choice` may select a backup to load. Backups
-    /// contain only records.
+    /// Wipes the disk. If `lose_identity` is set, the node starts from scratch. Otherwise it
+    /// becomes the successor of its old instance, and `backup_choice` may select a backup to load.
+    /// Backups contain only records.
     pub(crate) fn wipe(&self, lose_identity: bool, backup_choice: Option<u64>) {
         let mut content = self.content.lock();
         let node = content.identity.node;
