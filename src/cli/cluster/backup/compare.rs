@@ -8,7 +8,7 @@ use a3_types::text::counted;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Serialize};
 
-use super::folder::ClusterBackup;
+use super::directory::ClusterBackup;
 use super::with_retries;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, shown};

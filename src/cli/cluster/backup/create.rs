@@ -14,7 +14,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::folder::{ClusterBackup, Manifest, TOKENS, part_name, surplus};
+use super::directory::{ClusterBackup, Manifest, TOKENS, part_name, surplus};
 use super::verify::Damage;
 use super::{
     GAP_TIMEOUT, PIECE_TIMEOUT, RETRY_INTERVAL, cluster_at, members_to_start, with_retries,

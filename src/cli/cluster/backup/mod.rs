@@ -6,9 +6,9 @@
 
 mod compare;
 mod create;
-mod folder;
+mod directory;
 pub(in crate::cli) mod restore;
-mod restored;
+mod restore_report;
 mod verify;
 
 use std::num::NonZeroUsize;

@@ -21,8 +21,8 @@ use tokio::time::timeout;
 use tokio::time::{Instant, sleep};
 
 use super::compare::{Comparison, Difference, Differences, Prefixes};
-use super::folder::{ClusterBackup, dated_name, newest};
-use super::restored::Restored;
+use super::directory::{ClusterBackup, dated_name, newest};
+use super::restore_report::Restored;
 use super::verify::Damage;
 use super::{GAP_TIMEOUT, RETRY_INTERVAL, cluster_at, members_to_start, with_retries};
 use crate::cli::CliError;

@@ -6,7 +6,7 @@ use std::path::Path;
 use a3_types::text::counted;
 use serde_json::json;
 
-use super::folder::{ClusterBackup, Manifest, TOKENS};
+use super::directory::{ClusterBackup, Manifest, TOKENS};
 use crate::cli::CliError;
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};

@@ -4,7 +4,7 @@ use a3_types::text::counted;
 use serde::Serialize;
 
 use super::compare::Differences;
-use super::folder::{ClusterBackup, StoredFile};
+use super::directory::{ClusterBackup, StoredFile};
 use crate::cli::CliError;
 use crate::cli::output;
 use crate::rest::problem::{ImportBody, LeftOutKeys};
