@@ -1,8 +1,8 @@
-//! Arguments that several commands take: keys, prefixes, nodes and durations.
+//! Argument types shared by several commands: keys, prefixes, nodes and durations.
 //!
-//! Invariant: every key that a command prints can be given back to a command, and means the same
-//! key. A key of plain text is printed as it is. Any other key is printed as `$'a\xff'`, which bash
-//! and zsh understand, too.
+//! Invariant: any key that a command prints can be passed back to a command, and refers to the same
+//! key. Plain text is printed unchanged. Any other key is printed as `$'a\xff'`, a notation that
+//! bash and zsh also understand.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -16,44 +16,48 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 
 use super::CliError;
 
-/// The beginning and the end of a key that is printed with escapes.
-const QUOTES: (&[u8], &[u8]) = (b"$'", b"'");
+// The quotes around a key that is printed with escapes.
+const OPENING_QUOTE: &[u8] = b"$'";
+const CLOSING_QUOTE: &[u8] = b"'";
 
 /// The bytes of a key or a prefix on the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeyArg(pub(super) Vec<u8>);
 
 impl KeyArg {
-    fn of(text: OsString) -> Self {
-        Self(unescaped(text.as_bytes()).unwrap_or_else(|| text.into_vec()))
+    fn parse(text: OsString) -> Self {
+        Self(unescape(text.as_bytes()).unwrap_or_else(|| text.into_vec()))
     }
 }
 
-/// Parses the argument of a key or a prefix.
+/// Returns the clap parser for a key or a prefix.
 pub(super) fn key() -> impl TypedValueParser<Value = KeyArg> {
-    OsStringValueParser::new().map(KeyArg::of)
+    OsStringValueParser::new().map(KeyArg::parse)
 }
 
-/// Formats a key or a prefix, so that [`key`] reads the same bytes.
+/// Formats a key or a prefix so that [`key`] parses it back into the same bytes.
 pub(super) fn shown(key: &[u8]) -> String {
-    plain(key).map_or_else(|| escaped(key), str::to_owned)
+    as_plain_text(key).map_or_else(|| escape(key), str::to_owned)
 }
 
-/// Returns the key as text if it can be printed as it is.
-fn plain(key: &[u8]) -> Option<&str> {
+/// Returns the key as text if it can be printed without escapes.
+fn as_plain_text(key: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(key).ok()?;
-    (!text.chars().any(char::is_control) && unescaped(key).is_none()).then_some(text)
+    let needs_escapes = text.chars().any(char::is_control) || unescape(key).is_some();
+    (!needs_escapes).then_some(text)
 }
 
-fn escaped(key: &[u8]) -> String {
+fn escape(key: &[u8]) -> String {
     format!("$'{}'", key.escape_ascii())
 }
 
-/// Returns the bytes of a key that [`shown`] has printed with escapes. Any other text is a key
-/// itself.
-fn unescaped(text: &[u8]) -> Option<Vec<u8>> {
-    let inner = text.strip_prefix(QUOTES.0)?.strip_suffix(QUOTES.1)?;
-    let (mut key, mut rest) = (Vec::new(), inner.iter());
+/// Decodes a key that [`shown`] printed with escapes. Returns `None` for any other text, which must
+/// be taken literally.
+fn unescape(text: &[u8]) -> Option<Vec<u8>> {
+    let inner = text.strip_prefix(OPENING_QUOTE)?.strip_suffix(CLOSING_QUOTE)?;
+
+    let mut key = Vec::new();
+    let mut rest = inner.iter();
     while let Some(byte) = rest.next() {
         key.push(match byte {
             b'\\' => match rest.next()? {
@@ -69,10 +73,12 @@ fn unescaped(text: &[u8]) -> Option<Vec<u8>> {
             byte => *byte,
         });
     }
-    (escaped(&key).as_bytes() == text && plain(&key).is_none()).then_some(key)
+
+    let round_trips = escape(&key).as_bytes() == text && as_plain_text(&key).is_none();
+    round_trips.then_some(key)
 }
 
-/// The prefix of the keys to use, as an argument or as an option.
+/// A key prefix, given either as a positional argument or with `--prefix`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct PrefixArgs {
     /// Only keys with this prefix.
@@ -105,8 +111,10 @@ impl FromStr for NodeArg {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let number = text.strip_prefix('n').unwrap_or(text);
-        let wanted = || "must be the number of a node, such as n2".to_owned();
-        number.parse().ok().filter(|number| *number > 0).map(Self).ok_or_else(wanted)
+        match number.parse() {
+            Ok(number @ 1..) => Ok(Self(number)),
+            _ => Err("must be a node number, such as n2".to_owned()),
+        }
     }
 }
 
@@ -115,20 +123,21 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "must be a duration with a unit, such as 500ms, 30s or 1h30m".into())
 }
 
-/// Waits for work that continues without this command, at most for the time of `--wait=TIME`.
+/// Waits for an operation in the cluster, up to the time limit of `--wait=TIME`. The operation
+/// keeps running if the wait times out.
 pub(super) async fn wait_for<T>(
     wait: Option<Option<Duration>>,
-    what: &str,
+    description: &str,
     work: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
     let Some(limit) = wait.flatten() else { return work.await };
-    let after = |_| {
+
+    tokio::time::timeout(limit, work).await.map_err(|_| {
         CliError::Unavailable(format!(
-            "{what} has not finished within {}, and is still running",
+            "{description} has not finished within {}, and is still running",
             show_duration(limit)
         ))
-    };
-    tokio::time::timeout(limit, work).await.map_err(after)?
+    })?
 }
 
 #[cfg(test)]
@@ -138,7 +147,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Vec<u8> {
-        KeyArg::of(text.into()).0
+        KeyArg::parse(text.into()).0
     }
 
     #[test]
@@ -147,12 +156,13 @@ mod tests {
         assert_eq!(shown(br"a\xff"), r"a\xff");
         assert_eq!(shown(b"a\nb"), r"$'a\nb'");
         assert_eq!(shown("users/ada \u{1f980}".as_bytes()), "users/ada \u{1f980}");
+
         assert_eq!(read(r"$'a\xff'"), b"a\xff");
         assert_eq!(read(r"a\xff"), br"a\xff");
     }
 
     #[test]
-    fn text_that_no_command_prints_is_a_key_itself() {
+    fn text_that_only_looks_escaped_is_taken_literally() {
         for text in
             ["$'a'b", "$'a\\q'", "$'", "$'\\xf'", "$'\\x4'", "'a'", "$'a'b'", "$'a\"b'", "$'abc'"]
         {
@@ -162,7 +172,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_printed_key_can_be_given_back(key in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn every_printed_key_round_trips(key in prop::collection::vec(any::<u8>(), 0..40)) {
             prop_assert_eq!(&read(&shown(&key)), &key);
             // The printed text may itself be a key.
             let text = shown(&key).into_bytes();
@@ -179,15 +189,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn wait_ends_at_its_limit() {
+    async fn wait_times_out_at_its_limit() {
         let work = async || {
             tokio::time::sleep(Duration::from_secs(9)).await;
             Ok(7)
         };
         assert_eq!(wait_for(Some(None), "the repair", work()).await, Ok(7));
+
         let limit = Some(Some(Duration::from_secs(5)));
-        let ended = wait_for(limit, "the repair", work()).await;
+        let result = wait_for(limit, "the repair", work()).await;
         let text = "the repair has not finished within 5s, and is still running";
-        assert_eq!(ended, Err(CliError::Unavailable(text.into())));
+        assert_eq!(result, Err(CliError::Unavailable(text.into())));
     }
 }

@@ -1,4 +1,4 @@
-//! `a3 ca`: creates the CA of a cluster. It needs no node.
+//! `a3 ca`: creates a cluster's certificate authority. Works offline.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 
 use super::CliError;
-use super::output::write;
+use super::output;
 use crate::security::ClusterCa;
 
 /// Create the CA that secures a cluster.
@@ -35,26 +35,29 @@ enum CaCommand {
 
 impl Ca {
     pub(super) fn run(self) -> Result<(), CliError> {
-        let file = match self.command {
-            CaCommand::New { file } => file,
+        match self.command {
+            CaCommand::New { file } => {
+                create(&file)?;
+                output::note(&format!(
+                    "Created {0}. Copy it to every node of the cluster, and start the nodes with \
+                     CLUSTER_CA={0}",
+                    file.display()
+                ));
+                Ok(())
+            }
             CaCommand::Cert { file } => {
                 let ca = ClusterCa::load(&file).map_err(|e| CliError::of_file(&file, e))?;
-                return write(ca.certificates_pem().as_bytes());
+                output::write(ca.certificates_pem().as_bytes())
             }
-        };
-        create(&file)?;
-        super::output::note(&format!(
-            "Created {0}. Copy it to every node of the cluster, and start the nodes with CLUSTER_CA={0}",
-            file.display()
-        ));
-        Ok(())
+        }
     }
 }
 
 /// Creates a CA in a new file.
 pub(super) fn create(file: &Path) -> Result<(), CliError> {
-    let content = ClusterCa::create();
-    let content = content.map_err(|e| CliError::Failed(format!("cannot create a CA: {e}")))?;
+    let content =
+        ClusterCa::create().map_err(|e| CliError::Failed(format!("cannot create a CA: {e}")))?;
+
     write_private(file, &content).map_err(|e| match e.kind() {
         io::ErrorKind::AlreadyExists => {
             CliError::Failed(format!("{} already exists; nothing was changed", file.display()))

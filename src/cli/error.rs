@@ -1,7 +1,7 @@
-//! The errors of commands, with their texts and exit codes.
+//! CLI errors, with their messages and exit codes.
 //!
-//! With `-o json`, an error is a line of JSON. It goes to stderr like every error, because stdout
-//! may already have the result, such as the report of `a3 status`.
+//! With `-o json`, an error is printed as one line of JSON. It still goes to stderr, because stdout
+//! may already contain a result, such as the report from `a3 status`.
 
 use std::fmt::Display;
 use std::io::Write as _;
@@ -15,63 +15,67 @@ use crate::config::ConfigError;
 use crate::rest::problem::ProblemBody;
 use crate::rest::states::WriteOutcome;
 
-/// The reason why a command failed. The variant decides the exit code, and the text is for people.
+/// Why a command failed. The variant determines the exit code, and the string is shown to the user.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum CliError {
-    /// Exit code 1.
+    /// Any failure that has no variant of its own. Exit code 1.
     #[error("{0}")]
     Failed(String),
-    /// The command line is invalid. Exit code 2, which clap uses, too.
+    /// The command line is invalid. Exit code 2, as for clap's own errors.
     #[error("{0}")]
     Usage(String),
     /// The key has no value, the member does not exist, or no change is in progress. Exit code 3.
     #[error("{0}")]
     NotFound(String),
-    /// The condition of the request is false; nothing was written. Exit code 4.
+    /// The request's condition was not met, so nothing was written. Exit code 4.
     #[error("{0}")]
     ConditionFailed(String),
     /// Too few replicas answered, or another write or change came first. Trying again may help.
     /// Exit code 69 (`EX_UNAVAILABLE`).
     #[error("{0}")]
     Unavailable(String),
-    /// No node was reached, so nothing was written. Exit code 69, too.
+    /// No node could be reached, so nothing was written. Exit code 69.
     #[error("{0}")]
     Unreachable(String),
-    /// The request was sent, and there is no response. Exit code 69, too.
+    /// The request was sent, but no response arrived. Exit code 69.
     #[error("{0}")]
     Unanswered(String),
-    /// Exit code 78 (`EX_CONFIG`).
+    /// The settings are invalid. Exit code 78 (`EX_CONFIG`).
     #[error("{0}")]
     Configuration(String),
-    /// The response of a node is a problem. Has the exit code of the error in it.
+    /// A node responded with an error. The exit code is that of the wrapped error.
     #[error("{0}")]
     Refused(Box<RefusedRequest>),
 }
 
-/// A problem that a node returned, and the error that it means.
+/// An error response from a node, together with the CLI error that it maps to.
 #[derive(Debug, PartialEq, thiserror::Error)]
 #[error("{error}{advice}")]
 pub struct RefusedRequest {
     error: CliError,
     problem: ProblemBody,
-    /// Further lines, which name what still works.
+    /// Extra lines that tell the user what to try next.
     advice: String,
 }
 
-/// The advice if no node responded.
-const OTHER_NODES: &str =
-    "to use another node: --host HOST:PORT, or --host n2 for a node of a3 dev";
+// Lines that are appended to error messages.
+const OTHER_NODE_ADVICE: &str =
+    "to use another node: --host HOST:PORT, or --host n2 for an a3 dev node";
+const UNKNOWN_OUTCOME_NOTE: &str = "\n  outcome: unknown (the write may have been applied)";
+const STRICT_ADVICE: &str = "\n  conditional writes and the levels linearizable and all need the \
+    key's home replicas (see a3 where KEY). Plain reads and writes may still work";
+pub(super) const STATUS_ADVICE: &str =
+    "\n  a3 status shows which members to start or repair, and what still works";
 
-const UNKNOWN: &str = "\n  outcome: unknown (the write may have been applied)";
-/// Problems that mean "not found". Other 404s are failures.
-const NOT_FOUND: &[&str] = &["no-such-key", "no-such-member", "no-such-change", "no-such-token"];
-/// Problems of a request that too few replicas answered.
-const LACKS_REPLICAS: &[&str] = &["unavailable", "timed-out"];
-const STRICT_ADVICE: &str = "\n  conditions, linearizable and all need home replicas of the key, which a3 where KEY \
-                             shows. Plain reads and writes may still work";
-/// Conflicts that may disappear later.
-const RETRYABLE: &[&str] = &["conflict", "change-under-way"];
-/// Problems whose text takes an idea for granted, each with its word for `a3 explain`.
+/// Problem codes that mean "not found". Any other 404 is a generic failure.
+const NOT_FOUND_CODES: &[&str] =
+    &["no-such-key", "no-such-member", "no-such-change", "no-such-token"];
+/// Problem codes that mean that too few replicas replied.
+const REPLICA_SHORTAGE_CODES: &[&str] = &["unavailable", "timed-out"];
+/// Problem codes for conflicts that a later attempt may not run into.
+const RETRYABLE_CODES: &[&str] = &["conflict", "change-under-way"];
+
+/// Maps problem codes to the `a3 explain` topic that helps to understand them.
 pub(super) const WORDS_OF_PROBLEMS: &[(&str, &str)] = &[
     ("unavailable", "consistency level"),
     ("timed-out", "timeout"),
@@ -86,7 +90,8 @@ pub(super) const WORDS_OF_PROBLEMS: &[(&str, &str)] = &[
     ("needs-token", "needs-token"),
     ("store-damaged", "store-damaged"),
 ];
-/// The word for a write that may have been applied. That matters more than why it failed.
+/// The `a3 explain` topic for a write that may have been applied, which matters more than why it
+/// failed.
 pub(super) const WORD_OF_UNKNOWN_OUTCOME: &str = "outcome";
 
 impl CliError {
@@ -106,7 +111,7 @@ impl CliError {
         }
     }
 
-    /// Whether trying again, or at another node, may help.
+    /// Whether retrying, possibly on another node, may help.
     pub(super) fn is_unavailable(&self) -> bool {
         self.code() == 69
     }
@@ -117,95 +122,103 @@ impl CliError {
 
     /// Prints the error to stderr, and returns the exit code.
     pub(super) fn report(&self, as_json: bool) -> ExitCode {
-        let text = match self {
-            _ if as_json => self.json(),
-            CliError::Unreachable(why) => {
-                format!("a3: {why}\n  {OTHER_NODES}\n  to start a test cluster: a3 dev")
-            }
-            CliError::Unanswered(why) => format!("a3: {why}\n  {OTHER_NODES}"),
-            CliError::Refused(refused) => match word_to_explain(&refused.problem) {
-                Some(word) => format!("a3: {self}\n  to learn more: a3 explain {word}"),
-                None => format!("a3: {self}"),
-            },
-            _ => format!("a3: {self}"),
-        };
         if as_json {
             // `eprintln!` would panic if stderr is closed, which would replace the exit code.
-            let _ = writeln!(std::io::stderr(), "{text}");
+            let _ = writeln!(std::io::stderr(), "{}", self.json());
         } else {
-            super::output::note(&text);
+            super::output::note(&self.human_readable());
         }
+
         ExitCode::from(self.code())
     }
 
-    /// Returns the error as a line of JSON, with the problem that a node returned.
+    fn human_readable(&self) -> String {
+        match self {
+            CliError::Unreachable(reason) => {
+                format!("a3: {reason}\n  {OTHER_NODE_ADVICE}\n  to start a test cluster: a3 dev")
+            }
+            CliError::Unanswered(reason) => format!("a3: {reason}\n  {OTHER_NODE_ADVICE}"),
+            CliError::Refused(refused) => match explain_topic(&refused.problem) {
+                Some(topic) => format!("a3: {self}\n  to learn more: a3 explain {topic}"),
+                None => format!("a3: {self}"),
+            },
+            _ => format!("a3: {self}"),
+        }
+    }
+
+    /// Formats the error as one line of JSON, including the node's problem document, if any.
     fn json(&self) -> String {
         let problem = match self {
             CliError::Refused(refused) => Some(&refused.problem),
             _ => None,
         };
+
         let error = json!({
             "message": self.to_string(), "exit_code": self.code(), "problem": problem,
         });
         json!({ "error": error }).to_string()
     }
 
-    /// Returns the error for a response other than 2xx. A response from another server has no
-    /// problem. Its status then decides alone.
+    /// Converts a non-2xx response to an error. If the body is not a problem document, for example
+    /// because it came from a proxy, the status alone determines the kind of error.
     pub(super) fn from_response(status: u16, body: &[u8]) -> Self {
         let Ok(problem) = serde_json::from_slice::<ProblemBody>(body) else {
             return match status {
                 502 | 504 => CliError::Unanswered(format!(
                     "a proxy returned status {status}: it got no response from the node"
                 )),
-                _ => Self::of_problem(status, &ProblemBody::default()),
+                _ => Self::from_problem(status, &ProblemBody::default()),
             };
         };
+
         CliError::Refused(Box::new(RefusedRequest {
-            error: Self::of_problem(status, &problem),
+            error: Self::from_problem(status, &problem),
             advice: advice(&problem),
             problem,
         }))
     }
 
-    /// Adds what still works if a request needed a majority of the key's home replicas.
-    pub(super) fn of_strict_request(mut self) -> Self {
+    /// Explains what still works when a request that needs home replicas could not reach enough.
+    pub(super) fn with_strict_advice(mut self) -> Self {
         if let CliError::Refused(refused) = &mut self
-            && LACKS_REPLICAS.contains(&refused.problem.code.as_str())
+            && is_replica_shortage(&refused.problem)
         {
-            refused.advice = format!("{STRICT_ADVICE}{START_MEMBERS}");
+            refused.advice = format!("{STRICT_ADVICE}{STATUS_ADVICE}");
         }
         self
     }
 
-    /// Adds how to list the slots that are still reachable.
-    pub(super) fn of_listing(mut self) -> Self {
+    /// Suggests `--partial` if some of the slots can still be listed.
+    pub(super) fn with_listing_advice(mut self) -> Self {
         if let CliError::Refused(refused) = &mut self {
             let reachable = Slot::COUNT.saturating_sub(refused.problem.unreachable_slots.len());
             if (1..Slot::COUNT).contains(&reachable) {
                 refused.advice = format!(
-                    "\n  a3 ls --partial (REST: /kv?partial=true) lists the keys of the other {reachable} of 256 slots"
+                    "\n  a3 ls --partial (REST: /kv?partial=true) lists the keys in the other \
+                     {reachable} of 256 slots"
                 );
             }
         }
         self
     }
 
-    /// Adds the outcome of a write if there is no response to it.
-    pub(super) fn of_write(self) -> Self {
+    /// Points out that a write without a response may still have been applied.
+    pub(super) fn with_write_outcome(self) -> Self {
         match self {
-            CliError::Unanswered(why) => CliError::Unanswered(why + UNKNOWN),
+            CliError::Unanswered(reason) => CliError::Unanswered(reason + UNKNOWN_OUTCOME_NOTE),
             error => error,
         }
     }
 
-    /// Adds how to get the result of a write with this idempotency key, if its outcome is unknown.
-    pub(super) fn with_idempotency_key(mut self, name: &str) -> Self {
+    /// If a write's outcome is unknown, explains how to retry it safely with its idempotency key.
+    pub(super) fn with_idempotency_key(mut self, key: &str) -> Self {
         let advice = format!(
-            "\n  to apply it only once, repeat the command within ten minutes with --idempotency-key {name}"
+            "\n  to retry safely, run the command again within ten minutes with \
+             --idempotency-key {key}"
         );
+
         match &mut self {
-            CliError::Unanswered(why) => why.push_str(&advice),
+            CliError::Unanswered(reason) => reason.push_str(&advice),
             CliError::Refused(refused)
                 if refused.problem.outcome == Some(WriteOutcome::Unknown) =>
             {
@@ -216,13 +229,14 @@ impl CliError {
         self
     }
 
-    fn of_problem(status: u16, problem: &ProblemBody) -> Self {
+    fn from_problem(status: u16, problem: &ProblemBody) -> Self {
         let is_one_of =
             |codes: &[&str]| problem.code.is_empty() || codes.contains(&problem.code.as_str());
-        let text = readable(status, problem);
+        let text = format_problem(status, problem);
+
         match status {
-            404 if is_one_of(NOT_FOUND) => CliError::NotFound(text),
-            409 if is_one_of(RETRYABLE) => CliError::Unavailable(text),
+            404 if is_one_of(NOT_FOUND_CODES) => CliError::NotFound(text),
+            409 if is_one_of(RETRYABLE_CODES) => CliError::Unavailable(text),
             409 if problem.code == "out-of-range" => CliError::ConditionFailed(text),
             412 => CliError::ConditionFailed(text),
             429 | 503 | 504 => CliError::Unavailable(text),
@@ -237,96 +251,108 @@ impl From<ConfigError> for CliError {
     }
 }
 
-pub(super) const START_MEMBERS: &str =
-    "\n  a3 status shows which members to start or repair, and what still works";
+/// Formats a problem as a headline followed by indented details.
+fn format_problem(status: u16, problem: &ProblemBody) -> String {
+    let mut text = headline(status, problem);
 
-/// Formats a problem for people.
-fn readable(status: u16, problem: &ProblemBody) -> String {
-    let ProblemBody { title, detail, .. } = problem;
-    let mut lines = if title.is_empty() {
-        format!("status {status} from a proxy, or from a server that is not an a3 node")
-    } else {
-        title.clone()
-    };
-    let is_count = LACKS_REPLICAS.contains(&problem.code.as_str());
-    match detail.get(..lines.len()) {
-        // That detail is advice for clients of REST. Commands have their own.
-        Some(start) if problem.code == "needs-token" && start == title => {}
-        // A detail may begin with the title, which is then not repeated.
-        Some(start) if start.eq_ignore_ascii_case(&lines) => lines.push_str(&detail[lines.len()..]),
-        _ if detail.is_empty() => {}
-        _ if is_count => lines.push_str(&format!(": {detail}")),
-        // Other details are whole messages, and the title would only repeat them.
-        _ => lines.clone_from(detail),
-    }
-    lines.push_str(match problem.outcome {
+    text.push_str(match problem.outcome {
         Some(WriteOutcome::Applied) => {
             "\n  outcome: applied (the write is stored, but on fewer replicas than requested)"
         }
         Some(WriteOutcome::NotApplied) => "\n  outcome: not_applied (nothing was written)",
-        Some(WriteOutcome::Unknown) => UNKNOWN,
+        Some(WriteOutcome::Unknown) => UNKNOWN_OUTCOME_NOTE,
         _ => "",
     });
     if let Some(required) = problem.required {
         let acked = problem.acked.as_deref().unwrap_or_default().join(", ");
         let acked = if acked.is_empty() { "none" } else { &acked };
-        lines.push_str(&format!("\n  required: {required}, acked: {acked}"));
+        text.push_str(&format!("\n  required: {required}, acked: {acked}"));
     }
-    let failed =
-        problem.failed.iter().flatten().map(|replica| (replica.node.to_string(), &replica.reason));
-    // The detail of a single parameter has its reason.
-    let parameters = problem.parameters.iter().filter(|one| !detail.ends_with(&one.reason));
-    let parameters = parameters.map(|parameter| (parameter.name.clone(), &parameter.reason));
-    let checks = problem
-        .checks
-        .iter()
-        .filter(|check| !check.ok)
-        .map(|check| (check.name.clone(), &check.detail));
-    for (name, reason) in failed.chain(parameters).chain(checks) {
-        lines.push_str(&format!("\n  {name}: {reason}"));
+
+    for replica in problem.failed.iter().flatten() {
+        text.push_str(&format!("\n  {}: {}", replica.node, replica.reason));
     }
-    lines
+    for parameter in &problem.parameters {
+        // If only one parameter is invalid, the headline already includes the reason.
+        if !problem.detail.ends_with(&parameter.reason) {
+            text.push_str(&format!("\n  {}: {}", parameter.name, parameter.reason));
+        }
+    }
+    for check in problem.checks.iter().filter(|check| !check.ok) {
+        text.push_str(&format!("\n  {}: {}", check.name, check.detail));
+    }
+
+    text
 }
 
-/// Returns the word that `a3 explain` should be asked for, if that helps with this problem.
-fn word_to_explain(problem: &ProblemBody) -> Option<&'static str> {
+/// Combines a problem's title and detail without saying the same thing twice.
+fn headline(status: u16, problem: &ProblemBody) -> String {
+    let detail = &problem.detail;
+    let title = if problem.title.is_empty() {
+        format!("status {status} from a proxy, or from a server that is not an a3 node")
+    } else {
+        problem.title.clone()
+    };
+
+    match detail.split_at_checked(title.len()) {
+        // The rest of this detail is advice for REST clients. The CLI gives its own.
+        Some((start, _)) if problem.code == "needs-token" && start == problem.title => title,
+        Some((start, rest)) if start.eq_ignore_ascii_case(&title) => title + rest,
+        _ if detail.is_empty() => title,
+        // Here the detail only counts replicas, and needs the title for context.
+        _ if is_replica_shortage(problem) => format!("{title}: {detail}"),
+        _ => detail.clone(),
+    }
+}
+
+fn is_replica_shortage(problem: &ProblemBody) -> bool {
+    REPLICA_SHORTAGE_CODES.contains(&problem.code.as_str())
+}
+
+/// Returns the `a3 explain` topic to suggest for a problem, if there is one.
+fn explain_topic(problem: &ProblemBody) -> Option<&'static str> {
     if problem.outcome == Some(WriteOutcome::Unknown) {
         return Some(WORD_OF_UNKNOWN_OUTCOME);
     }
-    WORDS_OF_PROBLEMS.iter().find(|(code, _)| *code == problem.code).map(|(_, word)| *word)
+    WORDS_OF_PROBLEMS.iter().find(|(code, _)| *code == problem.code).map(|(_, topic)| *topic)
 }
 
-/// Returns what to do about a token, or what still works if nodes are down.
+/// Suggests a next step after an authentication failure, or when members are down.
 fn advice(problem: &ProblemBody) -> String {
     if problem.code == "needs-token" {
         return format!("\n  {}", super::client::credentials::advice());
     }
     if problem.code == "not-ok-to-stop" {
-        return START_MEMBERS.to_owned();
+        return STATUS_ADVICE.to_owned();
     }
-    let replied = problem.acked.iter().flatten();
-    // Replicas are not asked if too many others are down. One of them would reply.
-    let failed = problem.failed.iter().flatten();
-    let connected = failed.filter(|failed| failed.was_skipped());
-    let nodes: Vec<_> = replied.chain(connected.map(|failed| &failed.node)).cloned().collect();
+    if !is_replica_shortage(problem) {
+        return String::new();
+    }
+
+    // A replica that was skipped because too many others are down could still serve a read.
+    let failed = problem.failed.as_deref().unwrap_or_default();
+    let skipped =
+        failed.iter().filter(|replica| replica.was_skipped()).map(|replica| &replica.node);
+    let reachable: Vec<_> = problem.acked.iter().flatten().chain(skipped).cloned().collect();
+
     let is_read = problem.outcome.is_none();
-    if LACKS_REPLICAS.contains(&problem.code.as_str()) && is_read && !nodes.is_empty() {
-        let nodes = nodes.join(", ");
+    if is_read && !reachable.is_empty() {
+        let nodes = reachable.join(", ");
         return format!(
-            "\n  --consistency one (REST: ?consistency=one) returns what {nodes} has, which may be old"
+            "\n  --consistency one (REST: ?consistency=one) returns what {nodes} has, which may \
+             be stale"
         );
     }
-    let lacks_nodes = LACKS_REPLICAS.contains(&problem.code.as_str())
-        && problem.failed.iter().flatten().next().is_some();
-    if lacks_nodes { START_MEMBERS.to_owned() } else { String::new() }
+
+    if failed.is_empty() { String::new() } else { STATUS_ADVICE.to_owned() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Returns the error that a response means, without the problem itself.
-    fn of(status: u16, body: &str) -> CliError {
+    /// Converts a response to an error, and strips the `Refused` wrapper.
+    fn error_for(status: u16, body: &str) -> CliError {
         match CliError::from_response(status, body.as_bytes()) {
             CliError::Refused(refused) => refused.error,
             error => error,
@@ -335,11 +361,14 @@ mod tests {
 
     #[test]
     fn problem_text_has_all_details() {
-        let body = r#"{"title":"Not enough replicas","detail":"2 wanted","code":"unavailable","status":503,"outcome":"unknown","required":2,
+        let body = r#"{"title":"Not enough replicas","detail":"2 wanted","code":"unavailable",
+            "status":503,"outcome":"unknown","required":2,
             "acked":["n1"],"failed":[{"node":"n2","reason":"unreachable"}]}"#;
-        let text = "Not enough replicas: 2 wanted\n  outcome: unknown (the write may have been applied)\n  \
+
+        let text = "Not enough replicas: 2 wanted\n  \
+                    outcome: unknown (the write may have been applied)\n  \
                     required: 2, acked: n1\n  n2: unreachable";
-        assert_eq!(of(503, body), CliError::Unavailable(text.into()));
+        assert_eq!(error_for(503, body), CliError::Unavailable(text.into()));
     }
 
     #[test]
@@ -348,16 +377,19 @@ mod tests {
             let body = format!(r#"{{"title":"T","code":"unavailable",{problem}}}"#);
             CliError::from_response(503, body.as_bytes()).to_string()
         };
+
         let read = text(r#""required":2,"acked":["n1"]"#);
         assert!(read.contains("?consistency=one) returns what n1 has"), "{read}");
         assert!(!text(r#""required":2,"acked":[]"#).contains("consistency"));
+
         let known_down = text(
             r#""acked":[],"failed":[{"node":"n1","reason":"not asked: the level cannot be met"},
                {"node":"n2","reason":"unreachable"}]"#,
         );
         assert!(known_down.contains("?consistency=one) returns what n1 has"), "{known_down}");
+
         let problem = br#"{"title":"T","code":"unavailable","unreachable_slots":["00","0f"]}"#;
-        let listing = CliError::from_response(503, problem).of_listing().to_string();
+        let listing = CliError::from_response(503, problem).with_listing_advice().to_string();
         assert!(listing.contains("the other 254 of 256 slots"), "{listing}");
     }
 
@@ -365,9 +397,10 @@ mod tests {
     fn failed_condition_names_the_requests_that_still_work() {
         let strict = |code: &str| {
             let problem = format!(r#"{{"title":"T","code":"{code}","outcome":"not_applied"}}"#);
-            let error = CliError::from_response(503, problem.as_bytes()).of_strict_request();
+            let error = CliError::from_response(503, problem.as_bytes()).with_strict_advice();
             error.to_string()
         };
+
         assert!(strict("unavailable").contains("Plain reads and writes may still work"));
         assert!(strict("not-ready").ends_with("(nothing was written)"));
     }
@@ -376,40 +409,49 @@ mod tests {
     fn json_error_has_the_exit_code_and_the_problem() {
         let json =
             |error: CliError| serde_json::from_str::<serde_json::Value>(&error.json()).unwrap();
+
         let refused =
             json(CliError::from_response(412, br#"{"title":"T","outcome":"not_applied"}"#));
         assert_eq!(refused["error"]["exit_code"], 4);
         assert_eq!(refused["error"]["problem"]["outcome"], "not_applied");
-        let unanswered = CliError::Unanswered("n1:1: no response".into()).of_write();
+
+        let unanswered = CliError::Unanswered("n1:1: no response".into()).with_write_outcome();
         assert!(unanswered.to_string().ends_with("unknown (the write may have been applied)"));
-        let silent = json(CliError::Unreachable("n1:1: cannot connect".into()).of_write());
-        let wanted = json!({"message": "n1:1: cannot connect", "exit_code": 69, "problem": null});
-        assert_eq!(silent, json!({ "error": wanted }));
+
+        let silent =
+            json(CliError::Unreachable("n1:1: cannot connect".into()).with_write_outcome());
+        let expected = json!({"message": "n1:1: cannot connect", "exit_code": 69, "problem": null});
+        assert_eq!(silent, json!({ "error": expected }));
     }
 
     #[test]
     fn detail_that_repeats_the_title_is_shown_once() {
         let body = r#"{"title":"Not enough replicas","detail":"not enough replicas: 1 of 2","status":503}"#;
-        assert_eq!(of(503, body), CliError::Unavailable("Not enough replicas: 1 of 2".into()));
+        assert_eq!(
+            error_for(503, body),
+            CliError::Unavailable("Not enough replicas: 1 of 2".into())
+        );
     }
 
     #[test]
     fn whole_detail_is_shown_without_its_title() {
         let body =
             r#"{"title":"Member not found","detail":"n9 is not a member","code":"no-such-member"}"#;
-        assert_eq!(of(404, body), CliError::NotFound("n9 is not a member".into()));
+        assert_eq!(error_for(404, body), CliError::NotFound("n9 is not a member".into()));
     }
 
     #[test]
     fn problem_code_selects_the_kind_of_error() {
-        let of = |status, code: &str| of(status, &format!(r#"{{"title":"T","code":"{code}"}}"#));
-        assert_eq!(of(412, "precondition-failed"), CliError::ConditionFailed("T".into()));
-        assert_eq!(of(409, "conflict"), CliError::Unavailable("T".into()));
-        assert_eq!(of(409, "condition-count-exhausted"), CliError::Failed("T".into()));
-        assert_eq!(of(409, "change-under-way"), CliError::Unavailable("T".into()));
-        assert_eq!(of(409, "change-unfit"), CliError::Failed("T".into()));
-        assert_eq!(of(404, "no-such-change"), CliError::NotFound("T".into()));
-        assert_eq!(of(422, "idempotency-key-reused"), CliError::Failed("T".into()));
+        let error_for =
+            |status, code: &str| error_for(status, &format!(r#"{{"title":"T","code":"{code}"}}"#));
+
+        assert_eq!(error_for(412, "precondition-failed"), CliError::ConditionFailed("T".into()));
+        assert_eq!(error_for(409, "conflict"), CliError::Unavailable("T".into()));
+        assert_eq!(error_for(409, "condition-count-exhausted"), CliError::Failed("T".into()));
+        assert_eq!(error_for(409, "change-under-way"), CliError::Unavailable("T".into()));
+        assert_eq!(error_for(409, "change-unfit"), CliError::Failed("T".into()));
+        assert_eq!(error_for(404, "no-such-change"), CliError::NotFound("T".into()));
+        assert_eq!(error_for(422, "idempotency-key-reused"), CliError::Failed("T".into()));
     }
 
     #[test]
@@ -417,11 +459,14 @@ mod tests {
         let other = |status| {
             format!("status {status} from a proxy, or from a server that is not an a3 node")
         };
-        assert_eq!(of(413, "<html>"), CliError::Failed(other(413)));
-        let lost = of(502, "<html>").of_write();
-        assert!(lost.is_unavailable() && lost.to_string().contains("outcome: unknown"), "{lost}");
-        let no_page = of(404, r#"{"title":"No such page","code":"no-such-page"}"#);
+        assert_eq!(error_for(413, "<html>"), CliError::Failed(other(413)));
+
+        let lost = error_for(502, "<html>").with_write_outcome();
+        assert!(lost.is_unavailable(), "{lost}");
+        assert!(lost.to_string().contains("outcome: unknown"), "{lost}");
+
+        let no_page = error_for(404, r#"{"title":"No such page","code":"no-such-page"}"#);
         assert_eq!(no_page, CliError::Failed("No such page".into()));
-        assert_eq!(of(404, ""), CliError::NotFound(other(404)));
+        assert_eq!(error_for(404, ""), CliError::NotFound(other(404)));
     }
 }

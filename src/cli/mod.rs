@@ -1,5 +1,5 @@
-//! The command line, with one file for each command. Commands use REST like any other client. Only
-//! `serve` contains a node, and `dev` starts nodes as separate processes.
+//! The command-line interface, with one file per command. Commands use the REST API like any other
+//! client. Only `serve` runs a node in this process, while `dev` starts nodes as child processes.
 //!
 //! Invariants:
 //! - Only the result of a command goes to stdout. Errors and progress go to stderr.
@@ -28,20 +28,9 @@ pub use error::CliError;
 use output::OutputFormat;
 use reference::{habits, help};
 
-/// Runs the command of this process, and prints its error.
+/// Runs the command given on the command line, and reports any error.
 pub fn run() -> ExitCode {
-    let mut command = Cli::command();
-    let arguments = habits::usual_form(&command, std::env::args_os().collect());
-    // Rendering the groups takes time, and a command such as `a3 get` never shows them.
-    if arguments.get(1).and_then(|name| command.find_subcommand(name)).is_none() {
-        command = help::with_groups(command);
-    }
-    let matches = command.try_get_matches_from(arguments).map_err(habits::with_advice);
-    let parsed = matches.and_then(|matches| {
-        let cli = Cli::from_arg_matches(&matches).map_err(|e| e.format(&mut Cli::command()))?;
-        Ok((cli, is_json(&matches)))
-    });
-    match parsed {
+    match parse_arguments() {
         Ok((cli, as_json)) => cli.run().unwrap_or_else(|error| error.report(as_json)),
         Err(error) if error.use_stderr() && asks_for_json(std::env::args_os().skip(1)) => {
             let text = error.render().to_string();
@@ -51,21 +40,40 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Whether arguments that cannot be parsed have `-o json`.
-fn asks_for_json(arguments: impl Iterator<Item = OsString>) -> bool {
-    let arguments: Vec<OsString> = arguments.take_while(|argument| argument != "--").collect();
-    let is = |argument: &OsString, names: &[&str]| names.iter().any(|name| argument == name);
-    arguments.iter().any(|one| is(one, &["-ojson", "-o=json", "--output=json"]))
-        || arguments.windows(2).any(|two| is(&two[0], &["-o", "--output"]) && two[1] == "json")
+/// Parses the command line. Also returns whether it selects JSON output.
+fn parse_arguments() -> Result<(Cli, bool), clap::Error> {
+    let mut command = Cli::command();
+    let arguments = habits::normalize_arguments(&command, std::env::args_os().collect());
+
+    // Rendering the grouped help page takes time, so skip it when a subcommand was given.
+    if arguments.get(1).and_then(|name| command.find_subcommand(name)).is_none() {
+        command = help::with_groups(command);
+    }
+
+    let matches = command.try_get_matches_from(arguments).map_err(habits::with_advice)?;
+    let cli = Cli::from_arg_matches(&matches).map_err(|e| e.format(&mut Cli::command()))?;
+    Ok((cli, is_json(&matches)))
 }
 
-/// Whether the options of the command have `-o json`.
+/// Looks for `-o json` in arguments that clap rejected, so that even usage errors can be JSON.
+fn asks_for_json(arguments: impl Iterator<Item = OsString>) -> bool {
+    let arguments: Vec<OsString> = arguments.take_while(|argument| argument != "--").collect();
+    let is_any_of = |argument: &OsString, names: &[&str]| names.iter().any(|name| argument == name);
+
+    arguments.iter().any(|argument| is_any_of(argument, &["-ojson", "-o=json", "--output=json"]))
+        || arguments
+            .windows(2)
+            .any(|pair| is_any_of(&pair[0], &["-o", "--output"]) && pair[1] == "json")
+}
+
+/// Whether the parsed command line includes `-o json`.
 fn is_json(matches: &ArgMatches) -> bool {
     let mut command = matches;
     while let Some((_, subcommand)) = command.subcommand() {
         command = subcommand;
     }
-    // The name of the field in `Output`. Some commands have no output to format.
+
+    // "format" is the field name in `Output`. Not every command has that option.
     let format = command.try_get_one::<OutputFormat>("format");
     format.is_ok_and(|format| format == Some(&OutputFormat::Json))
         || matches!(command.try_get_one("format"), Ok(Some(dev::TimelineFormat::Json)))
@@ -136,14 +144,16 @@ impl Cli {
     /// Runs the command.
     ///
     /// # Errors
-    /// Returns the [`CliError`] to print and exit with. For a write, its text says whether anything
-    /// was written.
+    /// Returns the [`CliError`] to report. For a write, its message says whether anything was
+    /// written.
     fn run(self) -> Result<ExitCode, CliError> {
-        // The command of `a3 dev -- COMMAND` must inherit the limit of the user's shell.
+        // Raise the open file limit, except for `a3 dev -- COMMAND`, whose child must inherit the
+        // shell's limit.
         if !matches!(&self.command, Command::Dev(dev) if dev.wraps_command()) {
             crate::system::open_files_max();
         }
-        let done = match self.command {
+
+        let result = match self.command {
             // These commands return their own exit code.
             Command::Serve(command) => return command.run(),
             Command::Join(command) => return command.run(),
@@ -189,6 +199,7 @@ impl Cli {
             Command::Completions(command) => command.run(),
             Command::Manual(command) => command.run(),
         };
-        done.map(|()| ExitCode::SUCCESS)
+
+        result.map(|()| ExitCode::SUCCESS)
     }
 }

@@ -53,13 +53,13 @@ struct CreateToken {
     #[arg(long, value_name = "TIME", value_parser = duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
 }
 
 #[derive(Debug, Args)]
 struct ListTokens {
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -69,7 +69,7 @@ struct RevokeToken {
     /// The token's ID, its name, or the token itself.
     token: String,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
 }
 
 impl Token {
@@ -84,19 +84,28 @@ impl Token {
 
 impl CreateToken {
     fn run(self) -> Result<(), CliError> {
-        let Self { name, read, write, metrics, admin, ttl, asked } = self;
+        let Self { name, read, write, metrics, admin, ttl, target } = self;
         let ttl = ttl.map(|ttl| format!("{}ms", ttl.as_millis()));
-        let wanted = json!({ "name": name, "read": read, "write": write, "metrics": metrics, "admin": admin, "ttl": ttl });
-        let rest = Client::new();
-        let sent = rest.send_json(Method::POST, &asked.host, "/tokens", Some(wanted));
-        let created: NewTokenBody = output::read(&block_on(sent)?.json()?)?;
+        let body = json!({
+            "name": name,
+            "read": read,
+            "write": write,
+            "metrics": metrics,
+            "admin": admin,
+            "ttl": ttl,
+        });
+
+        let client = Client::new();
+        let request = client.send_json(Method::POST, &target.host, "/tokens", Some(body));
+        let created: NewTokenBody = output::from_json(&block_on(request)?.json()?)?;
         output::line(&created.token)
     }
 }
 
 impl ListTokens {
     fn run(self) -> Result<(), CliError> {
-        self.output.show(&block_on(fetch(&Client::new(), &self.asked.host, "/tokens"))?, render)
+        let tokens = block_on(fetch(&Client::new(), &self.target.host, "/tokens"))?;
+        self.output.show(&tokens, render)
     }
 }
 
@@ -106,43 +115,50 @@ fn render(body: &TokensBody) -> String {
 }
 
 fn row(token: &TokenBody) -> Vec<String> {
-    let TokenBody { id, name, read, write, metrics, admin, revoked, .. } = token;
-    let keys = |what: &str, prefixes: &[String]| {
-        let texts = prefixes.iter().map(|prefix| match prefix.as_str() {
-            "" => format!("{what} every key"),
-            prefix => format!("{what} {}", shown(prefix.as_bytes())),
-        });
-        texts.collect::<Vec<_>>()
-    };
-    let flag = |is_set: &bool, what: &str| is_set.then(|| what.to_owned());
-    let mut may = [keys("write", write), keys("read", read)].concat();
-    may.extend(flag(metrics, "read metrics").into_iter().chain(flag(admin, "do everything")));
-    if *revoked {
-        may = vec!["nothing: revoked".to_owned()];
+    vec![
+        token.id.clone(),
+        shown(token.name.as_bytes()),
+        describe_permissions(token),
+        time(token.created_ms),
+        time(token.expires_ms),
+        token.created_by.clone().unwrap_or_else(|| "-".to_owned()),
+    ]
+}
+
+fn describe_permissions(token: &TokenBody) -> String {
+    if token.revoked {
+        return "nothing: revoked".to_owned();
     }
-    let name = shown(name.as_bytes());
-    let (created, expires) = (time(token.created_ms), time(token.expires_ms));
-    let creator = token.created_by.clone().unwrap_or_else(|| "-".to_owned());
-    vec![id.clone(), name, may.join(", "), created, expires, creator]
+
+    let mut permissions = Vec::new();
+    for (verb, prefixes) in [("write", &token.write), ("read", &token.read)] {
+        for prefix in prefixes {
+            permissions.push(match prefix.as_str() {
+                "" => format!("{verb} every key"),
+                prefix => format!("{verb} {}", shown(prefix.as_bytes())),
+            });
+        }
+    }
+    if token.metrics {
+        permissions.push("read metrics".to_owned());
+    }
+    if token.admin {
+        permissions.push("do everything".to_owned());
+    }
+
+    permissions.join(", ")
 }
 
 impl RevokeToken {
     fn run(self) -> Result<(), CliError> {
-        let Self { token, asked } = self;
-        let revocation = block_on(async {
-            let rest = Client::new();
-            let known: TokensBody = fetch(&rest, &asked.host, "/tokens").await?;
-            let id = id_of(token.trim(), &known)?;
-            let path = format!("/tokens/{}", percent_encode(id.as_bytes(), NON_ALPHANUMERIC));
-            let sent = rest.send_json(Method::DELETE, &asked.host, &path, None).await?;
-            output::read::<RevocationBody>(&sent.json()?)
-        })?;
-        let RevocationBody { id, informed, missing } = revocation;
+        let RevocationBody { id, informed, missing } = block_on(self.revoke())?;
+
         let informed: Vec<String> = informed.iter().map(ToString::to_string).collect();
         output::line(&format!("revoked {id} on {}", informed.join(", ")))?;
         if missing.is_empty() {
             return Ok(());
         }
+
         let missing: Vec<String> =
             missing.iter().map(|member| format!("{} ({})", member.node, member.reason)).collect();
         Err(CliError::Unavailable(format!(
@@ -150,36 +166,62 @@ impl RevokeToken {
             missing.join(", ")
         )))
     }
+
+    async fn revoke(&self) -> Result<RevocationBody, CliError> {
+        let client = Client::new();
+        let host = &self.target.host;
+        let known: TokensBody = fetch(&client, host, "/tokens").await?;
+        let id = resolve_token_id(self.token.trim(), &known)?;
+
+        let path = format!("/tokens/{}", percent_encode(id.as_bytes(), NON_ALPHANUMERIC));
+        let response = client.send_json(Method::DELETE, host, &path, None).await?;
+        output::from_json(&response.json()?)
+    }
 }
 
-/// Returns what names a token in the request: its id, or the token itself if the node does not list
-/// it. The node decides about an id that it does not list, because another member may.
-fn id_of(text: &str, known: &TokensBody) -> Result<String, CliError> {
-    // Release 0.2.0 lists any text as revoked, without a name.
-    let is_listed = |id: &str| known.tokens.iter().any(|one| one.id == id && !one.name.is_empty());
-    if let Some(text) = TokenSigner::find_in(text).map(|at| text[at..].trim_end()) {
-        let id = TokenSigner::claims_of(text).map(|token| token.id.0).filter(|id| is_listed(id));
-        return Ok(id.unwrap_or_else(|| text.to_owned()));
+/// Resolves a token, an ID or a name to the identifier to revoke. This is normally the token's ID,
+/// but a token that the node does not list is sent whole.
+fn resolve_token_id(text: &str, known: &TokensBody) -> Result<String, CliError> {
+    // Ignore nameless entries, which release 0.2.0 created for any text that was revoked.
+    let is_listed =
+        |id: &str| known.tokens.iter().any(|token| token.id == id && !token.name.is_empty());
+
+    if let Some(start) = TokenSigner::find_in(text) {
+        let token = text[start..].trim_end();
+        let id = TokenSigner::claims_of(token).map(|claims| claims.id.0).filter(|id| is_listed(id));
+        return Ok(id.unwrap_or_else(|| token.to_owned()));
     }
-    let with_name = || known.tokens.iter().filter(|token| token.name == text);
-    let named: Vec<&str> = with_name().filter(|t| !t.revoked).map(|t| t.id.as_str()).collect();
-    match named[..] {
-        _ if is_listed(text) => Ok(text.to_owned()),
-        [id] => Ok(id.to_owned()),
-        [] => {
-            // A revocation that found no majority is listed, and must be repeated.
-            let revoked = with_name().max_by_key(|token| token.created_ms);
-            let id = revoked.map(|token| token.id.clone());
-            id.or_else(|| AccessId::parse(text).map(|id| id.0)).ok_or_else(|| {
-                // A text that is longer than any name may be a damaged token, which is secret.
-                let shown = if text.len() > 64 { "that you gave" } else { text };
-                CliError::NotFound(format!("no token has the name or id {shown}"))
-            })
-        }
+    if is_listed(text) {
+        return Ok(text.to_owned());
+    }
+    if let Some(id) = find_id_by_name(text, known)? {
+        return Ok(id);
+    }
+
+    // An ID that this node does not list may still be known to another member.
+    if let Some(id) = AccessId::parse(text) {
+        return Ok(id.0);
+    }
+
+    // Anything too long to be a name may be a mangled token, which must stay secret.
+    let printable = if text.len() > 64 { "that you gave" } else { text };
+    Err(CliError::NotFound(format!("no token has the name or id {printable}")))
+}
+
+/// Returns the ID of the token with this name. Fails if several unrevoked tokens share the name.
+fn find_id_by_name(name: &str, known: &TokensBody) -> Result<Option<String>, CliError> {
+    let matching = || known.tokens.iter().filter(|token| token.name == name);
+    let active_ids: Vec<&str> =
+        matching().filter(|token| !token.revoked).map(|token| token.id.as_str()).collect();
+
+    match active_ids[..] {
+        [id] => Ok(Some(id.to_owned())),
+        // A token is listed as revoked even if the revocation missed a majority, so allow a retry.
+        [] => Ok(matching().max_by_key(|token| token.created_ms).map(|token| token.id.clone())),
         _ => Err(CliError::Usage(format!(
             "{} tokens have this name; revoke them by their ids: {}",
-            named.len(),
-            named.join(", ")
+            active_ids.len(),
+            active_ids.join(", ")
         ))),
     }
 }
@@ -203,18 +245,22 @@ mod tests {
             token("5", "old", true),
         ];
         let known = TokensBody { tokens };
-        let id = |text: &str| id_of(text, &known).ok();
-        let lost = "0c59d0d4a3b1";
-        assert_eq!([id("shop"), id("4"), id(lost)], ["1", "4", lost].map(|id| Some(id.to_owned())));
+        let id = |text: &str| resolve_token_id(text, &known).ok();
+
+        let unlisted = "0c59d0d4a3b1";
+        assert_eq!(
+            [id("shop"), id("4"), id(unlisted)],
+            ["1", "4", unlisted].map(|id| Some(id.to_owned()))
+        );
         assert_eq!([id("bot"), id("shpo")], [None, None]);
-        assert_eq!(id("0C59D0D4A3B1").as_deref(), Some(lost));
-        assert_eq!(id("old").as_deref(), Some("5"), "a revocation that failed is repeated");
+        assert_eq!(id("0C59D0D4A3B1").as_deref(), Some(unlisted));
+        assert_eq!(id("old").as_deref(), Some("5"), "a failed revocation can be retried");
     }
 
     #[test]
     fn permissions_are_listed_in_words() {
-        let may = |revoked| row(&token("1", "shop", revoked))[2].clone();
-        assert_eq!(may(false), "read every key, read a/");
-        assert_eq!(may(true), "nothing: revoked");
+        let permissions = |revoked| row(&token("1", "shop", revoked))[2].clone();
+        assert_eq!(permissions(false), "read every key, read a/");
+        assert_eq!(permissions(true), "nothing: revoked");
     }
 }

@@ -322,7 +322,7 @@ fn smoke_passes_only_in_a_healthy_cluster() {
     let (code, stdout, _) =
         run(&["smoke", "--hosts", &format!("{},{}", well.address, foreign.address)]);
     assert_eq!(code, 1);
-    assert!(stdout.contains("it belongs to cluster d"), "{stdout}");
+    assert!(stdout.contains("this node belongs to cluster d"), "{stdout}");
 }
 
 /// Runs `a3 bench` for ever longer times, until a run has more than `operations`. No run may have

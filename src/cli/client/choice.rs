@@ -1,7 +1,6 @@
-//! Chooses the address that the requests of a command go to.
+//! Chooses the node that a command sends its requests to.
 
 use std::io::{self, IsTerminal as _};
-use std::pin::pin;
 use std::sync::Once;
 use std::time::Duration;
 
@@ -9,17 +8,23 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use tokio::net::lookup_host;
 
-use super::{Client, LIVE_TIMEOUT, Probe};
+use super::{Client, LIVENESS_TIMEOUT, Probe};
 use crate::cli::CliError;
-use crate::cli::client::dev_nodes as dev;
+use crate::cli::client::dev_nodes;
 use crate::cli::client::host::{DEFAULT_ADDRESS, Host, dev_node, split_path};
 use crate::cli::dev_control::socket::named_dir;
 
-/// How long one of several nodes may take to report that it is ready.
+/// Timeout for the readiness probes that are used to choose between several nodes.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A node that responded to a probe.
+struct ProbedNode {
+    address: String,
+    passed: bool,
+}
+
 impl Client {
-    /// Returns the address for the next request: the only one, or the first whose node is ready.
+    /// Returns the address for the next request. If there are several, picks the first ready node.
     ///
     /// # Errors
     /// [`CliError::Unreachable`] if no node responds.
@@ -27,46 +32,55 @@ impl Client {
         if let Some(address) = host.in_use() {
             return Ok(address);
         }
+
         let address = match host.addresses() {
             _ if host.is_default() => self.default_address(host).await?,
             [only] => resolve(only).await?,
             several => self.first_ready(host, several).await?,
         };
         self.check_path(host, &address).await?;
+
         host.set_in_use(Some(address.clone()));
         Ok(address)
     }
 
-    /// Returns the default address, or the first ready node of the `a3 dev` that has it. The
-    /// cluster in `A3_DEV_DIR` comes before both.
+    /// Chooses an address when `--host` is not given.
+    ///
+    /// If `A3_DEV_DIR` is set, or the default address belongs to `a3 dev`, this is the first ready
+    /// node of that cluster. Otherwise, it is the default address.
     async fn default_address(&self, host: &Host) -> Result<String, CliError> {
-        let named = named_dir();
-        let running = match &named {
-            Some(dir) => Some(dev::of_named_cluster(dir).await?),
-            None => dev::of_cluster_at(DEFAULT_ADDRESS).await,
+        let dev_dir = named_dir();
+        let running = match &dev_dir {
+            Some(dir) => Some(dev_nodes::addresses_in_dir(dir).await?),
+            None => dev_nodes::addresses_of_cluster_at(DEFAULT_ADDRESS).await,
         };
         let Some(running) = running else {
             return Ok(DEFAULT_ADDRESS.to_owned());
         };
+
         if running.is_empty() {
-            let why = "no node of a3 dev is running; start them with a3 dev heal";
-            return Err(CliError::Unavailable(why.into()));
+            let reason = "no a3 dev nodes are running; start them with a3 dev heal";
+            return Err(CliError::Unavailable(reason.into()));
         }
+
         let address = self.first_ready(host, &running).await?;
-        // Programs may read stderr as JSON.
-        if named.is_none() && address != DEFAULT_ADDRESS && io::stderr().is_terminal() {
-            // A request that fails chooses its node again.
+        // Mention the switch only on a terminal, because a script may parse stderr as JSON.
+        if dev_dir.is_none() && address != DEFAULT_ADDRESS && io::stderr().is_terminal() {
+            // Every retry chooses a node again, but one note is enough.
             static NOTE: Once = Once::new();
             NOTE.call_once(|| eprintln!("{DEFAULT_ADDRESS} is unavailable; using {address}"));
         }
+
         Ok(address)
     }
 
-    /// Checks that the path of an address leads to a node. With a wrong path, every key would seem
-    /// to be missing, and below `/kv` a write would store another key.
+    /// Checks that a node is served at the URL path in `address`. With a wrong path, every key
+    /// would appear to be missing, and with a path under `/kv`, writes would go to the wrong key.
     async fn check_path(&self, host: &Host, address: &str) -> Result<(), CliError> {
-        let ((server, path), limit) = (split_path(address), host.timeout().unwrap_or(LIVE_TIMEOUT));
-        // The request itself reports all other failures.
+        let (server, path) = split_path(address);
+        let limit = host.timeout().unwrap_or(LIVENESS_TIMEOUT);
+
+        // Any failure other than a 404 will be reported by the actual request.
         if !path.is_empty() && self.probe(address, Probe::Live, limit).await == Ok(404) {
             return Err(CliError::Usage(format!(
                 "{server} serves no a3 node at {path}; --host needs a path only behind a proxy"
@@ -75,57 +89,69 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the first address whose node is ready and not cut off, or else ready. If none is,
-    /// one that responds can say why. Slow nodes get the time of `--timeout` if no other one
-    /// responds.
+    /// Returns the address of the best node, in this order of preference:
+    ///
+    /// 1. A node that is ready and can reach a majority.
+    /// 2. A node that is ready.
+    /// 3. Any node that responds, since it can at least explain why it is not ready.
     async fn first_ready(&self, host: &Host, addresses: &[String]) -> Result<String, CliError> {
-        if let Ok((address, true)) =
-            self.first_passing(addresses, Probe::Majority, READY_TIMEOUT).await
+        if let Ok(node) = self.first_passing(addresses, Probe::Majority, READY_TIMEOUT).await
+            && node.passed
         {
-            return Ok(address);
+            return Ok(node.address);
         }
-        let limit = host.timeout().unwrap_or(READY_TIMEOUT + LIVE_TIMEOUT);
-        let mut first = self.first_passing(addresses, Probe::Ready, READY_TIMEOUT).await;
-        let rest = limit.saturating_sub(READY_TIMEOUT);
-        if first.is_err() && !rest.is_zero() {
-            first = self.first_passing(addresses, Probe::Ready, rest).await;
+
+        let mut best = self.first_passing(addresses, Probe::Ready, READY_TIMEOUT).await;
+
+        // If nobody responded, give slow nodes the rest of `--timeout`.
+        let limit = host.timeout().unwrap_or(READY_TIMEOUT + LIVENESS_TIMEOUT);
+        let remaining = limit.saturating_sub(READY_TIMEOUT);
+        if best.is_err() && !remaining.is_zero() {
+            best = self.first_passing(addresses, Probe::Ready, remaining).await;
         }
-        first.map(|(address, _)| address)
+
+        best.map(|node| node.address)
     }
 
-    /// Returns the first address that passes the probe, or else responds, and whether it passes.
+    /// Probes all nodes concurrently, and returns the first one in the list that passes. If none
+    /// does, returns the first one that responded.
     async fn first_passing(
         &self,
         addresses: &[String],
         kind: Probe,
         limit: Duration,
-    ) -> Result<(String, bool), CliError> {
-        let probe = |given: String| async move {
-            let address = resolve(&given).await?;
-            let passes = self.probe(&address, kind, limit).await? == 200;
-            Ok::<_, CliError>((address, passes))
+    ) -> Result<ProbedNode, CliError> {
+        let probe = |name: String| async move {
+            let address = resolve(&name).await?;
+            let passed = self.probe(&address, kind, limit).await? == 200;
+            Ok::<_, CliError>(ProbedNode { address, passed })
         };
-        let probes = addresses.iter().cloned().map(probe).collect::<FuturesOrdered<_>>();
-        let (mut probes, mut responding, mut failures) = (pin!(probes), None, Vec::new());
-        while let Some(probed) = probes.next().await {
-            match probed {
-                Ok(passing @ (_, true)) => return Ok(passing),
-                Ok(failing) => responding = responding.or(Some(failing)),
+        let mut probes: FuturesOrdered<_> = addresses.iter().cloned().map(probe).collect();
+
+        let mut first_responder = None;
+        let mut failures = Vec::new();
+        while let Some(result) = probes.next().await {
+            match result {
+                Ok(node) if node.passed => return Ok(node),
+                Ok(node) => first_responder = first_responder.or(Some(node)),
                 Err(error) => failures.push(error.to_string()),
             }
         }
-        responding.ok_or_else(|| CliError::Unreachable(failures.join("\n  ")))
+
+        first_responder.ok_or_else(|| CliError::Unreachable(failures.join("\n  ")))
     }
 }
 
-/// Returns the address of a node of `a3 dev`. Other addresses stay as they are.
+/// Resolves an `a3 dev` node name such as `n2` to its address. Other addresses are left unchanged.
 async fn resolve(address: &str) -> Result<String, CliError> {
     let Some(node) = dev_node(address) else { return Ok(address.to_owned()) };
-    let missing = match dev::of_node(node).await {
+    let dev_error = match dev_nodes::address_of(node).await {
         Ok(address) => return Ok(address),
         Err(error) => error,
     };
-    // A machine may have such a name, too.
-    let is_machine = lookup_host((address, 80)).await.is_ok_and(|mut found| found.next().is_some());
-    if is_machine { Ok(format!("{address}:80")) } else { Err(missing) }
+
+    // There is no such dev node, but `n2` could also be a real hostname.
+    let is_hostname =
+        lookup_host((address, 80)).await.is_ok_and(|mut found| found.next().is_some());
+    if is_hostname { Ok(format!("{address}:80")) } else { Err(dev_error) }
 }

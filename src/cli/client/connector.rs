@@ -1,4 +1,4 @@
-//! The connections of the commands to a node.
+//! Opens TCP and TLS connections from the CLI to a node.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -17,10 +17,10 @@ use super::credentials::{ca_file, cluster_ca};
 use crate::mesh::Resolver;
 use crate::security::{CLUSTER_NAME, client_trusting, provider};
 
-const CONNECT: Duration = Duration::from_secs(3);
-/// The idle time before TCP keepalive probes a connection, and the maximum number of probes. A
-/// command thus waits for a long response only while the node is still there.
-const KEEPALIVE: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a connection may be idle between TCP keepalive probes. The probes stop a command from
+/// waiting forever for a slow response from a machine that has disappeared.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_RETRIES: u32 = 4;
 
 /// Connects to a node, with TLS if the address begins with `https://`.
@@ -31,9 +31,9 @@ impl Connector {
     pub(in crate::cli) fn new() -> Self {
         let mut connector = HttpConnector::new_with_resolver(Resolver::shared());
         connector.enforce_http(false);
-        connector.set_connect_timeout(Some(CONNECT));
-        connector.set_keepalive(Some(KEEPALIVE));
-        connector.set_keepalive_interval(Some(KEEPALIVE));
+        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        connector.set_keepalive(Some(KEEPALIVE_INTERVAL));
+        connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
         connector.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
         connector.set_nodelay(true);
         Self(connector)
@@ -51,35 +51,33 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         if uri.scheme() == Some(&Scheme::HTTP) {
-            let connected = self.0.call(uri);
-            return Box::pin(async { Ok(MaybeHttpsStream::Http(connected.await?)) });
+            let connection = self.0.call(uri);
+            return Box::pin(async { Ok(MaybeHttpsStream::Http(connection.await?)) });
         }
-        match trusted() {
+
+        match tls_connector() {
             Ok(tls) => tls.enable_http1().wrap_connector(self.0.clone()).call(uri),
             Err(error) => Box::pin(async { Err(error) }),
         }
     }
 }
 
-/// Returns a connector that trusts `CLUSTER_CA`, or else `A3_CA_FILE`, or else the CAs of this machine.
-fn trusted() -> Result<HttpsConnectorBuilder<WantsProtocols1>, BoxError> {
+/// Returns a TLS connector that trusts the first of these that is available: `CLUSTER_CA`,
+/// `A3_CA_FILE`, or the system's root certificates.
+fn tls_connector() -> Result<HttpsConnectorBuilder<WantsProtocols1>, BoxError> {
     let builder = HttpsConnectorBuilder::new();
-    Ok(match cluster_ca()? {
-        Some(ca) => {
-            let name = FixedServerNameResolver::new(CLUSTER_NAME.try_into()?);
-            builder
-                .with_tls_config(ca.client_config()?)
-                .https_only()
-                .with_server_name_resolver(name)
-        }
-        None => match ca_file() {
-            Some(file) => {
-                let unusable = |error| format!("cannot use {file} as A3_CA_FILE: {error}");
-                builder
-                    .with_tls_config(client_trusting(file.as_ref()).map_err(unusable)?)
-                    .https_only()
-            }
-            None => builder.with_provider_and_native_roots(provider())?.https_only(),
-        },
-    })
+
+    if let Some(ca) = cluster_ca()? {
+        let server_name = FixedServerNameResolver::new(CLUSTER_NAME.try_into()?);
+        let builder = builder.with_tls_config(ca.client_config()?).https_only();
+        return Ok(builder.with_server_name_resolver(server_name));
+    }
+
+    if let Some(file) = ca_file() {
+        let config = client_trusting(file.as_ref())
+            .map_err(|error| format!("cannot use {file} as A3_CA_FILE: {error}"))?;
+        return Ok(builder.with_tls_config(config).https_only());
+    }
+
+    Ok(builder.with_provider_and_native_roots(provider())?.https_only())
 }

@@ -1,8 +1,8 @@
-//! The access token that commands send: the one in `A3_TOKEN`, or one that `CLUSTER_CA` signs.
+//! The access token that the CLI sends: either `A3_TOKEN`, or one that it signs with `CLUSTER_CA`.
 //!
-//! The file of the CA permits everything anyway. So a command on the machine of a node needs only
-//! the setting of the node. With this setting, a command always uses TLS. Otherwise another program
-//! could listen on the port of a stopped node, and get a token.
+//! Anyone who can read the CA file has full access anyway, so on a node's machine, the node's own
+//! `CLUSTER_CA` setting is all that the CLI needs. When it is set, the CLI always uses TLS.
+//! Otherwise, another process could listen on a stopped node's port and steal a token.
 
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, OnceLock};
@@ -19,54 +19,58 @@ use crate::config::is_loopback;
 use crate::security::ClusterCa;
 use crate::system::{SystemClock, SystemEntropy};
 
-/// The CA in the directory of a secured development cluster. The cluster stays secured as long as
-/// it has this file.
+/// The name of the CA file in a development cluster's directory. The cluster is secured for as
+/// long as this file exists.
 pub(in crate::cli) const DEV_CA_FILE: &str = "cluster.pem";
-/// The age at which a process signs its token again, in seconds. `a3 dev` and `a3 watch` may run
-/// for longer than a token is valid.
+/// The age in seconds at which a self-signed token is renewed. `a3 dev` and `a3 watch` can outlive
+/// a token.
 const RENEW_AFTER_S: u64 = 3600;
 /// The CA of the development cluster that this process uses, if it uses one.
 static DEV_CA: OnceLock<Option<PathBuf>> = OnceLock::new();
 
-/// Makes this process use the CA of the development cluster in this directory, or none if the
-/// cluster is open. `CLUSTER_CA` and `A3_TOKEN` then have no effect.
+/// Makes this process use the CA of the development cluster in `dir`, or no CA if that cluster is
+/// unsecured. From then on, `CLUSTER_CA` and `A3_TOKEN` are ignored.
 pub(in crate::cli) fn use_dev_cluster(dir: &Path) {
     let file = Some(dir.join(DEV_CA_FILE)).filter(|file| file.exists());
-    // Only the first call counts. A process uses one cluster.
+    // A process only ever talks to one cluster, so later calls are ignored.
     let _ = DEV_CA.set(file);
 }
 
-/// Returns the URL of an address, without a path.
+/// Returns the base URL for an address, using HTTPS where the credentials require it.
 ///
 /// # Errors
-/// The file in `CLUSTER_CA` is unusable.
+/// Fails if the `CLUSTER_CA` file cannot be loaded.
 pub(in crate::cli) fn url(address: &str) -> Result<String, CliError> {
-    let plain = format!("http://{address}");
-    let needs_tls = cluster_ca()?.is_some() || (ca_file().is_some() && !is_on_this_machine(&plain));
-    Ok(match needs_tls {
-        _ if address.starts_with(HTTPS) => address.to_owned(),
-        true => format!("{HTTPS}{address}"),
-        false => plain,
-    })
+    let http_url = format!("http://{address}");
+    let needs_tls =
+        cluster_ca()?.is_some() || (ca_file().is_some() && !is_on_this_machine(&http_url));
+
+    if address.starts_with(HTTPS) {
+        Ok(address.to_owned())
+    } else if needs_tls {
+        Ok(format!("{HTTPS}{address}"))
+    } else {
+        Ok(http_url)
+    }
 }
 
 /// Returns the path of the CA's certificate, from the variable that the client packages also read.
 pub(super) fn ca_file() -> Option<String> {
-    variable("A3_CA_FILE")
+    non_empty_env_var("A3_CA_FILE")
 }
 
-/// Returns the value of `Authorization` for a request to this URL. `None` if there is no token, or
-/// if strangers could read it on its way.
+/// Returns the `Authorization` header for a request to `url`. Returns `None` if there is no token,
+/// or if the token would cross the network unencrypted.
 ///
 /// # Errors
-/// The file in `CLUSTER_CA` is unusable, or `A3_TOKEN` is no token.
+/// Fails if the `CLUSTER_CA` file cannot be loaded, or `A3_TOKEN` is malformed.
 pub(in crate::cli) fn authorization(url: &str) -> Result<Option<HeaderValue>, CliError> {
     if !url.starts_with(HTTPS) && !is_on_this_machine(url) {
         return Ok(None);
     }
     let Some(token) = token()? else { return Ok(None) };
-    let header = HeaderValue::try_from(format!("Bearer {token}"));
-    let mut header = header
+
+    let mut header = HeaderValue::try_from(format!("Bearer {token}"))
         .map_err(|_| CliError::Configuration("A3_TOKEN is not a valid access token".to_owned()))?;
     header.set_sensitive(true);
     Ok(Some(header))
@@ -78,47 +82,55 @@ fn is_on_this_machine(url: &str) -> bool {
     is_loopback(host.trim_matches(['[', ']']))
 }
 
-/// Returns the CA in `CLUSTER_CA`.
+/// Returns the development cluster's CA or the one in `CLUSTER_CA`, loading it on first use.
 ///
 /// # Errors
-/// The file is unusable.
+/// Fails if the file cannot be loaded.
 pub(in crate::cli) fn cluster_ca() -> Result<Option<&'static ClusterCa>, CliError> {
     static CA: LazyLock<Result<Option<ClusterCa>, String>> = LazyLock::new(|| {
-        let given = || variable("CLUSTER_CA").map(PathBuf::from);
-        let Some(file) = DEV_CA.get().cloned().unwrap_or_else(given) else { return Ok(None) };
+        let from_env = || non_empty_env_var("CLUSTER_CA").map(PathBuf::from);
+        let Some(file) = DEV_CA.get().cloned().unwrap_or_else(from_env) else { return Ok(None) };
         let ca = ClusterCa::load(&file);
         ca.map(Some).map_err(|error| format!("CLUSTER_CA is {}, but {error}", file.display()))
     });
+
     CA.as_ref().map(Option::as_ref).map_err(|error| CliError::Configuration(error.clone()))
 }
 
-fn variable(name: &str) -> Option<String> {
+fn non_empty_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
 /// Returns the token that commands send.
 ///
 /// # Errors
-/// The file in `CLUSTER_CA` is unusable.
+/// Fails if the `CLUSTER_CA` file cannot be loaded.
 fn token() -> Result<Option<String>, CliError> {
-    static SIGNED: Mutex<SignedToken> = Mutex::new(SignedToken(None));
-    let (ca, now_s) = (cluster_ca()?, SystemClock.wall_ms() / 1000);
-    let signed = || ca.map(|ca| SIGNED.lock().at(now_s, || ca.tokens().sign(&own_token())));
-    Ok(given_token().map(|token| token.trim().to_owned()).or_else(signed))
+    static CACHE: Mutex<TokenCache> = Mutex::new(TokenCache(None));
+
+    let ca = cluster_ca()?;
+    let now_s = SystemClock.wall_ms() / 1000;
+    if let Some(token) = token_from_env() {
+        return Ok(Some(token.trim().to_owned()));
+    }
+
+    Ok(ca.map(|ca| CACHE.lock().get_or_sign(now_s, || ca.tokens().sign(&own_token()))))
 }
 
-/// The last token that this process has signed, and the second in which it did.
-struct SignedToken(Option<(String, u64)>);
+/// The token that this process signed most recently, and when it did so, in Unix seconds.
+struct TokenCache(Option<(String, u64)>);
 
-impl SignedToken {
-    fn at(&mut self, now_s: u64, sign: impl FnOnce() -> String) -> String {
-        self.0.take_if(|(_, signed_s)| now_s.abs_diff(*signed_s) >= RENEW_AFTER_S);
-        self.0.get_or_insert_with(|| (sign(), now_s)).0.clone()
+impl TokenCache {
+    fn get_or_sign(&mut self, now_s: u64, sign: impl FnOnce() -> String) -> String {
+        self.0.take_if(|(_, signed_at_s)| now_s.abs_diff(*signed_at_s) >= RENEW_AFTER_S);
+        let (token, _) = self.0.get_or_insert_with(|| (sign(), now_s));
+        token.clone()
     }
 }
 
-fn given_token() -> Option<String> {
-    variable("A3_TOKEN").filter(|_| DEV_CA.get().is_none())
+fn token_from_env() -> Option<String> {
+    let uses_dev_cluster = DEV_CA.get().is_some();
+    if uses_dev_cluster { None } else { non_empty_env_var("A3_TOKEN") }
 }
 
 pub(in crate::cli) fn own_token() -> AccessToken {
@@ -126,15 +138,15 @@ pub(in crate::cli) fn own_token() -> AccessToken {
     AccessToken::of_command(id, SystemClock.wall_ms() / 1000)
 }
 
-/// Returns why a node may have rejected this command for its token, and what to do.
+/// Returns advice for a request that failed authentication, based on where its token came from.
 pub(in crate::cli) fn advice() -> &'static str {
-    match (given_token(), cluster_ca()) {
+    match (token_from_env(), cluster_ca()) {
         (Some(_), Ok(Some(_))) => "the token is from A3_TOKEN; unset it to use CLUSTER_CA",
         (Some(_), _) => "the token is from A3_TOKEN; ask an administrator for a new one",
         (None, Ok(Some(_))) => {
             "the token was signed with CLUSTER_CA; check that file and the clock"
         }
-        (None, _) => "set CLUSTER_CA to the file of the cluster's CA, or A3_TOKEN to a token",
+        (None, _) => "set CLUSTER_CA to the cluster's CA file, or A3_TOKEN to an access token",
     }
 }
 
@@ -144,10 +156,12 @@ mod tests {
 
     #[test]
     fn token_is_signed_again_before_it_expires() {
-        let (mut signed, AccessToken { created, expires, .. }) = (SignedToken(None), own_token());
-        assert_eq!(signed.at(created, || "first".into()), "first");
-        assert_eq!(signed.at(created + 1, || "second".into()), "first");
-        assert_eq!(signed.at(expires.unwrap() - 60, || "third".into()), "third");
+        let mut cache = TokenCache(None);
+        let AccessToken { created, expires, .. } = own_token();
+
+        assert_eq!(cache.get_or_sign(created, || "first".into()), "first");
+        assert_eq!(cache.get_or_sign(created + 1, || "second".into()), "first");
+        assert_eq!(cache.get_or_sign(expires.unwrap() - 60, || "third".into()), "third");
     }
 
     #[test]

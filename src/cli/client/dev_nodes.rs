@@ -1,4 +1,4 @@
-//! The REST addresses of a running `a3 dev`, for the commands that send requests to its nodes.
+//! Looks up the REST addresses of the nodes in a running `a3 dev` cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,58 +12,67 @@ use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{DIR_VARIABLE, ask, find};
 use crate::cli::dev_control::state::DevState;
 
-/// How long a command without `--host` waits for `a3 dev`, which does not reply while it starts.
+/// How long a command without `--host` waits for `a3 dev`, which does not reply during startup.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the address of a node of the cluster that [`find`] returns.
+/// Returns the address of a node in the cluster that [`find`] locates.
 ///
 /// # Errors
-/// If there is no such node, or it has no process.
-pub(in crate::cli) async fn of_node(node: u16) -> Result<String, CliError> {
-    // The errors of `find` recommend --dir, which only the commands of `a3 dev` have.
+/// Fails if the node does not exist or is not running.
+pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
+    // Replace the errors from `find`: they suggest --dir, which only `a3 dev` commands accept.
     let dir = find().await.map_err(|error| match error {
         CliError::Usage(_) => CliError::Usage(format!(
-            "more than one a3 dev is running; name n{node} by its address, which a3 dev ls --dir DIR shows"
+            "more than one a3 dev is running, so n{node} is ambiguous; use its address from \
+             a3 dev ls --dir DIR"
         )),
         _ => CliError::Unavailable(format!(
-            "n{node} means a node of a3 dev, which is not running; start it, or give an address such as localhost:8001"
+            "n{node} refers to an a3 dev node, but a3 dev is not running; start it, or use an \
+             address such as localhost:8001"
         )),
     })?;
     use_dev_cluster(&dir);
+
     let state = ask(&dir, &ControlRequest::Ls).await?;
-    let why = match state.node(node) {
+    let reason = match state.node(node) {
         Ok(row) if row.pid.is_some() => return Ok(row.http.clone()),
         Ok(row) if row.left => format!("n{node} has left the cluster; a3 dev ls lists the others"),
         Ok(_) => format!("n{node} is not running; start it with a3 dev start {node}"),
         Err(_) => format!("a3 dev has no node n{node}; a3 dev ls lists its nodes"),
     };
-    Err(CliError::Unavailable(why))
+    Err(CliError::Unavailable(reason))
 }
 
-/// Returns the addresses of the running nodes of the cluster that `A3_DEV_DIR` names.
+/// Returns the addresses of the running nodes in the cluster selected by `A3_DEV_DIR`.
 ///
 /// # Errors
-/// If it does not run. The request must not go to another cluster instead.
-pub(in crate::cli) async fn of_named_cluster(dir: &Path) -> Result<Vec<String>, CliError> {
+/// Fails if that cluster is not running, so that the request cannot go to another one by accident.
+pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, CliError> {
     let state = ask(dir, &ControlRequest::Ls).await.map_err(|error| {
-        CliError::Unavailable(format!("{error}; start it, unset {DIR_VARIABLE}, or give --host"))
+        CliError::Unavailable(format!("{error}; start it, unset {DIR_VARIABLE}, or use --host"))
     })?;
-    // At the default address, `CLUSTER_CA` and `A3_TOKEN` count as they do without the variable.
-    Ok(running_at(&state, DEFAULT_ADDRESS).unwrap_or_else(|| {
-        use_dev_cluster(dir);
-        state.running().map(|row| row.http.clone()).collect()
-    }))
+
+    // At the default address, `CLUSTER_CA` and `A3_TOKEN` apply just as they would without
+    // `A3_DEV_DIR`.
+    if let Some(addresses) = running_addresses(&state, DEFAULT_ADDRESS) {
+        return Ok(addresses);
+    }
+
+    use_dev_cluster(dir);
+    Ok(state.running().map(|row| row.http.clone()).collect())
 }
 
 /// Returns the addresses of the running nodes, if this address belongs to `a3 dev`.
-pub(in crate::cli) async fn of_cluster_at(address: &str) -> Option<Vec<String>> {
-    let state = async { ask(&find().await?, &ControlRequest::Ls).await };
-    running_at(&timeout(REPLY_TIMEOUT, state).await.ok()?.ok()?, address)
+pub(in crate::cli) async fn addresses_of_cluster_at(address: &str) -> Option<Vec<String>> {
+    let request = async { ask(&find().await?, &ControlRequest::Ls).await };
+    let state = timeout(REPLY_TIMEOUT, request).await.ok()?.ok()?;
+    running_addresses(&state, address)
 }
 
-/// A cluster on other ports does not count. The address may belong to a real node that is down, and
-/// its writes must not end up in a test cluster.
-fn running_at(state: &DevState, address: &str) -> Option<Vec<String>> {
+/// Returns the addresses of the running nodes, but only if the cluster includes `address`. Any
+/// other address may belong to a real node that is down, whose writes must not end up in a test
+/// cluster.
+fn running_addresses(state: &DevState, address: &str) -> Option<Vec<String>> {
     let has_address = state.nodes.iter().any(|row| row.http == address);
     has_address.then(|| state.running().map(|row| row.http.clone()).collect())
 }
@@ -84,7 +93,8 @@ mod tests {
         };
         let nodes = ["stopped", "paused", "running", "running"].into_iter().zip(1..).map(row);
         let state = DevState { nodes: nodes.collect(), ..DevState::default() };
-        assert_eq!(running_at(&state, "h:1"), Some(vec!["h:3".into(), "h:4".into()]));
-        assert_eq!(running_at(&state, "h:9"), None);
+
+        assert_eq!(running_addresses(&state, "h:1"), Some(vec!["h:3".into(), "h:4".into()]));
+        assert_eq!(running_addresses(&state, "h:9"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! `--host` and `--timeout`: the nodes that a command may ask, and how long it waits for them.
+//! `--host` and `--timeout`: which nodes a command may contact, and how long it waits for them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,30 +13,29 @@ use parking_lot::Mutex;
 use crate::cli::arguments::{NodeArg, duration};
 use crate::cli::dev_control::socket::named_dir;
 
-/// The beginning of an address with TLS.
+/// The prefix of an address that uses TLS.
 pub(in crate::cli) const HTTPS: &str = "https://";
-/// The address of a command without `--host`.
+/// The address to use when `--host` is not given.
 pub(in crate::cli) const DEFAULT_ADDRESS: &str = "127.0.0.1:8001";
-/// Completes the error for text that is no address.
-const FORMS: &str = "must be host:port, a URL, a port such as 8002, or a node such as n2";
+const INVALID_ADDRESS: &str = "must be host:port, a URL, a port such as 8002, or a node such as n2";
 
 /// The nodes that a command sends its requests to: one address, or several that are tried in turn.
 ///
 /// Clones share the address in use.
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct Host {
-    /// Each address as `host:port` or `https://host:port`, or the name of a node of `a3 dev`. The
-    /// path at which a proxy serves the node may follow the port.
+    /// Each entry is `host:port`, `https://host:port`, or an `a3 dev` node name such as `n2`. If
+    /// the node is behind a proxy, a URL path may follow the port.
     addresses: Vec<String>,
-    /// Whether the user named no node. If the default address belongs to `a3 dev`, its other nodes
-    /// may then be asked.
+    /// Whether `--host` was omitted. In that case, if the default address belongs to `a3 dev`, any
+    /// node of that cluster may be used.
     is_default: bool,
     in_use: Arc<Mutex<Option<String>>>,
     timeout: Option<Duration>,
 }
 
 impl Host {
-    /// Returns the host with this address, `host:port`.
+    /// Creates a host from a single `host:port` address.
     pub(in crate::cli) fn of(address: String) -> Self {
         Self { addresses: vec![address], is_default: false, in_use: Arc::default(), timeout: None }
     }
@@ -45,26 +44,27 @@ impl Host {
         self.is_default
     }
 
-    /// Returns the host for a question about one node, which no other node of `a3 dev` can answer.
-    pub(in crate::cli) fn without_other_dev_nodes(self) -> Self {
-        let is_named = self.is_default && named_dir().is_some();
-        let addresses = if is_named { vec!["n1".to_owned()] } else { self.addresses };
+    /// Disables failover to other `a3 dev` nodes, for a request that is about one specific node.
+    pub(in crate::cli) fn without_dev_failover(self) -> Self {
+        let uses_dev_dir = self.is_default && named_dir().is_some();
+        let addresses = if uses_dev_dir { vec!["n1".to_owned()] } else { self.addresses };
         Self { addresses, is_default: false, ..self }
     }
 
-    /// Whether the address in use has a path. The members' own addresses are then likely to be
-    /// unreachable from here.
+    /// Whether the address in use has a URL path, which implies a proxy. The members' own addresses
+    /// are then probably unreachable from here.
     pub(in crate::cli) fn is_proxy(&self) -> bool {
         self.in_use().is_some_and(|address| !split_path(&address).1.is_empty())
     }
 
-    /// Returns the host at the address of another member. It uses TLS if this one does.
+    /// Creates a host for another member's address, using TLS if this host does.
     ///
     /// # Errors
-    /// The address is invalid.
-    pub(in crate::cli) fn beside(&self, address: &str) -> Result<Self, String> {
+    /// Fails if the address is invalid.
+    pub(in crate::cli) fn for_member(&self, address: &str) -> Result<Self, String> {
         let has_tls = self.addresses.iter().any(|address| address.starts_with(HTTPS));
-        format!("{}{address}", if has_tls { HTTPS } else { "" }).parse()
+        let scheme = if has_tls { HTTPS } else { "" };
+        format!("{scheme}{address}").parse()
     }
 
     pub(in crate::cli) fn addresses(&self) -> &[String] {
@@ -81,7 +81,7 @@ impl Host {
         *self.in_use.lock() = address;
     }
 
-    /// Returns the time of `--timeout`.
+    /// Returns the value of `--timeout`.
     pub(in crate::cli) fn timeout(&self) -> Option<Duration> {
         self.timeout
     }
@@ -108,27 +108,35 @@ impl fmt::Display for Host {
 impl FromStr for Host {
     type Err = String;
 
-    /// Parses a list of addresses with commas between them.
+    /// Parses a comma-separated list of addresses.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let given = text.split(',').map(str::trim).filter(|address| !address.is_empty());
-        let addresses: Vec<String> = given.map(address).collect::<Result<_, _>>()?;
+        let entries = text.split(',').map(str::trim).filter(|address| !address.is_empty());
+        let addresses: Vec<String> = entries.map(parse_address).collect::<Result<_, _>>()?;
         if addresses.is_empty() {
-            return Err(FORMS.into());
+            return Err(INVALID_ADDRESS.into());
         }
+
         Ok(Self { addresses, is_default: false, in_use: Arc::default(), timeout: None })
     }
 }
 
-/// Parses `http://host:port/path` or `https://host:port/path`. The scheme, the port and the path
-/// are optional. A number is a node of `a3 dev` if it can be one, otherwise a port of this machine.
-fn address(text: &str) -> Result<String, String> {
+/// Parses one entry of `--host`. A bare number is an `a3 dev` node if it is small enough to be a
+/// node number, and a local port otherwise.
+fn parse_address(text: &str) -> Result<String, String> {
     if dev_node(text).is_some() {
         return Ok(text.to_owned());
     }
     if let Ok(node @ 1..=MEMBERS_MAX) = text.parse() {
         return Ok(format!("n{node}"));
     }
-    let (scheme, rest, usual_port) = match text.strip_prefix(HTTPS) {
+
+    parse_url(text)
+}
+
+/// Normalizes `http://host:port/path` or `https://host:port/path`, where the scheme, port and path
+/// are optional.
+fn parse_url(text: &str) -> Result<String, String> {
+    let (scheme, rest, default_port) = match text.strip_prefix(HTTPS) {
         Some(rest) => (HTTPS, rest, "443"),
         None => ("", text.strip_prefix("http://").unwrap_or(text), "80"),
     };
@@ -138,32 +146,42 @@ fn address(text: &str) -> Result<String, String> {
     if rest.contains(['?', '#']) {
         return Err("the URL must not have a query or a fragment".into());
     }
-    let uri: Uri = format!("http://{rest}").parse().map_err(|_| FORMS.to_owned())?;
-    let authority = uri.authority().filter(|found| !found.as_str().contains('@')).ok_or(FORMS)?;
+
+    let uri: Uri = format!("http://{rest}").parse().map_err(|_| INVALID_ADDRESS.to_owned())?;
+    let authority = uri
+        .authority()
+        .filter(|authority| !authority.as_str().contains('@'))
+        .ok_or(INVALID_ADDRESS)?;
+
     let name = authority.host();
     let (name, port) = match authority.as_str()[name.len()..].strip_prefix(':') {
         Some(port) if name.is_empty() => ("127.0.0.1", port),
         Some(port) => (name, port),
-        // The system would read the number as an IP address.
+        // Treat a bare number as a port. The resolver would interpret it as an IP address.
         None if name.bytes().all(|byte| byte.is_ascii_digit()) => ("127.0.0.1", name),
-        None => (name, usual_port),
+        None => (name, default_port),
     };
     let Ok(port @ 1..=u16::MAX) = port.parse() else {
         return Err("the port must be a number from 1 to 65535".into());
     };
+
     Ok(format!("{scheme}{name}:{port}{}", uri.path().trim_end_matches('/')))
 }
 
 /// Splits an address or a URL before its path, which may be empty.
 pub(in crate::cli) fn split_path(address: &str) -> (&str, &str) {
-    let start = address.find("://").map_or(0, |at| at + "://".len());
-    address.split_at(address[start..].find('/').map_or(address.len(), |at| start + at))
+    let host_start = address.find("://").map_or(0, |index| index + "://".len());
+    let path_start =
+        address[host_start..].find('/').map_or(address.len(), |index| host_start + index);
+    address.split_at(path_start)
 }
 
-/// Returns the number of a node if the address is a name such as `n2`.
+/// Returns the node number if the address is a name such as `n2`.
 pub(in crate::cli) fn dev_node(address: &str) -> Option<u16> {
-    let node = address.strip_prefix('n').and_then(|_| address.parse::<NodeArg>().ok())?;
-    Some(node.0)
+    if !address.starts_with('n') {
+        return None;
+    }
+    address.parse().ok().map(|NodeArg(number)| number)
 }
 
 /// The node that a command queries.
@@ -220,9 +238,9 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
-        asked: HostArgs,
+        target: HostArgs,
     }
 
     #[test]
@@ -235,8 +253,11 @@ mod tests {
         assert_eq!(host("n2"), Ok("n2".into()), "a node of `a3 dev`");
         assert_eq!(host("https://n1:8001/"), Ok("https://n1:8001".into()));
         assert_eq!(host("https://kv"), Ok("https://kv:443".into()));
-        let beside = |text: &str| text.parse::<Host>().unwrap().beside("n2:1").unwrap().to_string();
-        assert_eq!([beside("n1:1"), beside("https://n1:1")], ["n2:1", "https://n2:1"]);
+
+        let for_member =
+            |text: &str| text.parse::<Host>().unwrap().for_member("n2:1").unwrap().to_string();
+        assert_eq!([for_member("n1:1"), for_member("https://n1:1")], ["n2:1", "https://n2:1"]);
+
         assert_eq!(host("n1:1, http://b:2,"), Ok("n1:1,b:2".into()));
         for bad in ["", ",", "ftp://n1", "a b:1", "u@n1:1", "a:1,/", "a:x", "a:65536", "a/b?c"] {
             assert!(host(bad).is_err(), "{bad}");
@@ -245,12 +266,16 @@ mod tests {
 
     #[test]
     fn number_is_a_node_or_a_port() {
-        assert_eq!([address("2"), address("256")], [Ok("n2".into()), Ok("n256".into())]);
+        assert_eq!(parse_address("2"), Ok("n2".into()));
+        assert_eq!(parse_address("256"), Ok("n256".into()));
+
         for port in ["8002", ":8002", "http://8002/"] {
-            assert_eq!(address(port), Ok("127.0.0.1:8002".into()), "{port}");
+            assert_eq!(parse_address(port), Ok("127.0.0.1:8002".into()), "{port}");
         }
-        assert_eq!(address(":80"), Ok("127.0.0.1:80".into()));
-        assert!(address("0").is_err() && address("80020").is_err());
+        assert_eq!(parse_address(":80"), Ok("127.0.0.1:80".into()));
+
+        assert!(parse_address("0").is_err());
+        assert!(parse_address("80020").is_err());
     }
 
     #[test]
@@ -260,18 +285,19 @@ mod tests {
             ("https://[::1]/stores/a%203", ("https://[::1]:443", "/stores/a%203")),
             ("https://proxy:1//", ("https://proxy:1", "")),
         ] {
-            assert_eq!(split_path(&address(text).unwrap()), parts);
+            assert_eq!(split_path(&parse_address(text).unwrap()), parts);
         }
     }
 
     #[test]
     fn host_has_the_timeout_and_shows_the_address_in_use() {
-        let line = Line::parse_from(["a3", "--host", "a:1,b:2", "--timeout", "5s"]);
-        let host = line.asked.host;
+        let line = CommandLine::parse_from(["a3", "--host", "a:1,b:2", "--timeout", "5s"]);
+        let host = line.target.host;
         assert_eq!(host.timeout(), Some(Duration::from_secs(5)));
         assert_eq!((host.to_string(), host.addresses().len()), ("a:1,b:2".into(), 2));
+
         host.clone().set_in_use(Some("b:2".into()));
         assert_eq!(host.to_string(), "b:2");
-        assert!(Line::try_parse_from(["a3", "--timeout", "5"]).is_err());
+        assert!(CommandLine::try_parse_from(["a3", "--timeout", "5"]).is_err());
     }
 }

@@ -1,9 +1,9 @@
-//! The REST client of the commands. It sends a request and returns the whole response.
+//! The CLI's REST client.
 //!
-//! - If a command has several addresses, it uses the first one whose node is ready and not cut off.
-//!   [`retry`] decides whether a request that has failed is sent again.
-//! - A node that hangs accepts connections, but does not respond. While a response takes long, the
-//!   client therefore also requests `/livez`, which every working node returns at once.
+//! - Given several addresses, it uses the first node that is ready and not cut off from its peers.
+//!   [`retry`] decides whether a failed request is sent again.
+//! - A hung node accepts connections but never responds. To tell it from a slow request, the client
+//!   polls `/livez` while it waits, which a working node always answers immediately.
 
 mod choice;
 pub(in crate::cli) mod connector;
@@ -39,20 +39,22 @@ use connector::Connector;
 pub(super) use host::{Host, HostArgs};
 pub(super) use retry::IDEMPOTENCY_KEY;
 
-/// Timeout of a response. It exceeds the longest `?timeout=`, so that the node reports a timeout
-/// first.
+/// How long to wait for a response. This exceeds the largest `?timeout=`, so that the node gets to
+/// report a timeout first.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(70);
-/// How long a node may take longer than `--timeout`, which it gets with the request.
-const GRACE: Duration = Duration::from_secs(1);
-/// How long a response may take before the client checks whether the node hangs.
-const PROBE_AFTER: Duration = Duration::from_secs(2);
-/// How long a working node may take to respond to this check.
-const LIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Extra time on top of `--timeout`. The node enforces that timeout itself, and needs a moment to
+/// report it.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+/// How often to check that the node is still alive while waiting for a response.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a working node may take to answer a liveness probe.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Escapes every byte except RFC 3986's unreserved ones. `/` is escaped, too, so that no proxy
 /// normalizes the path.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const KEY_ESCAPE_SET: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// The options of a request for one key.
+/// The options shared by all single-key requests.
 #[derive(Clone, Debug, Args)]
 pub(super) struct KeyRequestArgs {
     /// Consistency level: one, quorum, all or linearizable [default: quorum].
@@ -60,27 +62,27 @@ pub(super) struct KeyRequestArgs {
     consistency: Option<Level>,
     /// Run the request only if the value has this version, otherwise exit with code 4. Takes a
     /// version from a receipt or from `a3 get --etag`, a list of ETags, or *.
-    #[arg(long, value_name = "ETAG", value_parser = etags)]
+    #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     if_match: Option<HeaderValue>,
     #[command(flatten)]
-    pub(super) asked: HostArgs,
+    pub(super) target: HostArgs,
 }
 
 impl KeyRequestArgs {
-    /// Returns the path of a key with the parameters of the request, and one more parameter.
-    pub(super) fn path(&self, key: &KeyArg, more: Option<String>) -> String {
-        let query: Vec<String> = self.parameters().into_iter().chain(more).collect();
+    /// Returns the URL path and query for a key, with `extra` appended to the query.
+    pub(super) fn path(&self, key: &KeyArg, extra: Option<String>) -> String {
+        let query: Vec<String> = self.parameters().into_iter().chain(extra).collect();
         let path = key_path(&key.0);
         if query.is_empty() { path } else { format!("{path}?{}", query.join("&")) }
     }
 
-    /// Returns the parameters that requests for one key and for many have in common.
+    /// Returns the query parameters that apply to both single-key and batch requests.
     pub(super) fn parameters(&self) -> Vec<String> {
         let consistency = self.consistency.map(|level| format!("consistency={level}"));
-        consistency.into_iter().chain(timeout_parameter(&self.asked.host)).collect()
+        consistency.into_iter().chain(timeout_parameter(&self.target.host)).collect()
     }
 
-    /// Whether fallbacks do not count for this request.
+    /// Whether this request needs home replicas, so that fallbacks cannot stand in for them.
     pub(super) fn is_strict(&self) -> bool {
         matches!(self.consistency, Some(Level::Linearizable | Level::All))
     }
@@ -90,13 +92,13 @@ impl KeyRequestArgs {
     }
 }
 
-/// Returns the parameter that gives a node the time of `--timeout`.
+/// Returns the query parameter that passes `--timeout` on to the node.
 pub(super) fn timeout_parameter(host: &Host) -> Option<String> {
     host.timeout().map(|timeout| format!("timeout={}ms", timeout.as_millis()))
 }
 
 /// Converts a version, or the value of an ETag header, to a header value.
-fn etags(text: &str) -> Result<HeaderValue, String> {
+fn parse_etags(text: &str) -> Result<HeaderValue, String> {
     let is_unquoted = !text.contains('"') && text != "*";
     let value = if is_unquoted { format!("\"{text}\"") } else { text.to_owned() };
     value.parse().map_err(|_| "must be a version or an ETag".into())
@@ -104,10 +106,10 @@ fn etags(text: &str) -> Result<HeaderValue, String> {
 
 /// Returns `/kv/` and the escaped bytes of the key.
 pub(super) fn key_path(key: &[u8]) -> String {
-    format!("/kv/{}", percent_encode(key, ESCAPED))
+    format!("/kv/{}", percent_encode(key, KEY_ESCAPE_SET))
 }
 
-/// A whole response, whatever its status.
+/// A fully buffered response, which may have any status.
 #[derive(Debug)]
 pub(super) struct RestResponse {
     pub(super) status: u16,
@@ -139,7 +141,7 @@ impl RestResponse {
 enum Probe {
     Live,
     Ready,
-    /// Ready, and not cut off.
+    /// Passes only if the node is ready and can reach a majority of the members.
     Majority,
 }
 
@@ -158,7 +160,7 @@ impl Client {
         self.send(Method::GET, host, path, HeaderMap::new(), Bytes::new()).await
     }
 
-    /// Sends a JSON document, or nothing, and returns the response if it is a success.
+    /// Sends a request with an optional JSON body. Any status other than 2xx becomes an error.
     pub(super) async fn send_json(
         &self,
         method: Method,
@@ -176,9 +178,11 @@ impl Client {
         address: &str,
         request: Request<Full<Bytes>>,
     ) -> Result<RestResponse, CliError> {
-        let response = self.http.request(request).await.map_err(|e| failed(address, &e))?;
+        let response =
+            self.http.request(request).await.map_err(|e| transport_error(address, &e))?;
         let (head, body) = response.into_parts();
-        let body = body.collect().await.map_err(|e| ended_early(address, &e))?;
+        let body = body.collect().await.map_err(|e| truncated_response(address, &e))?;
+
         Ok(RestResponse {
             status: head.status.as_u16(),
             headers: head.headers,
@@ -186,35 +190,40 @@ impl Client {
         })
     }
 
-    /// Returns the status of the response to a probe.
+    /// Probes a node and returns the HTTP status.
     async fn probe(&self, address: &str, probe: Probe, limit: Duration) -> Result<u16, CliError> {
         let path = if probe == Probe::Live { "/livez" } else { "/readyz" };
-        let mut request = request(Method::GET, address, path, HeaderMap::new(), Full::default())?;
+        let mut request =
+            build_request(Method::GET, address, path, HeaderMap::new(), Full::default())?;
         if probe == Probe::Majority {
             request.headers_mut().insert(A3_MAJORITY, HeaderValue::from_static("true"));
         }
+
         let response = timeout(limit, self.exchange(address, request)).await;
         response.map_err(|_| no_response(address, limit))?.map(|response| response.status)
     }
 }
 
-fn request<B>(
+fn build_request<B>(
     method: Method,
     address: &str,
     path: &str,
     headers: HeaderMap,
     body: B,
 ) -> Result<Request<B>, CliError> {
-    let mut request = Request::new(body);
-    *request.method_mut() = method;
     let url = credentials::url(address)?;
-    *request.uri_mut() = format!("{url}{path}")
+    let uri = format!("{url}{path}")
         .parse()
         .map_err(|e| CliError::Usage(format!("{address}{path}: {e}")))?;
+
+    let mut request = Request::new(body);
+    *request.method_mut() = method;
+    *request.uri_mut() = uri;
     *request.headers_mut() = headers;
     if let Some(header) = credentials::authorization(&url)? {
         request.headers_mut().insert(AUTHORIZATION, header);
     }
+
     Ok(request)
 }
 
@@ -222,32 +231,34 @@ fn no_response(host: &str, limit: Duration) -> CliError {
     CliError::Unanswered(format!("{host}: no response within {}", show_duration(limit)))
 }
 
-/// Returns the result of a request, or an error as soon as the node hangs.
-async fn while_live<T>(
+/// Awaits a request, but fails as soon as the node stops answering liveness probes.
+async fn with_liveness_probes<T>(
     host: &Host,
     request: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
-    let (probe_after, limit) = match host.timeout() {
-        Some(timeout) => (timeout.max(GRACE), GRACE),
-        None => (PROBE_AFTER, LIVE_TIMEOUT),
+    let (probe_interval, limit) = match host.timeout() {
+        Some(timeout) => (timeout.max(TIMEOUT_MARGIN), TIMEOUT_MARGIN),
+        None => (PROBE_INTERVAL, LIVENESS_TIMEOUT),
     };
-    let hangs = async {
+
+    let watchdog = async {
         loop {
-            sleep(probe_after).await;
+            sleep(probe_interval).await;
             let Some(address) = host.in_use() else { continue };
             if Client::new().probe(&address, Probe::Live, limit).await.is_err() {
-                return Err(no_response(&address, probe_after + limit));
+                return Err(no_response(&address, probe_interval + limit));
             }
         }
     };
+
     tokio::select! {
         biased;
         response = request => response,
-        error = hangs => error,
+        error = watchdog => error,
     }
 }
 
-/// Fetches a document of [`crate::rest`], or any JSON, from a node.
+/// Fetches JSON from a node and deserializes it, typically into a type from [`crate::rest`].
 pub(super) async fn fetch<T: DeserializeOwned>(
     client: &Client,
     host: &Host,
@@ -259,27 +270,28 @@ pub(super) async fn fetch<T: DeserializeOwned>(
     })
 }
 
-/// Applies a timeout to a request, or that of `--timeout`. Also fails as soon as the node hangs.
+/// Awaits a request for up to `limit`, unless `--timeout` overrides it. Fails early if the node
+/// hangs.
 pub(super) async fn within<T>(
     limit: Duration,
     host: &Host,
     request: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
-    let limit = host.timeout().map_or(limit, |timeout| timeout + GRACE);
-    timeout(limit, Box::pin(while_live(host, request)))
+    let limit = host.timeout().map_or(limit, |timeout| timeout + TIMEOUT_MARGIN);
+    timeout(limit, Box::pin(with_liveness_probes(host, request)))
         .await
         .map_err(|_| no_response(&host.to_string(), limit))?
 }
 
-/// Returns the next piece of a long response, with the same timeouts. Without `--timeout`, the node
-/// may pause, because what has arrived would be lost.
-pub(super) async fn piece_within<T>(
+/// Awaits the next frame of a streamed response for up to `limit`, unless `--timeout` overrides it.
+/// This does not probe the node, because giving up during a pause would waste the download so far.
+pub(super) async fn frame_within<T>(
     limit: Duration,
     host: &Host,
-    piece: impl Future<Output = T>,
+    frame: impl Future<Output = T>,
 ) -> Result<T, CliError> {
-    let limit = host.timeout().map_or(limit, |timeout| timeout + GRACE);
-    timeout(limit, piece).await.map_err(|_| no_response(&host.to_string(), limit))
+    let limit = host.timeout().map_or(limit, |timeout| timeout + TIMEOUT_MARGIN);
+    timeout(limit, frame).await.map_err(|_| no_response(&host.to_string(), limit))
 }
 
 /// The body of a streamed request, of any length.
@@ -289,9 +301,10 @@ pub(super) fn empty_body() -> RequestBody {
     Full::new(Bytes::new()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// Sends a request with a streamed body and returns the head of the response. There is no timeout,
-/// because the caller decides how long the response may take. Only with `--timeout`, it fails when
-/// the node hangs: a short pause must not end a long import.
+/// Sends a request with a streamed body, and returns as soon as the response headers arrive.
+///
+/// The caller is responsible for any timeout. The node is probed for liveness only if `--timeout`
+/// is set, because a short pause should not abort a long import.
 pub(super) async fn open(
     method: Method,
     host: &Host,
@@ -299,30 +312,31 @@ pub(super) async fn open(
     headers: HeaderMap,
     body: RequestBody,
 ) -> Result<Response<Incoming>, CliError> {
-    let (client, streams): (_, HyperClient<_, RequestBody>) =
-        (Client::new(), HyperClient::builder(TokioExecutor::new()).build(Connector::new()));
+    let client = Client::new();
+    let streaming_client = HyperClient::builder(TokioExecutor::new()).build(Connector::new());
     let address = client.address(host).await?;
-    let request = request(method, &address, path, headers, body)?;
+    let request = build_request(method, &address, path, headers, body)?;
+
     let exchange = async {
-        let response = streams.request(request).await;
-        response.map_err(|e| failed(&address, &e))
+        streaming_client.request(request).await.map_err(|e| transport_error(&address, &e))
     };
     let response = match host.timeout() {
-        Some(_) => while_live(host, exchange).await,
+        Some(_) => with_liveness_probes(host, exchange).await,
         None => exchange.await,
     };
+
     if response.is_err() {
         host.set_in_use(None);
     }
     response
 }
 
-/// Returns the body of a successful response, which may take any time. Its head has the usual
-/// timeout.
+/// Sends a GET request and returns the response body as a stream. The timeout applies only to the
+/// headers.
 ///
 /// # Errors
-/// [`CliError::Unreachable`] or [`CliError::Unanswered`] if there is no response, or the error of a
-/// response without success.
+/// [`CliError::Unreachable`] or [`CliError::Unanswered`] if there is no response, or the node's
+/// error if the status is not 2xx.
 pub(super) async fn download(
     host: &Host,
     path: &str,
@@ -334,51 +348,57 @@ pub(super) async fn download(
     if head.status.is_success() {
         return Ok(body);
     }
-    let broken = |e| ended_early(&host.to_string(), &e);
-    let problem = within(RESPONSE_TIMEOUT, host, async { body.collect().await.map_err(broken) })
-        .await?
-        .to_bytes();
+
+    let read_body =
+        async { body.collect().await.map_err(|e| truncated_response(&host.to_string(), &e)) };
+    let problem = within(RESPONSE_TIMEOUT, host, read_body).await?.to_bytes();
     Err(CliError::from_response(head.status.as_u16(), &problem))
 }
 
 /// Returns the innermost cause. The outer errors only say that a request failed.
-pub(super) fn innermost(error: &dyn std::error::Error) -> String {
-    let mut inner = error;
-    while let Some(source) = inner.source() {
-        inner = source;
+pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    inner.to_string()
+    cause.to_string()
 }
 
-/// Returns why there is no response.
-fn failed(address: &str, error: &hyper_util::client::legacy::Error) -> CliError {
-    let mut inner = innermost(error);
-    // The text of rustls for a certificate of an unknown CA.
-    if inner.contains("UnknownIssuer") {
-        inner.push_str(match credentials::cluster_ca() {
+/// Explains why a request got no response, with advice for common TLS mistakes.
+fn transport_error(address: &str, error: &hyper_util::client::legacy::Error) -> CliError {
+    let mut cause = root_cause(error);
+
+    // This is how rustls reports a certificate that was signed by an unknown CA.
+    if cause.contains("UnknownIssuer") {
+        cause.push_str(match credentials::cluster_ca() {
             Ok(Some(_)) => "; the node's CA is not the one in CLUSTER_CA",
             _ => "; set SSL_CERT_FILE or A3_CA_FILE to a file with the output of `a3 ca cert`",
         });
     }
-    if inner.contains("corrupt message") {
-        inner = "it does not use TLS; if that is intended, run the command without CLUSTER_CA"
-            .to_owned();
+    if cause.contains("corrupt message") {
+        cause =
+            "the node does not use TLS; if that is intended, run the command without CLUSTER_CA"
+                .to_owned();
     }
+
     if error.is_connect() {
-        CliError::Unreachable(format!("{address}: cannot connect: {inner}"))
+        CliError::Unreachable(format!("{address}: cannot connect: {cause}"))
     } else {
-        CliError::Unanswered(format!("{address}: no response: {inner}"))
+        CliError::Unanswered(format!("{address}: no response: {cause}"))
     }
 }
 
-fn ended_early(address: &str, error: &hyper::Error) -> CliError {
+fn truncated_response(address: &str, error: &hyper::Error) -> CliError {
     CliError::Unanswered(format!("{address}: the response ended early: {error}"))
 }
 
 /// Runs a command's requests on this thread.
 pub(super) fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))?.block_on(work)
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))?;
+    runtime.block_on(work)
 }
 
 #[cfg(test)]
@@ -387,22 +407,24 @@ mod tests {
 
     #[test]
     fn versions_are_quoted_and_etags_stay_unchanged() {
-        let of = |text: &str| etags(text).unwrap();
-        assert_eq!(of("018f3c5a1b2c0000-1-0"), "\"018f3c5a1b2c0000-1-0\"");
-        for whole in ["\"018f3c5a1b2c0000-1-0\"", "\"a\", W/\"b\"", "*"] {
-            assert_eq!(of(whole), whole);
+        let parse = |text: &str| parse_etags(text).unwrap();
+        assert_eq!(parse("018f3c5a1b2c0000-1-0"), "\"018f3c5a1b2c0000-1-0\"");
+        for etag in ["\"018f3c5a1b2c0000-1-0\"", "\"a\", W/\"b\"", "*"] {
+            assert_eq!(parse(etag), etag);
         }
-        assert!(etags("a\nb").is_err());
+        assert!(parse_etags("a\nb").is_err());
     }
 
     #[test]
     fn key_path_round_trips_every_byte() {
         assert_eq!(key_path(b"a/b c%?#"), "/kv/a%2Fb%20c%25%3F%23");
         assert_eq!(key_path("\u{1f980}~".as_bytes()), "/kv/%F0%9F%A6%80~");
-        let every: Vec<u8> = (0..=255).collect();
-        let path = key_path(&every);
-        let back: Vec<u8> = percent_encoding::percent_decode_str(&path["/kv/".len()..]).collect();
-        assert_eq!(back, every);
+
+        let all_bytes: Vec<u8> = (0..=255).collect();
+        let path = key_path(&all_bytes);
+        let decoded: Vec<u8> =
+            percent_encoding::percent_decode_str(&path["/kv/".len()..]).collect();
+        assert_eq!(decoded, all_bytes);
         assert!(path.parse::<hyper::Uri>().is_ok_and(|uri| uri.path() == path));
     }
 }

@@ -1,9 +1,9 @@
-//! Sends a request again after a failure, if that is safe and may help.
+//! Retries a failed request when that is safe and likely to help.
 //!
 //! Invariants:
-//! - A write that may have been applied is sent again only with an `Idempotency-Key`.
-//! - Only a result ends the doubt about such a write. The `not_applied` of a later attempt says
-//!   nothing about the earlier one.
+//! - A write that may have been applied is retried only if it has an `Idempotency-Key`.
+//! - Such a write stays in doubt until a retry returns a definitive result. A `not_applied` from a
+//!   later attempt says nothing about the earlier one.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use hyper::Method;
 use hyper::header::{HeaderMap, HeaderName};
 use tokio::time::sleep;
 
-use super::{Client, Host, RESPONSE_TIMEOUT, RestResponse, request, within};
+use super::{Client, Host, RESPONSE_TIMEOUT, RestResponse, build_request, within};
 use crate::cli::CliError;
 use crate::rest::problem::ProblemBody;
 use crate::rest::states::WriteOutcome;
@@ -21,12 +21,12 @@ use crate::rest::states::WriteOutcome;
 pub(in crate::cli) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// The pause before each retry of a write whose outcome is unknown.
-const PAUSES: [Duration; 3] =
+const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_millis(500), Duration::from_secs(2)];
-/// Problems that may be those of one node.
-const OF_ONE_NODE: &[&str] = &["unavailable", "timed-out", "not-ready", "clock-skew"];
-/// Problems that the register of a key has decided. A retry returns them as its result.
-const RESULTS: &[&str] = &[
+/// Problem codes that may be specific to one node, so that another node is worth trying.
+const NODE_SPECIFIC_CODES: &[&str] = &["unavailable", "timed-out", "not-ready", "clock-skew"];
+/// Problem codes that are the final result of a write, as decided by the key's Paxos register.
+const DEFINITIVE_CODES: &[&str] = &[
     "precondition-failed",
     "no-such-key",
     "out-of-range",
@@ -38,34 +38,36 @@ const RESULTS: &[&str] = &[
 type Attempt = Result<RestResponse, CliError>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ending {
-    Result,
+enum AttemptOutcome {
+    /// The request succeeded, or failed with one of the [`DEFINITIVE_CODES`].
+    Definitive,
     /// The request had no effect, and another node would reject it, too.
     Rejected,
     /// The request had no effect, and another node may serve it.
     NotServed,
-    /// The request may have had its effect.
+    /// The request may or may not have taken effect.
     InDoubt,
 }
 
-impl Ending {
-    fn of(attempt: &Attempt) -> Self {
+impl AttemptOutcome {
+    fn classify(attempt: &Attempt) -> Self {
         let response = match attempt {
-            Ok(response) if response.status < 400 => return Self::Result,
+            Ok(response) if response.status < 400 => return Self::Definitive,
             Ok(response) => response,
             Err(CliError::Unreachable(_)) => return Self::NotServed,
             Err(CliError::Unanswered(_)) => return Self::InDoubt,
             Err(_) => return Self::Rejected,
         };
+
         match serde_json::from_slice::<ProblemBody>(&response.body) {
             Ok(ProblemBody { outcome: Some(outcome), .. })
                 if outcome != WriteOutcome::NotApplied =>
             {
                 Self::InDoubt
             }
-            Ok(problem) if RESULTS.contains(&problem.code.as_str()) => Self::Result,
-            Ok(problem) if OF_ONE_NODE.contains(&problem.code.as_str()) => Self::NotServed,
-            // The page of a proxy.
+            Ok(problem) if DEFINITIVE_CODES.contains(&problem.code.as_str()) => Self::Definitive,
+            Ok(problem) if NODE_SPECIFIC_CODES.contains(&problem.code.as_str()) => Self::NotServed,
+            // An error page from a proxy, which may already have forwarded the request.
             Err(_) if response.status >= 500 => Self::InDoubt,
             _ => Self::Rejected,
         }
@@ -73,11 +75,11 @@ impl Ending {
 }
 
 impl Client {
-    /// Sends a request and returns the whole response.
+    /// Sends a request, retrying it where that is safe, and returns the buffered response.
     ///
     /// # Errors
     /// [`CliError::Unreachable`] if no node was reached, and [`CliError::Unanswered`] if there is
-    /// no response. A write may then have been applied.
+    /// no response. In the latter case, a write may have been applied.
     pub(in crate::cli) async fn send(
         &self,
         method: Method,
@@ -87,40 +89,53 @@ impl Client {
         body: Bytes,
     ) -> Attempt {
         let send_to = |address: String| {
-            let request =
-                request(method.clone(), &address, path, headers.clone(), Full::new(body.clone()));
+            let request = build_request(
+                method.clone(),
+                &address,
+                path,
+                headers.clone(),
+                Full::new(body.clone()),
+            );
             async move { within(RESPONSE_TIMEOUT, host, self.exchange(&address, request?)).await }
         };
-        let (mut address, mut tried) = (self.address(host).await?, Vec::new());
+
+        // Fail over to other nodes for as long as the request cannot have changed anything.
+        let mut address = self.address(host).await?;
+        let mut tried = Vec::new();
         let attempt = loop {
             let attempt = send_to(address.clone()).await;
-            match Ending::of(&attempt) {
-                Ending::Result | Ending::Rejected => return attempt,
-                Ending::InDoubt if !method.is_safe() => break attempt,
-                Ending::InDoubt | Ending::NotServed => tried.push(address.clone()),
+            match AttemptOutcome::classify(&attempt) {
+                AttemptOutcome::Definitive | AttemptOutcome::Rejected => return attempt,
+                AttemptOutcome::InDoubt if !method.is_safe() => break attempt,
+                AttemptOutcome::InDoubt | AttemptOutcome::NotServed => tried.push(address.clone()),
             }
-            // If the same node is the best choice again, the failure is that of the cluster.
-            match self.choose_again(host).await {
+
+            // If the best node is one that already failed, the whole cluster has a problem.
+            match self.reselect_address(host).await {
                 Some(next) if !tried.contains(&next) => address = next,
                 _ => break attempt,
             }
         };
-        if Ending::of(&attempt) == Ending::InDoubt && headers.contains_key(IDEMPOTENCY_KEY) {
-            for pause in PAUSES {
-                sleep(pause).await;
-                let Some(next) = self.choose_again(host).await else { continue };
-                let repeated = send_to(next).await;
-                if Ending::of(&repeated) == Ending::Result {
-                    return repeated;
+
+        if AttemptOutcome::classify(&attempt) == AttemptOutcome::InDoubt
+            && headers.contains_key(IDEMPOTENCY_KEY)
+        {
+            for delay in RETRY_DELAYS {
+                sleep(delay).await;
+                let Some(next) = self.reselect_address(host).await else { continue };
+                let retry = send_to(next).await;
+                if AttemptOutcome::classify(&retry) == AttemptOutcome::Definitive {
+                    return retry;
                 }
             }
         }
-        // Only the node that has responded has the trace of the request.
+
+        // Switch back to the node that responded, because only that node has the request's trace.
         host.set_in_use(attempt.is_ok().then_some(address));
         attempt
     }
 
-    async fn choose_again(&self, host: &Host) -> Option<String> {
+    async fn reselect_address(&self, host: &Host) -> Option<String> {
         host.set_in_use(None);
         self.address(host).await.ok()
     }

@@ -20,7 +20,7 @@ pub(in crate::cli) struct Convergence {
     #[arg(long)]
     deep: bool,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -32,34 +32,25 @@ impl Convergence {
             (true, false) => "/cluster/convergence?keys=true",
             (false, false) => "/cluster/convergence",
         };
-        self.output.show(&block_on(fetch(&Client::new(), &self.asked.host, path))?, render)
+
+        let report = block_on(fetch(&Client::new(), &self.target.host, path))?;
+        self.output.show(&report, render)
     }
 }
 
 fn render(report: &ConvergenceBody) -> String {
     let mut text = format!("{}, as seen by {}", report.status, report.node);
     if report.moving_slots > 0 {
-        text.push_str(&format!("; {} of 256 slots move and are not compared", report.moving_slots));
+        text.push_str(&format!(
+            "; {} of 256 slots are moving and are not compared",
+            report.moving_slots
+        ));
     }
     if report.pairs.is_empty() {
         return text;
     }
-    let mut table =
-        output::table(&["NODES", "STATUS", "EQUAL CHUNKS", "DIFFERING KEYS", "EQUAL UP TO"]);
-    for pair in &report.pairs {
-        let equal = pair.chunks.iter().filter(|chunk| chunk.status == CopyStatus::Equal).count();
-        table.add_row([
-            pair.nodes.join(", "),
-            pair.reason.as_ref().map_or_else(
-                || pair.status.to_string(),
-                |reason| format!("{}: {reason}", pair.status),
-            ),
-            format!("{equal} of {}", pair.chunks.len()),
-            pair.differing.map_or_else(|| "-".into(), |count| count.to_string()),
-            equal_up_to(pair),
-        ]);
-    }
-    text.push_str(&format!("\n\n{}", output::rendered(&table)));
+
+    text.push_str(&format!("\n\n{}", pair_table(&report.pairs)));
     for scrub in &report.scrubs {
         text.push_str(&format!(
             "\n{} last read all its rows: {}",
@@ -67,6 +58,7 @@ fn render(report: &ConvergenceBody) -> String {
             output::time(scrub.ended_ms)
         ));
     }
+
     for pair in &report.pairs {
         let keys = pair.keys.as_deref().unwrap_or_default();
         if !keys.is_empty() {
@@ -77,18 +69,36 @@ fn render(report: &ConvergenceBody) -> String {
             text.push_str(&format!("\n  {key}"));
         }
     }
+
     text
+}
+
+fn pair_table(pairs: &[PairBody]) -> String {
+    let mut table =
+        output::table(&["NODES", "STATUS", "EQUAL CHUNKS", "DIFFERING KEYS", "EQUAL UP TO"]);
+
+    for pair in pairs {
+        let status = match &pair.reason {
+            Some(reason) => format!("{}: {reason}", pair.status),
+            None => pair.status.to_string(),
+        };
+        let equal = pair.chunks.iter().filter(|chunk| chunk.status == CopyStatus::Equal).count();
+        table.add_row([
+            pair.nodes.join(", "),
+            status,
+            format!("{equal} of {}", pair.chunks.len()),
+            pair.differing.map_or_else(|| "-".into(), |count| count.to_string()),
+            equal_up_to(pair),
+        ]);
+    }
+
+    output::rendered(&table)
 }
 
 /// Returns the time up to which all chunks are known to be equal.
 fn equal_up_to(pair: &PairBody) -> String {
-    output::time(
-        pair.chunks
-            .iter()
-            .map(|chunk| chunk.equal_up_to_ms.unwrap_or(0))
-            .min()
-            .filter(|ms| *ms > 0),
-    )
+    let earliest_ms = pair.chunks.iter().map(|chunk| chunk.equal_up_to_ms.unwrap_or(0)).min();
+    output::time(earliest_ms.filter(|ms| *ms > 0))
 }
 
 #[cfg(test)]
@@ -101,19 +111,28 @@ mod tests {
         let response: ConvergenceBody = serde_json::from_value(serde_json::json!({
             "node": "n1", "status": "differs", "moving_slots": 3, "pairs": [
                 {"nodes": ["n1", "n2"], "status": "differs", "differing": 3,
-                 "chunks": [{"chunk": 0, "status": "equal", "equal_up_to_ms": 1000}, {"chunk": 1, "status": "differs",
-                 "equal_up_to_ms": 86_400_000}], "keys": [{"key": "k"}, {"key": "a\u{1b}b"},
-                 {"key": "\u{fffd}", "key_base64": "/w=="}]},
+                 "chunks": [{"chunk": 0, "status": "equal", "equal_up_to_ms": 1000},
+                            {"chunk": 1, "status": "differs", "equal_up_to_ms": 86_400_000}],
+                 "keys": [{"key": "k"}, {"key": "a\u{1b}b"},
+                          {"key": "\u{fffd}", "key_base64": "/w=="}]},
                 {"nodes": ["n1", "n3"], "status": "unknown", "reason": "unreachable", "chunks": []},
             ], "scrubs": [{"node": "n1", "ended_ms": 2000}, {"node": "n3", "ended_ms": null}]
         }))
         .unwrap();
-        let shown = render(&response);
-        let lines: Vec<&str> = shown.lines().collect();
-        assert_eq!(lines[0], "differs, as seen by n1; 3 of 256 slots move and are not compared");
-        assert!(lines[3].starts_with("n1, n2") && lines[3].contains("1 of 2"), "{shown}");
-        assert!(lines[3].ends_with("01 Jan 1970 00:00:01"), "{shown}");
-        assert!(lines[4].contains("unknown: unreachable") && lines[4].ends_with('-'), "{shown}");
+
+        let text = render(&response);
+
+        let lines: Vec<&str> = text.lines().collect();
+        assert_eq!(
+            lines[0],
+            "differs, as seen by n1; 3 of 256 slots are moving and are not compared"
+        );
+        assert!(lines[3].starts_with("n1, n2"), "{text}");
+        assert!(lines[3].contains("1 of 2"), "{text}");
+        assert!(lines[3].ends_with("01 Jan 1970 00:00:01"), "{text}");
+        assert!(lines[4].contains("unknown: unreachable"), "{text}");
+        assert!(lines[4].ends_with('-'), "{text}");
+
         let scrubs =
             ["n1 last read all its rows: 01 Jan 1970 00:00:02", "n3 last read all its rows: -"];
         assert_eq!(lines[5..7], scrubs);
@@ -122,13 +141,10 @@ mod tests {
 
     #[test]
     fn missing_and_invalid_times_are_shown_as_a_dash() {
-        for (ms, shown) in [(None, "-"), (Some(0), "-"), (Some(u64::MAX), "-")] {
+        for ms in [None, Some(0), Some(u64::MAX)] {
             let chunk =
                 ChunkBody { status: "equal".into(), equal_up_to_ms: ms, ..ChunkBody::default() };
-            assert_eq!(
-                equal_up_to(&PairBody { chunks: vec![chunk], ..PairBody::default() }),
-                shown
-            );
+            assert_eq!(equal_up_to(&PairBody { chunks: vec![chunk], ..PairBody::default() }), "-");
         }
     }
 }

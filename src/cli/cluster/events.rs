@@ -1,4 +1,4 @@
-//! `a3 events`: shows what a node has noticed of the cluster.
+//! `a3 events`: shows the cluster events that a node has observed.
 
 use clap::Args;
 
@@ -17,17 +17,19 @@ pub(in crate::cli) struct Events {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
 impl Events {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let host = &self.asked.host;
+        let host = &self.target.host;
         let mut report: EventsBody = block_on(fetch(&Client::new(), host, "/cluster/events"))?;
+
         let limit = usize::try_from(self.limit).unwrap_or(usize::MAX);
         report.events.drain(..report.events.len().saturating_sub(limit));
+
         if self.output.is_json() { output::json(&report) } else { output::line(&render(&report)) }
     }
 }
@@ -36,6 +38,7 @@ fn render(report: &EventsBody) -> String {
     if report.events.is_empty() {
         return format!("{} has recorded no events since it started", report.node);
     }
+
     let lines = report
         .events
         .iter()
@@ -53,6 +56,7 @@ mod tests {
         let report =
             |events| serde_json::from_value(json!({"node": "n1", "events": events})).unwrap();
         let event = json!({"number": 1, "at_ms": 1000, "node": "n2", "text": "is down"});
+
         assert_eq!(render(&report(json!([event]))), "01 Jan 1970 00:00:01  n2 is down");
         assert_eq!(render(&report(json!([]))), "n1 has recorded no events since it started");
     }

@@ -10,14 +10,13 @@ use tokio::time::{Instant, sleep};
 use crate::cli::CliError;
 use crate::cli::arguments::{NodeArg, duration};
 use crate::cli::client::{Client, Host, HostArgs, block_on, within};
-use crate::cli::output::{self, Output, read};
+use crate::cli::output::{self, Output, from_json};
 use crate::rest::cluster::{HealthBody, OkToStopBody};
 use crate::rest::states::HealthStatus;
 
-/// The pause between two checks.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout of a response. A node that takes longer counts as failed.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// A node that takes longer than this to respond fails the check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Check whether the cluster can serve every key.
 ///
@@ -34,7 +33,7 @@ pub(in crate::cli) struct Health {
     #[arg(long, value_name = "TIME", num_args = 0..=1, value_parser = duration)]
     wait: Option<Option<Duration>>,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -42,61 +41,70 @@ pub(in crate::cli) struct Health {
 impl Health {
     pub(in crate::cli) fn run(mut self) -> Result<(), CliError> {
         if self.ready {
-            self.asked.host = self.asked.host.without_other_dev_nodes();
+            self.target.host = self.target.host.without_dev_failover();
         }
-        block_on(async {
-            let client = Client::new();
-            let limit = self.wait.unwrap_or(Some(Duration::ZERO));
-            let deadline = limit.map(|limit| Instant::now() + limit);
-            loop {
-                let Err(error) = self.ask(&client).await else { return Ok(()) };
-                let left =
-                    deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-                if !error.is_unavailable() || left == Some(Duration::ZERO) {
-                    return Err(error);
-                }
-                // The pause ends at the deadline at the latest. The last check may exceed the
-                // deadline by its own timeout.
-                sleep(left.map_or(RETRY_INTERVAL, |left| left.min(RETRY_INTERVAL))).await;
-            }
-        })
+        block_on(self.check_until_deadline())
     }
 
-    /// Checks once, and prints the response if it is good.
-    async fn ask(&self, client: &Client) -> Result<(), CliError> {
+    /// Retries the check for as long as `--wait` allows. Without that flag, checks only once.
+    async fn check_until_deadline(&self) -> Result<(), CliError> {
+        let client = Client::new();
+        let limit = self.wait.unwrap_or(Some(Duration::ZERO));
+        let deadline = limit.map(|limit| Instant::now() + limit);
+
+        loop {
+            let Err(error) = self.check_once(&client).await else { return Ok(()) };
+            let remaining =
+                deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            if !error.is_unavailable() || remaining == Some(Duration::ZERO) {
+                return Err(error);
+            }
+
+            // Never sleep past the deadline. The final check may still overrun it by its own
+            // timeout.
+            sleep(remaining.unwrap_or(RETRY_INTERVAL).min(RETRY_INTERVAL)).await;
+        }
+    }
+
+    /// Runs the check once, and prints the result if it passes.
+    async fn check_once(&self, client: &Client) -> Result<(), CliError> {
         let path = match &self.ok_to_stop {
             Some(node) => format!("/cluster/members/{node}/ok-to-stop"),
             None if self.ready => "/readyz?verbose".to_owned(),
             None => "/cluster/health".to_owned(),
         };
-        let host = &self.asked.host;
-        let response = within(TIMEOUT, host, client.get(host, &path)).await?.success()?;
+        let host = &self.target.host;
+        let response = within(CHECK_TIMEOUT, host, client.get(host, &path)).await?.success()?;
         let value = response.json()?;
+
         let line = if self.ready {
             "ready".to_owned()
         } else if self.ok_to_stop.is_some() {
-            may_stop(&read(&value)?)
+            render_ok_to_stop(&from_json(&value)?)
         } else {
-            let facts: HealthBody = read(&value)?;
-            let text = summary(&facts, &[], is_dev_fault(client, host, &facts).await);
-            if facts.status == HealthStatus::Unavailable {
+            let health: HealthBody = from_json(&value)?;
+            let text = summary(&health, &[], is_dev_fault(client, host, &health).await);
+            if health.status == HealthStatus::Unavailable {
                 return Err(CliError::Unavailable(text));
             }
             text
         };
+
         if self.output.is_json() { output::json(&value) } else { output::line(&line) }
     }
 }
 
-fn may_stop(OkToStopBody { node, slots_without_conditions }: &OkToStopBody) -> String {
+fn render_ok_to_stop(OkToStopBody { node, slots_without_conditions }: &OkToStopBody) -> String {
     match slots_without_conditions {
         0 => format!("{node} may stop"),
-        slots => format!("{node} may stop. With two copies, conditions then fail in {slots} slots"),
+        slots => format!(
+            "{node} may stop. With two copies, conditional writes will fail in {slots} slots"
+        ),
     }
 }
 
-/// Checks whether a node is ready. The error contains what it waits for, if the node answers in
-/// time.
+/// Checks whether a node is ready. If it responds but is not ready, the error says what it is
+/// waiting for.
 pub(in crate::cli) async fn ready(
     client: &Client,
     host: &Host,
@@ -106,15 +114,20 @@ pub(in crate::cli) async fn ready(
     response.success().map(|_| ())
 }
 
-/// Whether members are down in a cluster of `a3 dev`. Only its nodes serve `/dev`.
+/// Whether members are down in an `a3 dev` cluster, which is recognized by its `/dev` endpoint.
 pub(super) async fn is_dev_fault(client: &Client, host: &Host, health: &HealthBody) -> bool {
-    let response = within(TIMEOUT, host, client.get(host, "/dev"));
-    !health.members_down.is_empty() && response.await.is_ok_and(|response| response.status == 200)
+    if health.members_down.is_empty() {
+        return false;
+    }
+
+    let response = within(CHECK_TIMEOUT, host, client.get(host, "/dev")).await;
+    response.is_ok_and(|response| response.status == 200)
 }
 
-/// Formats the cluster's health: if nodes are down or sick, also what works, and what to do.
+/// Summarizes the cluster's health. If nodes are down or degraded, adds what still works and what
+/// to do about it.
 pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bool) -> String {
-    let HealthBody { status, slots_total, slots_at_quorum, slots_unavailable, .. } = health;
+    let status = &health.status;
     let hints = match health.hints_pending {
         0 => String::new(),
         1 => "; 1 hint to deliver".to_owned(),
@@ -123,19 +136,31 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
     if health.members_down.is_empty() && *status == HealthStatus::Healthy {
         return format!("healthy: every key has all its replicas{hints}");
     }
+
     let mut lines = vec![format!("{status}: {}{hints}", causes(health, dead_zones).join("; "))];
-    // A node of an older release reports only what is reachable.
+    lines.extend(availability_lines(health));
+    lines.extend(advice_lines(health, dead_zones, is_dev_fault));
+    lines.join("\n  ")
+}
+
+/// Lists which kinds of requests still work and which ones fail.
+fn availability_lines(health: &HealthBody) -> Vec<String> {
+    let HealthBody { slots_total, slots_at_quorum, slots_unavailable, .. } = health;
+    // Older nodes report only `slots_unavailable`.
     let without_writes = health.slots_without_writes.max(*slots_unavailable);
-    let (served, read_only) =
-        (slots_total.saturating_sub(without_writes), without_writes - slots_unavailable);
+    let served = slots_total.saturating_sub(without_writes);
+    let read_only = without_writes - slots_unavailable;
+
+    let mut lines = Vec::new();
     if without_writes == 0 {
         lines.push("works: plain reads and writes of all keys".to_owned());
     } else if served > 0 {
         lines.push(format!("works: plain reads and writes in {served} of {slots_total} slots"));
     }
+
     let is_slow =
         health.sick.iter().any(|degradation| degradation.cause == Degradation::Slow.as_str());
-    let fails = if is_slow { "late or fails" } else { "fails" };
+    let fails = if is_slow { "slow or fails" } else { "fails" };
     if read_only > 0 {
         lines.push(format!("{fails}: writes in {read_only} of {slots_total} slots"));
     }
@@ -143,10 +168,12 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
         lines
             .push(format!("fails: reads and writes in {slots_unavailable} of {slots_total} slots"));
         lines.push(
-            "still works there, if a copy is reachable: a3 get --consistency one (REST: ?consistency=one)"
+            "still works there, if a copy is reachable: a3 get --consistency one \
+             (REST: ?consistency=one)"
                 .to_owned(),
         );
     }
+
     let no_majority =
         slots_total.saturating_sub(*slots_at_quorum).max(health.slots_without_conditions);
     if no_majority > 0 {
@@ -154,6 +181,7 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
             "{fails}: conditional and linearizable requests in {no_majority} of {slots_total} slots"
         ));
     }
+
     if *slots_unavailable > 0 {
         lines.push("fails: listings and exports; a3 ls --partial lists the other slots".to_owned());
     }
@@ -162,22 +190,31 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
     } else if *slots_unavailable > 0 {
         lines.push("fails: backups of the cluster".to_owned());
     }
-    lines.extend(health.sick.iter().map(|degradation| format!("to do: {}", degradation.advice)));
-    lines.extend(
-        dead_zones
-            .iter()
-            .map(|zone| format!("to do: check the power and the network of zone {zone}")),
-    );
+
+    lines
+}
+
+/// Lists what the operator should do to make the cluster healthy again.
+fn advice_lines(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bool) -> Vec<String> {
+    let mut lines = Vec::new();
+    for degradation in &health.sick {
+        lines.push(format!("to do: {}", degradation.advice));
+    }
+    for zone in dead_zones {
+        lines.push(format!("to do: check the power and network in zone {zone}"));
+    }
     for node in &health.members_not_ready {
         lines.push(format!("to do: wait for {node}; a3 status shows why it is not ready"));
     }
+
     if is_dev_fault {
-        lines.push("to do: end all faults with a3 dev heal".to_owned());
+        lines.push("to do: clear all faults with a3 dev heal".to_owned());
     }
     if !is_dev_fault || health.if_lost.as_deref() == Some("recover") {
-        lines.extend(way_out(health));
+        lines.extend(advice_for_down_members(health));
     }
-    lines.join("\n  ")
+
+    lines
 }
 
 /// Lists the reasons why the cluster is not healthy.
@@ -199,17 +236,20 @@ fn causes(health: &HealthBody, dead_zones: &[&str]) -> Vec<String> {
 }
 
 /// Says what to do about the members that are down. Nodes up to 0.4.0 do not report `if_lost`.
-fn way_out(health: &HealthBody) -> Option<String> {
+fn advice_for_down_members(health: &HealthBody) -> Option<String> {
     let if_lost = match (&health.members_down[..], health.if_lost.as_deref()) {
         ([], _) => return None,
         ([_], Some("recover")) => "If its disk is lost: a3 recover".to_owned(),
         ([node], Some("replace")) => format!("If its disk is lost: a3 replace {node}"),
         ([node], _) => {
-            format!("If its disk is lost: a3 replace {node}. To go on without it: a3 leave {node}")
+            format!(
+                "If its disk is lost: a3 replace {node}. To continue without it: a3 leave {node}"
+            )
         }
         (_, Some("replace")) => "If their disks are lost: a3 replace, for each one".to_owned(),
         _ => "If their disks are lost: a3 recover".to_owned(),
     };
+
     Some(format!("to do: start {} again. {if_lost}", health.members_down.join(", ")))
 }
 
@@ -232,9 +272,9 @@ mod tests {
 
     #[test]
     fn healthy_cluster_takes_one_line() {
-        let fine = health("healthy", 256, 0, &[]);
-        assert_eq!(summary(&fine, &[], false), "healthy: every key has all its replicas");
-        let hints = HealthBody { hints_pending: 7, ..fine };
+        let healthy = health("healthy", 256, 0, &[]);
+        assert_eq!(summary(&healthy, &[], false), "healthy: every key has all its replicas");
+        let hints = HealthBody { hints_pending: 7, ..healthy };
         assert!(summary(&hints, &[], false).ends_with("; 7 hints to deliver"));
     }
 
@@ -254,9 +294,12 @@ mod tests {
         {
             assert!(text.contains(part), "{part}: {text}");
         }
-        assert!(text.contains("start n2, n3 again") && text.ends_with("a3 recover"), "{text}");
+        assert!(text.contains("start n2, n3 again"), "{text}");
+        assert!(text.ends_with("a3 recover"), "{text}");
+
         let text = summary(&health("degraded", 256, 0, &[2, 3]), &["b"], false);
         assert!(text.starts_with("degraded: all of zone b is down; n2, n3 are down"), "{text}");
+
         let nothing = summary(&health("unavailable", 0, 256, &[2, 3]), &[], false);
         assert!(!nothing.contains("works: "), "{nothing}");
     }

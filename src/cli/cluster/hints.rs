@@ -15,31 +15,31 @@ use crate::rest::cluster::{ClusterBody, HintsKeptBody};
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Hints {
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
 impl Hints {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let cluster: ClusterBody = block_on(fetch(&Client::new(), &self.asked.host, "/cluster"))?;
+        let cluster: ClusterBody = block_on(fetch(&Client::new(), &self.target.host, "/cluster"))?;
         if self.output.is_json() {
-            output::json(&document(&cluster))
+            output::json(&to_json(&cluster))
         } else {
             output::line(&render(&cluster))
         }
     }
 }
 
-/// Returns the hints for programs. `unknown` has the members that have not reported theirs.
-fn document(cluster: &ClusterBody) -> Value {
-    let hints = hints(cluster).map(|(on, HintsKeptBody { node, count, bytes })| {
-        json!({ "on": on, "for": node, "count": count, "bytes": bytes })
+/// Builds the JSON output, in which `unknown` lists the members that have not reported their hints.
+fn to_json(cluster: &ClusterBody) -> Value {
+    let hints = hints(cluster).map(|(holder, HintsKeptBody { node, count, bytes })| {
+        json!({ "on": holder, "for": node, "count": count, "bytes": bytes })
     });
-    json!({ "hints": hints.collect::<Vec<_>>(), "unknown": unknown(cluster) })
+    json!({ "hints": hints.collect::<Vec<_>>(), "unknown": members_without_report(cluster) })
 }
 
-/// Returns the name of each member that keeps hints, with the hints for one other member.
+/// Returns the pending hints as `(holder, hints)`, with one entry per holder and target replica.
 fn hints(cluster: &ClusterBody) -> impl Iterator<Item = (String, &HintsKeptBody)> {
     cluster.members.iter().flat_map(|member| {
         let kept = member.hints_kept.iter().flatten().filter(|hints| hints.count > 0);
@@ -47,30 +47,31 @@ fn hints(cluster: &ClusterBody) -> impl Iterator<Item = (String, &HintsKeptBody)
     })
 }
 
-fn unknown(cluster: &ClusterBody) -> Vec<String> {
-    // The last report of an unreachable member may be older than its hints.
+fn members_without_report(cluster: &ClusterBody) -> Vec<String> {
+    // An unreachable member may have stored more hints since its last report.
     let silent = cluster.members.iter().filter(|m| m.hints_kept.is_none() || !m.reachable);
     silent.map(|member| member.id.to_string()).collect()
 }
 
 fn render(cluster: &ClusterBody) -> String {
     let rows: Vec<Vec<String>> = hints(cluster)
-        .map(|(on, hints)| {
-            vec![on, hints.node.to_string(), hints.count.to_string(), about_bytes(hints.bytes)]
+        .map(|(holder, hints)| {
+            vec![holder, hints.node.to_string(), hints.count.to_string(), about_bytes(hints.bytes)]
         })
         .collect();
-    let unknown = unknown(cluster);
-    let mut text = match rows.is_empty() {
-        true if !unknown.is_empty() => "no hints are known".to_owned(),
-        true => "no hints: every write has reached its replicas".to_owned(),
-        false => {
-            let sentence = |(on, kept): (String, &HintsKeptBody)| {
-                format!("\n{on} keeps {} for {}", kept.count, kept.node)
-            };
-            let sentences: String = hints(cluster).map(sentence).collect();
-            format!("{}\n{sentences}", output::rows(&["ON", "FOR", "HINTS", "SIZE"], &rows))
-        }
+    let unknown = members_without_report(cluster);
+
+    let mut text = if !rows.is_empty() {
+        output::rows(&["ON", "FOR", "HINTS", "SIZE"], &rows) + "\n"
+    } else if unknown.is_empty() {
+        "no hints: every write has reached its replicas".to_owned()
+    } else {
+        "no hints are known".to_owned()
     };
+
+    for (holder, hints) in hints(cluster) {
+        text.push_str(&format!("\n{holder} keeps {} for {}", hints.count, hints.node));
+    }
     if !unknown.is_empty() {
         text.push_str(&format!("\n\nno report from {}", unknown.join(", ")));
     }
@@ -84,16 +85,23 @@ mod tests {
     #[test]
     fn hints_of_all_members_are_shown() {
         let cluster = |kept: Value| -> ClusterBody {
-            let members = json!([{"id": "n1", "reachable": true, "hints_kept": kept}, {"id": "n2", "hints_kept": null}]);
+            let members = json!([
+                {"id": "n1", "reachable": true, "hints_kept": kept},
+                {"id": "n2", "hints_kept": null},
+            ]);
             serde_json::from_value(json!({ "members": members })).unwrap()
         };
-        let some = cluster(json!([{"node": "n2", "count": 3, "bytes": 2048}, {"node": "n3"}]));
+
+        let with_hints =
+            cluster(json!([{"node": "n2", "count": 3, "bytes": 2048}, {"node": "n3"}]));
         let hint = json!({"on": "n1", "for": "n2", "count": 3, "bytes": 2048});
-        assert_eq!(document(&some), json!({"hints": [hint], "unknown": ["n2"]}));
-        let text = render(&some);
+        assert_eq!(to_json(&with_hints), json!({"hints": [hint], "unknown": ["n2"]}));
+
+        let text = render(&with_hints);
         let row: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["n1", "n2", "3", "2.0", "KiB"]);
         assert!(text.contains("\n\nn1 keeps 3 for n2\n"), "{text}");
+
         assert!(render(&cluster(json!([]))).ends_with("known\n\nno report from n2"));
     }
 }

@@ -1,35 +1,36 @@
-//! The report of a node about itself: its readiness and the most important metrics. Each node is
-//! queried separately, because no node knows these values of another one.
+//! Collects a node's readiness and key metrics. Each node must be queried directly, because nodes
+//! do not share these values with each other.
 //!
-//! Caveat: a member's REST address may be valid only inside its network. A member that cannot be
-//! queried does not count as down. Its values are unknown.
+//! Caveat: a member's REST address may be reachable only from inside its network. A member that
+//! cannot be queried is therefore reported as unknown rather than down.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
 
+use crate::cli::CliError;
 use crate::cli::client::{Client, Host, RestResponse, within};
 use crate::rest::problem::ReadyBody;
 
-/// Timeout of all responses of a node together.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// The reason why no member is queried if the address of the command has a path.
+/// The combined timeout for all requests to one node.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The reason given for not querying the members when `--host` points to a proxy.
 pub(super) const BEHIND_PROXY: &str = "it is behind a proxy";
 
 /// Values that the node did not report are `None`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct NodeReport {
-    /// The reason why the node could not be queried.
+    /// Why the node could not be queried.
     pub(super) not_asked: Option<String>,
     pub(super) ready: Option<bool>,
-    /// The failed checks of its readiness.
+    /// The readiness checks that are failing.
     pub(super) waits_for: Vec<String>,
     pub(super) up_seconds: Option<f64>,
-    /// The node's clock minus the median of the clocks that it knows.
+    /// How far the node's clock is ahead of the median clock.
     pub(super) clock_skew_seconds: Option<f64>,
     pub(super) keys: Option<f64>,
-    /// Bytes of keys and values.
+    /// The total size of the node's keys and values.
     pub(super) bytes: Option<f64>,
     /// The size of the database and its write-ahead log.
     pub(super) disk_used_bytes: Option<f64>,
@@ -39,54 +40,59 @@ pub(super) struct NodeReport {
     pub(super) rejected_repairs: Option<f64>,
 }
 
-/// Queries the member at this address. `asked` is the node that reported the address.
-pub(super) async fn of(client: &Client, asked: &Host, address: &str) -> NodeReport {
-    let not_asked = |why: String| NodeReport { not_asked: Some(why), ..NodeReport::default() };
-    if asked.is_proxy() {
+/// Queries the member at `address`. `source` is the node that reported that address.
+pub(super) async fn query(client: &Client, source: &Host, address: &str) -> NodeReport {
+    let not_asked =
+        |reason: String| NodeReport { not_asked: Some(reason), ..NodeReport::default() };
+    if source.is_proxy() {
         return not_asked(BEHIND_PROXY.to_owned());
     }
-    let host = match asked.beside(address) {
+    let host = match source.for_member(address) {
         Ok(host) => host,
         Err(error) => return not_asked(format!("its address is invalid: {error}")),
     };
+
     let request = async {
         let ready = client.get(&host, "/readyz?verbose").await?;
-        Ok::<_, crate::cli::CliError>((ready, client.get(&host, "/metrics").await?))
+        let metrics = client.get(&host, "/metrics").await?;
+        Ok::<_, CliError>((ready, metrics))
     };
-    match within(TIMEOUT, &host, request).await {
-        Ok((ready, metrics)) => facts(&ready, &metrics),
+    match within(QUERY_TIMEOUT, &host, request).await {
+        Ok((ready, metrics)) => parse_report(&ready, &metrics),
         Err(error) => not_asked(error.to_string()),
     }
 }
 
-fn facts(ready: &RestResponse, metrics: &RestResponse) -> NodeReport {
+fn parse_report(ready: &RestResponse, metrics: &RestResponse) -> NodeReport {
     let text = String::from_utf8_lossy(&metrics.body);
-    let samples = samples(&text);
-    let of = |name: &str| samples.get(name).copied().filter(|value| value.is_finite());
+    let samples = parse_samples(&text);
+    let metric = |name: &str| samples.get(name).copied().filter(|value| value.is_finite());
+
     // The uptime uses the node's own clock, because the clock of this machine may differ.
     let now = metrics.header("date").and_then(|date| httpdate::parse_http_date(date).ok());
     let now =
         now.and_then(|date| date.duration_since(UNIX_EPOCH).ok()).map(|since| since.as_secs_f64());
+
     NodeReport {
         not_asked: None,
         ready: Some((200..300).contains(&ready.status)),
         waits_for: failed_checks(ready),
         up_seconds: now
-            .zip(of("process_start_time_seconds"))
-            .map(|(now, began)| (now - began).max(0.0)),
-        clock_skew_seconds: of("a3_clock_skew_seconds"),
-        keys: of("a3_store_keys"),
-        bytes: of("a3_store_bytes"),
-        disk_used_bytes: of("a3_store_file_bytes")
-            .map(|file| file + of("a3_store_wal_bytes").unwrap_or(0.0)),
-        disk_free_bytes: of("a3_store_disk_free_bytes"),
-        damaged_rows: of("a3_store_damaged_rows_total"),
-        rejected_repairs: of("a3_store_prefix_rejected_repairs_total"),
+            .zip(metric("process_start_time_seconds"))
+            .map(|(now, started_at)| (now - started_at).max(0.0)),
+        clock_skew_seconds: metric("a3_clock_skew_seconds"),
+        keys: metric("a3_store_keys"),
+        bytes: metric("a3_store_bytes"),
+        disk_used_bytes: metric("a3_store_file_bytes")
+            .map(|file| file + metric("a3_store_wal_bytes").unwrap_or(0.0)),
+        disk_free_bytes: metric("a3_store_disk_free_bytes"),
+        damaged_rows: metric("a3_store_damaged_rows_total"),
+        rejected_repairs: metric("a3_store_prefix_rejected_repairs_total"),
     }
 }
 
-/// Returns the samples without labels.
-fn samples(text: &str) -> BTreeMap<&str, f64> {
+/// Parses Prometheus text into values by metric name, ignoring samples that have labels.
+fn parse_samples(text: &str) -> BTreeMap<&str, f64> {
     let lines = text.lines().filter(|line| !line.starts_with('#') && !line.contains('{'));
     lines
         .filter_map(|line| line.split_once(' '))
@@ -94,7 +100,7 @@ fn samples(text: &str) -> BTreeMap<&str, f64> {
         .collect()
 }
 
-/// Both a ready node and a problem list the checks.
+/// Extracts the failed checks from a `/readyz` response, which lists them whatever its status.
 fn failed_checks(ready: &RestResponse) -> Vec<String> {
     let ready: ReadyBody = serde_json::from_slice(&ready.body).unwrap_or_default();
     let failed = ready.checks.iter().filter(|check| !check.ok);
@@ -108,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    fn answer(status: u16, body: &'static str) -> RestResponse {
+    fn response(status: u16, body: &'static str) -> RestResponse {
         let headers = [(DATE, HeaderValue::from_static("Thu, 01 Jan 1970 01:00:00 GMT"))];
         RestResponse {
             status,
@@ -119,20 +125,27 @@ mod tests {
 
     #[test]
     fn node_report_combines_readiness_and_metrics() {
-        let ready = answer(
+        let ready = response(
             503,
-            r#"{"checks":[{"name":"storage","ok":true},{"name":"draining","ok":false,"detail":"finishing"}]}"#,
+            r#"{"checks":[{"name":"storage","ok":true},
+                          {"name":"draining","ok":false,"detail":"finishing"}]}"#,
         );
-        let metrics = "# HELP a3_clock_skew_seconds 9\na3_clock_skew_seconds -0.25\nprocess_start_time_seconds 3480.5\n\
-                       a3_store_file_bytes 4096\na3_store_wal_bytes 1000\na3_store_damaged_rows_total{a=\"b\"} 7\n";
-        let facts = facts(&ready, &answer(200, metrics));
+        let metrics = "# HELP a3_clock_skew_seconds 9\n\
+                       a3_clock_skew_seconds -0.25\n\
+                       process_start_time_seconds 3480.5\n\
+                       a3_store_file_bytes 4096\n\
+                       a3_store_wal_bytes 1000\n\
+                       a3_store_damaged_rows_total{a=\"b\"} 7\n";
+
+        let report = parse_report(&ready, &response(200, metrics));
+
         assert_eq!(
-            (facts.ready, facts.waits_for),
+            (report.ready, report.waits_for),
             (Some(false), vec!["draining: finishing".to_owned()])
         );
-        assert_eq!((facts.up_seconds, facts.clock_skew_seconds), (Some(119.5), Some(-0.25)));
+        assert_eq!((report.up_seconds, report.clock_skew_seconds), (Some(119.5), Some(-0.25)));
         assert_eq!(
-            (facts.disk_used_bytes, facts.disk_free_bytes, facts.damaged_rows),
+            (report.disk_used_bytes, report.disk_free_bytes, report.damaged_rows),
             (Some(5096.0), None, None)
         );
     }

@@ -21,26 +21,31 @@ pub(in crate::cli) struct Where {
     #[arg(value_parser = key())]
     key: KeyArg,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
 impl Where {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let (client, host, path) = (Client::new(), &self.asked.host, path(&self.key.0));
+        let client = Client::new();
+        let host = &self.target.host;
+        let path = path(&self.key.0);
+
         let placement = block_on(async {
             match client.get(host, &format!("{path}&copies=true")).await?.success() {
                 Ok(response) => response.json(),
-                // The node runs an older release, or the access token may not read the key.
+                // Try again without the copies. The node may be too old to report them, or our
+                // token may not be allowed to read the key.
                 Err(_) => fetch(&client, host, &path).await,
             }
         })?;
+
         self.output.show(&placement, render)
     }
 }
 
-/// Returns the path of the request for the replicas of a key.
+/// Returns the URL path for looking up a key's replicas.
 pub(in crate::cli) fn path(key: &[u8]) -> String {
     format!("/cluster/placement?key={}", percent_encode(key, NON_ALPHANUMERIC))
 }
@@ -49,19 +54,24 @@ fn render(placement: &PlacementBody) -> String {
     let PlacementBody { slot, token, home_replicas, fallbacks, reachable, copies, .. } = placement;
     let header = ["NODE", "ROLE", "REACHABLE", "COPY"];
     let mut table = output::table(if copies.is_some() { &header } else { &header[..3] });
+
     let homes = home_replicas.iter().map(|node| (node, "home replica"));
     for (node, role) in homes.chain(fallbacks.iter().map(|node| (node, "fallback"))) {
         let is_reachable = if reachable.contains(node) { "yes" } else { "no" };
-        let copy = copies.as_ref().map(|copies| match home_replicas.contains(node) {
-            true => copy_cell(copies.iter().find(|copy| copy.node == *node)),
-            false => "-".to_owned(),
-        });
-        let cells = [node.to_string(), role.to_owned(), is_reachable.to_owned()];
-        table.add_row(cells.into_iter().chain(copy));
+        let mut cells = vec![node.to_string(), role.to_owned(), is_reachable.to_owned()];
+        match copies {
+            Some(copies) if home_replicas.contains(node) => {
+                cells.push(copy_cell(copies.iter().find(|copy| copy.node == *node)));
+            }
+            Some(_) => cells.push("-".to_owned()),
+            None => {}
+        }
+        table.add_row(cells);
     }
+
     let text = format!("slot {slot}, token {token}\n\n{}", output::rendered(&table));
     match copies {
-        Some(copies) => format!("{text}\n\n{}", comparison(home_replicas, copies)),
+        Some(copies) => format!("{text}\n\n{}", summarize_copies(home_replicas, copies)),
         None => text,
     }
 }
@@ -75,30 +85,45 @@ fn copy_cell(copy: Option<&CopyBody>) -> String {
     }
 }
 
-/// Returns whether the copies are equal, and which home replicas did not reply.
-fn comparison(home_replicas: &[NodeName], copies: &[CopyBody]) -> String {
-    let version = |copy: &CopyBody| copy.version.as_ref()?.parse::<Version>().ok();
-    let listed = |mut nodes: Vec<NodeName>| {
-        nodes.sort();
-        nodes.join(", ")
-    };
-    let compared = copies.iter().max_by_key(|copy| version(copy)).map(|newest| {
-        let equal = copies.iter().filter(|copy| copy.version == newest.version);
-        let equal: Vec<NodeName> = equal.map(|copy| copy.node.clone()).collect();
-        let kind = if newest.live { "" } else { " of the tombstone" };
-        match equal.len() {
-            _ if newest.version.is_none() => "no copies".to_owned(),
-            count if count < copies.len() => {
-                format!("the copies differ: the newest is on {}", listed(equal))
-            }
-            1 => format!("1 copy{kind}"),
-            count => format!("{count} equal copies{kind}"),
-        }
-    });
+/// Describes whether the copies are equal, and which home replicas did not reply.
+fn summarize_copies(home_replicas: &[NodeName], copies: &[CopyBody]) -> String {
+    let mut parts = Vec::from_iter(compare_copies(copies));
+
     let mut silent = home_replicas.to_vec();
     silent.retain(|node| copies.iter().all(|copy| copy.node != *node));
-    let silent = (!silent.is_empty()).then(|| format!("no reply from {}", listed(silent)));
-    compared.into_iter().chain(silent).collect::<Vec<_>>().join("; ")
+    if !silent.is_empty() {
+        parts.push(format!("no reply from {}", sorted_list(silent)));
+    }
+
+    parts.join("; ")
+}
+
+/// Describes whether the copies are equal. Returns `None` if no replica replied.
+fn compare_copies(copies: &[CopyBody]) -> Option<String> {
+    let newest = copies.iter().max_by_key(|copy| copy.version.as_ref()?.parse::<Version>().ok())?;
+    if newest.version.is_none() {
+        return Some("no copies".to_owned());
+    }
+
+    let up_to_date: Vec<NodeName> = copies
+        .iter()
+        .filter(|copy| copy.version == newest.version)
+        .map(|copy| copy.node.clone())
+        .collect();
+    if up_to_date.len() < copies.len() {
+        return Some(format!("the copies differ: the newest is on {}", sorted_list(up_to_date)));
+    }
+
+    let suffix = if newest.live { "" } else { " of the tombstone" };
+    Some(match copies.len() {
+        1 => format!("1 copy{suffix}"),
+        count => format!("{count} equal copies{suffix}"),
+    })
+}
+
+fn sorted_list(mut nodes: Vec<NodeName>) -> String {
+    nodes.sort();
+    nodes.join(", ")
 }
 
 #[cfg(test)]
@@ -112,9 +137,11 @@ mod tests {
             "reachable": ["n1", "n2"],
         }))
         .unwrap();
+
         let text = render(&placement);
         let rows: Vec<Vec<&str>> =
             text.lines().skip(3).map(|line| line.split_whitespace().collect()).collect();
+
         assert!(text.starts_with("slot 0c, token 0c9a\n"), "{text}");
         let homes = [["n3", "home", "replica", "no"], ["n1", "home", "replica", "yes"]];
         assert_eq!(
@@ -127,21 +154,23 @@ mod tests {
     #[test]
     fn copies_are_compared_by_their_versions() {
         let homes = [1, 2, 3].map(|node| NodeName::from(a3_types::NodeNum(node)));
-        // As text, the older version would be the greater one.
-        let (old, new) = (Some("018f3c5a1b2c0000-1-f"), Some("018f3c5a1b2c0000-1-10"));
-        let compared = |versions: &[Option<&str>], live| {
+        // Compared as text, the older version would sort last.
+        let old = Some("018f3c5a1b2c0000-1-f");
+        let new = Some("018f3c5a1b2c0000-1-10");
+        let summarize = |versions: &[Option<&str>], live| {
             let copy = |(node, version): (&NodeName, &Option<&str>)| CopyBody {
                 node: node.clone(),
                 version: version.map(str::to_owned),
                 live,
             };
-            comparison(&homes, &homes.iter().zip(versions).map(copy).collect::<Vec<_>>())
+            summarize_copies(&homes, &homes.iter().zip(versions).map(copy).collect::<Vec<_>>())
         };
-        assert_eq!(compared(&[new, new, new], true), "3 equal copies");
-        assert_eq!(compared(&[new, new, new], false), "3 equal copies of the tombstone");
-        assert_eq!(compared(&[old, new, None], true), "the copies differ: the newest is on n2");
-        assert_eq!(compared(&[new], true), "1 copy; no reply from n2, n3");
-        assert_eq!(compared(&[None, None], false), "no copies; no reply from n3");
-        assert_eq!(compared(&[], false), "no reply from n1, n2, n3");
+
+        assert_eq!(summarize(&[new, new, new], true), "3 equal copies");
+        assert_eq!(summarize(&[new, new, new], false), "3 equal copies of the tombstone");
+        assert_eq!(summarize(&[old, new, None], true), "the copies differ: the newest is on n2");
+        assert_eq!(summarize(&[new], true), "1 copy; no reply from n2, n3");
+        assert_eq!(summarize(&[None, None], false), "no copies; no reply from n3");
+        assert_eq!(summarize(&[], false), "no reply from n1, n2, n3");
     }
 }

@@ -11,14 +11,13 @@ use serde_json::{Value, json};
 use crate::cli::CliError;
 use crate::cli::arguments::{duration, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on};
-use crate::cli::error::START_MEMBERS;
+use crate::cli::error::STATUS_ADVICE;
 use crate::cli::output::terminal::progress;
-use crate::cli::output::{self, Output, read};
+use crate::cli::output::{self, Output, from_json};
 use crate::rest::repair::{OperationBody, RepairBody};
 use crate::rest::states::OperationStatus;
 
-/// How often progress is requested.
-const PROGRESS: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Repair the differences between a node and its peers.
 ///
@@ -39,7 +38,7 @@ pub(in crate::cli) struct Repair {
         value_parser = duration)]
     wait: Option<Option<Duration>>,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -47,23 +46,28 @@ pub(in crate::cli) struct Repair {
 impl Repair {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         block_on(async {
-            let (client, host) = (Client::new(), &self.asked.host);
+            let client = Client::new();
+            let host = &self.target.host;
             let request = json!(RepairBody { dry_run: self.dry_run, chunks: self.chunks.clone() });
             let response = client.send_json(Method::POST, host, "/repair", Some(request)).await?;
+
             let document = if self.wait.is_some() {
-                wait_for(self.wait, "the repair", wait(&client, host, &response)).await?
+                wait_for(self.wait, "the repair", poll_until_finished(&client, host, &response))
+                    .await?
             } else {
                 response.json()?
             };
-            let operation: OperationBody = read(&document)?;
+
+            let operation: OperationBody = from_json(&document)?;
             if self.output.is_json() {
-                output::json(&document)
+                output::json(&document)?;
             } else {
-                output::line(&summary(&operation))
-            }?;
+                output::line(&summary(&operation))?;
+            }
+
             match operation.state {
                 OperationStatus::Failed => Err(CliError::Failed(format!(
-                    "the repair failed: {}{START_MEMBERS}",
+                    "the repair failed: {}{STATUS_ADVICE}",
                     operation.reason.unwrap_or_default()
                 ))),
                 OperationStatus::Aborted => Err(CliError::Failed("the repair was aborted".into())),
@@ -73,18 +77,24 @@ impl Repair {
     }
 }
 
-/// Waits until the operation has ended.
-async fn wait(client: &Client, host: &Host, response: &RestResponse) -> Result<Value, CliError> {
+/// Shows the operation's progress until it stops running, and returns its final state.
+async fn poll_until_finished(
+    client: &Client,
+    host: &Host,
+    response: &RestResponse,
+) -> Result<Value, CliError> {
     let mut document = response.json()?;
     loop {
-        let operation: OperationBody = read(&document)?;
+        let operation: OperationBody = from_json(&document)?;
         if operation.state != OperationStatus::Running {
             progress("");
             return Ok(document);
         }
+
         progress(&progress_line(&operation));
-        tokio::time::sleep(PROGRESS).await;
-        // `Location` may or may not begin with the path of a proxy.
+        tokio::time::sleep(POLL_INTERVAL).await;
+
+        // Do not follow the `Location` header, which may or may not include a proxy's path prefix.
         let path = format!("/operations/{}", operation.id);
         document = client.get(host, &path).await?.success()?.json()?;
     }
@@ -111,6 +121,7 @@ fn summary(operation: &OperationBody) -> String {
         operation;
     let kind = if *dry_run { format!("{kind} (dry run)") } else { kind.clone() };
     let total = operation.total.map_or_else(String::new, |total| format!(" of {total}"));
+
     let mut line = format!(
         "{kind} {id} {state}: {done}{total} leaves compared, differences in {}",
         counted(differing, "record")
@@ -119,8 +130,9 @@ fn summary(operation: &OperationBody) -> String {
         line.push_str(&format!(", {sent} sent, {received} received"));
     }
     line.push_str(&format!(", {} moved", about_bytes(*bytes)));
+
     if *state == OperationStatus::Running {
-        line.push_str(&format!(", {:.0} leaves a second", operation.per_second));
+        line.push_str(&format!(", {:.0} leaves per second", operation.per_second));
         line.push_str(&time_left(operation));
     }
     line
@@ -149,12 +161,12 @@ mod tests {
         assert!(summary(&running).starts_with(
             "repair 7 running: 5 leaves compared, differences in 3 records, 2 sent, 1 received"
         ));
+
         let known =
             OperationBody { total: Some(9), per_second: 12.4, eta_ms: Some(1500), ..running };
-        assert!(
-            summary(&known).contains("5 of 9 leaves")
-                && summary(&known).ends_with("12 leaves a second, 2s left")
-        );
+        assert!(summary(&known).contains("5 of 9 leaves"));
+        assert!(summary(&known).ends_with("12 leaves per second, 2s left"));
+
         let counted = OperationBody { dry_run: true, ..operation("done") };
         assert_eq!(
             summary(&counted),

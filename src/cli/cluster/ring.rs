@@ -16,19 +16,19 @@ use crate::rest::cluster::{MovingBody, RingBody, ShareBody, SlotBody};
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Ring {
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
 impl Ring {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        self.output
-            .show(&block_on(fetch(&Client::new(), &self.asked.host, "/cluster/ring"))?, render)
+        let ring = block_on(fetch(&Client::new(), &self.target.host, "/cluster/ring"))?;
+        self.output.show(&ring, render)
     }
 }
 
-/// Formats the number of copies. A cluster with fewer members than copies keeps one on each.
+/// Formats the effective replication factor, which cannot exceed the number of members.
 pub(in crate::cli) fn copies(rf: u8, members: usize) -> String {
     match usize::from(rf).min(members.max(1)) {
         1 => "1 copy of each key".to_owned(),
@@ -47,45 +47,63 @@ fn render(ring: &RingBody) -> String {
         ));
     }
     parts.extend(ring.warnings.iter().map(|warning| format!("warning: {warning}")));
-    let mut shares = output::table(&["NODE", "ZONE", "WEIGHT", "SLOTS", "BY WEIGHT", "SHARE"]);
-    for member in &ring.members {
-        let ShareBody { node, zone, weight, slots, share, slots_by_weight } = member;
-        let zone = zone.as_deref().unwrap_or("-").to_owned();
-        let share = format!("{:.1}%", 100.0 * share);
-        let slots = [slots, slots_by_weight].map(usize::to_string);
-        shares.add_row(
-            [&[node.to_string(), zone, weight.to_string()], &slots[..], &[share]].concat(),
-        );
-    }
-    let mut homes = output::table(&["HOME REPLICAS", "COUNT", "SLOTS"]);
-    for ((replicas, before), slots) in by_homes(&ring.slots) {
-        let previous =
-            before.map_or_else(String::new, |before| format!(" (before: {})", before.join(", ")));
-        homes.add_row([replicas.join(", ") + &previous, slots.len().to_string(), ranges(&slots)]);
-    }
-    let tables = [shares, homes].map(|table| output::rendered(&table));
-    format!("{}\n\n{}", parts.join("\n"), tables.join("\n\n"))
+
+    [parts.join("\n"), share_table(&ring.members), slot_table(&ring.slots)].join("\n\n")
 }
 
-/// The home replicas of a slot, and the previous ones if the slot moves.
-type Homes<'a> = (&'a [NodeName], Option<&'a [NodeName]>);
-
-/// Groups the slots by their home replicas.
-fn by_homes(slots: &[SlotBody]) -> BTreeMap<Homes<'_>, Vec<usize>> {
-    let mut lists: BTreeMap<Homes<'_>, Vec<usize>> = BTreeMap::new();
-    for (number, slot) in slots.iter().enumerate() {
-        lists.entry((slot.replicas.as_slice(), slot.before.as_deref())).or_default().push(number);
+fn share_table(members: &[ShareBody]) -> String {
+    let mut table = output::table(&["NODE", "ZONE", "WEIGHT", "SLOTS", "BY WEIGHT", "SHARE"]);
+    for member in members {
+        table.add_row([
+            member.node.to_string(),
+            member.zone.as_deref().unwrap_or("-").to_owned(),
+            member.weight.to_string(),
+            member.slots.to_string(),
+            member.slots_by_weight.to_string(),
+            format!("{:.1}%", 100.0 * member.share),
+        ]);
     }
-    lists
+
+    output::rendered(&table)
+}
+
+fn slot_table(slots: &[SlotBody]) -> String {
+    let mut table = output::table(&["HOME REPLICAS", "COUNT", "SLOTS"]);
+    for ((replicas, before), slots) in group_by_home_replicas(slots) {
+        let previous =
+            before.map_or_else(String::new, |before| format!(" (before: {})", before.join(", ")));
+        table.add_row([
+            replicas.join(", ") + &previous,
+            slots.len().to_string(),
+            format_ranges(&slots),
+        ]);
+    }
+
+    output::rendered(&table)
+}
+
+/// A slot's home replicas, plus its previous ones if the slot is moving.
+type HomeReplicas<'a> = (&'a [NodeName], Option<&'a [NodeName]>);
+
+fn group_by_home_replicas(slots: &[SlotBody]) -> BTreeMap<HomeReplicas<'_>, Vec<usize>> {
+    let mut groups: BTreeMap<HomeReplicas<'_>, Vec<usize>> = BTreeMap::new();
+    for (number, slot) in slots.iter().enumerate() {
+        groups.entry((slot.replicas.as_slice(), slot.before.as_deref())).or_default().push(number);
+    }
+    groups
 }
 
 /// Formats slots in hexadecimal with ranges, such as `00-03 05`.
-fn ranges(slots: &[usize]) -> String {
-    let runs =
-        slots.chunk_by(|a, b| a + 1 == *b).filter_map(|run| Some((run.first()?, run.last()?)));
-    let texts =
-        runs.map(|(a, b)| if a == b { format!("{a:02x}") } else { format!("{a:02x}-{b:02x}") });
-    texts.collect::<Vec<_>>().join(" ")
+fn format_ranges(slots: &[usize]) -> String {
+    let mut parts = Vec::new();
+    for run in slots.chunk_by(|a, b| a + 1 == *b) {
+        match run {
+            [first, .., last] => parts.push(format!("{first:02x}-{last:02x}")),
+            [only] => parts.push(format!("{only:02x}")),
+            [] => {}
+        }
+    }
+    parts.join(" ")
 }
 
 #[cfg(test)]
@@ -102,10 +120,13 @@ mod tests {
             ..SlotBody::default()
         };
         let slots = [[1, 2], [1, 2], [2, 3], [1, 2]].map(slot);
-        let lists: Vec<_> =
-            by_homes(&slots).into_iter().map(|((h, _), s)| (h.join("+"), ranges(&s))).collect();
+
+        let groups: Vec<_> = group_by_home_replicas(&slots)
+            .into_iter()
+            .map(|((h, _), s)| (h.join("+"), format_ranges(&s)))
+            .collect();
         assert_eq!(
-            lists,
+            groups,
             [("n1+n2".to_owned(), "00-01 03".to_owned()), ("n2+n3".into(), "02".into())]
         );
     }
@@ -113,7 +134,8 @@ mod tests {
     #[test]
     fn change_and_warnings_are_shown_before_the_tables() {
         let ring: RingBody = serde_json::from_value(serde_json::json!({
-            "epoch": 2, "rf": 2, "warnings": ["two zones"], "moving": {"since": 2, "text": "n3 joins", "slots": 1},
+            "epoch": 2, "rf": 2, "warnings": ["two zones"],
+            "moving": {"since": 2, "text": "n3 joins", "slots": 1},
             "members": [
                 {"node": "n1", "zone": "a", "weight": 1, "slots": 2, "share": 0.5, "slots_by_weight": 1},
                 {"node": "n3", "weight": 1, "slots": 2, "share": 0.5, "slots_by_weight": 1}
@@ -121,9 +143,11 @@ mod tests {
             "slots": [{"replicas": ["n1", "n3"], "before": ["n1", "n2"]}, {"replicas": ["n1", "n3"]}],
         }))
         .unwrap();
+
         let text = render(&ring);
         let lines: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().collect()).collect();
+
         assert!(
             text.starts_with(
                 "epoch 2, 2 copies of each key\nn3 joins, since epoch 2: moving 1 slot;"

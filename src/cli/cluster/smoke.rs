@@ -1,5 +1,5 @@
-//! `a3 smoke`: a quick test of a cluster. It writes a key at one node, reads it at all nodes, and
-//! deletes it. Then it creates another key at one node, and checks that a second node refuses to
+//! `a3 smoke`: a quick test of a cluster. It writes a key through one node, reads it through every
+//! node, and deletes it. Then it creates another key, and checks that a second node refuses to
 //! create it again.
 
 use a3_ports::Entropy as _;
@@ -11,8 +11,8 @@ use serde::Serialize;
 
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, fetch, key_path};
-use crate::cli::error::START_MEMBERS;
-use crate::cli::output::{self, Output, read};
+use crate::cli::error::STATUS_ADVICE;
+use crate::cli::output::{self, Output, from_json};
 use crate::rest::NodeName;
 use crate::rest::cluster::ClusterBody;
 use crate::rest::records::ReceiptBody;
@@ -29,7 +29,7 @@ pub(in crate::cli) struct Smoke {
     #[arg(long, value_delimiter = ',', value_name = "HOST,...")]
     hosts: Vec<Host>,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -53,169 +53,194 @@ impl Smoke {
         block_on(async {
             let client = Client::new();
             let hosts = if self.hosts.is_empty() {
-                members(&client, &self.asked.host).await?
+                member_hosts(&client, &self.target.host).await?
             } else {
                 self.hosts
             };
+
             let is_json = self.output.is_json();
-            let mut check = Checks { client, is_json, done: Vec::new() };
-            check.all(&hosts).await?;
+            let mut test = SmokeTest { client, is_json, checks: Vec::new() };
+            test.run(&hosts).await?;
             if is_json {
-                output::json(&check.done)?;
+                output::json(&test.checks)?;
             }
-            match check.done.iter().filter(|check| !check.ok).count() {
+
+            match test.checks.iter().filter(|check| !check.ok).count() {
                 0 if is_json => Ok(()),
                 0 => output::line("all is well"),
-                1 => Err(CliError::Failed(format!("1 check failed{START_MEMBERS}"))),
-                n => Err(CliError::Failed(format!("{n} checks failed{START_MEMBERS}"))),
+                1 => Err(CliError::Failed(format!("1 check failed{STATUS_ADVICE}"))),
+                n => Err(CliError::Failed(format!("{n} checks failed{STATUS_ADVICE}"))),
             }
         })
     }
 }
 
-async fn members(client: &Client, host: &Host) -> Result<Vec<Host>, CliError> {
+async fn member_hosts(client: &Client, host: &Host) -> Result<Vec<Host>, CliError> {
     let cluster: ClusterBody = fetch(client, host, "/cluster").await?;
     if host.is_proxy() {
         return Ok(vec![host.clone()]);
     }
-    let hosts = cluster.members.iter().map(|m| host.beside(&m.http_address));
+
+    let hosts = cluster.members.iter().map(|m| host.for_member(&m.http_address));
     hosts
         .collect::<Result<_, String>>()
         .map_err(|e| CliError::Failed(format!("a member has an invalid address: {e}")))
 }
 
-/// Prints each result, and keeps it.
-struct Checks {
+/// Runs the checks, printing and recording each result.
+struct SmokeTest {
     client: Client,
     is_json: bool,
-    done: Vec<SmokeCheck>,
+    checks: Vec<SmokeCheck>,
 }
 
-impl Checks {
-    async fn all(&mut self, hosts: &[Host]) -> Result<(), CliError> {
-        let nodes = self.nodes(hosts).await?;
-        let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else { return Ok(()) };
+impl SmokeTest {
+    async fn run(&mut self, hosts: &[Host]) -> Result<(), CliError> {
+        let nodes = self.check_nodes(hosts).await?;
+        let Some((first, last)) = nodes.first().zip(nodes.last()) else { return Ok(()) };
+
         let id = format!("{:016x}", SystemEntropy::default().u64());
-        let (key, value) = (format!("smoke-{id}"), Bytes::from(format!("value-{id}")));
+        let key = format!("smoke-{id}");
+        let value = Bytes::from(format!("value-{id}"));
         let path = key_path(key.as_bytes());
-        let written = self
-            .client
-            .send(Method::PUT, &first.host, &path, HeaderMap::new(), value.clone())
-            .await;
-        let Some(receipt) =
-            self.note(format!("wrote {key} at {}", first.name), written_receipt(written))?
-        else {
+
+        let result = self.put(first, &path, value.clone()).await;
+        let Some(receipt) = self.record(format!("wrote {key} at {}", first.name), result)? else {
             return Ok(());
         };
+
         for node in &nodes {
-            let seen = self
-                .client
-                .get(&node.host, &path)
-                .await
-                .and_then(|response| same(response, &value, &receipt));
-            self.note(format!("read it back at {}", node.name), seen)?;
+            let response = self.client.get(&node.host, &path).await;
+            let result = response.and_then(|response| check_value(response, &value, &receipt));
+            self.record(format!("read it back at {}", node.name), result)?;
         }
-        let deleted = self
-            .client
-            .send(Method::DELETE, &last.host, &path, HeaderMap::new(), Bytes::new())
-            .await;
-        if self.note(format!("deleted it at {}", last.name), written_receipt(deleted))?.is_some() {
+
+        let result = self.delete(last, &path).await;
+        if self.record(format!("deleted it at {}", last.name), result)?.is_some() {
             for node in &nodes {
-                let gone = self.client.get(&node.host, &path).await.and_then(check_deleted);
-                self.note(format!("gone at {}", node.name), gone)?;
+                let result = self.client.get(&node.host, &path).await.and_then(check_deleted);
+                self.record(format!("gone at {}", node.name), result)?;
             }
         }
-        self.only_once(first, last, &format!("smoke-{id}-once")).await
+
+        self.check_create_once(first, last, &format!("smoke-{id}-once")).await
     }
 
-    /// Checks that only the first of two conditional creates succeeds. Deletes the key afterwards.
-    async fn only_once(
+    /// Checks that only the first of two conditional creates succeeds. Deletes the key afterward.
+    async fn check_create_once(
         &mut self,
         first: &SmokeNode,
         second: &SmokeNode,
         key: &str,
     ) -> Result<(), CliError> {
         let path = key_path(key.as_bytes());
-        let absent: HeaderMap =
-            [(IF_NONE_MATCH, HeaderValue::from_static("*"))].into_iter().collect();
-        let created =
-            self.client.send(Method::PUT, &first.host, &path, absent.clone(), "first".into()).await;
-        let created = created.and_then(|response| check_status(response, 201));
-        if self
-            .note(format!("created {key} at {}, where it is absent", first.name), created)?
-            .is_none()
-        {
+        let if_absent = HeaderMap::from_iter([(IF_NONE_MATCH, HeaderValue::from_static("*"))]);
+
+        let request =
+            self.client.send(Method::PUT, &first.host, &path, if_absent.clone(), "first".into());
+        let result = request.await.and_then(|response| check_status(response, 201));
+        let description = format!("created {key} at {}, where it is absent", first.name);
+        if self.record(description, result)?.is_none() {
             return Ok(());
         }
-        let refused =
-            self.client.send(Method::PUT, &second.host, &path, absent, "second".into()).await;
-        let refused = refused.and_then(|response| check_status(response, 412));
-        self.note(format!("could not create it again at {}", second.name), refused)?;
-        let deleted = self
-            .client
-            .send(Method::DELETE, &first.host, &path, HeaderMap::new(), Bytes::new())
-            .await;
-        self.note(format!("deleted it at {}", first.name), written_receipt(deleted)).map(drop)
+
+        let request =
+            self.client.send(Method::PUT, &second.host, &path, if_absent, "second".into());
+        let result = request.await.and_then(|response| check_status(response, 412));
+        self.record(format!("could not create it again at {}", second.name), result)?;
+
+        let result = self.delete(first, &path).await;
+        self.record(format!("deleted it at {}", first.name), result)?;
+        Ok(())
     }
 
-    /// Returns the nodes that respond, with their own names. All must belong to one cluster.
-    async fn nodes(&mut self, hosts: &[Host]) -> Result<Vec<SmokeNode>, CliError> {
+    /// Returns the nodes that respond and belong to the same cluster as the first one.
+    async fn check_nodes(&mut self, hosts: &[Host]) -> Result<Vec<SmokeNode>, CliError> {
         let mut nodes = Vec::new();
-        let mut clusters: Vec<String> = Vec::new();
+        let mut cluster_id: Option<String> = None;
+
         for host in hosts {
-            let cluster = fetch::<ClusterBody>(&self.client, host, "/cluster").await;
-            let cluster = cluster.and_then(|c| match clusters.first() {
-                Some(first) if *first != c.cluster_id => Err(CliError::Failed(format!(
-                    "{host}: it belongs to cluster {}, but the first node to {first}",
-                    c.cluster_id
-                ))),
-                _ => Ok(c),
+            let response = fetch::<ClusterBody>(&self.client, host, "/cluster").await;
+            let result = response.and_then(|cluster| match &cluster_id {
+                Some(expected) if *expected != cluster.cluster_id => {
+                    Err(CliError::Failed(format!(
+                        "{host}: this node belongs to cluster {}, but the first node belongs to \
+                     {expected}",
+                        cluster.cluster_id
+                    )))
+                }
+                _ => Ok(cluster),
             });
-            // An error message already begins with the host.
-            let up = cluster
-                .as_ref()
-                .map_or_else(|_| "a node is up".into(), |c| format!("{} ({host}) is up", c.node));
-            if let Some(cluster) = self.note(up, cluster)? {
-                clusters.push(cluster.cluster_id);
+
+            let description = match &result {
+                Ok(cluster) => format!("{} ({host}) is up", cluster.node),
+                // The error message already starts with the host.
+                Err(_) => "a node is up".to_owned(),
+            };
+            if let Some(cluster) = self.record(description, result)? {
+                cluster_id = Some(cluster.cluster_id);
                 nodes.push(SmokeNode { name: cluster.node, host: host.clone() });
             }
         }
+
         Ok(nodes)
     }
 
-    /// Prints a result. Errors go to stdout, too, because the list is the result of this command.
-    fn note<T>(
+    async fn put(
+        &self,
+        node: &SmokeNode,
+        path: &str,
+        value: Bytes,
+    ) -> Result<ReceiptBody, CliError> {
+        let request = self.client.send(Method::PUT, &node.host, path, HeaderMap::new(), value);
+        from_json(&request.await?.success()?.json()?)
+    }
+
+    async fn delete(&self, node: &SmokeNode, path: &str) -> Result<ReceiptBody, CliError> {
+        let request =
+            self.client.send(Method::DELETE, &node.host, path, HeaderMap::new(), Bytes::new());
+        from_json(&request.await?.success()?.json()?)
+    }
+
+    /// Records and prints the result of a check, and returns its value if it passed. Even failures
+    /// go to stdout, because the list of checks is this command's output.
+    fn record<T>(
         &mut self,
-        what: String,
+        description: String,
         result: Result<T, CliError>,
     ) -> Result<Option<T>, CliError> {
         let error = result.as_ref().err().map(CliError::to_string);
         if !self.is_json {
             output::line(&match &error {
-                None => format!("ok    {what}"),
-                Some(why) => format!("FAIL  {what}: {why}"),
+                None => format!("ok    {description}"),
+                Some(reason) => format!("FAIL  {description}: {reason}"),
             })?;
         }
-        self.done.push(SmokeCheck { check: what, ok: error.is_none(), error });
+
+        self.checks.push(SmokeCheck { check: description, ok: error.is_none(), error });
         Ok(result.ok())
     }
 }
 
-fn written_receipt(response: Result<RestResponse, CliError>) -> Result<ReceiptBody, CliError> {
-    read(&response?.success()?.json()?)
-}
-
-/// Checks that a read returns the written bytes and the version of the receipt.
-fn same(response: RestResponse, value: &Bytes, receipt: &ReceiptBody) -> Result<(), CliError> {
+/// Checks that a read returned the value that was written, with the version from its receipt.
+fn check_value(
+    response: RestResponse,
+    value: &Bytes,
+    receipt: &ReceiptBody,
+) -> Result<(), CliError> {
     let response = response.success()?;
     if response.body != value {
-        return Err(CliError::Failed(format!("{:?} instead of {value:?}", response.body)));
+        return Err(CliError::Failed(format!("expected {value:?}, but got {:?}", response.body)));
     }
+
     let version = response.header("a3-version").unwrap_or_default();
-    match &receipt.version {
-        written if written == version => Ok(()),
-        written => Err(CliError::Failed(format!("version {version:?} instead of {written:?}"))),
+    if version != receipt.version {
+        let expected = &receipt.version;
+        return Err(CliError::Failed(format!(
+            "expected version {expected:?}, but got {version:?}"
+        )));
     }
+    Ok(())
 }
 
 fn check_status(response: RestResponse, expected: u16) -> Result<(), CliError> {

@@ -11,21 +11,22 @@ use crate::rest::cluster::TombstonesBody;
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Tombstones {
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
 impl Tombstones {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        self.output.show(&block_on(fetch(&Client::new(), &self.asked.host, "/tombstones"))?, render)
+        let report = block_on(fetch(&Client::new(), &self.target.host, "/tombstones"))?;
+        self.output.show(&report, render)
     }
 }
 
 fn render(report: &TombstonesBody) -> String {
     let waiting: Vec<String> =
         report.waiting_for.iter().map(|w| format!("{} ({})", w.node, w.reason)).collect();
-    let about = match (report.tombstones, waiting.is_empty()) {
+    let headline = match (report.tombstones, waiting.is_empty()) {
         (0, true) => "none".to_owned(),
         (_, true) => {
             "no member delays the purge: tombstones are purged after the grace period (GC_GRACE).\n\
@@ -34,13 +35,15 @@ fn render(report: &TombstonesBody) -> String {
         }
         (_, false) => format!("waiting for {}", waiting.join(", ")),
     };
+
     let mut table = output::table(&["NODE", "TOMBSTONES", "PURGED"]);
     for member in &report.members {
         let count =
             |count: Option<u64>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());
         table.add_row([member.node.to_string(), count(member.tombstones), count(member.purged)]);
     }
-    format!("{about}\n\n{}", output::rendered(&table))
+
+    format!("{headline}\n\n{}", output::rendered(&table))
 }
 
 #[cfg(test)]
@@ -52,16 +55,21 @@ mod tests {
         let response = |waiting| -> TombstonesBody {
             serde_json::from_value(serde_json::json!({
                 "tombstones": 3, "waiting_for": waiting,
-                "members": [{"node": "n1", "tombstones": 3, "purged": 2}, {"node": "n2", "tombstones": null}]
+                "members": [
+                    {"node": "n1", "tombstones": 3, "purged": 2},
+                    {"node": "n2", "tombstones": null},
+                ],
             }))
             .unwrap()
         };
+
         let waiting =
             render(&response(serde_json::json!([{"node": "n2", "reason": "unreachable"}])));
         let lines: Vec<&str> = waiting.lines().collect();
         assert_eq!(lines[0], "waiting for n2 (unreachable)");
         assert_eq!(lines[3].split_whitespace().collect::<Vec<_>>(), ["n1", "3", "2"]);
         assert_eq!(lines[4].split_whitespace().collect::<Vec<_>>(), ["n2", "-", "-"]);
+
         assert!(render(&response(serde_json::json!([]))).starts_with("no member delays the purge"));
     }
 }

@@ -4,28 +4,39 @@ use std::collections::BTreeMap;
 
 use crate::rest::cluster::MemberBody;
 
-/// Returns the reachable members and all members of each zone.
-fn counts(members: &[MemberBody]) -> BTreeMap<&str, (usize, usize)> {
-    let mut zones: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+#[derive(Default)]
+struct MemberCount {
+    reachable: usize,
+    total: usize,
+}
+
+fn count_by_zone(members: &[MemberBody]) -> BTreeMap<&str, MemberCount> {
+    let mut zones: BTreeMap<&str, MemberCount> = BTreeMap::new();
     for member in members {
         let Some(zone) = &member.zone else { continue };
-        let (up, all) = zones.entry(zone).or_default();
-        (*up, *all) = (*up + usize::from(member.reachable), *all + 1);
+        let count = zones.entry(zone).or_default();
+        count.reachable += usize::from(member.reachable);
+        count.total += 1;
     }
     zones
 }
 
-/// Returns the zones of several members, of which none is reachable.
-pub(super) fn dead(members: &[MemberBody]) -> Vec<&str> {
-    let dead = counts(members).into_iter().filter(|(_, (up, all))| *up == 0 && *all > 1);
-    dead.map(|(zone, _)| zone).collect()
+/// Returns the zones that have several members, all of which are unreachable.
+pub(super) fn dead_zones(members: &[MemberBody]) -> Vec<&str> {
+    count_by_zone(members)
+        .into_iter()
+        .filter(|(_, count)| count.reachable == 0 && count.total > 1)
+        .map(|(zone, _)| zone)
+        .collect()
 }
 
-/// Formats all zones as a new line. It is empty without zones.
-pub(super) fn line(members: &[MemberBody]) -> String {
-    let zone = |(zone, (up, all))| format!("{zone} ({up} of {all} up)");
-    let zones: Vec<String> = counts(members).into_iter().map(zone).collect();
-    if zones.is_empty() { String::new() } else { format!("\nzones: {}", zones.join(", ")) }
+/// Summarizes all zones in one line. Returns `None` if the cluster does not use zones.
+pub(super) fn summary(members: &[MemberBody]) -> Option<String> {
+    let zones: Vec<String> = count_by_zone(members)
+        .into_iter()
+        .map(|(zone, count)| format!("{zone} ({} of {} up)", count.reachable, count.total))
+        .collect();
+    (!zones.is_empty()).then(|| format!("zones: {}", zones.join(", ")))
 }
 
 #[cfg(test)]
@@ -41,8 +52,12 @@ mod tests {
         };
         let members =
             [("a", true), ("a", false), ("b", false), ("b", false), ("c", false)].map(member);
-        assert_eq!(dead(&members), ["b"]);
-        assert_eq!(line(&members), "\nzones: a (1 of 2 up), b (0 of 2 up), c (0 of 1 up)");
-        assert_eq!(line(&[MemberBody::default()]), "");
+
+        assert_eq!(dead_zones(&members), ["b"]);
+        assert_eq!(
+            summary(&members).unwrap(),
+            "zones: a (1 of 2 up), b (0 of 2 up), c (0 of 1 up)"
+        );
+        assert_eq!(summary(&[MemberBody::default()]), None);
     }
 }

@@ -7,12 +7,12 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::json;
 
-use super::prefix::{DeletedKeys, PrefixDeletion, hint_at_wildcard};
+use super::prefix::{DeletedKeys, PrefixDeletion, warn_about_wildcard};
 use super::write::WriteArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key, shown};
 use crate::cli::client::{Client, block_on};
-use crate::cli::output::{self, confirmed};
+use crate::cli::output::{self, Output, ask_yes_no};
 
 const EXAMPLES: &str = "Examples:
   a3 delete color
@@ -43,77 +43,90 @@ pub(in crate::cli) struct Delete {
 
 impl Delete {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        match (&self.prefix, self.key) {
-            (Some(prefix), _) => block_on(delete_all(&self.write, &prefix.0, self.yes)),
-            (None, key) => {
-                let (key, output) = (key.unwrap_or_default(), self.write.output);
-                self.write.send(Method::DELETE, &key, None, HeaderMap::new(), Bytes::new())?;
-                if let Some(hint) = prefix_hint(&key.0) {
-                    output.hint(&hint);
-                }
-                Ok(())
-            }
+        if let Some(prefix) = &self.prefix {
+            return block_on(delete_prefix(&self.write, &prefix.0, self.yes));
         }
+
+        let key = self.key.unwrap_or_default();
+        let output = self.write.output;
+        self.write.send(Method::DELETE, &key, None, HeaderMap::new(), Bytes::new())?;
+
+        if let Some(hint) = prefix_hint(&key.0) {
+            output.hint(&hint);
+        }
+        Ok(())
     }
 }
 
-/// Returns a hint for a key that looks like a pattern or a folder.
+/// Suggests `--prefix` if the key looks like a glob pattern or a directory.
 fn prefix_hint(key: &[u8]) -> Option<String> {
     if !key.contains(&b'*') && !key.ends_with(b"/") {
         return None;
     }
-    // The prefix of a pattern such as `a/*.tmp` would delete more than the pattern means.
+
+    // Strip only a trailing `*`. For `a/*.tmp`, the prefix `a/` would delete too much.
     let prefix = key.strip_suffix(b"*").unwrap_or(key);
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/:._-".contains(byte);
-    let can_be_typed =
+    let is_shell_safe =
         prefix.first().is_some_and(|first| *first != b'-') && prefix.iter().all(is_plain);
-    let prefix = if can_be_typed { String::from_utf8_lossy(prefix) } else { "PREFIX".into() };
+    let prefix = if is_shell_safe { String::from_utf8_lossy(prefix) } else { "PREFIX".into() };
+
     Some(format!(
         "this deleted only the key with exactly this name; to delete all keys with a prefix: \
          a3 delete --prefix {prefix}"
     ))
 }
 
-async fn delete_all(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<(), CliError> {
+async fn delete_prefix(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<(), CliError> {
     let client = Client::new();
-    let (host, parameters) = (&write.request.asked.host, write.request.parameters());
+    let host = &write.request.target.host;
+    let parameters = write.request.parameters();
     let deletion = PrefixDeletion { client: &client, host, prefix, parameters };
     if !yes {
-        let page = deletion.page(None).await?;
-        let more = if page.next.is_some() { " or more" } else { "" };
-        let which = match prefix {
-            [] => "all keys".to_owned(),
-            prefix => format!("all keys that begin with {}", shown(prefix)),
-        };
-        match confirmed(&format!("delete {which} ({}{more})?", page.items.len()))? {
-            Some(true) => {}
-            Some(false) => return Err(CliError::Failed("nothing was deleted".into())),
-            // A script with an empty variable must not delete everything.
-            None if prefix.is_empty() => {
-                let needs =
-                    "nothing was deleted: an empty prefix means all keys, which needs --yes";
-                return Err(CliError::Usage(needs.into()));
-            }
-            None => write.output.warn_unconfirmed("deleting the keys"),
-        }
+        confirm_deletion(&deletion, write.output).await?;
     }
-    let mut result = DeletedKeys::default();
-    let ended = deletion.run(&mut result).await;
-    let DeletedKeys { deleted, failed, reason } = result;
+
+    // Report how many keys were deleted, even if an error stops the deletion partway.
+    let mut counts = DeletedKeys::default();
+    let result = deletion.run(&mut counts).await;
+    let DeletedKeys { deleted, failed, reason } = counts;
     if write.output.is_json() {
         output::json(&json!({ "deleted": deleted, "failed": failed }))?;
     } else {
         output::line(&format!("deleted {}", counted(deleted, "key")))?;
     }
-    ended?;
+    result?;
+
     if deleted + failed == 0 {
-        hint_at_wildcard(prefix, write.output);
+        warn_about_wildcard(prefix, write.output);
     }
     match reason {
         Some(reason) if failed > 0 => Err(CliError::Unavailable(format!(
-            "could not delete {}; run the command again. The first error: {reason}",
+            "could not delete {}; run the command again. The first error was: {reason}",
             counted(failed, "key")
         ))),
         _ => Ok(()),
+    }
+}
+
+async fn confirm_deletion(deletion: &PrefixDeletion<'_>, output: Output) -> Result<(), CliError> {
+    let page = deletion.page(None).await?;
+    let or_more = if page.next.is_some() { " or more" } else { "" };
+    let keys = match deletion.prefix {
+        [] => "all keys".to_owned(),
+        prefix => format!("all keys that begin with {}", shown(prefix)),
+    };
+
+    match ask_yes_no(&format!("delete {keys} ({}{or_more})?", page.items.len()))? {
+        Some(true) => Ok(()),
+        Some(false) => Err(CliError::Failed("nothing was deleted".into())),
+        // An unset variable in a script must not delete everything.
+        None if deletion.prefix.is_empty() => Err(CliError::Usage(
+            "nothing was deleted: an empty prefix matches all keys, so it needs --yes".into(),
+        )),
+        None => {
+            output.warn_unconfirmed("deleting the keys");
+            Ok(())
+        }
     }
 }

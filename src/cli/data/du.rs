@@ -1,7 +1,7 @@
-//! `a3 du`: sums keys and bytes by the next part of their path.
+//! `a3 du`: counts keys and bytes, grouped by the path segment that follows a prefix.
 //!
-//! A listing is sorted, so the keys of a group follow each other. Only the current group and the
-//! largest ones are in memory.
+//! Listings are sorted, so the keys in a group are adjacent. Only the current group and the largest
+//! ones so far need to be kept in memory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::{Value, json};
 
-use super::prefix::{hint_at_wildcard, page};
+use super::prefix::{fetch_page, warn_about_wildcard};
 use crate::cli::CliError;
 use crate::cli::arguments::{PrefixArgs, shown};
 use crate::cli::client::{Client, HostArgs, block_on};
@@ -45,7 +45,7 @@ pub(in crate::cli) struct Du {
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     limit: u16,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -56,28 +56,33 @@ impl Du {
         if self.output.is_json() {
             return output::json(&usage.json());
         }
+
         output::verbatim(&usage.table())?;
         if usage.total.keys == 0 {
-            hint_at_wildcard(self.prefix.bytes(), self.output);
+            warn_about_wildcard(self.prefix.bytes(), self.output);
         }
         Ok(())
     }
 
     async fn measure(&self) -> Result<Usage, CliError> {
-        let (client, prefix) = (Client::new(), self.prefix.bytes());
+        let client = Client::new();
+        let prefix = self.prefix.bytes();
         let mut usage = Usage { limit: self.limit.into(), ..Usage::default() };
-        let (mut cursor, mut progress) = (None::<String>, KeyProgress::new("counted"));
+        let mut cursor: Option<String> = None;
+        let mut progress = KeyProgress::new("counted");
+
         loop {
-            let page = page(&client, &self.asked.host, prefix, cursor.as_deref()).await?;
+            let page = fetch_page(&client, &self.target.host, prefix, cursor.as_deref()).await?;
             for item in &page.items {
                 let key = key_bytes(&item.key, item.key_base64.as_deref());
                 let bytes = item.bytes.unwrap_or(0).saturating_add(key.len() as u64);
                 usage.add(group_of(&key, prefix.len(), self.delimiter.as_bytes()), bytes);
             }
             progress.show(usage.total.keys);
+
             cursor = page.next;
             if cursor.is_none() {
-                usage.end_group();
+                usage.finish_group();
                 return Ok(usage);
             }
         }
@@ -85,52 +90,54 @@ impl Du {
 }
 
 /// Returns the key up to the end of the first delimiter after the prefix, or the whole key.
-fn group_of<'a>(key: &'a [u8], prefix_bytes: usize, delimiter: &[u8]) -> &'a [u8] {
-    let mut heads = (prefix_bytes + delimiter.len()..key.len()).filter_map(|end| key.get(..end));
+fn group_of<'a>(key: &'a [u8], prefix_len: usize, delimiter: &[u8]) -> &'a [u8] {
+    let mut heads = (prefix_len + delimiter.len()..key.len()).filter_map(|end| key.get(..end));
     heads.find(|head| head.ends_with(delimiter)).unwrap_or(key)
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Sum {
+struct Totals {
     keys: u64,
     bytes: u64,
 }
 
-impl Sum {
+impl Totals {
     fn add(&mut self, other: Self) {
         self.keys += other.keys;
         self.bytes = self.bytes.saturating_add(other.bytes);
     }
 }
 
-/// The sums of a listing.
+/// Accumulates per-group totals from a sorted listing.
 #[derive(Debug, Default)]
 struct Usage {
     limit: usize,
-    current: Option<(Vec<u8>, Sum)>,
-    /// At most `limit` groups, by their bytes and their name.
-    largest: BTreeMap<(Reverse<u64>, Vec<u8>), Sum>,
+    current: Option<(Vec<u8>, Totals)>,
+    /// At most `limit` groups, ordered by size (largest first) and then by name.
+    largest: BTreeMap<(Reverse<u64>, Vec<u8>), Totals>,
     other_groups: u64,
-    others: Sum,
-    total: Sum,
+    others: Totals,
+    total: Totals,
 }
 
 impl Usage {
     fn add(&mut self, group: &[u8], bytes: u64) {
-        let key = Sum { keys: 1, bytes };
+        let key = Totals { keys: 1, bytes };
         self.total.add(key);
+
         match &mut self.current {
             Some((name, sum)) if name.as_slice() == group => sum.add(key),
             _ => {
-                self.end_group();
+                self.finish_group();
                 self.current = Some((group.to_vec(), key));
             }
         }
     }
 
-    fn end_group(&mut self) {
+    fn finish_group(&mut self) {
         let Some((name, sum)) = self.current.take() else { return };
         self.largest.insert((Reverse(sum.bytes), name), sum);
+
         if self.largest.len() > self.limit
             && let Some((_, smallest)) = self.largest.pop_last()
         {
@@ -148,6 +155,7 @@ impl Usage {
             }
             group
         });
+
         let Self { total, others, other_groups, .. } = self;
         json!({
             "keys": total.keys,
@@ -158,10 +166,11 @@ impl Usage {
     }
 
     fn table(&self) -> String {
-        let line = |sum: &Sum, name: &str| {
+        let line = |sum: &Totals, name: &str| {
             let share = 100.0 * sum.bytes as f64 / self.total.bytes.max(1) as f64;
             format!("{:>10}  {share:>4.0}%  {:>9}  {name}", about_bytes(sum.bytes), sum.keys)
         };
+
         let mut lines = vec![format!("{:>10}  SHARE  {:>9}  PREFIX", "BYTES", "KEYS")];
         lines.extend(self.largest.iter().map(|((_, name), sum)| line(sum, &shown(name))));
         if self.other_groups > 0 {
@@ -190,8 +199,11 @@ mod tests {
             usage.add(format!("{n:03}/").as_bytes(), 2);
             assert!(usage.largest.len() <= 2);
         }
-        (0..3).for_each(|_| usage.add(b"\xff/", 1));
-        usage.end_group();
+        for _ in 0..3 {
+            usage.add(b"\xff/", 1);
+        }
+        usage.finish_group();
+
         let groups = json!([
             {"prefix": "\u{fffd}/", "prefix_base64": "/y8=", "keys": 3, "bytes": 3},
             {"prefix": "000/", "keys": 1, "bytes": 2},

@@ -1,8 +1,8 @@
-//! `a3 export`: writes all records as lines.
+//! `a3 export`: writes all records to a file or to stdout, one per line.
 //!
-//! A file gets its name only when it is complete. Until then it is `FILE.part`, next to the target
-//! of a link if there is one. Other existing targets, such as a pipe or `/dev/null`, are written
-//! directly.
+//! A regular file is written as `FILE.part` and renamed once it is complete. If `FILE` is a
+//! symlink, this happens next to its target. Special files, such as a pipe or `/dev/null`, are
+//! written directly.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufWriter, IsTerminal as _, Write as _};
@@ -24,14 +24,14 @@ use serde_json::json;
 use super::lines::LineFormat;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key};
-use crate::cli::client::{HostArgs, RESPONSE_TIMEOUT, block_on, download, piece_within};
+use crate::cli::client::{Host, HostArgs, RESPONSE_TIMEOUT, block_on, download, frame_within};
 use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 
-/// Maximum length of the last line that is parsed, in bytes.
-const LAST_BYTES_MAX: usize = 64 * 1024;
+/// How much of each line is buffered, in case it turns out to be the final summary line.
+const LAST_LINE_BYTES_MAX: usize = 64 * 1024;
 
 const EXAMPLES: &str = "Examples:
   a3 export all.ndjson
@@ -59,16 +59,16 @@ pub(in crate::cli) struct Export {
     #[arg(long, value_name = "FILE", conflicts_with = "prefix")]
     backup: Option<PathBuf>,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
-/// The destination of an export. Nothing is created yet.
+/// Where an export will be written. No file has been created at this point.
 enum ExportDestination {
     Stdout,
     /// Not a regular file, so it is written directly.
-    Straight(File, PathBuf),
+    SpecialFile(File, PathBuf),
     File(PathBuf),
 }
 
@@ -80,43 +80,47 @@ struct ExportReport<'a> {
     end: Option<&'a ExportEndBody>,
 }
 
-/// The opened destination of an export.
+/// An open [`ExportDestination`].
 enum ExportWriter {
     Stdout,
-    Straight { file: File, path: PathBuf },
+    SpecialFile { file: File, path: PathBuf },
     File(PartFile),
 }
 
 impl Export {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         match &self.backup {
-            Some(backup) => self.read(backup),
-            None => block_on(self.export()),
+            Some(backup) => self.export_backup(backup),
+            None => block_on(self.export_cluster()),
         }
     }
 
-    /// Exports the records of a backup.
-    fn read(&self, backup: &Path) -> Result<(), CliError> {
-        if self.format.unwrap_or_else(|| LineFormat::of_name(self.file.as_deref()))
-            == LineFormat::Csv
-        {
+    fn line_format(&self) -> LineFormat {
+        self.format.unwrap_or_else(|| LineFormat::from_file_name(self.file.as_deref()))
+    }
+
+    fn export_backup(&self, backup: &Path) -> Result<(), CliError> {
+        if self.line_format() == LineFormat::Csv {
             return Err(CliError::Usage(
-                "CSV cannot represent the tombstones of a backup: use --format ndjson".into(),
+                "CSV cannot represent the tombstones in a backup; use --format ndjson".into(),
             ));
         }
-        let mut target = ExportDestination::of(self.file.as_deref())?.target()?;
-        let read = a3_storage::export(backup, &mut BufWriter::new(&mut target));
-        let about = match read {
-            Ok(about) => about,
-            // The reader has closed the pipe, which is no error.
+
+        let mut writer = ExportDestination::resolve(self.file.as_deref())?.open()?;
+        let result = a3_storage::export(backup, &mut BufWriter::new(&mut writer));
+        let metadata = match result {
+            Ok(metadata) => metadata,
+            // The reader closed the pipe, as `head` does. That is not an error.
             Err(ExportError::Out(e)) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-            Err(error) => return Err(target.cut(&error.to_string())),
+            Err(error) => return Err(writer.incomplete_error(&error.to_string())),
         };
-        target.finish()?;
-        if matches!(target, ExportWriter::Stdout) {
+        writer.finish()?;
+        if matches!(writer, ExportWriter::Stdout) {
             return Ok(());
         }
-        let (records, node) = (about.rows.records, about.node);
+
+        let records = metadata.rows.records;
+        let node = metadata.node;
         if self.output.is_json() {
             return output::json(&json!({ "records": records, "node": node }));
         }
@@ -124,74 +128,81 @@ impl Export {
         Ok(())
     }
 
-    async fn export(self) -> Result<(), CliError> {
-        let destination = ExportDestination::of(self.file.as_deref())?;
-        let format = self.format.unwrap_or_else(|| LineFormat::of_name(self.file.as_deref()));
+    async fn export_cluster(self) -> Result<(), CliError> {
+        let destination = ExportDestination::resolve(self.file.as_deref())?;
+        let format = self.line_format();
         let prefix = self.prefix.as_ref().map_or(&[][..], |prefix| &prefix.0);
         let prefix = percent_encode(prefix, NON_ALPHANUMERIC);
         let path = format!("/export?format={}&prefix={prefix}", format.name());
-        let mut body = download(&self.asked.host, &path, HeaderMap::new()).await?;
-        let mut target = destination.target()?;
-        let (mut tail, mut bytes, mut progress) =
-            (LastLine::default(), 0, TransferProgressLine::new("received"));
-        if matches!(target, ExportWriter::Stdout) && io::stdout().is_terminal() {
+        let mut body = download(&self.target.host, &path, HeaderMap::new()).await?;
+
+        let mut writer = destination.open()?;
+        let mut progress = TransferProgressLine::new("received");
+        if matches!(writer, ExportWriter::Stdout) && io::stdout().is_terminal() {
             progress.hide();
         }
+
+        let mut last_line = LastLine::default();
+        let mut bytes = 0;
         loop {
-            let part = match next(&mut body, &self.asked).await {
-                Ok(part) => part,
+            let data = match next_data(&mut body, &self.target.host).await {
+                Ok(Some(data)) => data,
+                Ok(None) => break,
                 Err(error) => {
                     progress.clear();
-                    return Err(target.cut(&error.to_string()));
+                    return Err(writer.incomplete_error(&error.to_string()));
                 }
             };
-            let Some(part) = part else { break };
-            bytes += part.len() as u64;
-            tail.push(&part);
-            if !target.put(&part)? {
+
+            bytes += data.len() as u64;
+            last_line.push(&data);
+            if !writer.write_unless_closed(&data)? {
                 return Ok(());
             }
             progress.show(bytes);
         }
         progress.clear();
-        // CSV has no last line with counts.
-        let is_csv = format == LineFormat::Csv;
-        let end = if is_csv { None } else { Some(tail.end().map_err(|why| target.cut(&why))?) };
-        if end.as_ref().is_none_or(|end| end.damaged == 0) {
-            target.finish()?;
-        }
-        report(end.as_ref(), bytes, &target, self.output)
-    }
-}
 
-/// Returns the next piece, or `None` at the regular end of the body.
-async fn next(body: &mut Incoming, args: &HostArgs) -> Result<Option<Bytes>, CliError> {
-    loop {
-        let frame = piece_within(RESPONSE_TIMEOUT, &args.host, body.frame()).await?;
-        match frame {
-            None => return Ok(None),
-            Some(Err(e)) => return Err(CliError::Failed(format!("the response ended early: {e}"))),
-            Some(Ok(frame)) => {
-                if let Ok(data) = frame.into_data() {
-                    return Ok(Some(data));
-                }
+        // Only NDJSON ends with a summary line, which proves that the export is complete.
+        let end = match format {
+            LineFormat::Ndjson => {
+                Some(last_line.parse_summary().map_err(|reason| writer.incomplete_error(&reason))?)
             }
+            LineFormat::Csv => None,
+        };
+        if end.as_ref().is_none_or(|end| end.damaged == 0) {
+            writer.finish()?;
         }
+
+        report(end.as_ref(), bytes, &writer, self.output)
     }
 }
 
-/// Reports the length of an export, and what its last line says. stdout gets the report only if it
-/// does not get the records.
+/// Returns the next data frame, or `None` once the body has ended normally.
+async fn next_data(body: &mut Incoming, host: &Host) -> Result<Option<Bytes>, CliError> {
+    while let Some(frame) = frame_within(RESPONSE_TIMEOUT, host, body.frame()).await? {
+        let frame =
+            frame.map_err(|e| CliError::Failed(format!("the response ended early: {e}")))?;
+        if let Ok(data) = frame.into_data() {
+            return Ok(Some(data));
+        }
+    }
+    Ok(None)
+}
+
+/// Reports the size of the export and any warnings from its summary line, and fails if values were
+/// damaged. Nothing is printed to stdout if the records themselves went there.
 fn report(
     end: Option<&ExportEndBody>,
     bytes: u64,
-    target: &ExportWriter,
+    writer: &ExportWriter,
     output: Output,
 ) -> Result<(), CliError> {
-    let is_stdout = matches!(target, ExportWriter::Stdout);
+    let is_stdout = matches!(writer, ExportWriter::Stdout);
     if output.is_json() && !is_stdout {
         output::json(&ExportReport { bytes, end })?;
     }
+
     let Some(ExportEndBody { keys, damaged, strict, covered, .. }) = end else { return Ok(()) };
     if !output.is_json() {
         if !is_stdout {
@@ -205,13 +216,14 @@ fn report(
             );
         }
     }
+
     if *damaged == 0 {
         return Ok(());
     }
-    let left = target.left();
     Err(CliError::Failed(format!(
-        "the export has {} without a value, because the value is damaged{left}",
-        counted(damaged, "key")
+        "{} could not be exported because of damaged values{}",
+        counted(damaged, "key"),
+        writer.partial_file_note()
     )))
 }
 
@@ -219,7 +231,7 @@ impl io::Write for ExportWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             ExportWriter::Stdout => io::stdout().lock().write(bytes),
-            ExportWriter::Straight { file, .. } => file.write(bytes),
+            ExportWriter::SpecialFile { file, .. } => file.write(bytes),
             ExportWriter::File(part) => part.file().write(bytes),
         }
     }
@@ -227,54 +239,59 @@ impl io::Write for ExportWriter {
     fn flush(&mut self) -> io::Result<()> {
         match self {
             ExportWriter::Stdout => io::stdout().lock().flush(),
-            ExportWriter::Straight { .. } | ExportWriter::File(_) => Ok(()),
+            ExportWriter::SpecialFile { .. } | ExportWriter::File(_) => Ok(()),
         }
     }
 }
 
 impl ExportDestination {
-    /// Checks the destination.
+    /// Determines what kind of destination `path` is.
     ///
     /// # Errors
-    /// If it cannot be written.
-    fn of(path: Option<&Path>) -> Result<Self, CliError> {
+    /// Fails if the path is a directory or is inaccessible.
+    fn resolve(path: Option<&Path>) -> Result<Self, CliError> {
         let Some(path) = path.filter(|path| *path != Path::new("-")) else {
             return Ok(ExportDestination::Stdout);
         };
-        let failed = |e| CliError::of_file(path, e);
+
+        let file_error = |e| CliError::of_file(path, e);
         match fs::metadata(path) {
             Ok(metadata) if metadata.is_dir() => {
                 Err(CliError::Failed(format!("{}: is a directory", path.display())))
             }
             Ok(metadata) if !metadata.is_file() => {
-                let file = File::options().write(true).open(path).map_err(failed)?;
-                Ok(ExportDestination::Straight(file, path.to_owned()))
+                let file = File::options().write(true).open(path).map_err(file_error)?;
+                Ok(ExportDestination::SpecialFile(file, path.to_owned()))
             }
-            // A link stays a link.
-            Ok(_) => Ok(ExportDestination::File(fs::canonicalize(path).map_err(failed)?)),
+            // Resolve symlinks, so that the final rename replaces the target rather than the link.
+            Ok(_) => Ok(ExportDestination::File(fs::canonicalize(path).map_err(file_error)?)),
             Err(e) if e.kind() == io::ErrorKind::NotFound => match fs::read_link(path) {
-                Ok(to) => {
-                    Ok(ExportDestination::File(path.parent().unwrap_or(Path::new("")).join(to)))
+                // A dangling symlink, whose target will be created.
+                Ok(link) => {
+                    Ok(ExportDestination::File(path.parent().unwrap_or(Path::new("")).join(link)))
                 }
                 Err(_) => Ok(ExportDestination::File(path.to_owned())),
             },
-            Err(e) => Err(failed(e)),
+            Err(e) => Err(file_error(e)),
         }
     }
 
-    fn target(self) -> Result<ExportWriter, CliError> {
+    fn open(self) -> Result<ExportWriter, CliError> {
         let path = match self {
             ExportDestination::Stdout => return Ok(ExportWriter::Stdout),
-            ExportDestination::Straight(file, path) => {
-                return Ok(ExportWriter::Straight { file, path });
+            ExportDestination::SpecialFile(file, path) => {
+                return Ok(ExportWriter::SpecialFile { file, path });
             }
             ExportDestination::File(path) => path,
         };
-        let part = PartFile::begin(&path)?.kept();
-        // The mode of an existing file is the choice of its owner.
+
+        let part = PartFile::begin(&path)?.keep_on_failure();
+        // When replacing a file, preserve the permissions that its owner chose.
         if let Ok(existing) = fs::metadata(&path) {
             let mode = Permissions::from_mode(existing.permissions().mode() & 0o777);
-            part.file().set_permissions(mode).map_err(|e| CliError::of_file(part.part(), e))?;
+            part.file()
+                .set_permissions(mode)
+                .map_err(|e| CliError::of_file(part.part_path(), e))?;
         }
         Ok(ExportWriter::File(part))
     }
@@ -282,10 +299,10 @@ impl ExportDestination {
 
 impl ExportWriter {
     /// Writes bytes. Returns false if the reader has closed the pipe.
-    fn put(&mut self, bytes: &[u8]) -> Result<bool, CliError> {
+    fn write_unless_closed(&mut self, bytes: &[u8]) -> Result<bool, CliError> {
         match (self.write_all(bytes), self) {
             (Ok(()), _) => Ok(true),
-            (Err(e), ExportWriter::Stdout | ExportWriter::Straight { .. })
+            (Err(e), ExportWriter::Stdout | ExportWriter::SpecialFile { .. })
                 if e.kind() == io::ErrorKind::BrokenPipe =>
             {
                 Ok(false)
@@ -293,12 +310,12 @@ impl ExportWriter {
             (Err(e), ExportWriter::Stdout) => {
                 Err(CliError::Failed(format!("cannot write to stdout: {e}")))
             }
-            (Err(e), ExportWriter::Straight { path, .. }) => Err(CliError::of_file(path, e)),
-            (Err(e), ExportWriter::File(part)) => Err(CliError::of_file(part.part(), e)),
+            (Err(e), ExportWriter::SpecialFile { path, .. }) => Err(CliError::of_file(path, e)),
+            (Err(e), ExportWriter::File(part)) => Err(CliError::of_file(part.part_path(), e)),
         }
     }
 
-    /// Completes the file: it gets its name once its content is on disk.
+    /// Flushes the output. A regular file is synced and then renamed to its final name.
     fn finish(&mut self) -> Result<(), CliError> {
         match self {
             ExportWriter::Stdout => match io::stdout().flush() {
@@ -307,27 +324,27 @@ impl ExportWriter {
                 }
                 _ => Ok(()),
             },
-            ExportWriter::Straight { .. } => Ok(()),
+            ExportWriter::SpecialFile { .. } => Ok(()),
             ExportWriter::File(part) => part.finish().map(drop),
         }
     }
 
-    fn cut(&self, why: &str) -> CliError {
-        CliError::Failed(format!("the export is incomplete: {why}{}", self.left()))
+    fn incomplete_error(&self, reason: &str) -> CliError {
+        CliError::Failed(format!("the export is incomplete: {reason}{}", self.partial_file_note()))
     }
 
-    /// Names the file that remains after a failed export.
-    fn left(&self) -> String {
+    /// Returns a suffix for error messages that says where the partial export was left.
+    fn partial_file_note(&self) -> String {
         match self {
-            ExportWriter::Stdout | ExportWriter::Straight { .. } => String::new(),
+            ExportWriter::Stdout | ExportWriter::SpecialFile { .. } => String::new(),
             ExportWriter::File(part) => {
-                format!("; the received part is in {}", part.part().display())
+                format!("; the partial export is in {}", part.part_path().display())
             }
         }
     }
 }
 
-/// The last line of an export, unless it is too long.
+/// Remembers the most recent line of a stream, truncated if it is very long.
 #[derive(Debug, Default)]
 struct LastLine {
     line: Vec<u8>,
@@ -341,21 +358,27 @@ impl LastLine {
             if std::mem::take(&mut self.complete) {
                 self.line.clear();
             }
-            let room = (LAST_BYTES_MAX + 1).saturating_sub(self.line.len());
-            self.line.extend_from_slice(piece.get(..room).unwrap_or(piece));
+
+            let capacity = (LAST_LINE_BYTES_MAX + 1).saturating_sub(self.line.len());
+            self.line.extend_from_slice(piece.get(..capacity).unwrap_or(piece));
             self.complete = piece.ends_with(b"\n");
         }
     }
 
-    /// Returns the content of the `end` line.
+    /// Parses the line as the summary that ends a complete export.
     ///
     /// # Errors
-    /// Returns the reason why there is none.
-    fn end(&self) -> Result<ExportEndBody, String> {
-        match (serde_json::from_slice(&self.line), serde_json::from_slice(&self.line)) {
-            (Ok(ExportEndLine { end }), _) if self.complete => Ok(end),
-            (_, Ok(ErrorLine { error })) => Err(format!("{}: {}", error.title, error.detail)),
-            _ => Err("its last line is missing".into()),
+    /// Returns the reason why the export is incomplete.
+    fn parse_summary(&self) -> Result<ExportEndBody, String> {
+        if self.complete
+            && let Ok(ExportEndLine { end }) = serde_json::from_slice(&self.line)
+        {
+            return Ok(end);
+        }
+
+        match serde_json::from_slice(&self.line) {
+            Ok(ErrorLine { error }) => Err(format!("{}: {}", error.title, error.detail)),
+            Err(_) => Err("its last line is missing".into()),
         }
     }
 }
@@ -367,27 +390,30 @@ mod tests {
     #[test]
     fn existing_part_file_is_emptied_made_private_and_locked() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, part) = (dir.path().join("kv"), dir.path().join("kv.part"));
+        let path = dir.path().join("kv");
+        let part = dir.path().join("kv.part");
         fs::write(&part, "of an earlier attempt").unwrap();
         fs::set_permissions(&part, Permissions::from_mode(0o644)).unwrap();
-        let _target = ExportDestination::of(Some(&path))
-            .and_then(ExportDestination::target)
-            .map_err(|_| "no file")
-            .unwrap();
+
+        let open = || ExportDestination::resolve(Some(&path)).and_then(ExportDestination::open);
+        let _writer = open().unwrap();
+
         let part = fs::metadata(&part).unwrap();
         assert_eq!((part.permissions().mode() & 0o777, part.len()), (0o600, 0));
-        let second = ExportDestination::of(Some(&path)).and_then(ExportDestination::target);
-        assert!(second.err().unwrap().to_string().contains("another a3 is writing"));
+        assert!(open().err().unwrap().to_string().contains("another a3 is writing"));
     }
 
     #[test]
     fn last_line_decides_whether_an_export_is_complete() {
         let keys = |text: &str, piece: usize| {
-            let mut tail = LastLine::default();
-            text.as_bytes().chunks(piece).for_each(|piece| tail.push(piece));
-            tail.end().map(|end| end.keys)
+            let mut last_line = LastLine::default();
+            for data in text.as_bytes().chunks(piece) {
+                last_line.push(data);
+            }
+            last_line.parse_summary().map(|end| end.keys)
         };
-        let long = format!("{{\"key\":\"{}\"}}\n", "x".repeat(2 * LAST_BYTES_MAX));
+
+        let long = format!("{{\"key\":\"{}\"}}\n", "x".repeat(2 * LAST_LINE_BYTES_MAX));
         for piece in [1, 7, 10_000, 1_000_000] {
             assert_eq!(keys(&format!("{long}{{\"end\":{{\"keys\":3}}}}\n"), piece), Ok(3));
             assert_eq!(

@@ -21,7 +21,8 @@ Show the version and each replica's copy:
 Show what each node did:
   a3 get color --trace";
 
-const SLOPPY: &str = "a3: this read is not strict and may be stale (see: a3 explain strict)";
+const SLOPPY_READ_WARNING: &str =
+    "a3: this read is not strict and may be stale (see: a3 explain strict)";
 
 /// Print the value of a key, byte for byte.
 ///
@@ -48,25 +49,31 @@ impl Get {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let view = self.output.is_json().then(|| "view=record".into());
         let path = self.request.path(&self.key, self.trace.parameters(view));
-        let (host, headers) = (&self.request.asked.host, self.request.headers());
+        let host = &self.request.target.host;
+        let headers = self.request.headers();
         let response =
             block_on(Client::new().send(Method::GET, host, &path, headers, Bytes::new()))?;
-        let trace = self.trace.of(host, &response);
+        let trace = self.trace.for_response(host, &response);
+
         if response.header("a3-strict") == Some("false") && !self.output.is_json() {
-            // The note comes first, because a value need not end its line.
-            output::note(SLOPPY);
+            // Print the warning first, because the value may not end with a newline.
+            output::note(SLOPPY_READ_WARNING);
         }
+
         let response = response
             .success()
-            .map_err(|e| if self.request.is_strict() { e.of_strict_request() } else { e });
-        if let Some(trace) = trace.as_ref().filter(|_| self.output.is_json()) {
+            .map_err(|e| if self.request.is_strict() { e.with_strict_advice() } else { e });
+        if self.output.is_json()
+            && let Some(trace) = &trace
+        {
             return trace.print_json(response.and_then(|response| response.json()));
         }
+
         let result = response.and_then(|response| self.print(&response));
         if let Some(trace) = trace {
-            // A value need not end its line, and an error follows the diagram.
+            // Separate the diagram from the value before it, or from the error after it.
             let (before, after) = if result.is_ok() { ("\n\n", "") } else { ("", "\n") };
-            // stdout has nothing but the value. A closed stderr is no failure of the read.
+            // stdout is reserved for the value. A closed stderr must not fail the read.
             let _ = writeln!(std::io::stderr(), "{before}{}{after}", trace.diagram());
         }
         result
@@ -76,9 +83,10 @@ impl Get {
         if self.output.is_json() {
             output::json(&response.json()?)
         } else if self.etag {
-            let missing =
-                || CliError::Failed("the response has no ETag: is this an a3 node?".into());
-            output::line(response.header("etag").ok_or_else(missing)?.trim_matches('"'))
+            let etag = response.header("etag").ok_or_else(|| {
+                CliError::Failed("the response has no ETag: is this an a3 node?".into())
+            })?;
+            output::line(etag.trim_matches('"'))
         } else {
             output::write(&response.body)
         }

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use clap::ValueEnum;
 
-/// The format of the lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum LineFormat {
     /// One JSON object per line.
@@ -16,9 +15,11 @@ pub(super) enum LineFormat {
 
 impl LineFormat {
     /// Returns the format for a file name: CSV for `.csv`, otherwise NDJSON.
-    pub(super) fn of_name(file: Option<&Path>) -> Self {
-        let end = file.and_then(Path::extension).is_some_and(|end| end.eq_ignore_ascii_case("csv"));
-        if end { LineFormat::Csv } else { LineFormat::Ndjson }
+    pub(super) fn from_file_name(file: Option<&Path>) -> Self {
+        match file.and_then(Path::extension) {
+            Some(extension) if extension.eq_ignore_ascii_case("csv") => LineFormat::Csv,
+            _ => LineFormat::Ndjson,
+        }
     }
 
     pub(super) fn name(self) -> &'static str {
@@ -35,12 +36,18 @@ mod tests {
 
     #[test]
     fn line_format_follows_the_file_name() {
-        let of = |name: &str| LineFormat::of_name(Some(Path::new(name)));
+        let detect = |name: &str| LineFormat::from_file_name(Some(Path::new(name)));
         assert_eq!(
-            [of("a.csv"), of("b/A.CSV"), of("a.csv.part"), of("csv"), of("a.jsonl")]
-                .map(LineFormat::name),
+            [
+                detect("a.csv"),
+                detect("b/A.CSV"),
+                detect("a.csv.part"),
+                detect("csv"),
+                detect("a.jsonl")
+            ]
+            .map(LineFormat::name),
             ["csv", "csv", "ndjson", "ndjson", "ndjson"]
         );
-        assert_eq!(LineFormat::of_name(None), LineFormat::Ndjson);
+        assert_eq!(LineFormat::from_file_name(None), LineFormat::Ndjson);
     }
 }

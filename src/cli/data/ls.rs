@@ -9,7 +9,7 @@ use a3_types::limits::LISTING_ITEMS_MAX;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use super::prefix::hint_at_wildcard;
+use super::prefix::warn_about_wildcard;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, PrefixArgs, key, shown};
 use crate::cli::client::{Client, HostArgs, block_on, fetch, timeout_parameter};
@@ -17,15 +17,14 @@ use crate::cli::output::{self, Output};
 use crate::rest::key_bytes;
 use crate::rest::records::{ItemBody, PageBody};
 
-/// Width of the version. Conditional writes of new keys have longer ones.
+/// The default width of the version column. Keys created by a conditional write need more.
 const VERSION_COLUMNS: usize = 20;
-/// Width of the content type. At 80 columns, it leaves space for the key.
+/// The width of the content type column, chosen to leave space for the key in 80 columns.
 const TYPE_COLUMNS: usize = 12;
-/// Its width beside long versions.
+/// How far the content type column may shrink to make space for long versions.
 const TYPE_COLUMNS_MIN: usize = 5;
-/// Width of the expiry time.
 const EXPIRY_COLUMNS: usize = 20;
-/// The header of `--long`.
+/// The column headers for `--long`.
 const HEADER: [&str; 5] = ["BYTES", "VERSION", "TYPE", "EXPIRES", "KEY"];
 
 const EXAMPLES: &str = "Examples:
@@ -63,51 +62,62 @@ pub(in crate::cli) struct Ls {
     #[arg(long)]
     partial: bool,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
+/// A key with its metadata, or a common prefix, which has none.
+type Entry<'a> = (Vec<u8>, Option<&'a ItemBody<'a>>);
+
 impl Ls {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        block_on(self.list()).map_err(CliError::of_listing)
+        block_on(self.list()).map_err(CliError::with_listing_advice)
     }
 
     async fn list(&self) -> Result<(), CliError> {
         let client = Client::new();
-        let wanted = if self.all { u64::MAX } else { self.limit };
-        let (mut left, mut cursor, mut result) = (wanted, None, PageBody::default());
-        result.strict = true;
+        let limit = if self.all { u64::MAX } else { self.limit };
+        let mut remaining = limit;
+        let mut cursor = None;
+        let mut result = PageBody { strict: true, ..PageBody::default() };
+
         loop {
-            let path = self.path(left, cursor.as_deref());
-            let page: PageBody<'_> = fetch(&client, &self.asked.host, &path).await?;
-            left = left.saturating_sub((page.items.len() + page.common_prefixes.len()) as u64);
+            let path = self.path(remaining, cursor.as_deref());
+            let page: PageBody<'_> = fetch(&client, &self.target.host, &path).await?;
+            remaining =
+                remaining.saturating_sub((page.items.len() + page.common_prefixes.len()) as u64);
             result.strict &= page.strict;
             result.unreachable_slots.extend(page.unreachable_slots.iter().cloned());
             cursor.clone_from(&page.next);
+
+            // JSON output is a single document, whereas text can be printed page by page.
             if self.output.is_json() {
                 result.items.extend(page.items);
                 result.common_prefixes.extend(page.common_prefixes);
             } else {
                 output::write(self.render(&page, io::stdout().is_terminal()).as_bytes())?;
             }
-            if cursor.is_none() || left == 0 {
+
+            if cursor.is_none() || remaining == 0 {
                 break;
             }
         }
+
         result.unreachable_slots.sort_unstable();
         result.unreachable_slots.dedup();
         if self.output.is_json() {
             return output::json(&PageBody { next: cursor, ..result });
         }
+
         if !result.unreachable_slots.is_empty() {
             eprintln!(
                 "{} of 256 slots are unreachable: keys may be missing",
                 result.unreachable_slots.len()
             );
         }
-        if left == wanted {
-            hint_at_wildcard(self.prefix.bytes(), self.output);
+        if remaining == limit {
+            warn_about_wildcard(self.prefix.bytes(), self.output);
         }
         if cursor.is_some() {
             eprintln!("there may be more keys: list all with --all, or continue with --after KEY");
@@ -115,27 +125,28 @@ impl Ls {
         Ok(())
     }
 
-    fn path(&self, left: u64, cursor: Option<&str>) -> String {
-        let text = |name: &str, bytes: &[u8]| {
+    fn path(&self, remaining: u64, cursor: Option<&str>) -> String {
+        let parameter = |name: &str, bytes: &[u8]| {
             format!("{name}={}", percent_encode(bytes, NON_ALPHANUMERIC))
         };
-        let mut query = vec![format!("limit={}", left.min(LISTING_ITEMS_MAX as u64))];
-        query.push(text("prefix", self.prefix.bytes()));
+
+        let mut query = vec![format!("limit={}", remaining.min(LISTING_ITEMS_MAX as u64))];
+        query.push(parameter("prefix", self.prefix.bytes()));
         query.extend(
-            self.delimiter.as_ref().map(|delimiter| text("delimiter", delimiter.as_bytes())),
+            self.delimiter.as_ref().map(|delimiter| parameter("delimiter", delimiter.as_bytes())),
         );
         match (cursor, &self.after) {
             (Some(cursor), _) => query.push(format!("cursor={cursor}")),
-            (None, Some(after)) => query.push(text("after", &after.0)),
+            (None, Some(after)) => query.push(parameter("after", &after.0)),
             (None, None) => {}
         }
         query.extend(self.partial.then(|| "partial=true".to_owned()));
-        query.extend(timeout_parameter(&self.asked.host));
+        query.extend(timeout_parameter(&self.target.host));
+
         format!("/kv?{}", query.join("&"))
     }
 
-    /// Formats keys and common prefixes in one order, each on its own line. On a terminal, `--long`
-    /// has a header. Scripts get only the rows.
+    /// Formats keys and common prefixes as one sorted list, with one entry per line.
     fn render(&self, page: &PageBody<'_>, is_terminal: bool) -> String {
         let items = page
             .items
@@ -145,39 +156,56 @@ impl Ls {
             .common_prefixes
             .iter()
             .map(|p| (key_bytes(&p.prefix, p.prefix_base64.as_deref()), None));
-        let mut lines: Vec<(Vec<u8>, Option<&ItemBody<'_>>)> = items.chain(prefixes).collect();
-        lines.sort_by(|(a, _), (b, _)| a.cmp(b));
-        if !self.long {
-            return lines.iter().map(|(name, _)| format!("{}\n", shown(name))).collect();
+        let mut entries: Vec<Entry<'_>> = items.chain(prefixes).collect();
+        entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+
+        if self.long {
+            self.render_long(page, &entries, is_terminal)
+        } else {
+            entries.iter().map(|(name, _)| format!("{}\n", shown(name))).collect()
         }
+    }
+
+    /// Formats the table for `--long`. It has a header only on a terminal, so that scripts get
+    /// nothing but rows.
+    fn render_long(&self, page: &PageBody<'_>, entries: &[Entry<'_>], is_terminal: bool) -> String {
         let versions = page.items.iter().filter_map(|item| item.version.as_ref());
         let widest = versions.map(|version| version.len()).max().unwrap_or_default();
-        let versions = widest.max(VERSION_COLUMNS);
-        let types = (TYPE_COLUMNS + VERSION_COLUMNS).saturating_sub(versions).max(TYPE_COLUMNS_MIN);
-        // Keys need the room more than a column of dashes does.
+        let version_width = widest.max(VERSION_COLUMNS);
+        let type_width =
+            (TYPE_COLUMNS + VERSION_COLUMNS).saturating_sub(version_width).max(TYPE_COLUMNS_MIN);
+
+        // If nothing expires, shrink that column and leave the space to the keys.
         let is_narrow = is_terminal && page.items.iter().all(|item| item.expires_at_ms.is_none());
-        let expiries = if is_narrow { HEADER[3].len() } else { EXPIRY_COLUMNS };
-        let header = (is_terminal && !lines.is_empty()).then(|| HEADER.map(str::to_owned));
-        let rows = lines.iter().map(|(name, item)| self.cells(name, *item, types));
-        let line = |[bytes, version, kind, expiry, name]: [String; 5]| {
+        let expiry_width = if is_narrow { HEADER[3].len() } else { EXPIRY_COLUMNS };
+
+        let header = (is_terminal && !entries.is_empty()).then(|| HEADER.map(str::to_owned));
+        let rows = entries.iter().map(|(name, item)| self.cells(name, *item, type_width));
+        let line = |[bytes, version, content_type, expiry, name]: [String; 5]| {
             format!(
-                "{bytes:>8}  {version:<versions$}  {kind:<types$}  {expiry:<expiries$}  {name}\n"
+                "{bytes:>8}  {version:<version_width$}  {content_type:<type_width$}  \
+                 {expiry:<expiry_width$}  {name}\n"
             )
         };
         header.into_iter().chain(rows).map(line).collect()
     }
 
-    /// Returns the cells of a line of `--long`, whose content type has a column of this width.
-    fn cells(&self, name: &[u8], item: Option<&ItemBody<'_>>, types: usize) -> [String; 5] {
+    /// Returns the cells for one row of `--long`, shortening the content type to `type_width`.
+    fn cells(&self, name: &[u8], item: Option<&ItemBody<'_>>, type_width: usize) -> [String; 5] {
         let dash = || "-".to_owned();
         let bytes = item.and_then(|item| item.bytes).map_or_else(dash, |bytes| bytes.to_string());
         let version = item.and_then(|item| item.version.clone()).unwrap_or_else(dash);
-        let kind =
+        let content_type =
             item.and_then(|item| item.content_type.clone()).map_or_else(dash, Cow::into_owned);
         let expiry = output::time(item.and_then(|item| item.expires_at_ms));
         let damaged = if item.is_some_and(|item| item.damaged) { "  damaged" } else { "" };
-        let kind = if self.output.is_wide() { kind } else { output::shortened(kind, types) };
-        [bytes, version, kind, expiry, format!("{}{damaged}", shown(name))]
+
+        let content_type = if self.output.is_wide() {
+            content_type
+        } else {
+            output::truncate_on_terminal(content_type, type_width)
+        };
+        [bytes, version, content_type, expiry, format!("{}{damaged}", shown(name))]
     }
 }
 
@@ -188,46 +216,53 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         ls: Ls,
     }
 
     fn ls(arguments: &[&str]) -> Ls {
-        Line::parse_from(["ls"].iter().chain(arguments)).ls
+        CommandLine::parse_from(["ls"].iter().chain(arguments)).ls
     }
 
     #[test]
     fn request_path_has_the_given_options() {
-        let path = |arguments: &[&str], left, cursor| ls(arguments).path(left, cursor);
+        let path = |arguments: &[&str], remaining, cursor| ls(arguments).path(remaining, cursor);
         assert_eq!(path(&[], 100, None), "/kv?limit=100&prefix=");
+
         let all = ["a/b", "--delimiter", "/", "--after", "a/b c", "--all", "--partial"];
         let expected = "/kv?limit=1000&prefix=a%2Fb&delimiter=%2F&after=a%2Fb%20c&partial=true";
         assert_eq!(path(&all, u64::MAX, None), expected);
+
         let same = ["--prefix", "a/b", "--timeout", "2s"];
         assert_eq!(path(&same, 5, None), "/kv?limit=5&prefix=a%2Fb&timeout=2000ms");
         assert_eq!(path(&["--after", "x"], 5, Some("abc")), "/kv?limit=5&prefix=&cursor=abc");
-        assert!(Line::try_parse_from(["ls", "--limit", "0"]).is_err());
-        assert!(Line::try_parse_from(["ls", "--limit", "5", "--all"]).is_err());
+
+        assert!(CommandLine::try_parse_from(["ls", "--limit", "0"]).is_err());
+        assert!(CommandLine::try_parse_from(["ls", "--limit", "5", "--all"]).is_err());
     }
 
     #[test]
     fn keys_and_common_prefixes_are_merged_in_order() {
         let page: PageBody<'_> = serde_json::from_value(serde_json::json!({
-            "items": [{"key": "a", "version": "01-1-0", "bytes": 3, "content_type": "text/plain", "expires_at_ms": 0},
-                      {"key": "c\u{fffd}", "key_base64": "Y/8="}, {"key": "d", "damaged": true}],
+            "items": [
+                {"key": "a", "version": "01-1-0", "bytes": 3, "content_type": "text/plain",
+                 "expires_at_ms": 0},
+                {"key": "c\u{fffd}", "key_base64": "Y/8="},
+                {"key": "d", "damaged": true},
+            ],
             "common_prefixes": [{"prefix": "b/"}], "next": null, "strict": true
         }))
         .unwrap();
+
         assert_eq!(ls(&[]).render(&page, true), "a\nb/\n$'c\\xff'\nd\n");
+
         let long = ls(&["--long"]).render(&page, false);
         let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         let lines: Vec<Vec<String>> = long.lines().map(words).collect();
         assert_eq!(lines[0][..4], ["3", "01-1-0", "text/plain", "01"]);
-        assert_eq!(
-            (lines[0].last().unwrap().as_str(), lines[1].last().unwrap().as_str()),
-            ("a", "b/")
-        );
+        assert_eq!(lines[0].last().unwrap(), "a");
+        assert_eq!(lines[1].last().unwrap(), "b/");
         assert_eq!(lines[3].last().unwrap(), "damaged");
     }
 }

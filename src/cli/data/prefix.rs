@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, fetch, timeout_parameter};
 use crate::cli::output::key_progress::KeyProgress;
-use crate::cli::output::{Output, read};
+use crate::cli::output::{Output, from_json};
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::{ItemBody, PageBody};
 use crate::rest::{key_bytes, key_texts};
 
-/// The keys to delete, and how.
+/// Deletes every key with a prefix, using one batch request per page of keys.
 pub(in crate::cli) struct PrefixDeletion<'a> {
     pub(in crate::cli) client: &'a Client,
     pub(in crate::cli) host: &'a Host,
     pub(in crate::cli) prefix: &'a [u8],
-    /// The query parameters of the deletions.
+    /// The query parameters to send with each batch.
     pub(in crate::cli) parameters: Vec<String>,
 }
 
@@ -27,27 +27,27 @@ pub(in crate::cli) struct PrefixDeletion<'a> {
 pub(in crate::cli) struct DeletedKeys {
     pub(in crate::cli) deleted: u64,
     pub(in crate::cli) failed: u64,
-    /// The reason why the first key was not deleted.
+    /// The error for the first key that could not be deleted.
     pub(in crate::cli) reason: Option<String>,
 }
 
-/// The part of the response to a batch that is needed here.
+/// The fields of a batch response that are needed to count deletions.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct DeletedPage {
+struct BatchResponse {
     done: u64,
     failed: u64,
-    results: Vec<DeletedKey>,
+    results: Vec<BatchResult>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct DeletedKey {
+struct BatchResult {
     problem: Option<ProblemBody>,
 }
 
-/// Returns a page of the keys with a prefix.
-pub(super) async fn page(
+/// Fetches one page of the keys that start with `prefix`.
+pub(super) async fn fetch_page(
     client: &Client,
     host: &Host,
     prefix: &[u8],
@@ -59,36 +59,39 @@ pub(super) async fn page(
     for parameter in cursor.into_iter().chain(timeout_parameter(host)) {
         path.push_str(&format!("&{parameter}"));
     }
+
     fetch(client, host, &path).await
 }
 
-/// Adds a hint to a result without keys, if the prefix looks like a pattern.
-pub(super) fn hint_at_wildcard(prefix: &[u8], output: Output) {
+/// Explains an empty result if the prefix looks like a glob pattern.
+pub(super) fn warn_about_wildcard(prefix: &[u8], output: Output) {
     if prefix.contains(&b'*') {
         output.hint("no key has this prefix; * is not a wildcard here, so leave it out");
     }
 }
 
 impl PrefixDeletion<'_> {
-    /// Returns a page of the keys.
+    /// Fetches one page of the keys to delete.
     pub(in crate::cli) async fn page(
         &self,
         cursor: Option<&str>,
     ) -> Result<PageBody<'static>, CliError> {
-        page(self.client, self.host, self.prefix, cursor).await
+        fetch_page(self.client, self.host, self.prefix, cursor).await
     }
 
-    /// Deletes all keys. `deleted` has their number, also after an error.
-    pub(in crate::cli) async fn run(&self, deleted: &mut DeletedKeys) -> Result<(), CliError> {
+    /// Deletes the keys. `counts` is updated after each batch, so it is useful even after an error.
+    pub(in crate::cli) async fn run(&self, counts: &mut DeletedKeys) -> Result<(), CliError> {
         let mut cursor: Option<String> = None;
         let mut progress = KeyProgress::new("deleted");
+
         loop {
             let page = self.page(cursor.as_deref()).await?;
             if !page.items.is_empty() {
                 let response = self.delete(&page.items).await?;
-                deleted.add(read(&response)?);
+                counts.add(from_json(&response)?);
             }
-            progress.show(deleted.deleted);
+            progress.show(counts.deleted);
+
             cursor = page.next;
             if cursor.is_none() {
                 return Ok(());
@@ -97,17 +100,18 @@ impl PrefixDeletion<'_> {
     }
 
     async fn delete(&self, items: &[ItemBody<'_>]) -> Result<Value, CliError> {
-        let operations: Vec<Value> = items.iter().map(operation).collect();
+        let operations: Vec<Value> = items.iter().map(delete_operation).collect();
         let path = match &self.parameters[..] {
             [] => "/batch".to_owned(),
             parameters => format!("/batch?{}", parameters.join("&")),
         };
+
         let batch = json!({ "ops": operations });
         self.client.send_json(Method::POST, self.host, &path, Some(batch)).await?.json()
     }
 }
 
-fn operation(item: &ItemBody<'_>) -> Value {
+fn delete_operation(item: &ItemBody<'_>) -> Value {
     let key = key_bytes(&item.key, item.key_base64.as_deref());
     match key_texts(&key) {
         (_, Some(base64)) => json!({ "op": "delete", "key_base64": base64 }),
@@ -116,9 +120,10 @@ fn operation(item: &ItemBody<'_>) -> Value {
 }
 
 impl DeletedKeys {
-    fn add(&mut self, page: DeletedPage) {
+    fn add(&mut self, page: BatchResponse) {
         self.deleted += page.done;
         self.failed += page.failed;
+
         let problem = page.results.into_iter().find_map(|result| result.problem);
         let reason = problem.map(|problem| format!("{}: {}", problem.title, problem.detail));
         self.reason = self.reason.take().or(reason);
@@ -131,18 +136,19 @@ mod tests {
 
     #[test]
     fn results_of_all_pages_are_added() {
-        let page = |json: Value| read::<DeletedPage>(&json).unwrap();
+        let page = |json: Value| from_json::<BatchResponse>(&json).unwrap();
         let mut deleted = DeletedKeys::default();
         deleted.add(page(json!({"done": 2, "failed": 0, "results": [{"status": 200}, {}]})));
         let problem = json!({"title": "T", "detail": "why"});
         deleted.add(page(json!({"done": 1, "failed": 1, "results": [{}, {"problem": problem}]})));
+
         let reason = Some("T: why".into());
         assert_eq!(deleted, DeletedKeys { deleted: 3, failed: 1, reason });
     }
 
     #[test]
-    fn every_key_is_named_exactly() {
-        let item = |json: Value| operation(&ItemBody::deserialize(json).unwrap());
+    fn binary_keys_are_deleted_by_their_base64_form() {
+        let item = |json: Value| delete_operation(&ItemBody::deserialize(json).unwrap());
         assert_eq!(item(json!({"key": "a/b"})), json!({"op": "delete", "key": "a/b"}));
         let exact = json!({"key": "a\u{fffd}", "key_base64": "Yf8="});
         assert_eq!(item(exact), json!({"op": "delete", "key_base64": "Yf8="}));

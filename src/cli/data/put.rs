@@ -49,14 +49,21 @@ pub(in crate::cli) struct Put {
 
 impl Put {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let (is_stdin, output) = (self.value == "-", self.write.output);
+        let output = self.write.output;
+        let is_stdin = self.value == "-";
         let value = read_value(self.value)?;
-        let lacks_input = is_stdin && value.is_empty();
+        let stdin_was_empty = is_stdin && value.is_empty();
+
         let mut headers = HeaderMap::new();
-        headers.extend(self.content_type.map(|value| (CONTENT_TYPE, value)));
-        headers.extend(self.if_absent.then(|| (IF_NONE_MATCH, HeaderValue::from_static("*"))));
+        if let Some(content_type) = self.content_type {
+            headers.insert(CONTENT_TYPE, content_type);
+        }
+        if self.if_absent {
+            headers.insert(IF_NONE_MATCH, HeaderValue::from_static("*"));
+        }
         self.write.send(Method::PUT, &self.key, self.ttl, headers, value)?;
-        if lacks_input {
+
+        if stdin_was_empty {
             output.hint(
                 "the value is empty, because stdin was empty. Without a value, or with -, a3 put \
                  reads stdin. To store a dash: printf - | a3 put KEY",

@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep};
 use super::diagram::diagram;
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, RestResponse, block_on, fetch};
-use crate::cli::output::{self, read};
+use crate::cli::output::{self, from_json};
 
-/// How long to wait for the steps that follow the response.
-const COMPLETE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for steps that happen after the response, such as a slow replica's reply.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -27,56 +27,63 @@ pub(super) struct TraceArgs {
 }
 
 impl TraceArgs {
-    /// Adds the parameter that asks for a trace.
-    pub(super) fn parameters(self, other: Option<String>) -> Option<String> {
-        let all: Vec<_> =
-            other.into_iter().chain(self.trace.then(|| "trace=true".into())).collect();
-        (!all.is_empty()).then(|| all.join("&"))
+    /// Appends `trace=true` to a query string if `--trace` is set.
+    pub(super) fn parameters(self, query: Option<String>) -> Option<String> {
+        match query {
+            Some(query) if self.trace => Some(format!("{query}&trace=true")),
+            None if self.trace => Some("trace=true".to_owned()),
+            query => query,
+        }
     }
 
-    /// Returns the trace of a response, if the command asked for one.
-    pub(super) fn of<'a>(
+    /// Returns a handle for fetching the request's trace, if `--trace` is set.
+    pub(super) fn for_response<'a>(
         self,
         host: &'a Host,
         response: &RestResponse,
     ) -> Option<PendingTrace<'a>> {
-        self.trace.then(|| {
-            let id = response.header("x-request-id").unwrap_or_default();
-            let path = format!("/traces/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
-            PendingTrace { host, path }
-        })
+        if !self.trace {
+            return None;
+        }
+
+        let id = response.header("x-request-id").unwrap_or_default();
+        let path = format!("/traces/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
+        Some(PendingTrace { host, path })
     }
 }
 
-/// A trace that is still on its node.
+/// A trace that has not been fetched from its node yet.
 pub(super) struct PendingTrace<'a> {
     host: &'a Host,
     path: String,
 }
 
 impl PendingTrace<'_> {
-    /// Returns the time diagram, or the reason why there is none.
+    /// Fetches the trace and draws it. If that fails, returns an explanation instead.
     pub(super) fn diagram(&self) -> String {
-        match self.fetch().and_then(|trace| read(&trace)) {
+        match self.fetch().and_then(|trace| from_json(&trace)) {
             Ok(trace) => diagram(&trace),
             Err(error) => format!("the node returned no trace: {error}"),
         }
     }
 
-    /// Prints the document of a request with the member `trace`, which is null if there is none.
-    /// For a failed request it prints that member alone, and returns the error.
+    /// Prints the JSON response with an added `trace` field, which is null if the trace is
+    /// unavailable. If the request failed, prints only that field and returns the error.
     pub(super) fn print_json(&self, result: Result<Value, CliError>) -> Result<(), CliError> {
         let mut document =
             result.as_ref().ok().and_then(Value::as_object).cloned().unwrap_or_default();
         document.insert("trace".to_owned(), json!(self.fetch().ok()));
+
         output::json(&document)?;
         result.map(drop)
     }
 
-    /// Returns the trace once it is complete, or as it is at the timeout.
+    /// Polls the trace until it is complete. On timeout, returns the steps recorded so far.
     fn fetch(&self) -> Result<Value, CliError> {
         block_on(async {
-            let (client, deadline) = (Client::new(), Instant::now() + COMPLETE_TIMEOUT);
+            let client = Client::new();
+            let deadline = Instant::now() + COMPLETION_TIMEOUT;
+
             loop {
                 let trace: Value = fetch(&client, self.host, &self.path).await?;
                 if trace["complete"] != false || Instant::now() >= deadline {

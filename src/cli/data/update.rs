@@ -1,4 +1,4 @@
-//! `a3 add` and `a3 merge`: the store changes the value.
+//! `a3 add` and `a3 merge`: atomic updates, in which the store computes the new value.
 
 use std::ffi::OsString;
 
@@ -56,9 +56,12 @@ pub(in crate::cli) struct Add {
 
 impl Add {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let numbers = [("add", Some(self.amount)), ("min", self.min), ("max", self.max)];
-        let given = numbers.into_iter().filter_map(|(name, n)| Some(format!("{name}={}", n?)));
-        let query = given.chain(self.ttl).collect::<Vec<_>>().join("&");
+        let mut parameters = vec![format!("add={}", self.amount)];
+        parameters.extend(self.min.map(|min| format!("min={min}")));
+        parameters.extend(self.max.map(|max| format!("max={max}")));
+        parameters.extend(self.ttl);
+
+        let query = parameters.join("&");
         self.write.send(Method::PATCH, &self.key, Some(query), HeaderMap::new(), Bytes::new())
     }
 }
@@ -85,9 +88,10 @@ impl Merge {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let patch = read_value(self.patch)?;
         if patch.is_empty() {
-            // A node of 0.3.0 would take the request for a new expiry time.
+            // A 0.3.0 node would mistake an empty PATCH for a request to change the expiry time.
             return Err(CliError::Usage("the patch is empty".into()));
         }
+
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(MERGE_PATCH))]);
         self.write.send(Method::PATCH, &self.key, self.ttl, headers, patch)
     }

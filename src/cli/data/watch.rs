@@ -1,7 +1,7 @@
 //! `a3 watch`: prints changes, each on its own line.
 //!
-//! If its stream ends or falls silent, a watch continues at the next node. It knows the given
-//! addresses, and fetches those of the members when it begins.
+//! If the stream closes or goes silent, the watch resumes on the next node. The candidates are the
+//! addresses in `--host`, plus the members that each node reports when the watch connects to it.
 
 use std::time::Duration;
 
@@ -22,16 +22,16 @@ use crate::rest::cluster::ClusterBody;
 use crate::rest::key_bytes;
 use crate::rest::records::KeyChangeBody;
 
-/// A stream without any event for this long is lost. Nodes send a cursor every 3 s.
+/// A stream that is silent for this long is considered dead. Nodes send a cursor every 3 seconds.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long a node may take to begin, before the next one is tried.
+/// How long a node may take to open the stream before the next one is tried.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long changes wait for the list of members, if other nodes are known already.
+/// How long fetching the member list may delay the output, once there is a node to fail over to.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the next node is tried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of attempts in a row without an event.
-const TRIES: usize = 60;
+/// How many consecutive connection attempts may fail without receiving an event.
+const ATTEMPTS_MAX: usize = 60;
 /// Maximum size of an event, in bytes. Apart from the key, events are small.
 const EVENT_BYTES_MAX: usize = 1024 * 1024;
 
@@ -56,7 +56,7 @@ pub(in crate::cli) struct Watch {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -71,11 +71,13 @@ struct WatchLine<'a> {
     cursor: Option<&'a str>,
 }
 
+/// The state that a watch carries from one node to the next.
 struct WatchProgress {
     cursor: Option<String>,
-    left: u64,
+    /// How many more changes to print before `--limit` is reached.
+    remaining: u64,
     /// Whether an event has arrived since the last attempt.
-    received: bool,
+    has_received_event: bool,
 }
 
 impl Watch {
@@ -85,38 +87,47 @@ impl Watch {
 
     async fn watch(&self) -> Result<(), CliError> {
         let client = Client::new();
-        let mut hosts = vec![self.asked.host.clone()];
-        if let several @ [_, _, ..] = self.asked.host.addresses() {
+        let mut hosts = vec![self.target.host.clone()];
+        if let several @ [_, _, ..] = self.target.host.addresses() {
             hosts.extend(several.iter().cloned().map(Host::of));
         }
         let mut progress = WatchProgress {
             cursor: self.cursor.clone(),
-            left: self.limit.unwrap_or(u64::MAX),
-            received: false,
+            remaining: self.limit.unwrap_or(u64::MAX),
+            has_received_event: false,
         };
-        let (mut at, mut tries) = (0, 0);
+
+        let mut index = 0;
+        let mut attempts = 0;
         loop {
-            let host = hosts[at % hosts.len()].clone();
-            let lost = match self.follow(&client, &host, &mut hosts, &mut progress).await {
+            let host = hosts[index % hosts.len()].clone();
+            let error = match self.follow(&client, &host, &mut hosts, &mut progress).await {
                 Ok(()) => return Ok(()),
-                Err(lost) if lost.is_unavailable() => lost,
+                Err(error) if error.is_unavailable() => error,
                 Err(error) => return Err(error),
             };
-            tries = if std::mem::take(&mut progress.received) { 1 } else { tries + 1 };
-            // Before the first cursor, each given node gets one attempt.
-            let has_tried_all =
-                tries >= hosts.len() || at == 0 && matches!(lost, CliError::Unreachable(_));
-            if tries >= TRIES || progress.cursor.is_none() && has_tried_all {
-                return Err(lost);
+
+            attempts =
+                if std::mem::take(&mut progress.has_received_event) { 1 } else { attempts + 1 };
+            // The first host covers all of `--host`, so if it is unreachable, every node is.
+            let has_tried_all = attempts >= hosts.len()
+                || (index == 0 && matches!(error, CliError::Unreachable(_)));
+            // A watch that never got started tries each node only once.
+            if attempts >= ATTEMPTS_MAX || (progress.cursor.is_none() && has_tried_all) {
+                return Err(error);
             }
-            let failed = host.in_use();
+
+            let failed_address = host.in_use();
             host.set_in_use(None);
-            at += 1;
-            // The next host may be another name of the same node, which may hang.
-            if failed.is_some() && client.address(&hosts[at % hosts.len()]).await.ok() == failed {
-                at += 1;
+            index += 1;
+            // Skip the next host if it is just another name for the node that failed.
+            if failed_address.is_some()
+                && client.address(&hosts[index % hosts.len()]).await.ok() == failed_address
+            {
+                index += 1;
             }
-            eprintln!("{lost}; continuing at {}", hosts[at % hosts.len()]);
+
+            eprintln!("{error}; continuing at {}", hosts[index % hosts.len()]);
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -129,29 +140,15 @@ impl Watch {
         hosts: &mut Vec<Host>,
         progress: &mut WatchProgress,
     ) -> Result<(), CliError> {
-        let mut body = within(
-            START_TIMEOUT,
-            host,
-            download(host, &self.path(), headers(progress.cursor.as_deref())?),
-        )
-        .await?;
-        let limit = if hosts.len() > 1 { MEMBERS_TIMEOUT } else { START_TIMEOUT };
-        if let Ok(Ok(cluster)) =
-            timeout(limit, fetch::<ClusterBody>(client, host, "/cluster")).await
-        {
-            let members = cluster.members.iter();
-            let addresses = members.filter_map(|member| host.beside(&member.http_address).ok());
-            addresses.for_each(|address| {
-                if !hosts.contains(&address) {
-                    hosts.push(address)
-                }
-            });
-        }
+        let headers = cursor_header(progress.cursor.as_deref())?;
+        let mut body = within(START_TIMEOUT, host, download(host, &self.path(), headers)).await?;
+        discover_members(client, host, hosts).await;
+
         let mut events = SseReader::default();
         loop {
-            let piece = next_piece(host, &mut body).await?;
-            for event in events.of(&piece)? {
-                progress.received = true;
+            let data = next_data(host, &mut body).await?;
+            for event in events.feed(&data)? {
+                progress.has_received_event = true;
                 progress.cursor = event.id.clone().or(progress.cursor.take());
                 if event.name == "gone" {
                     return Err(CliError::from_response(410, event.data.as_bytes()));
@@ -159,8 +156,9 @@ impl Watch {
                 if !event.is_change() {
                     continue;
                 }
-                progress.left -= 1;
-                if !self.print(&event)? || progress.left == 0 {
+
+                progress.remaining -= 1;
+                if !self.print(&event)? || progress.remaining == 0 {
                     return Ok(());
                 }
             }
@@ -173,16 +171,18 @@ impl Watch {
 
     /// Prints a change. Returns false if the reader has closed the pipe.
     fn print(&self, event: &SseEvent) -> Result<bool, CliError> {
-        let unknown = |_| {
+        let invalid_event = |_| {
             CliError::Failed("the response is not a stream of changes: is this an a3 node?".into())
         };
-        let change: KeyChangeBody<'_> = serde_json::from_str(&event.data).map_err(unknown)?;
+        let change: KeyChangeBody<'_> = serde_json::from_str(&event.data).map_err(invalid_event)?;
+
         if !self.output.is_json() {
             let name = shown(&key_bytes(&change.key, change.key_base64.as_deref()));
             return output::put(
                 format!("{:<6}  {:<20}  {name}\n", event.name, change.version).as_bytes(),
             );
         }
+
         let line = WatchLine { event: &event.name, change, cursor: event.id.as_deref() };
         let line = serde_json::to_string(&line)
             .map_err(|e| CliError::Failed(format!("cannot format the JSON: {e}")))?;
@@ -190,27 +190,43 @@ impl Watch {
     }
 }
 
-/// Returns a header with the cursor. In the path it could be too long, next to a long prefix in a
-/// large cluster.
-fn headers(cursor: Option<&str>) -> Result<HeaderMap, CliError> {
-    let bad = |_| CliError::Usage("--cursor must be a cursor from a3 watch -o json".into());
-    let cursor = cursor.map(|cursor| HeaderValue::from_str(cursor).map_err(bad)).transpose()?;
-    Ok(cursor
-        .into_iter()
-        .map(|cursor| (HeaderName::from_static("last-event-id"), cursor))
-        .collect())
+/// Adds the cluster's members to the hosts that the watch can fail over to. Errors are ignored.
+async fn discover_members(client: &Client, host: &Host, hosts: &mut Vec<Host>) {
+    let limit = if hosts.len() > 1 { MEMBERS_TIMEOUT } else { START_TIMEOUT };
+    let request = fetch::<ClusterBody>(client, host, "/cluster");
+    let Ok(Ok(cluster)) = timeout(limit, request).await else { return };
+
+    for member in &cluster.members {
+        if let Ok(member_host) = host.for_member(&member.http_address)
+            && !hosts.contains(&member_host)
+        {
+            hosts.push(member_host);
+        }
+    }
 }
 
-/// Returns the next piece of a stream.
-async fn next_piece(host: &Host, body: &mut Incoming) -> Result<Bytes, CliError> {
-    let lost = |why: &str| CliError::Unavailable(format!("{host}: {why}"));
+/// Puts the cursor in a header. In a large cluster, the cursor and a long prefix together might not
+/// fit in the URL.
+fn cursor_header(cursor: Option<&str>) -> Result<HeaderMap, CliError> {
+    let Some(cursor) = cursor else { return Ok(HeaderMap::new()) };
+
+    let value = HeaderValue::from_str(cursor)
+        .map_err(|_| CliError::Usage("--cursor must be a cursor from a3 watch -o json".into()))?;
+    Ok(HeaderMap::from_iter([(HeaderName::from_static("last-event-id"), value)]))
+}
+
+/// Returns the next data frame. A watch has no natural end, so a closed stream is an error.
+async fn next_data(host: &Host, body: &mut Incoming) -> Result<Bytes, CliError> {
+    let unavailable = |reason: &str| CliError::Unavailable(format!("{host}: {reason}"));
+
     loop {
         let frame = timeout(SILENCE_TIMEOUT, body.frame())
             .await
-            .map_err(|_| lost("the stream timed out"))?;
-        let frame = frame.ok_or_else(|| lost("the stream ended"))?;
-        if let Ok(piece) = frame.map_err(|_| lost("the stream was interrupted"))?.into_data() {
-            return Ok(piece);
+            .map_err(|_| unavailable("the stream timed out"))?
+            .ok_or_else(|| unavailable("the stream ended"))?
+            .map_err(|_| unavailable("the stream was interrupted"))?;
+        if let Ok(data) = frame.into_data() {
+            return Ok(data);
         }
     }
 }
@@ -224,40 +240,46 @@ struct SseEvent {
 }
 
 impl SseEvent {
-    /// Whether the event is a change of a key. Other events only contain a cursor.
+    fn parse(text: &str) -> Self {
+        let mut event = Self::default();
+        for line in text.lines() {
+            let (field, value) = line.split_once(':').unwrap_or((line, ""));
+            let value = value.strip_prefix(' ').unwrap_or(value);
+
+            match field {
+                "event" => value.clone_into(&mut event.name),
+                "data" => event.data.push_str(value),
+                "id" => event.id = Some(value.to_owned()),
+                _ => {}
+            }
+        }
+        event
+    }
+
+    /// Whether the event reports a change to a key, rather than just advancing the cursor.
     fn is_change(&self) -> bool {
         !self.data.is_empty() && self.name != "cursor"
     }
 }
 
-/// Splits a stream into events (WHATWG HTML, section 9.2.6). Nodes end lines with a line feed
-/// alone.
+/// Splits a stream into events (WHATWG HTML, section 9.2.6). Only LF line endings are supported,
+/// because nodes never send any other kind.
 #[derive(Debug, Default)]
 struct SseReader {
     buffer: Vec<u8>,
 }
 
 impl SseReader {
-    /// Returns the events that this piece completes.
-    fn of(&mut self, piece: &[u8]) -> Result<Vec<SseEvent>, CliError> {
-        self.buffer.extend_from_slice(piece);
+    /// Buffers more of the stream, and returns the events that are now complete.
+    fn feed(&mut self, data: &[u8]) -> Result<Vec<SseEvent>, CliError> {
+        self.buffer.extend_from_slice(data);
+
         let mut events = Vec::new();
-        while let Some(end) = self.buffer.windows(2).position(|two| two == b"\n\n") {
-            let text = String::from_utf8_lossy(&self.buffer[..end]).into_owned();
+        while let Some(end) = self.buffer.windows(2).position(|pair| pair == b"\n\n") {
+            events.push(SseEvent::parse(&String::from_utf8_lossy(&self.buffer[..end])));
             self.buffer.drain(..end + 2);
-            let mut event = SseEvent::default();
-            for line in text.lines() {
-                let (field, value) = line.split_once(':').unwrap_or((line, ""));
-                let value = value.strip_prefix(' ').unwrap_or(value);
-                match field {
-                    "event" => value.clone_into(&mut event.name),
-                    "data" => event.data.push_str(value),
-                    "id" => event.id = Some(value.to_owned()),
-                    _ => {}
-                }
-            }
-            events.push(event);
         }
+
         if self.buffer.len() > EVENT_BYTES_MAX {
             return Err(CliError::Failed(
                 "an event is longer than 1 MiB: is this an a3 node?".into(),
@@ -284,33 +306,37 @@ mod tests {
 
     #[test]
     fn events_are_parsed_from_pieces_of_any_size() {
-        let stream = "id: a\nretry: 1000\n\nevent: put\ndata: {\"key\":\"k: 1\"}\n\n:\n\nevent: delete\ndata:x\nid: b\n\n";
-        let wanted = [
+        let stream = "id: a\nretry: 1000\n\n\
+                      event: put\ndata: {\"key\":\"k: 1\"}\n\n\
+                      :\n\n\
+                      event: delete\ndata:x\nid: b\n\n";
+        let expected = [
             event("", "", Some("a")),
             event("put", "{\"key\":\"k: 1\"}", None),
             event("", "", None),
             event("delete", "x", Some("b")),
         ];
+
         for size in [1, 2, 7, 1_000] {
             let mut events = SseReader::default();
             let parsed: Vec<SseEvent> = stream
                 .as_bytes()
                 .chunks(size)
-                .flat_map(|piece| events.of(piece).unwrap())
+                .flat_map(|data| events.feed(data).unwrap())
                 .collect();
-            assert_eq!(parsed, wanted, "{size}");
+            assert_eq!(parsed, expected, "{size}");
         }
-        assert!(SseReader::default().of(&vec![b'x'; EVENT_BYTES_MAX + 1]).is_err());
+
+        assert!(SseReader::default().feed(&vec![b'x'; EVENT_BYTES_MAX + 1]).is_err());
     }
 
     #[test]
-    fn event_with_only_a_cursor_is_no_change() {
+    fn event_with_only_a_cursor_is_not_a_change() {
         let is_change = |name, data| event(name, data, Some("a")).is_change();
-        assert!(
-            is_change("put", "{\"key\":\"k\"}")
-                && !is_change("cursor", "{\"key\":\"\"}")
-                && !is_change("", "")
-        );
+
+        assert!(is_change("put", "{\"key\":\"k\"}"));
+        assert!(!is_change("cursor", "{\"key\":\"\"}"));
+        assert!(!is_change("", ""));
     }
 
     #[test]
@@ -319,8 +345,11 @@ mod tests {
             Command::parse_from(["watch"].iter().chain(arguments)).watch.path()
         };
         assert_eq!([path(&[]), path(&["a/b"])], ["/watch?prefix=", "/watch?prefix=a%2Fb"]);
-        assert_eq!(headers(Some("x_y-z")).unwrap()["last-event-id"], "x_y-z");
-        assert!(headers(None).unwrap().is_empty() && headers(Some("a\nb")).is_err());
+
+        assert_eq!(cursor_header(Some("x_y-z")).unwrap()["last-event-id"], "x_y-z");
+        assert!(cursor_header(None).unwrap().is_empty());
+        assert!(cursor_header(Some("a\nb")).is_err());
+
         assert!(Command::try_parse_from(["watch", "--limit", "0"]).is_err());
     }
 }

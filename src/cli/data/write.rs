@@ -1,4 +1,4 @@
-//! The options and the receipt of all commands that write one key.
+//! Sends a write and prints its receipt, for all commands that write a single key.
 
 use std::ffi::OsString;
 use std::io::Read as _;
@@ -13,7 +13,7 @@ use hyper::header::{HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use super::trace::TraceArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, duration};
-use crate::cli::client::{Client, IDEMPOTENCY_KEY, KeyRequestArgs, block_on};
+use crate::cli::client::{Client, IDEMPOTENCY_KEY, KeyRequestArgs, RestResponse, block_on};
 use crate::cli::output::{self, Output};
 use crate::rest::records::ReceiptBody;
 use crate::system::SystemEntropy;
@@ -34,9 +34,9 @@ pub(super) struct WriteArgs {
 }
 
 impl WriteArgs {
-    /// Sends a write and prints its receipt: all of it as JSON, else its value or a summary.
+    /// Sends a write and prints its result.
     pub(super) fn send(
-        self,
+        mut self,
         method: Method,
         key: &KeyArg,
         parameter: Option<String>,
@@ -44,95 +44,128 @@ impl WriteArgs {
         value: Bytes,
     ) -> Result<(), CliError> {
         headers.extend(self.request.headers());
-        // The key's register decides these writes anyway, so a name costs them no availability.
+
+        // These writes go through Paxos anyway, so an idempotency key makes them safe to retry
+        // without costing any availability.
         let is_conditional = method == Method::PATCH
             || parameter.as_deref() == Some("ttl=keep")
-            || [IF_MATCH, IF_NONE_MATCH].iter().any(|name| headers.contains_key(name));
-        let name = self.idempotency_key.or_else(|| is_conditional.then(random_name).flatten());
-        headers.extend(name.clone().map(|name| (IDEMPOTENCY_KEY, name)));
-        let is_strict = self.request.is_strict() || name.is_some();
-        let of_write = |error: CliError| match name.as_ref().and_then(|name| name.to_str().ok()) {
-            Some(name) => error.of_write().with_idempotency_key(name),
-            None => error.of_write(),
-        };
+            || headers.contains_key(IF_MATCH)
+            || headers.contains_key(IF_NONE_MATCH);
+        if is_conditional && self.idempotency_key.is_none() {
+            self.idempotency_key = random_idempotency_key();
+        }
+        if let Some(idempotency_key) = &self.idempotency_key {
+            headers.insert(IDEMPOTENCY_KEY, idempotency_key.clone());
+        }
+
         let path = self.request.path(key, self.trace.parameters(parameter));
-        let host = &self.request.asked.host;
-        let response = block_on(Client::new().send(method, host, &path, headers, value));
-        let response = response.map_err(of_write)?;
-        let trace = self.trace.of(host, &response);
-        // From the text, so that its numbers are exact.
-        let value = serde_json::from_slice(&response.body).ok().and_then(|r: ReceiptBody| r.value);
-        if let (Some(value), None) = (&value, &trace) {
+        let host = &self.request.target.host;
+        let response = block_on(Client::new().send(method, host, &path, headers, value))
+            .map_err(|error| self.add_retry_advice(error))?;
+
+        self.print(response)
+    }
+
+    /// Prints the whole receipt with `-o json`. Otherwise, prints the new value after an update, or
+    /// a summary after any other write.
+    fn print(&self, response: RestResponse) -> Result<(), CliError> {
+        let trace = self.trace.for_response(&self.request.target.host, &response);
+
+        // Take the value from the raw text, because parsing it could round its numbers.
+        let value = serde_json::from_slice::<ReceiptBody>(&response.body)
+            .ok()
+            .and_then(|receipt| receipt.value);
+        if trace.is_none()
+            && let Some(value) = &value
+        {
             let body = String::from_utf8_lossy(&response.body);
             return output::line(if self.output.is_json() { &body } else { value.0.get() });
         }
-        let receipt = response
-            .success()
-            .map_err(|e| if is_strict { e.of_strict_request() } else { e })
-            .map_err(of_write)
-            .and_then(|response| response.json());
-        if let Some(trace) = trace.as_ref().filter(|_| self.output.is_json()) {
+
+        let is_strict = self.request.is_strict() || self.idempotency_key.is_some();
+        let receipt = match response.success() {
+            Ok(response) => response.json(),
+            Err(error) if is_strict => Err(self.add_retry_advice(error.with_strict_advice())),
+            Err(error) => Err(self.add_retry_advice(error)),
+        };
+        if self.output.is_json()
+            && let Some(trace) = &trace
+        {
             return trace.print_json(receipt);
         }
+
         let result = receipt.and_then(|receipt| {
-            self.output.show(&receipt, |receipt| {
-                value.map_or_else(|| summary(receipt), |value| value.0.get().to_owned())
+            self.output.show(&receipt, |receipt| match value {
+                Some(value) => value.0.get().to_owned(),
+                None => summary(receipt),
             })
         });
         if let Some(trace) = trace {
-            let diagram = trace.diagram();
-            // An error follows the diagram.
-            output::line(&if result.is_ok() {
-                format!("\n{diagram}")
-            } else {
-                format!("{diagram}\n")
-            })?;
+            // Separate the diagram from the receipt before it, or from the error after it.
+            let (before, after) = if result.is_ok() { ("\n", "") } else { ("", "\n") };
+            output::line(&format!("{before}{}{after}", trace.diagram()))?;
         }
         result
     }
+
+    /// If the write's outcome is unknown, says so and explains how to retry it safely.
+    fn add_retry_advice(&self, error: CliError) -> CliError {
+        let error = error.with_write_outcome();
+        match self.idempotency_key.as_ref().and_then(|key| key.to_str().ok()) {
+            Some(key) => error.with_idempotency_key(key),
+            None => error,
+        }
+    }
 }
 
-fn random_name() -> Option<HeaderValue> {
+fn random_idempotency_key() -> Option<HeaderValue> {
     let entropy = SystemEntropy::default();
     format!("{:016x}{:016x}", entropy.u64(), entropy.u64()).parse().ok()
 }
 
-/// Parses a duration or one of these words, and returns it as the parameter `ttl`.
+/// Returns a clap parser that turns a duration, or one of `keywords`, into a `ttl` query parameter.
 pub(super) fn ttl_parameter(
-    words: &'static [&str],
+    keywords: &'static [&str],
 ) -> impl Fn(&str) -> Result<String, String> + Clone + Send + Sync + 'static {
-    move |text| match words.contains(&text) {
-        true => Ok(format!("ttl={text}")),
-        false => duration(text).map(|ttl| format!("ttl={}ms", ttl.as_millis())),
+    move |text| {
+        if keywords.contains(&text) {
+            Ok(format!("ttl={text}"))
+        } else {
+            duration(text).map(|ttl| format!("ttl={}ms", ttl.as_millis()))
+        }
     }
 }
 
-/// Returns the bytes of an argument: itself, a file for `@FILE`, or stdin for `-`.
+/// Resolves a value argument: `-` reads stdin, `@FILE` reads a file, and anything else is literal.
 pub(super) fn read_value(value: OsString) -> Result<Bytes, CliError> {
     let bytes = value.as_bytes();
     if bytes == b"-" {
-        let mut all = Vec::new();
+        let mut content = Vec::new();
         std::io::stdin()
             .lock()
-            .read_to_end(&mut all)
+            .read_to_end(&mut content)
             .map_err(|e| CliError::Failed(format!("cannot read stdin: {e}")))?;
-        return Ok(all.into());
+        return Ok(content.into());
     }
+
     if let Some(path) = bytes.strip_prefix(b"@") {
         let path = std::path::Path::new(std::ffi::OsStr::from_bytes(path));
         let content =
             std::fs::read(path).map_err(|e| CliError::Usage(format!("{}: {e}", path.display())))?;
         return Ok(content.into());
     }
+
     Ok(value.into_vec().into())
 }
 
 fn summary(ReceiptBody { message, version, acked, hinted, .. }: &ReceiptBody) -> String {
-    let hinted: Vec<String> = hinted.iter().map(|(home, by)| format!("{by} for {home}")).collect();
-    let kept = if hinted.is_empty() {
+    let hinted: Vec<String> =
+        hinted.iter().map(|(home, holder)| format!("{holder} for {home}")).collect();
+    let hint_note = if hinted.is_empty() {
         String::new()
     } else {
         format!(", hint stored on {}", hinted.join(", "))
     };
-    format!("{message} version {version} on {}{kept}", acked.join(", "))
+
+    format!("{message} version {version} on {}{hint_note}", acked.join(", "))
 }

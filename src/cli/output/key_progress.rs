@@ -1,35 +1,35 @@
-//! The progress line of a command that goes through a listing, whose length is unknown.
+//! A progress line for commands that process an unknown number of keys.
 
 use a3_types::text::counted;
 use tokio::time::Instant;
 
 use super::terminal::progress;
-use super::transfer::SHOW_INTERVAL;
+use super::transfer::REDRAW_INTERVAL;
 
-/// A line on the terminal with a number of keys and their rate. It is erased when it is dropped.
+/// Shows how many keys have been processed, and how fast. The line is erased on drop.
 pub(in crate::cli) struct KeyProgress {
-    what: &'static str,
-    began: Instant,
-    last_shown: Option<Instant>,
+    verb: &'static str,
+    started_at: Instant,
+    last_drawn_at: Option<Instant>,
 }
 
 impl KeyProgress {
-    pub(in crate::cli) fn new(what: &'static str) -> Self {
-        Self { what, began: Instant::now(), last_shown: None }
+    pub(in crate::cli) fn new(verb: &'static str) -> Self {
+        Self { verb, started_at: Instant::now(), last_drawn_at: None }
     }
 
     pub(in crate::cli) fn show(&mut self, keys: u64) {
-        if self.last_shown.unwrap_or(self.began).elapsed() >= SHOW_INTERVAL {
-            self.last_shown = Some(Instant::now());
-            let rate = keys as f64 / self.began.elapsed().as_secs_f64();
-            progress(&format!("{} {}, {rate:.0} a second", counted(keys, "key"), self.what));
+        if self.last_drawn_at.unwrap_or(self.started_at).elapsed() >= REDRAW_INTERVAL {
+            self.last_drawn_at = Some(Instant::now());
+            let rate = keys as f64 / self.started_at.elapsed().as_secs_f64();
+            progress(&format!("{} {}, {rate:.0} per second", counted(keys, "key"), self.verb));
         }
     }
 }
 
 impl Drop for KeyProgress {
     fn drop(&mut self) {
-        if self.last_shown.is_some() {
+        if self.last_drawn_at.is_some() {
             progress("");
         }
     }

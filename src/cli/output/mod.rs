@@ -1,5 +1,4 @@
-//! The output of commands: tables for people, JSON for programs, and plain bytes. Also their
-//! questions on a terminal.
+//! Command output as tables, JSON or raw bytes, and confirmation prompts.
 
 pub(super) mod key_progress;
 pub(super) mod part_file;
@@ -19,12 +18,11 @@ use textwrap::core::display_width;
 use super::CliError;
 use terminal::{TerminalSize, fits, fitted};
 
-/// A table breaks only words that are longer than this, such as a list of addresses.
+/// Table cells wrap at spaces, except that words longer than this may be split.
 const WORD_COLUMNS_MAX: usize = 24;
 /// The spaces on both sides of a cell.
 const PADDING_COLUMNS: usize = 2;
 
-/// The format of the output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum OutputFormat {
     /// A human-readable table.
@@ -55,45 +53,45 @@ impl Output {
         self.format == OutputFormat::Json
     }
 
-    /// Whether a table has all columns.
+    /// Whether tables should include all of their columns.
     pub(super) fn is_wide(self) -> bool {
         self.format == OutputFormat::Wide
     }
 
-    /// Warns that a command goes ahead without its question, as there is no terminal. With
-    /// `-o json`, stderr has nothing but JSON.
-    pub(super) fn warn_unconfirmed(self, what: &str) {
+    /// Warns that the command is proceeding unconfirmed because there is no terminal. The warning
+    /// is suppressed with `-o json`, where stderr must contain only JSON.
+    pub(super) fn warn_unconfirmed(self, action: &str) {
         if !self.is_json() {
             note(&format!(
-                "a3: warning: {what} without confirmation, as there is no terminal to ask on; \
+                "a3: warning: {action} without confirmation, as there is no terminal to ask on; \
                  --yes hides this warning"
             ));
         }
     }
 
-    /// Points out a probable mistake of a command that has succeeded, except with `-o json`.
+    /// Points out a likely mistake that did not make the command fail. Suppressed with `-o json`.
     pub(super) fn hint(self, text: &str) {
         if !self.is_json() {
             note(text);
         }
     }
 
-    /// Prints a document as JSON, or as `render` formats it for people.
+    /// Prints a document as JSON with `-o json`, and formats it with `render` otherwise.
     pub(super) fn show<T: DeserializeOwned>(
         self,
         document: &Value,
         render: impl FnOnce(&T) -> String,
     ) -> Result<(), CliError> {
-        if self.is_json() { json(document) } else { line(&render(&read(document)?)) }
+        if self.is_json() { json(document) } else { line(&render(&from_json(document)?)) }
     }
 }
 
-/// Writes exactly these bytes to stdout. It is no error if the reader has closed the pipe.
+/// Writes raw bytes to stdout. A closed pipe is not an error.
 pub(super) fn write(bytes: &[u8]) -> Result<(), CliError> {
     put(bytes).map(drop)
 }
 
-/// Does the same, and returns false if the reader has closed the pipe.
+/// Like [`write()`], but returns false if the reader has closed the pipe.
 pub(super) fn put(bytes: &[u8]) -> Result<bool, CliError> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
@@ -103,17 +101,17 @@ pub(super) fn put(bytes: &[u8]) -> Result<bool, CliError> {
     }
 }
 
-/// Writes lines for people to stdout. On a terminal, long ones are wrapped between words.
+/// Prints text to stdout. On a terminal, long lines are word-wrapped.
 pub(super) fn line(text: &str) -> Result<(), CliError> {
     verbatim(&fitted(text, io::stdout()))
 }
 
-/// Writes lines to stdout that must stay whole, such as JSON or a command to copy.
+/// Prints text to stdout without wrapping it, for JSON or for commands that the user may copy.
 pub(super) fn verbatim(text: &str) -> Result<(), CliError> {
     write(format!("{text}\n").as_bytes())
 }
 
-/// Writes lines for people to stderr, wrapped in the same way.
+/// Prints text to stderr. On a terminal, long lines are word-wrapped.
 pub(super) fn note(text: &str) {
     // `eprintln!` would panic if stderr is closed, and the panic would replace the exit code.
     let _ = writeln!(io::stderr(), "{}", fitted(text, io::stderr()));
@@ -126,35 +124,39 @@ pub(super) fn json(value: &impl Serialize) -> Result<(), CliError> {
     verbatim(&text)
 }
 
-/// Returns the answer to a question, or `None` without a terminal.
-pub(super) fn confirmed(question: &str) -> Result<Option<bool>, CliError> {
-    let (stdin, mut stderr) = (io::stdin(), io::stderr());
+/// Asks the user a yes/no question. Returns `None` if there is no terminal to ask on.
+pub(super) fn ask_yes_no(question: &str) -> Result<Option<bool>, CliError> {
+    let stdin = io::stdin();
+    let mut stderr = io::stderr();
     if !(stdin.is_terminal() && stderr.is_terminal()) {
         return Ok(None);
     }
-    let failed = |e: io::Error| CliError::Failed(format!("cannot use the terminal: {e}"));
+
+    let terminal_error = |e: io::Error| CliError::Failed(format!("cannot use the terminal: {e}"));
     let question = fitted(&format!("{question} [y/N]"), &stderr);
-    write!(stderr, "{question} ").and_then(|()| stderr.flush()).map_err(failed)?;
+    write!(stderr, "{question} ").and_then(|()| stderr.flush()).map_err(terminal_error)?;
+
     let mut line = String::new();
-    stdin.lock().read_line(&mut line).map_err(failed)?;
+    stdin.lock().read_line(&mut line).map_err(terminal_error)?;
     Ok(Some(matches!(line.trim().to_ascii_lowercase().as_str(), "y" | "yes")))
 }
 
-/// Shortens a text on a terminal. Programs get all of it.
-pub(super) fn shortened(text: String, columns: usize) -> String {
+/// Truncates text with an ellipsis, but only if stdout is a terminal.
+pub(super) fn truncate_on_terminal(text: String, columns: usize) -> String {
     if !io::stdout().is_terminal() || text.chars().count() <= columns {
         return text;
     }
     text.chars().take(columns.saturating_sub(1)).chain(['\u{2026}']).collect()
 }
 
-/// Formats a time in UTC, given in milliseconds since 1970. Returns `-` for none, and for a time
-/// after the year 9999.
+/// Formats a Unix timestamp in milliseconds as UTC. Returns `-` if it is missing or out of range.
 pub(super) fn time(ms: Option<u64>) -> String {
-    let ms = ms.filter(|ms| *ms < 253_402_300_800_000);
-    let time = ms.map(|ms| httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(ms)));
-    // `Thu, 24 Dec 2026 03:10:05 GMT` without the day of the week and the zone.
-    time.and_then(|text| text.get(5..25).map(str::to_owned)).unwrap_or_else(|| "-".into())
+    const YEAR_10000_MS: u64 = 253_402_300_800_000;
+    let Some(ms) = ms.filter(|ms| *ms < YEAR_10000_MS) else { return "-".to_owned() };
+
+    // Trim the weekday and the time zone from `Thu, 24 Dec 2026 03:10:05 GMT`.
+    let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(ms));
+    date.get(5..25).unwrap_or("-").to_owned()
 }
 
 /// Returns an empty table with this header. It adapts to the width of the terminal.
@@ -162,6 +164,7 @@ pub(super) fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     table.set_header(header.iter().copied());
+
     if let Some(size) = TerminalSize::of(io::stdout()) {
         table.set_width(u16::try_from(size.columns).unwrap_or(u16::MAX));
     }
@@ -174,6 +177,7 @@ pub(super) fn rows(header: &[&str], rows: &[Vec<String>]) -> String {
     let mut table = table(header);
     table.add_rows(rows);
     table.set_content_arrangement(ContentArrangement::Disabled);
+
     let text = rendered(&table);
     if fits(&text) { text } else { paragraphs(header, rows) }
 }
@@ -181,30 +185,24 @@ pub(super) fn rows(header: &[&str], rows: &[Vec<String>]) -> String {
 /// Formats each row as its first cell, followed by one line for each other cell.
 fn paragraphs(header: &[&str], rows: &[Vec<String>]) -> String {
     let width = header.iter().map(|name| name.len()).max().unwrap_or(0);
-    let paragraph = |row: &Vec<String>| {
-        let lines = header
-            .iter()
-            .zip(row)
-            .skip(1)
-            .map(|(name, cell)| format!("\n  {name:<width$}  {cell}"));
-        row.first().cloned().unwrap_or_default() + &lines.collect::<String>()
-    };
-    rows.iter().map(paragraph).collect::<Vec<_>>().join("\n")
+
+    let mut lines = Vec::new();
+    for row in rows {
+        lines.push(row.first().cloned().unwrap_or_default());
+        for (name, cell) in header.iter().zip(row).skip(1) {
+            lines.push(format!("  {name:<width$}  {cell}"));
+        }
+    }
+    lines.join("\n")
 }
 
 /// Formats a table without trailing spaces.
 pub(super) fn rendered(table: &Table) -> String {
     let mut table = table.clone();
-    let narrowest = |column| {
-        let cells =
-            table.column_cells_with_header_iter(column).flatten().map(|cell| cell.content());
-        let longest =
-            cells.filter_map(|text| text.split_whitespace().map(display_width).max()).max();
-        let columns = longest.unwrap_or(0).min(WORD_COLUMNS_MAX) + PADDING_COLUMNS;
-        ColumnConstraint::LowerBoundary(Width::Fixed(columns as u16))
-    };
-    let constraints: Vec<_> = (0..table.column_iter().count()).map(narrowest).collect();
+    let columns = 0..table.column_iter().count();
+    let constraints: Vec<_> = columns.map(|column| minimum_width(&table, column)).collect();
     table.set_constraints(constraints);
+
     table
         .to_string()
         .lines()
@@ -213,8 +211,18 @@ pub(super) fn rendered(table: &Table) -> String {
         .join("\n")
 }
 
-/// Converts JSON to a document.
-pub(in crate::cli) fn read<T: DeserializeOwned>(json: &Value) -> Result<T, CliError> {
+/// Returns a constraint that keeps a column wide enough for its longest word.
+fn minimum_width(table: &Table, column: usize) -> ColumnConstraint {
+    let cells = table.column_cells_with_header_iter(column).flatten().map(|cell| cell.content());
+    let longest_word =
+        cells.filter_map(|text| text.split_whitespace().map(display_width).max()).max();
+
+    let width = longest_word.unwrap_or(0).min(WORD_COLUMNS_MAX) + PADDING_COLUMNS;
+    ColumnConstraint::LowerBoundary(Width::Fixed(width as u16))
+}
+
+/// Deserializes a node's JSON response into a typed document.
+pub(in crate::cli) fn from_json<T: DeserializeOwned>(json: &Value) -> Result<T, CliError> {
     T::deserialize(json)
         .map_err(|e| CliError::Failed(format!("unexpected response ({e}); is this an a3 node?")))
 }
@@ -237,6 +245,7 @@ mod tests {
             "one two three four",
             "a b c d e f g h i j",
         ]);
+
         let text = rendered(&table);
         assert!(text.contains("ANTI_ENTROPY_INTERVAL"), "{text}");
         assert!(text.lines().all(|line| line.len() <= 48), "{text}");
@@ -246,7 +255,8 @@ mod tests {
     fn paragraphs_list_each_row_with_its_column_names() {
         let row = |cells: [&str; 3]| cells.map(str::to_owned).to_vec();
         let rows = [row(["n1", "alive", "-"]), row(["n2", "down", "b"])];
-        let shown = paragraphs(&["NODE", "STATE", "ZONE"], &rows);
-        assert_eq!(shown, "n1\n  STATE  alive\n  ZONE   -\nn2\n  STATE  down\n  ZONE   b");
+
+        let text = paragraphs(&["NODE", "STATE", "ZONE"], &rows);
+        assert_eq!(text, "n1\n  STATE  alive\n  ZONE   -\nn2\n  STATE  down\n  ZONE   b");
     }
 }

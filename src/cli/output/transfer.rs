@@ -1,4 +1,4 @@
-//! The progress line of a download or an upload.
+//! A progress line for downloads and uploads.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -9,27 +9,27 @@ use tokio::time::Instant;
 use super::terminal::progress;
 
 /// Minimum time between two updates of the terminal.
-pub(super) const SHOW_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A progress line on the terminal. It shows the transferred bytes, their rate, and the percentage
 /// if the total is known.
 #[derive(Debug)]
 pub(in crate::cli) struct TransferProgressLine {
     enabled: bool,
-    what: &'static str,
+    verb: &'static str,
     total: Option<u64>,
-    began: Instant,
-    last_shown: Instant,
+    started_at: Instant,
+    last_drawn_at: Instant,
 }
 
 impl TransferProgressLine {
-    pub(in crate::cli) fn new(what: &'static str) -> Self {
+    pub(in crate::cli) fn new(verb: &'static str) -> Self {
         let now = Instant::now();
         let enabled = io::stderr().is_terminal();
-        Self { enabled, what, total: None, began: now, last_shown: now }
+        Self { enabled, verb, total: None, started_at: now, last_drawn_at: now }
     }
 
-    /// Shows nothing, because the terminal shows the data itself.
+    /// Disables the progress line, for when the data itself is printed to the terminal.
     pub(in crate::cli) fn hide(&mut self) {
         self.enabled = false;
     }
@@ -40,24 +40,27 @@ impl TransferProgressLine {
     }
 
     pub(in crate::cli) fn show(&mut self, bytes: u64) {
-        if !self.enabled || self.last_shown.elapsed() < SHOW_INTERVAL {
+        if !self.enabled || self.last_drawn_at.elapsed() < REDRAW_INTERVAL {
             return;
         }
-        self.last_shown = Instant::now();
-        progress(&self.text(bytes, self.began.elapsed()));
+
+        self.last_drawn_at = Instant::now();
+        progress(&self.text(bytes, self.started_at.elapsed()));
     }
 
     fn text(&self, bytes: u64, elapsed: Duration) -> String {
         let rate = bytes as f64 / elapsed.as_secs_f64().max(0.001);
-        let (rate, done) = (about_bytes(rate as u64), about_bytes(bytes));
-        // A file that grows may exceed its total.
+        let rate = about_bytes(rate as u64);
+        let done = about_bytes(bytes);
+
+        // A file that grows while it is being sent can exceed the expected total.
         match self.total.filter(|total| *total >= bytes && *total > 0) {
             Some(total) => {
                 let percent = bytes.saturating_mul(100) / total;
                 let total = about_bytes(total);
-                format!("{done} of {total} {} ({percent}%), {rate} a second", self.what)
+                format!("{done} of {total} {} ({percent}%), {rate} per second", self.verb)
             }
-            None => format!("{done} {}, {rate} a second", self.what),
+            None => format!("{done} {}, {rate} per second", self.verb),
         }
     }
 
@@ -78,9 +81,10 @@ mod tests {
             let line = TransferProgressLine::new("sent").with_total(total);
             line.text(bytes, Duration::from_secs(2))
         };
-        assert_eq!(text(None, 2048), "2.0 KiB sent, 1.0 KiB a second");
-        assert_eq!(text(Some(8192), 2048), "2.0 KiB of 8.0 KiB sent (25%), 1.0 KiB a second");
+
+        assert_eq!(text(None, 2048), "2.0 KiB sent, 1.0 KiB per second");
+        assert_eq!(text(Some(8192), 2048), "2.0 KiB of 8.0 KiB sent (25%), 1.0 KiB per second");
         assert_eq!(text(Some(100), 2048), text(None, 2048));
-        assert_eq!(text(Some(0), 0), "0 B sent, 0 B a second");
+        assert_eq!(text(Some(0), 0), "0 B sent, 0 B per second");
     }
 }

@@ -1,4 +1,4 @@
-//! `a3 explain`: prints the meaning of a word of the glossary, or of a problem code.
+//! `a3 explain`: prints the definition of a glossary term or a problem code.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -23,43 +23,57 @@ pub(in crate::cli) struct Explain {
 
 impl Explain {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let (word, screen) = (self.word.join(" "), Screen::of_stdout());
-        let (entries, problems): (Vec<_>, Vec<_>) = match self.word[..] {
-            [] => (glossary::words().iter().collect(), problem_kinds().collect()),
-            _ => (Vec::from_iter(glossary::find(&word)), Vec::from_iter(problem(&word))),
-        };
-        if entries.is_empty() && problems.is_empty() {
-            let guess = nearest(&word).map(|near| format!("; did you mean \"{near}\"?"));
-            let guess = guess.unwrap_or_default();
-            return Err(CliError::NotFound(format!(
-                "the glossary does not have {word:?}{guess}\n  for all words, run: a3 explain"
-            )));
+        let word = self.word.join(" ");
+        let entries: Vec<&GlossaryEntry>;
+        let problems: Vec<About>;
+        if self.word.is_empty() {
+            entries = glossary::words().iter().collect();
+            problems = problem_kinds().collect();
+        } else {
+            entries = Vec::from_iter(glossary::find(&word));
+            problems = Vec::from_iter(problem(&word));
         }
+        if entries.is_empty() && problems.is_empty() {
+            return Err(unknown_term(&word));
+        }
+
         if self.output.is_json() {
             let problems: Vec<Value> = problems.iter().map(problem_json).collect();
             return output::json(&json!({ "words": entries, "problems": problems }));
         }
+
+        let screen = Screen::of_stdout();
         if self.word.is_empty() {
-            return output::line(&list(screen));
+            return output::line(&render_index(screen));
         }
+
         let entries = entries.into_iter().map(|entry| render_entry(screen, entry));
-        let problems = problems.iter().map(|about| render_problem(screen, about));
+        let problems = problems.iter().map(|kind| render_problem(screen, kind));
         output::line(&entries.chain(problems).collect::<Vec<_>>().join("\n\n"))
     }
 }
 
 /// Returns the kind of problem with this code.
 pub(in crate::cli) fn problem(code: &str) -> Option<About> {
-    problem_kinds().find(|about| normalized(about.name) == normalized(code))
+    problem_kinds().find(|kind| normalized(kind.name) == normalized(code))
 }
 
-/// Returns the known name that the user probably meant: the same but for a typo, or a longer one.
-fn nearest(word: &str) -> Option<&'static str> {
+fn unknown_term(word: &str) -> CliError {
+    let suggestion = closest_term(word).map(|name| format!("; did you mean \"{name}\"?"));
+    CliError::NotFound(format!(
+        "{word:?} is not in the glossary{}\n  to list all terms, run: a3 explain",
+        suggestion.unwrap_or_default()
+    ))
+}
+
+/// Guesses which term the user meant: one with a similar spelling, or one that contains `word`.
+fn closest_term(word: &str) -> Option<&'static str> {
     let word = normalized(word);
     let names = || {
         let words = glossary::words().iter().flat_map(GlossaryEntry::names);
-        words.chain(problem_kinds().map(|about| about.name))
+        words.chain(problem_kinds().map(|kind| kind.name))
     };
+
     let distance = |name: &&str| strsim::osa_distance(&word, &normalized(name));
     let typo = names().min_by_key(distance).filter(|name| distance(name) <= (word.len() + 1) / 3);
     typo.or_else(|| names().find(|name| word.len() > 3 && normalized(name).contains(&word)))
@@ -75,26 +89,28 @@ fn render_entry(screen: Screen, entry: &GlossaryEntry) -> String {
         let commands: Vec<_> = entry.lessons.iter().map(|n| format!("`a3 learn {n}`")).collect();
         lines.push(screen.item("  See it:  ", &commands.join(", ")));
     }
+
     lines.join("\n")
 }
 
-fn render_problem(screen: Screen, about: &About) -> String {
-    let About { name, status, title, help, .. } = about;
+fn render_problem(screen: Screen, kind: &About) -> String {
+    let About { name, status, title, help, .. } = kind;
     let head = format!("{} (a problem code, with status {})", screen.bold(name), status.as_u16());
     let text = screen.item("  ", &format!("{title}. {help}"));
-    format!("{head}\n{text}\n{}", screen.item("  ", about.retry_help()))
+    format!("{head}\n{text}\n{}", screen.item("  ", kind.retry_help()))
 }
 
-fn problem_json(about: &About) -> Value {
-    let About { name, status, title, retryable, help } = about;
+fn problem_json(kind: &About) -> Value {
+    let About { name, status, title, retryable, help } = kind;
     let status = status.as_u16();
     json!({ "code": name, "status": status, "title": title, "retryable": retryable, "text": help })
 }
 
-fn list(screen: Screen) -> String {
+fn render_index(screen: Screen) -> String {
     let words: Vec<&str> = glossary::words().iter().map(|entry| entry.word.as_str()).collect();
-    let mut codes: Vec<&str> = problem_kinds().map(|about| about.name).collect();
+    let mut codes: Vec<&str> = problem_kinds().map(|kind| kind.name).collect();
     codes.sort_unstable();
+
     let section = |title: &str, names: &[&str]| {
         format!("{}\n{}", screen.bold(title), screen.item("  ", &names.join(", ")))
     };
@@ -111,10 +127,10 @@ mod tests {
 
     #[test]
     fn typo_or_part_leads_to_the_nearest_name() {
-        assert_eq!(nearest("qourum"), Some("quorum"));
-        assert_eq!(nearest("tombstoen"), Some("tombstone"));
-        assert_eq!(nearest("entropy"), Some("anti-entropy"));
-        assert_eq!(nearest("watch-gne"), Some("watch-gone"));
-        assert_eq!([nearest("banana"), nearest("x"), nearest("")], [None; 3]);
+        assert_eq!(closest_term("qourum"), Some("quorum"));
+        assert_eq!(closest_term("tombstoen"), Some("tombstone"));
+        assert_eq!(closest_term("entropy"), Some("anti-entropy"));
+        assert_eq!(closest_term("watch-gne"), Some("watch-gone"));
+        assert_eq!([closest_term("banana"), closest_term("x"), closest_term("")], [None; 3]);
     }
 }

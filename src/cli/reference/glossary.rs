@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::markup::without_links;
 
-const PAGE: &str = include_str!("../../../docs/words.md");
+const GLOSSARY_MARKDOWN: &str = include_str!("../../../docs/words.md");
 
 /// A word and its meaning.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
@@ -15,31 +15,32 @@ pub(in crate::cli) struct GlossaryEntry {
     pub(in crate::cli) text: String,
     /// Other words that this entry explains.
     pub(in crate::cli) also: Vec<String>,
-    /// The words of the Dynamo paper, with commas between them.
+    /// The corresponding terms in the Dynamo paper, separated by commas.
     pub(in crate::cli) dynamo: Option<String>,
-    /// The numbers of the lessons that show it.
+    /// The numbers of the lessons that demonstrate the concept.
     pub(in crate::cli) lessons: Vec<usize>,
 }
 
 impl GlossaryEntry {
-    /// Returns every name that leads to this entry.
+    /// Returns every name under which this entry can be looked up.
     pub(in crate::cli) fn names(&self) -> impl Iterator<Item = &str> {
         let own = std::iter::once(&self.word).chain(&self.also).map(String::as_str);
         own.chain(self.dynamo.iter().flat_map(|names| names.split(", ")))
     }
 }
 
-/// Returns all entries, in the order of the page.
+/// Returns all entries, in the order in which they appear in the glossary.
 pub(in crate::cli) fn words() -> &'static [GlossaryEntry] {
     static WORDS: LazyLock<Vec<GlossaryEntry>> =
-        LazyLock::new(|| PAGE.split("\n## ").skip(1).map(entry).collect());
+        LazyLock::new(|| GLOSSARY_MARKDOWN.split("\n## ").skip(1).map(parse_entry).collect());
     &WORDS
 }
 
-/// Parses a section of the page: the word, a paragraph, and a list of facts.
-fn entry(section: &str) -> GlossaryEntry {
+/// Parses one section: a heading, a definition, and an optional list of cross-references.
+fn parse_entry(section: &str) -> GlossaryEntry {
     let mut lines = section.lines().map(without_links).filter(|line| !line.is_empty());
     let mut entry = GlossaryEntry { word: lines.next().unwrap_or_default(), ..Default::default() };
+
     let mut text = Vec::new();
     for line in lines {
         if let Some(names) = line.strip_prefix("- Also: ") {
@@ -52,21 +53,23 @@ fn entry(section: &str) -> GlossaryEntry {
             text.push(line);
         }
     }
+
     GlossaryEntry { text: text.join(" "), ..entry }
 }
 
 /// Returns the entry for a word or for its plural. Case, hyphens and spaces do not matter.
 pub(in crate::cli) fn find(word: &str) -> Option<&'static GlossaryEntry> {
     let word = normalized(word);
-    let singulars = [("", ""), ("s", ""), ("es", ""), ("ies", "y")].into_iter();
-    let mut forms =
-        singulars.filter_map(|(end, instead)| Some(word.strip_suffix(end)?.to_owned() + instead));
-    forms.find_map(|form| {
+
+    // Try the word as it is, and then each way in which it could be a plural.
+    let endings = [("", ""), ("s", ""), ("es", ""), ("ies", "y")];
+    endings.into_iter().find_map(|(plural, singular)| {
+        let form = word.strip_suffix(plural)?.to_owned() + singular;
         words().iter().find(|entry| entry.names().any(|name| normalized(name) == form))
     })
 }
 
-/// Returns the form in which words are compared: their letters and digits, in lower case.
+/// Normalizes a word for comparison by lowercasing it and keeping only letters and digits.
 pub(in crate::cli) fn normalized(word: &str) -> String {
     word.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
@@ -77,7 +80,7 @@ mod tests {
 
     #[test]
     fn plurals_other_spellings_and_dynamo_words_are_found() {
-        for (asked, word) in [
+        for (query, word) in [
             ("Hints", "hint"),
             ("copies", "copy"),
             ("hashes", "hash"),
@@ -88,7 +91,7 @@ mod tests {
             ("consistent hashing", "ring"),
             ("N", "replication factor"),
         ] {
-            assert_eq!(find(asked).map(|entry| entry.word.as_str()), Some(word), "{asked}");
+            assert_eq!(find(query).map(|entry| entry.word.as_str()), Some(word), "{query}");
         }
         assert_eq!([find(""), find("s"), find("banana")], [None; 3]);
     }
@@ -96,7 +99,9 @@ mod tests {
     #[test]
     fn each_name_leads_to_its_own_entry() {
         for entry in words() {
-            entry.names().for_each(|name| assert_eq!(find(name), Some(entry), "{name}"));
+            for name in entry.names() {
+                assert_eq!(find(name), Some(entry), "{name}");
+            }
         }
     }
 
@@ -106,8 +111,10 @@ mod tests {
         for pair in words().windows(2) {
             assert!(normalized(&pair[0].word) < normalized(&pair[1].word), "{}", pair[1].word);
         }
+
         for GlossaryEntry { word, text, .. } in words() {
-            assert!(text.ends_with('.') && text.matches(". ").count() < 2, "{word}: {text}");
+            assert!(text.ends_with('.'), "{word}: {text}");
+            assert!(text.matches(". ").count() < 2, "{word}: {text}");
             assert!(!text.contains(" - "), "{word} has an unknown fact: {text}");
         }
     }

@@ -1,7 +1,7 @@
 //! Command lines that people type out of habit, from Redis, etcdctl, Docker and others.
 //!
-//! A name is an alias only if its arguments mean the same here. Any other habit gets an error that
-//! names the right command.
+//! Another tool's command becomes an alias only if its arguments mean the same thing here. For the
+//! rest, the error message points to the equivalent `a3` command.
 
 use std::ffi::OsString;
 
@@ -9,10 +9,10 @@ use clap::Command;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, Error};
 
-/// The options that may come before the command. Each has a value.
+/// The options that may come before the subcommand. All of them take a value.
 const LEADING_OPTIONS: [&str; 5] = ["--host", "--timeout", "--consistency", "--output", "-o"];
 
-/// Names that are no commands, and what to do instead.
+/// Commands that `a3` does not have, and what to use instead.
 const ADVICE: &[(&[&str], &str)] = &[
     (&["setex"], "to store a value that expires: a3 put KEY VALUE --ttl 60s"),
     (&["setnx", "create", "lock"], "to store a value only once: a3 put KEY VALUE --if-absent"),
@@ -31,40 +31,47 @@ const ADVICE: &[(&[&str], &str)] = &[
         &["dump", "save", "snapshot"],
         "to save all keys: a3 backup --cluster FOLDER, or a3 export FILE",
     ),
-    (&["load", "mset"], "to store the records of a file: a3 import FILE"),
+    (&["load", "mset"], "to load records from a file: a3 import FILE"),
     (&["info", "cluster", "member", "members", "nodes"], "to see the cluster: a3 status"),
     (&["start", "run", "up", "server"], "to run a test cluster: a3 dev; one node: a3 serve"),
     (&["stop", "down"], "Ctrl-C stops a3 dev; to stop one of its nodes: a3 dev stop NODE"),
-    (&["restart"], "to restart a node of a3 dev: a3 dev stop NODE, then a3 dev start NODE"),
+    (&["restart"], "to restart an a3 dev node: a3 dev stop NODE, then a3 dev start NODE"),
     (&["logs"], "to follow the logs of a test cluster: a3 dev logs"),
-    (&["kill", "pause", "cut", "heal"], "faults are commands of a3 dev: see a3 dev --help"),
+    (&["kill", "pause", "cut", "heal"], "to inject or clear faults, see a3 dev --help"),
 ];
 
-/// Rewrites the arguments of the program for the parser. Options move behind the command,
+/// Rewrites the arguments into the form that clap expects. Leading options move after the command,
 /// `a3 GET` becomes `a3 get`, and `a3 version` becomes `a3 --version`.
-pub(in crate::cli) fn usual_form(program: &Command, mut arguments: Vec<OsString>) -> Vec<OsString> {
-    let mut name_at = 1;
-    while let Some(length) = arguments.get(name_at).and_then(leading_option_length) {
-        name_at += length;
+pub(in crate::cli) fn normalize_arguments(
+    cli: &Command,
+    mut arguments: Vec<OsString>,
+) -> Vec<OsString> {
+    let mut name_index = 1;
+    while let Some(length) = arguments.get(name_index).and_then(leading_option_length) {
+        name_index += length;
     }
-    let name = arguments.get(name_at).filter(|name| !name.as_encoded_bytes().starts_with(b"-"));
+
+    let name = arguments.get(name_index).filter(|name| !name.as_encoded_bytes().starts_with(b"-"));
     let Some(name) = name.map(|name| name.to_ascii_lowercase()) else { return arguments };
-    let Some(mut command) = program.find_subcommand(&name) else {
-        // The parser reports the unknown name, which matters more than the options before it.
-        arguments[name_at] = if name == "version" { "--version".into() } else { name };
-        arguments.drain(1..name_at);
+    let Some(mut command) = cli.find_subcommand(&name) else {
+        // Drop the leading options, so that clap complains about the unknown command instead.
+        arguments[name_index] = if name == "version" { "--version".into() } else { name };
+        arguments.drain(1..name_index);
         return arguments;
     };
-    arguments[name_at] = name;
-    let mut end = name_at + 1;
-    while let Some(inner) = arguments.get(end).and_then(|name| command.find_subcommand(name)) {
-        (command, end) = (inner, end + 1);
+    arguments[name_index] = name;
+
+    // Move the options past any nested subcommands too, as in `a3 -o json dev ls`.
+    let mut end = name_index + 1;
+    while let Some(subcommand) = arguments.get(end).and_then(|name| command.find_subcommand(name)) {
+        command = subcommand;
+        end += 1;
     }
-    arguments[1..end].rotate_left(name_at - 1);
+    arguments[1..end].rotate_left(name_index - 1);
     arguments
 }
 
-/// Returns the number of arguments that a leading option takes with its value.
+/// Returns how many arguments a leading option occupies: two for `--host n2`, one for `--host=n2`.
 fn leading_option_length(argument: &OsString) -> Option<usize> {
     let text = argument.to_str()?;
     match LEADING_OPTIONS.iter().find_map(|option| text.strip_prefix(option))? {
@@ -73,22 +80,25 @@ fn leading_option_length(argument: &OsString) -> Option<usize> {
     }
 }
 
-/// Replaces the parser's guess at an unknown command, which goes by spelling alone.
+/// Replaces clap's spelling-based suggestion for an unknown command with more useful advice.
 pub(in crate::cli) fn with_advice(mut error: Error) -> Error {
-    // `a3 dev` also takes the words behind `--`, so the parser calls an unknown word an argument.
+    // Because `a3 dev` accepts `-- COMMAND`, clap reports its unknown subcommands as arguments.
     let is_dev = error
         .get(ContextKind::Usage)
         .is_some_and(|usage| usage.to_string().contains("[-- <COMMAND>"));
-    let stray = error
+    let unknown_dev_command = error
         .get(ContextKind::InvalidArg)
         .filter(|word| is_dev && !word.to_string().starts_with('-'));
-    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand).or(stray)
+    let Some(ContextValue::String(name)) =
+        error.get(ContextKind::InvalidSubcommand).or(unknown_dev_command)
     else {
         return error;
     };
+
     let habit = ADVICE.iter().find(|(names, _)| names.contains(&name.as_str()));
-    let wrap = stray.map(|word| format!("to run a command with a cluster: a3 dev -- {word}"));
-    if let Some(advice) = habit.map(|(_, advice)| (*advice).to_owned()).or(wrap) {
+    let dev_advice = unknown_dev_command
+        .map(|word| format!("to run a command with a cluster: a3 dev -- {word}"));
+    if let Some(advice) = habit.map(|(_, advice)| (*advice).to_owned()).or(dev_advice) {
         error.remove(ContextKind::SuggestedSubcommand);
         let advice = ContextValue::StyledStrs(vec![StyledStr::from(advice)]);
         error.insert(ContextKind::Suggested, advice);
@@ -103,8 +113,8 @@ mod tests {
     use clap::CommandFactory as _;
 
     #[test]
-    fn options_move_behind_the_command_and_keys_stay() {
-        for (typed, usual) in [
+    fn leading_options_move_after_the_command() {
+        for (typed, expected) in [
             ("a3 --host n2 get a", "a3 get --host n2 a"),
             ("a3 -ojson --host=get SET GET --host", "a3 set -ojson --host=get GET --host"),
             ("a3 -o json dev ls --dir d", "a3 dev ls -o json --dir d"),
@@ -116,18 +126,19 @@ mod tests {
             ("a3", "a3"),
         ] {
             let arguments = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
-            assert_eq!(usual_form(&Cli::command(), arguments(typed)), arguments(usual));
+            assert_eq!(normalize_arguments(&Cli::command(), arguments(typed)), arguments(expected));
         }
     }
 
     #[test]
     fn each_habit_gets_its_advice_and_no_guess() {
-        let mut program = Cli::command();
+        let mut cli = Cli::command();
         for (names, advice) in ADVICE {
             for name in *names {
-                let error = program.try_get_matches_from_mut(["a3", name, "k"]).unwrap_err();
+                let error = cli.try_get_matches_from_mut(["a3", name, "k"]).unwrap_err();
                 let text = with_advice(error).to_string();
-                assert!(text.contains(advice) && !text.contains("similar"), "{text}");
+                assert!(text.contains(advice), "{text}");
+                assert!(!text.contains("similar"), "{text}");
             }
         }
     }

@@ -1,8 +1,8 @@
-//! The page of `a3 --help`. clap has one list of commands, so this file renders one for each group.
+//! The `a3 --help` page. clap cannot group subcommands, so each group is rendered separately.
 
 use clap::Command;
 
-/// The headings with their commands, in the order in which people need them.
+/// The groups of commands, in the order in which a new user is likely to need them.
 const GROUPS: &[(&str, &[&str])] = &[
     (
         "Data",
@@ -22,28 +22,32 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Tools", &["smoke", "bench", "openapi", "completions", "manual"]),
 ];
 
-pub(super) const END: &str = "\
+pub(super) const FOOTER: &str = "\
 To begin, run `a3 dev`, and in another terminal `a3 put color blue`.
 `a3 help COMMAND` shows the options of a command.
 
 Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 condition false,
 69 unavailable, 78 configuration.";
 
-/// Returns the program with a help page that lists its commands in groups.
-pub(in crate::cli) fn with_groups(program: Command) -> Command {
-    let style = *program.get_styles().get_header();
+/// Replaces the default help page with one that lists the commands in groups.
+pub(in crate::cli) fn with_groups(cli: Command) -> Command {
+    let style = *cli.get_styles().get_header();
     let mut page = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
+
     for (heading, names) in GROUPS {
-        let commands = names.iter().filter_map(|name| program.find_subcommand(name)).zip(0..);
+        let commands = names.iter().filter_map(|name| cli.find_subcommand(name)).zip(0..);
         let list = Command::new("group")
-            .subcommands(commands.map(|(command, place)| command.clone().display_order(place)))
+            .subcommands(
+                commands.map(|(command, position)| command.clone().display_order(position)),
+            )
             .disable_help_subcommand(true)
             .help_template("{subcommands}")
             .render_help();
         page.push_str(&format!("{style}{heading}:{style:#}\n{}\n", list.ansi()));
     }
+
     page.push_str(&format!("{style}Options:{style:#}\n{{options}}{{after-help}}"));
-    program.help_template(page).after_help(END)
+    cli.help_template(page).after_help(FOOTER)
 }
 
 #[cfg(test)]
@@ -54,11 +58,12 @@ mod tests {
 
     #[test]
     fn each_command_is_in_one_group() {
-        let program = Cli::command();
-        let mut known: Vec<_> = program.get_subcommands().map(Command::get_name).collect();
+        let cli = Cli::command();
+        let mut known: Vec<_> = cli.get_subcommands().map(Command::get_name).collect();
         let mut listed: Vec<_> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
         known.sort_unstable();
         listed.sort_unstable();
+
         assert_eq!(listed, known);
     }
 }

@@ -1,4 +1,4 @@
-//! `a3 manual`: prints the manual page, for packages.
+//! `a3 manual`: prints the man page that ships in distribution packages.
 
 use std::io;
 
@@ -7,17 +7,17 @@ use clap_mangen::Man;
 
 use crate::cli::{Cli, CliError, output};
 
-const END: &str = r"
+const CLOSING_SECTIONS: &str = r"
 .SH FILES
 .TP
 .I /etc/a3/a3.env
-the settings of the service a3.service
+Settings for a3.service.
 .TP
 .I /etc/a3/cluster.pem
-the CA of the cluster, if CLUSTER_CA names this file. It has a private key.
+The cluster CA, if CLUSTER_CA points to this file. It contains a private key.
 .TP
 .I /var/lib/a3
-the data and the identity of the node. Never start a copy of it while the original runs.
+The node's data and identity. Never start a node from a copy while the original is running.
 .SH SEE ALSO
 /usr/share/doc/a3-store/docs/README.md
 ";
@@ -32,30 +32,37 @@ impl Manual {
     }
 }
 
-/// Returns one page for all commands, where `clap_mangen` would make one for each.
+/// Renders a single page for all commands. By default, `clap_mangen` creates one page per command.
 fn page() -> io::Result<Vec<u8>> {
-    let mut program = Cli::command().disable_help_subcommand(true);
-    program.build();
-    let (mut page, man) = (Vec::new(), Man::new(program.clone()));
+    let mut cli = Cli::command().disable_help_subcommand(true);
+    cli.build();
+    let man = Man::new(cli.clone());
+
+    let mut page = Vec::new();
     man.render_title(&mut page)?;
     man.render_name_section(&mut page)?;
     man.render_synopsis_section(&mut page)?;
-    page.extend(format!(".SH DESCRIPTION\n{}\n", super::help::END).bytes());
-    commands_of(&program, &mut page)?;
-    page.extend(END.trim_start().bytes());
+    page.extend(format!(".SH DESCRIPTION\n{}\n", super::help::FOOTER).bytes());
+
+    render_subcommands(&cli, &mut page)?;
+    page.extend(CLOSING_SECTIONS.trim_start().bytes());
     Ok(page)
 }
 
-fn commands_of(parent: &Command, page: &mut Vec<u8>) -> io::Result<()> {
+fn render_subcommands(parent: &Command, page: &mut Vec<u8>) -> io::Result<()> {
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
-        let (mut sections, man) = (Vec::new(), Man::new(command.clone()));
+        let man = Man::new(command.clone());
+        let mut sections = Vec::new();
         man.render_synopsis_section(&mut sections)?;
         man.render_description_section(&mut sections)?;
         man.render_options_section(&mut sections)?;
+
+        // Demote the sections to subsections under the command's own heading.
         let name = command.get_bin_name().unwrap_or_default().to_uppercase();
         let sections = String::from_utf8_lossy(&sections).replace("\n.SH ", "\n.SS ");
         page.extend(format!(".SH \"{name}\"\n{sections}").bytes());
-        commands_of(command, page)?;
+
+        render_subcommands(command, page)?;
     }
     Ok(())
 }

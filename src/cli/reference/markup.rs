@@ -1,7 +1,7 @@
-//! The inline Markdown of the glossary and of lessons, and its form on a terminal.
+//! Parses the inline Markdown in the glossary and lessons, and renders it for a terminal.
 //!
-//! A text has two marks: `` `code` ``, and `*word*` for a word of the glossary. A mark without its
-//! end is plain text.
+//! Two kinds of markup are supported: `` `code` ``, and `*word*` for a glossary term. An unmatched
+//! delimiter is treated as plain text.
 
 use std::io::{self, IsTerminal as _};
 
@@ -10,7 +10,7 @@ use crate::cli::output::terminal::TerminalSize;
 /// The maximum width of a paragraph, in columns. Longer lines are hard to read.
 const COLUMNS_MAX: usize = 88;
 
-/// The meaning of a part of a text.
+/// How a span of text is marked up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Markup {
     Plain,
@@ -18,49 +18,72 @@ pub(in crate::cli) enum Markup {
     Word,
 }
 
-/// Splits a text at its marks. The parts do not contain the marks.
+/// Splits text into spans of plain text, code and glossary terms, without their delimiters.
 pub(in crate::cli) fn parts(text: &str) -> Vec<(Markup, &str)> {
-    let (mut parts, mut plain, mut at) = (Vec::new(), 0, 0);
-    while let Some(start) = text[at..].find(['`', '*']).map(|found| at + found) {
-        let (mark, rest) = text[start..].split_at(1);
-        let kind = if mark == "`" { Markup::Code } else { Markup::Word };
-        let inner = rest.split_once(mark).map_or("", |(inner, _)| inner);
-        at = start + 1;
-        // In `2 * 3 * 4` the stars are no marks.
+    let mut parts = Vec::new();
+    let mut plain_start = 0;
+    let mut position = 0;
+
+    while let Some(offset) = text[position..].find(['`', '*']) {
+        let start = position + offset;
+        let (delimiter, rest) = text[start..].split_at(1);
+        let kind = if delimiter == "`" { Markup::Code } else { Markup::Word };
+        let inner = rest.split_once(delimiter).map_or("", |(inner, _)| inner);
+        position = start + 1;
+
+        // The asterisks in `2 * 3 * 4` are not delimiters.
         if !inner.is_empty() && (kind == Markup::Code || inner.trim() == inner) {
-            parts.extend([(Markup::Plain, &text[plain..start]), (kind, inner)]);
-            at += inner.len() + 1;
-            plain = at;
+            parts.extend([(Markup::Plain, &text[plain_start..start]), (kind, inner)]);
+            position += inner.len() + 1;
+            plain_start = position;
         }
     }
-    parts.push((Markup::Plain, &text[plain..]));
+
+    parts.push((Markup::Plain, &text[plain_start..]));
     parts.retain(|(_, part)| !part.is_empty());
     parts
 }
 
-/// Returns the parts of a text that have this mark.
+/// Returns the spans in `text` that have the given kind of markup.
 pub(in crate::cli) fn marked(text: &str, kind: Markup) -> impl Iterator<Item = &str> {
     parts(text).into_iter().filter(move |(found, _)| *found == kind).map(|(_, part)| part)
 }
 
-/// Replaces each link `[text](target)` by its text. Code stays as it is.
+/// Replaces each `[text](target)` link with its text, except inside code spans.
 pub(in crate::cli) fn without_links(text: &str) -> String {
-    let (mut result, mut rest) = (String::new(), text);
+    let mut result = String::new();
+    let mut rest = text;
+
     while let Some((before, after)) = rest.split_once('[') {
         result.push_str(before);
         let is_code = result.matches('`').count() % 2 == 1;
-        let link = after
-            .split_once(']')
-            .filter(|_| !is_code)
-            .and_then(|(label, after)| Some((label, after.strip_prefix('(')?.split_once(')')?.1)));
-        let (shown, after) = link.unwrap_or(("[", after));
-        result.push_str(shown);
-        rest = after;
+        if !is_code && let Some((label, after_link)) = split_link(after) {
+            result.push_str(label);
+            rest = after_link;
+        } else {
+            result.push('[');
+            rest = after;
+        }
     }
+
     result + rest
 }
 
-/// The width of stdout, and whether it shows styles.
+/// Splits `label](target)rest` into the label and the rest.
+fn split_link(text: &str) -> Option<(&str, &str)> {
+    let (label, after_label) = text.split_once(']')?;
+    let (_target, rest) = after_label.strip_prefix('(')?.split_once(')')?;
+    Some((label, rest))
+}
+
+/// A word that is ready to print. Its width excludes any escape sequences in its text.
+#[derive(Default)]
+struct StyledWord {
+    text: String,
+    width: usize,
+}
+
+/// Formats text for stdout, according to its width and whether it supports ANSI styles.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cli) struct Screen {
     columns: usize,
@@ -70,11 +93,12 @@ pub(in crate::cli) struct Screen {
 impl Screen {
     pub(in crate::cli) fn of_stdout() -> Self {
         let width = TerminalSize::of(io::stdout()).map_or(COLUMNS_MAX, |size| size.columns);
-        let wants_none = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
+        let is_color_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || std::env::var_os("TERM").is_some_and(|name| name == "dumb");
+
         Self {
             columns: width.min(COLUMNS_MAX),
-            is_styled: io::stdout().is_terminal() && !wants_none,
+            is_styled: io::stdout().is_terminal() && !is_color_disabled,
         }
     }
 
@@ -94,17 +118,19 @@ impl Screen {
         if self.is_styled { format!("\x1b[{style}m{text}\x1b[0m") } else { text.to_owned() }
     }
 
-    /// Wraps each line of a text to the width of the screen, and shows its marks. Code is not
-    /// broken, so that a reader can copy it.
+    /// Styles `text` and wraps it to the screen width. Code spans are never split, so that the
+    /// reader can copy them.
     pub(in crate::cli) fn text(self, text: &str) -> String {
         text.lines().map(|line| self.item("", line)).collect::<Vec<_>>().join("\n")
     }
 
-    /// Wraps one line that begins with a label. The further lines are indented by its width.
+    /// Wraps a line after a label, indenting the continuation lines by the label's width.
     pub(in crate::cli) fn item(self, label: &str, line: &str) -> String {
         let indent = label.chars().count();
-        let (mut result, mut column) = (label.to_owned(), indent);
-        for (word, width) in self.words(line) {
+        let mut result = label.to_owned();
+        let mut column = indent;
+
+        for StyledWord { text, width } in self.words(line) {
             if column > indent && column + 1 + width > self.columns {
                 result.push_str(&format!("\n{:indent$}", ""));
                 column = indent;
@@ -112,31 +138,37 @@ impl Screen {
                 result.push(' ');
                 column += 1;
             }
-            result.push_str(&word);
+            result.push_str(&text);
             column += width;
         }
+
         result
     }
 
-    /// Returns the pieces between which a line may break, each with its width.
-    fn words(self, line: &str) -> Vec<(String, usize)> {
-        let (mut words, mut word) = (Vec::new(), (String::new(), 0));
+    /// Splits a line into styled words. A code span counts as a single word.
+    fn words(self, line: &str) -> Vec<StyledWord> {
+        let mut words = Vec::new();
+        let mut word = StyledWord::default();
+
         for (kind, part) in parts(line) {
             for (index, piece) in part.split(|c| c == ' ' && kind != Markup::Code).enumerate() {
                 if index > 0 {
                     words.push(std::mem::take(&mut word));
                 }
-                let (shown, marks) = match kind {
+
+                let (styled, delimiter_width) = match kind {
                     Markup::Plain => (piece.to_owned(), 0),
                     Markup::Word => (self.bold(piece), 0),
                     Markup::Code if self.is_styled => (self.code(piece), 0),
                     Markup::Code => (format!("`{piece}`"), 2),
                 };
-                word = (word.0 + &shown, word.1 + piece.chars().count() + marks);
+                word.text.push_str(&styled);
+                word.width += piece.chars().count() + delimiter_width;
             }
         }
+
         words.push(word);
-        words.retain(|(_, width)| *width > 0);
+        words.retain(|word| word.width > 0);
         words
     }
 }
@@ -147,9 +179,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_need_their_end() {
+    fn unmatched_delimiters_are_plain_text() {
         let found = parts("A *hint*: `a * b`.");
         assert_eq!(found[..4], [(Plain, "A "), (Word, "hint"), (Plain, ": "), (Code, "a * b")]);
+
         for plain in ["2 * 3 * 4", "a ` b", "**", "é*"] {
             assert_eq!(parts(plain), [(Plain, plain)]);
         }
@@ -166,6 +199,7 @@ mod tests {
         let text = "The *read repair* of `a3 get k`.\n\nEnd";
         assert_eq!(plain.text(text), "The read repair\nof `a3 get k`.\n\nEnd");
         assert_eq!(plain.item("1) ", "one two three four"), "1) one two three\n   four");
+
         let styled = Screen { columns: 4, is_styled: true };
         assert_eq!(styled.text("*a* `b`."), "\x1b[1ma\x1b[0m \x1b[36mb\x1b[0m.");
     }

@@ -1,4 +1,4 @@
-//! Help, and the commands that print reference texts. They need no node.
+//! Help pages and the commands that print reference material. They all work offline.
 
 pub(super) mod completions;
 pub(super) mod explain;

@@ -1,4 +1,4 @@
-//! `a3 openapi`: prints the description of the REST interface. It needs no node.
+//! `a3 openapi`: prints the OpenAPI description of the REST API. Works offline.
 
 use clap::Args;
 

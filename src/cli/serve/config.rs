@@ -6,7 +6,7 @@ use serde_json::json;
 use super::settings::SettingFlags;
 use crate::cli::CliError;
 use crate::cli::output::{self, Output};
-use crate::config::{Config as Checked, StatedSetting, derived};
+use crate::config::{Config as NodeConfig, StatedSetting, derived};
 
 /// Print every setting with its value and origin.
 ///
@@ -25,32 +25,34 @@ impl Config {
         for warning in &config.warnings {
             output::note(&format!("a3: warning: {warning}"));
         }
+
         if self.output.is_json() {
-            let rows = raw.stated.iter().map(|s| {
+            let rows = raw.stated.iter().map(|entry| {
                 json!({
-                    "name": s.setting.name,
-                    "value": value(s, &config),
-                    "origin": s.origin.to_string(),
-                    "default": s.setting.default_text(),
-                    "meaning": s.setting.meaning,
+                    "name": entry.setting.name,
+                    "value": effective_value(entry, &config),
+                    "origin": entry.origin.to_string(),
+                    "default": entry.setting.default_text(),
+                    "meaning": entry.setting.meaning,
                 })
             });
             return output::json(&rows.collect::<Vec<_>>());
         }
+
         let mut table = output::table(&["SETTING", "VALUE", "FROM", "MEANING"]);
-        for s in &raw.stated {
+        for entry in &raw.stated {
             table.add_row([
-                s.setting.name,
-                &value(s, &config),
-                &s.origin.to_string(),
-                s.setting.meaning,
+                entry.setting.name,
+                &effective_value(entry, &config),
+                &entry.origin.to_string(),
+                entry.setting.meaning,
             ]);
         }
         output::line(&output::rendered(&table))
     }
 }
 
-/// Returns the given text, or the value of a derived default.
-fn value(stated: &StatedSetting, config: &Checked) -> String {
+/// Returns a setting's value as it was written, or its default if that depends on other settings.
+fn effective_value(stated: &StatedSetting, config: &NodeConfig) -> String {
     stated.text.clone().or_else(|| derived(config, stated.setting)).unwrap_or_default()
 }

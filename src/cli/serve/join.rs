@@ -46,51 +46,58 @@ pub(in crate::cli) struct Replace {
 
 impl Join {
     pub(in crate::cli) fn run(self) -> Result<ExitCode, CliError> {
-        let config = into_cluster(self.serve.config()?, "a3 join", JoinMode::New)?;
+        let config = join_config(self.serve.config()?, "a3 join", JoinMode::New)?;
+
         let node = config.node;
-        let what = format!("{node} asks {} to join their cluster", config.seeds.join(", "));
-        self.serve.serve(config, Some(what))
+        let startup_message =
+            format!("{node} is joining the cluster through {}", config.seeds.join(", "));
+        self.serve.serve(config, Some(startup_message))
     }
 }
 
 impl Replace {
     pub(in crate::cli) fn run(mut self) -> Result<ExitCode, CliError> {
         self.serve.settings.set(table::NODE_NUM.name, self.node.0.to_string())?;
-        let config = into_cluster(self.serve.config()?, "a3 replace", JoinMode::Replace)?;
-        check_empty(&config)?;
-        let (node, seeds) = (config.node, config.seeds.join(", "));
-        let what = format!(
-            "a new instance of {node} asks {seeds} to replace the old one. When the old instance has been down for 60 s, a \
-             majority of the members votes for the new one. It serves after it has transferred its slots. \
-             /readyz?verbose shows what it waits for"
+        let config = join_config(self.serve.config()?, "a3 replace", JoinMode::Replace)?;
+        check_data_dir_unused(&config)?;
+
+        let node = config.node;
+        let seeds = config.seeds.join(", ");
+        let startup_message = format!(
+            "a new instance of {node} is asking {seeds} to let it replace the old one. Once the \
+             old instance has been down for 60 s, a majority of the members will admit the new \
+             one, which starts serving after it has fetched its slots. /readyz?verbose shows \
+             what it is waiting for"
         );
-        self.serve.serve(config, Some(what))
+        self.serve.serve(config, Some(startup_message))
     }
 }
 
-/// Returns the settings of a node that never bootstraps a cluster.
-fn into_cluster(config: Config, command: &str, place: JoinMode) -> Result<Config, CliError> {
+/// Adjusts the settings so that the node joins an existing cluster and never bootstraps a new one.
+fn join_config(config: Config, command: &str, mode: JoinMode) -> Result<Config, CliError> {
     if config.seeds.is_empty() {
-        let needs = "SEEDS must be set to the mesh addresses of members";
         return Err(CliError::Configuration(format!(
-            "{command}: {needs}, such as --seeds 10.0.0.1:50051,10.0.0.2:50052"
+            "{command}: SEEDS must be set to the mesh addresses of members, such as \
+             --seeds 10.0.0.1:50051,10.0.0.2:50052"
         )));
     }
-    // With SEEDS, a node does not bootstrap a cluster of size 1.
-    Ok(Config { cluster_size: 1, place, ..config })
+
+    // A node with seeds and a cluster size of 1 only ever joins.
+    Ok(Config { cluster_size: 1, place: mode, ..config })
 }
 
 /// Rejects a data directory that belongs to a member, because that member needs no replacement. Two
 /// cases are allowed: a replacement that is not a member yet, and a member that restarts itself to
 /// fetch lost data.
-fn check_empty(config: &Config) -> Result<(), CliError> {
-    let failed = |e: a3_storage::OpenError| CliError::Configuration(e.to_string());
-    let identity = a3_storage::identity_of(&config.data_dir).map_err(failed)?;
+fn check_data_dir_unused(config: &Config) -> Result<(), CliError> {
+    let identity = a3_storage::identity_of(&config.data_dir)
+        .map_err(|e| CliError::Configuration(e.to_string()))?;
+
     match identity.filter(Identity::is_whole_member) {
         None => Ok(()),
         Some(identity) => Err(CliError::Configuration(format!(
-            "{} is not empty: it belongs to {}, instance {}. Start that instance with a3 serve, or choose an empty \
-             DATA_DIR for the replacement",
+            "{} is not empty: it belongs to {}, instance {}. Start that instance with a3 serve, \
+             or choose an empty DATA_DIR for the replacement",
             config.data_dir.display(),
             identity.node,
             identity.instance

@@ -1,4 +1,4 @@
-//! `a3 serve`: runs one node. The other commands that take its settings are here, too.
+//! `a3 serve`, which runs one node, and the other commands that accept a node's settings.
 
 pub(super) mod config;
 pub(super) mod join;
@@ -35,60 +35,70 @@ pub(super) struct Serve {
     settings: SettingFlags,
 }
 
-/// Marks a process that has the variables of its allocators.
-const TUNED: &str = "A3_ALLOCATORS_TUNED";
+/// The environment variable that marks a process as already re-executed with allocator settings.
+const ALLOCATORS_TUNED_ENV: &str = "A3_ALLOCATORS_TUNED";
 
 impl Serve {
     pub(super) fn run(self) -> Result<ExitCode, CliError> {
         let config = self.config()?;
         if io::stderr().is_terminal() && starts_alone(&config) {
-            output::note(&alone(&config));
+            output::note(&single_node_advice(&config));
         }
         self.serve(config, None)
     }
 
-    /// Returns the checked settings. The process starts again if its allocators need variables,
-    /// because they read them before `main`.
+    /// Loads and validates the settings. If the allocators need to be tuned, this re-executes the
+    /// process, because they read their environment variables before `main`.
     pub(super) fn config(&self) -> Result<Config, CliError> {
-        let config = self.settings.clone().load()?.1;
+        let (_, config) = self.settings.clone().load()?;
+
+        // glibc hides its tuning variable from privileged processes. Without our own marker, such
+        // a process would re-execute itself forever.
         let variables = crate::server::memory::missing_variables(&config);
-        // glibc hides its variable from a privileged program, which must not start again for ever.
         if !variables.is_empty()
-            && std::env::var_os(TUNED).is_none()
+            && std::env::var_os(ALLOCATORS_TUNED_ENV).is_none()
             && self.settings.can_load_again()
         {
-            let error = start_again(&[&variables[..], &[(TUNED, "1")]].concat());
-            output::note(&format!("cannot set the variables of the allocators: {error}\n"));
+            let error = reexec(&[&variables[..], &[(ALLOCATORS_TUNED_ENV, "1")]].concat());
+            output::note(&format!("cannot restart with tuned allocator settings: {error}\n"));
         }
+
         Ok(config)
     }
 
-    /// Runs the node. `what` describes its next step and is logged first.
-    pub(super) fn serve(self, config: Config, what: Option<String>) -> Result<ExitCode, CliError> {
-        match self.run_once(config, what)? {
+    /// Runs the node until it stops, after logging `startup_message` if there is one.
+    pub(super) fn serve(
+        self,
+        config: Config,
+        startup_message: Option<String>,
+    ) -> Result<ExitCode, CliError> {
+        match self.run_once(config, startup_message)? {
             Ended::Stopped => Ok(ExitCode::SUCCESS),
             Ended::StartAgain => {
-                Err(CliError::Failed(format!("cannot restart the node: {}", start_again(&[]))))
+                Err(CliError::Failed(format!("cannot restart the node: {}", reexec(&[]))))
             }
         }
     }
 
-    fn run_once(self, config: Config, what: Option<String>) -> Result<Ended, CliError> {
+    fn run_once(self, config: Config, startup_message: Option<String>) -> Result<Ended, CliError> {
         system::disable_huge_pages();
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-        let runtime =
-            runtime.map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()
+            .map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))?;
+
         // Dropped before the runtime, because sending the last traces needs the runtime.
         let _logging = {
-            let _within = runtime.enter();
+            let _runtime_guard = runtime.enter();
             logging::init(&config)?
         };
         for warning in &config.warnings {
             tracing::warn!("{warning}");
         }
-        if let Some(what) = what {
-            tracing::info!("{what}");
+        if let Some(startup_message) = startup_message {
+            tracing::info!("{startup_message}");
         }
+
         if self.parent_pipe {
             return runtime.block_on(serve_for_parent(config, self.dev_dir));
         }
@@ -104,8 +114,8 @@ fn starts_alone(config: &Config) -> bool {
     is_new && config.seeds.is_empty() && config.cluster_size == 1
 }
 
-/// Returns the advice for a person who may expect the node to find others by itself.
-fn alone(config: &Config) -> String {
+/// Explains how to form a cluster, for users who expect nodes to discover each other.
+fn single_node_advice(config: &Config) -> String {
     format!(
         "{} starts alone, as a cluster of one node, because SEEDS is not set.\n\
          To form a cluster of three on this machine, run a3 dev. Or do it by hand:\n  \
@@ -117,14 +127,15 @@ fn alone(config: &Config) -> String {
     )
 }
 
-/// Replaces this process with the same command. A node that was started by hand has no supervisor
-/// to restart it. Returns only if this fails.
-fn start_again(variables: &[(&str, &str)]) -> io::Error {
+/// Replaces this process with a fresh run of the same command, because a node that was started by
+/// hand has no supervisor to restart it. Returns only on failure.
+fn reexec(variables: &[(&str, &str)]) -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
+
     match system::own_binary() {
-        Ok(program) => {
-            Command::new(program).arg0(name).args(arguments).envs(variables.iter().copied()).exec()
+        Ok(binary) => {
+            Command::new(binary).arg0(name).args(arguments).envs(variables.iter().copied()).exec()
         }
         Err(error) => error,
     }
@@ -140,29 +151,31 @@ impl From<ServeError> for CliError {
     }
 }
 
-/// Runs the node until it stops, or its parent process ends.
+/// Runs the node until it stops or its parent process exits.
 async fn serve_for_parent(config: Config, dev_dir: Option<PathBuf>) -> Result<Ended, CliError> {
-    let cannot = |e| CliError::Failed(format!("cannot read the pipe on stdin: {e}"));
+    let pipe_error = |e| CliError::Failed(format!("cannot read the pipe on stdin: {e}"));
     let left_marker = dev_dir.as_ref().map(|dir| left_marker(dir, std::process::id()));
-    let mut parent = ParentPipe::open(dev_dir, config.node).map_err(cannot)?;
-    let dev = parent.dev_hooks().await.map_err(cannot)?;
-    let mut serving = Box::pin(crate::server::serve(config, dev));
+    let mut parent = ParentPipe::open(dev_dir, config.node).map_err(pipe_error)?;
+    let dev = parent.dev_hooks().await.map_err(pipe_error)?;
+
+    let mut node_task = Box::pin(crate::server::serve(config, dev));
     tokio::select! {
         biased;
-        done = &mut serving => {
+        result = &mut node_task => {
             if let Some(left_marker) = left_marker
-                && done.as_ref().is_err_and(ServeError::is_removal)
+                && result.as_ref().is_err_and(ServeError::is_removal)
             {
                 // Without the marker, `a3 dev` reports an ordinary exit.
                 let _ = std::fs::write(left_marker, "");
             }
-            return Ok(done?);
+            return Ok(result?);
         }
-        gone = parent.follow() => gone.map_err(cannot)?,
+        result = parent.follow() => result.map_err(pipe_error)?,
     }
-    tracing::info!("the process that started this node has ended; the node stops");
-    // Starts the regular stop of the node, with its order and deadlines.
+
+    // Signal ourselves, so that the node goes through its normal graceful shutdown.
+    tracing::info!("the parent process has exited; shutting down");
     kill_process(getpid(), Signal::TERM)
         .map_err(|e| CliError::Failed(format!("cannot stop the node: {e}")))?;
-    Ok(serving.await?)
+    Ok(node_task.await?)
 }

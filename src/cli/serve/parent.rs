@@ -1,5 +1,7 @@
-//! The pipe on stdin, which the parent process keeps open. `a3 dev` also writes the state of its
-//! cluster there, as one line of JSON each time, and receives the timeline's events on stdout.
+//! A node's link to its parent process, which holds a pipe open on stdin for as long as it lives.
+//!
+//! If the parent is `a3 dev`, it also sends each new cluster state through that pipe as a line of
+//! JSON, and reads timeline events from the node's stdout.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -34,29 +36,18 @@ impl ParentPipe {
     /// `dev_dir` is the directory of the cluster, if the parent is `a3 dev`.
     pub(super) fn open(dev_dir: Option<PathBuf>, me: NodeNum) -> io::Result<Self> {
         let stdin = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
-        let dev = dev_dir.map(|dir| {
-            let faults = Arc::new(InjectedFaults::new(me));
-            // An older `a3 dev` provides no socket.
-            let stdout = io::stdout().as_fd().try_clone_to_owned();
-            let recorder = stdout.and_then(|socket| Recorder::start(socket.into())).ok();
-            Arc::new(DevParent {
-                recorder,
-                dir,
-                me,
-                faults,
-                has_drop: AtomicBool::new(false),
-                state: Mutex::default(),
-            })
-        });
+        let dev = dev_dir.map(|dir| Arc::new(DevParent::new(dir, me)));
         Ok(Self { lines: BufReader::new(stdin), dev })
     }
 
-    /// Returns what a node of `a3 dev` needs. Waits for the first state, so that a node that starts
-    /// behind a cut sends nothing across it.
+    /// Returns the hooks through which `a3 dev` controls the node. This waits for the first cluster
+    /// state, so that a node that starts during a partition sends nothing across it.
     pub(super) async fn dev_hooks(&mut self) -> io::Result<Option<DevHooks>> {
         let Some(dev) = self.dev.clone() else { return Ok(None) };
+
         let has_state = || dev.state.lock().is_some();
         while !has_state() && self.read_line().await? {}
+
         Ok(Some(DevHooks {
             faults: Some(Arc::clone(&dev.faults)),
             recorder: dev.recorder.clone(),
@@ -64,7 +55,7 @@ impl ParentPipe {
         }))
     }
 
-    /// Follows the state until the other end of the pipe is closed, even by `kill -9`.
+    /// Applies state updates until the pipe closes, which happens even if the parent is killed.
     pub(super) async fn follow(&mut self) -> io::Result<()> {
         while self.read_line().await? {}
         Ok(())
@@ -74,9 +65,10 @@ impl ParentPipe {
     async fn read_line(&mut self) -> io::Result<bool> {
         let mut line = Vec::new();
         (&mut self.lines).take(REPLY_BYTES_MAX).read_until(b'\n', &mut line).await?;
+
         if let Some(dev) = &self.dev {
-            // A node that has restarted itself may begin in the middle of a line.
-            let _ = dev.apply(&line);
+            // Ignore parse errors: after re-executing itself, a node may start reading mid-line.
+            let _ = dev.apply_state(&line);
         }
         Ok(!line.is_empty())
     }
@@ -89,19 +81,39 @@ struct DevParent {
     me: NodeNum,
     faults: Arc<InjectedFaults>,
     recorder: Option<Arc<Recorder>>,
-    /// Whether a drop may wait for a write. `a3 dev` decides, because a state may be old.
-    has_drop: AtomicBool,
+    /// Whether a dropped response may be scheduled for this node. Our copy of the state can be
+    /// stale, so `a3 dev` has the final say.
+    has_pending_drop: AtomicBool,
     state: Mutex<Option<Arc<RawValue>>>,
 }
 
 impl DevParent {
-    fn apply(&self, line: &[u8]) -> serde_json::Result<()> {
+    fn new(dir: PathBuf, me: NodeNum) -> Self {
+        let faults = Arc::new(InjectedFaults::new(me));
+
+        // Older versions of `a3 dev` do not connect stdout to a socket, so nothing is recorded.
+        let stdout = io::stdout().as_fd().try_clone_to_owned();
+        let recorder = stdout.and_then(|socket| Recorder::start(socket.into())).ok();
+
+        Self {
+            dir,
+            me,
+            faults,
+            recorder,
+            has_pending_drop: AtomicBool::new(false),
+            state: Mutex::default(),
+        }
+    }
+
+    fn apply_state(&self, line: &[u8]) -> serde_json::Result<()> {
         let text: Box<RawValue> = serde_json::from_slice(line)?;
         let state: DevState = serde_json::from_str(text.get())?;
         let addresses = state.nodes.into_iter().map(|row| (row.mesh, NodeNum(row.node)));
-        // The faults come first: a command that sees the state relies on them.
+
+        // Apply the faults before publishing the state. Whoever sees the new state assumes that
+        // they are in effect.
         self.faults.set(&state.faults, addresses.collect());
-        self.has_drop.store(state.drops.contains(&self.me.0), Ordering::Relaxed);
+        self.has_pending_drop.store(state.drops.contains(&self.me.0), Ordering::Relaxed);
         *self.state.lock() = Some(text.into());
         Ok(())
     }
@@ -119,7 +131,7 @@ impl DevPanel for DevParent {
     fn take_drop(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let request = ControlRequest::TakeDrop { node: self.me.0 };
-            self.has_drop.swap(false, Ordering::Relaxed)
+            self.has_pending_drop.swap(false, Ordering::Relaxed)
                 && ask_for(&self.dir, &request).await.unwrap_or(false)
         })
     }
@@ -128,9 +140,10 @@ impl DevPanel for DevParent {
         let dir = self.dir.clone();
         Box::pin(async move {
             let request: ControlRequest = serde_json::from_slice(&request)
-                .map_err(|e| DevPanelError::Refused(format!("not a request: {e}")))?;
+                .map_err(|e| DevPanelError::Refused(format!("invalid request: {e}")))?;
+
             ask_for(&dir, &request).await.map_err(|error| match error {
-                CliError::Unavailable(why) => DevPanelError::NoReply(why),
+                CliError::Unavailable(reason) => DevPanelError::NoReply(reason),
                 error => DevPanelError::Refused(error.to_string()),
             })
         })

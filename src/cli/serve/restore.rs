@@ -1,5 +1,5 @@
-//! `a3 restore`: creates a data directory from a backup, for a node that is not running.
-//! `cluster::backup` restores a folder.
+//! `a3 restore`: recreates a stopped node's data directory from a backup file. Cluster backups are
+//! handed off to `cluster::backup`.
 
 use std::path::PathBuf;
 
@@ -34,7 +34,7 @@ pub(in crate::cli) struct Restore {
     #[command(flatten)]
     cluster: RestoreArgs,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -44,14 +44,19 @@ pub(in crate::cli) struct Restore {
 impl Restore {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         if self.file.is_dir() {
-            return block_on(self.cluster.run(&self.file, &self.asked.host, self.output));
+            return block_on(self.cluster.run(&self.file, &self.target.host, self.output));
         }
-        if self.cluster.needs_folder() {
+        if self.cluster.needs_cluster_backup() {
             let file = self.file.display();
             return Err(CliError::Usage(format!(
-                "{file} is no folder; these options need one from a3 backup --cluster"
+                "{file} is not a directory; these options need a backup from a3 backup --cluster"
             )));
         }
+
+        self.restore_node()
+    }
+
+    fn restore_node(self) -> Result<(), CliError> {
         let (_, config) = self.settings.load()?;
         let options = RestoreOptions {
             file: self.file,
@@ -63,6 +68,7 @@ impl Restore {
             features_max: config.features_max,
         };
         let restored = a3_storage::restore(&options, &SystemEntropy::default())?;
+
         if self.output.is_json() {
             return output::json(&json!({
                 "data_dir": options.data_dir.display().to_string(),
@@ -80,27 +86,35 @@ impl Restore {
 
 fn summary(options: &RestoreOptions, restored: &Restored) -> String {
     let Restored { about, instance, members, rebuilding } = restored;
-    let (node, dir) = (about.node, options.data_dir.display());
-    let was = about.instance;
-    let next = if *rebuilding && *members == 2 {
-        // The majority of two members is both.
+    let node = about.node;
+    let dir = options.data_dir.display();
+    let old_instance = about.instance;
+
+    let next_steps = if *rebuilding && *members == 2 {
+        // With two members, a majority requires both.
         format!(
-            "The cluster has 2 members. The other one has no majority and cannot accept this instance, so it will not serve.\n\
-             See docs/operations/recover.md on `a3 recover`. Never run both this instance and instance {was}."
+            "The cluster has 2 members. The other one cannot accept this instance without a \
+             majority, so this node will not serve.\n\
+             See docs/operations/recover.md for how to use `a3 recover`. Never run both this \
+             instance and instance {old_instance}."
         )
     } else if *rebuilding {
         format!(
-            "The cluster has {members} members. When instance {was} has been down for 60 s, the others accept the new one.\n\
-             It then fetches what differs from them, and serves. Never run both instances."
+            "The cluster has {members} members. Once instance {old_instance} has been down for \
+             60 s, the others accept the new one.\n\
+             It then catches up with them and starts serving. Never run both instances."
         )
     } else {
         format!(
-            "The node is the only member of its cluster and serves at once. Never start instance {was} again, nor an earlier\n\
+            "The node is the only member of its cluster and can serve immediately. Never start \
+             instance {old_instance} again, nor an earlier\n\
              restore of this file: each would be a second copy of the cluster."
         )
     };
+
     format!(
-        "{dir}: {node} of cluster {}, {}, as a new instance {instance}\n{next}\n\nStart the node with its previous settings:\n  \
+        "{dir}: {node} of cluster {}, {}, as a new instance {instance}\n{next_steps}\n\n\
+         Start the node with its previous settings:\n  \
          NODE_NUM={} DATA_DIR={dir} a3 serve",
         about.cluster,
         counted(about.rows.records, "record"),
@@ -154,9 +168,11 @@ mod tests {
             let instance = InstanceId(Uuid::from_u128(3));
             summary(&options, &Restored { about, instance, members, rebuilding })
         };
+
         assert!(summary_for(3, true).contains("the others accept the new one"));
         let two = summary_for(2, true);
-        assert!(two.contains("will not serve") && two.contains("recover.md"), "{two}");
+        assert!(two.contains("will not serve"), "{two}");
+        assert!(two.contains("recover.md"), "{two}");
         assert!(summary_for(1, false).contains("nor an earlier\nrestore of this file"));
     }
 }

@@ -1,4 +1,4 @@
-//! The settings on the command line: a flag for each row of the table, and `--config`.
+//! A node's settings on the command line: one flag per setting, plus `--config`.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use crate::cli::CliError;
 use crate::config::table::{Setting, SettingKind, TABLE};
 use crate::config::{Config, ConfigSources, RawConfig, validate};
 
-const FILE: &str = "config";
+const CONFIG_FLAG: &str = "config";
 
 /// The settings from flags, and the path of the settings file.
 #[derive(Clone, Debug, Default)]
@@ -21,7 +21,7 @@ impl SettingFlags {
     /// Reads all sources and checks the settings.
     ///
     /// # Errors
-    /// [`CliError::Configuration`] with all problems. Nothing was started.
+    /// [`CliError::Configuration`], listing every invalid setting.
     pub(super) fn load(self) -> Result<(RawConfig, Config), CliError> {
         let file = match self.file {
             Some(path) => match std::fs::read_to_string(&path) {
@@ -30,28 +30,31 @@ impl SettingFlags {
             },
             None => None,
         };
+
         let lossy = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let environment =
             std::env::vars_os().map(|(name, text)| (lossy(name), lossy(text))).collect();
-        let (flags, host_name) = (self.flags, crate::system::machine_name());
-        let raw = RawConfig::gather(&ConfigSources { flags, environment, file, host_name })?;
+        let host_name = crate::system::machine_name();
+
+        let raw =
+            RawConfig::gather(&ConfigSources { flags: self.flags, environment, file, host_name })?;
         let config = validate(&raw)?;
         Ok((raw, config))
     }
 
-    /// Whether a second process would find the same settings. A pipe can be read only once.
+    /// Whether the settings would survive a re-exec. A `--config` pipe can be read only once.
     pub(super) fn can_load_again(&self) -> bool {
         self.file.as_ref().is_none_or(|path| path.is_file())
     }
 
-    /// Sets a setting as if its flag was given.
+    /// Sets a value as if it had been passed as a flag.
     ///
     /// # Errors
-    /// [`CliError::Usage`] if the flag was given with another value.
+    /// [`CliError::Usage`] if the flag was already passed with a different value.
     pub(super) fn set(&mut self, name: &'static str, text: String) -> Result<(), CliError> {
         match self.flags.iter().find(|(flag, _)| *flag == name) {
-            Some((_, given)) if *given != text => Err(CliError::Usage(format!(
-                "{name} must be {text}, but its flag is {given}: omit the flag"
+            Some((_, existing)) if *existing != text => Err(CliError::Usage(format!(
+                "{name} must be {text}, but its flag is set to {existing}; omit the flag"
             ))),
             Some(_) => Ok(()),
             None => {
@@ -64,8 +67,10 @@ impl SettingFlags {
 
 impl Args for SettingFlags {
     fn augment_args(command: Command) -> Command {
-        let file =
-            Arg::new(FILE).long(FILE).value_name("FILE").value_parser(value_parser!(PathBuf));
+        let file = Arg::new(CONFIG_FLAG)
+            .long(CONFIG_FLAG)
+            .value_name("FILE")
+            .value_parser(value_parser!(PathBuf));
         command
             .arg(file.help("TOML file with settings; their names are in lower case"))
             .args(TABLE.iter().map(flag))
@@ -84,19 +89,21 @@ impl FromArgMatches for SettingFlags {
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        let stated = |s: &Setting| matches.get_one::<String>(s.name).cloned();
-        self.flags = TABLE.iter().filter_map(|s| Some((s.name, stated(s)?))).collect();
-        self.file = matches.get_one::<PathBuf>(FILE).cloned();
+        let value_of = |setting: &Setting| matches.get_one::<String>(setting.name).cloned();
+        self.flags =
+            TABLE.iter().filter_map(|setting| Some((setting.name, value_of(setting)?))).collect();
+        self.file = matches.get_one::<PathBuf>(CONFIG_FLAG).cloned();
         Ok(())
     }
 }
 
-/// Returns the flag of a setting. `config` checks the texts, not clap, so that all sources have the
-/// same error messages.
+/// Builds the flag for a setting. Values are validated by the `config` module rather than by clap,
+/// so that flags, files and environment variables all produce the same error messages.
 fn flag(setting: &'static Setting) -> Arg {
     let meaning = setting.meaning.trim_end_matches('.');
     let help = format!("{meaning} [default: {}] [env: {}]", setting.default_text(), setting.name);
     let arg = Arg::new(setting.name).long(setting.flag()).help(help).help_heading("Settings");
+
     match setting.kind {
         SettingKind::Switch => arg
             .num_args(0..=1)

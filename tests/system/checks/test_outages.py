@@ -248,7 +248,7 @@ def test_backup(tmp_path: pathlib.Path, dead: int) -> None:
         cluster.wait_ready()
         assert outage.a3("delete --prefix k/ --yes")[0]
         works, text = outage.a3("restore backups --prefix k/ --overwrite --yes")
-        assert works and text.count("is not used") == 2, text
+        assert works and text.count("was skipped") == 2, text
         check({node.get(key).body for key in KEYS} == {b"new"}, "the restore returns the newest values, and names the skipped backup")
 
 

@@ -1,5 +1,5 @@
-//! Compares a backup with a listing of the cluster. Both are in the order of their keys, so one
-//! part and one page are in memory at a time.
+//! Compares a backup with a listing of the cluster. Both are sorted by key, so only one part of the
+//! backup and one page of the listing need to be in memory at a time.
 
 use std::collections::VecDeque;
 
@@ -16,11 +16,11 @@ use crate::cli::client::{Client, Host, fetch};
 use crate::rest::key_bytes;
 use crate::rest::problem::SomeKeys;
 
-/// A new version gets the time that its value had left, so its expiry time moves a little. Within
-/// this many milliseconds, two expiry times count as the same.
-const SAME_EXPIRY_MS: u64 = 15_000;
+/// Expiry times this close together count as equal. A restored value is written with its remaining
+/// TTL, so its expiry time shifts slightly.
+const EXPIRY_TOLERANCE_MS: u64 = 15_000;
 
-/// A line of a backup, or an item of a listing.
+/// The JSON fields that a backup line and a listing item have in common.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RecordFields {
@@ -36,9 +36,9 @@ struct RecordFields {
 #[derive(Clone, Deserialize)]
 #[serde(from = "RecordFields")]
 pub(super) struct ComparedRecord {
-    /// Empty in the last line of a part.
+    /// Empty for the summary line at the end of a part.
     pub(super) key: Vec<u8>,
-    /// The value and its type. `None` if it is damaged.
+    /// The value and its content type, or `None` if the value is damaged.
     content: Option<(Vec<u8>, Option<String>)>,
     expires_at_ms: Option<u64>,
 }
@@ -46,11 +46,13 @@ pub(super) struct ComparedRecord {
 impl From<RecordFields> for ComparedRecord {
     fn from(fields: RecordFields) -> Self {
         let value = key_bytes(&fields.value, fields.value_base64.as_deref());
-        // An export leaves the default out, and a listing does not.
-        let kind = fields.content_type.filter(|kind| kind != "application/octet-stream");
+        // Exports omit the default content type, whereas listings include it.
+        let content_type =
+            fields.content_type.filter(|content_type| content_type != "application/octet-stream");
+
         Self {
             key: key_bytes(&fields.key, fields.key_base64.as_deref()),
-            content: (!fields.damaged).then_some((value, kind)),
+            content: (!fields.damaged).then_some((value, content_type)),
             expires_at_ms: fields.expires_at_ms,
         }
     }
@@ -58,84 +60,94 @@ impl From<RecordFields> for ComparedRecord {
 
 impl ComparedRecord {
     fn difference(&self, current: Option<&Self>, now_ms: u64) -> Difference {
-        let end = |record: &Self| record.expires_at_ms.unwrap_or(u64::MAX);
-        match current {
-            _ if end(self) <= now_ms => Difference::Expired,
-            None => Difference::Missing,
-            Some(current)
-                if current.content == self.content
-                    && end(current).abs_diff(end(self)) <= SAME_EXPIRY_MS =>
-            {
-                Difference::Same
-            }
-            Some(_) => Difference::Different,
+        let expiry = |record: &Self| record.expires_at_ms.unwrap_or(u64::MAX);
+        if expiry(self) <= now_ms {
+            return Difference::Expired;
+        }
+        let Some(current) = current else { return Difference::Missing };
+
+        let has_same_expiry = expiry(current).abs_diff(expiry(self)) <= EXPIRY_TOLERANCE_MS;
+        if current.content == self.content && has_same_expiry {
+            Difference::Same
+        } else {
+            Difference::Different
         }
     }
 }
 
-/// The keys to restore. The prefixes are in order, and none begins with another one.
+/// The key prefixes to restore. They are sorted and do not overlap.
 pub(super) struct Prefixes(Vec<Vec<u8>>);
 
 impl Prefixes {
-    /// Without any prefix, all keys are meant.
-    pub(super) fn of(given: &[KeyArg]) -> Result<Self, CliError> {
-        let mut prefixes: Vec<Vec<u8>> = given.iter().map(|prefix| prefix.0.clone()).collect();
-        // A script with an empty variable must not set everything back.
-        if prefixes.iter().any(Vec::is_empty) {
+    /// An empty list selects all keys.
+    pub(super) fn new(arguments: &[KeyArg]) -> Result<Self, CliError> {
+        if arguments.is_empty() {
+            return Ok(Self(vec![Vec::new()]));
+        }
+
+        // An unset variable in a script must not roll back the whole cluster.
+        if arguments.iter().any(|prefix| prefix.0.is_empty()) {
             return Err(CliError::Usage(
                 "--prefix is empty; to restore all keys, leave it out".into(),
             ));
         }
+
+        let mut prefixes: Vec<Vec<u8>> = arguments.iter().map(|prefix| prefix.0.clone()).collect();
         prefixes.sort();
         prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
-        Ok(Self(if given.is_empty() { vec![Vec::new()] } else { prefixes }))
+        Ok(Self(prefixes))
     }
 
-    /// Returns the records of a part that have one of the prefixes, each with its line.
-    pub(super) fn lines<'a>(
+    /// Returns the records in `part` that match one of the prefixes, each with its raw line.
+    pub(super) fn matching_records<'a>(
         &self,
         part: &'a [u8],
     ) -> impl Iterator<Item = Result<(ComparedRecord, &'a [u8]), CliError>> {
         let is_wanted =
             |key: &[u8]| !key.is_empty() && self.0.iter().any(|prefix| key.starts_with(prefix));
+
         part.split_inclusive(|byte| *byte == b'\n').filter_map(move |line| {
             match serde_json::from_slice::<ComparedRecord>(line) {
                 Ok(record) => is_wanted(&record.key).then_some(Ok((record, line))),
-                Err(e) => {
-                    Some(Err(CliError::Failed(format!("a line of the backup is no record: {e}"))))
-                }
+                Err(e) => Some(Err(CliError::Failed(format!(
+                    "the backup contains an invalid record: {e}"
+                )))),
             }
         })
     }
 
-    /// Checks that the backup has a key for each prefix. It may be from after the mistake.
-    pub(super) fn check_found(&self, backup: &ClusterBackup) -> Result<(), CliError> {
-        let mut unseen: Vec<_> = self.0.iter().filter(|prefix| !prefix.is_empty()).collect();
+    /// Checks that every prefix matches at least one key in the backup. A backup that was taken
+    /// after the keys were deleted would otherwise restore nothing and report success.
+    pub(super) fn check_all_match(&self, backup: &ClusterBackup) -> Result<(), CliError> {
+        let mut unmatched: Vec<_> = self.0.iter().filter(|prefix| !prefix.is_empty()).collect();
         let mut parts = backup.manifest.parts.iter();
-        while let Some(prefix) = unseen.first() {
+
+        while let Some(prefix) = unmatched.first() {
             let Some(part) = parts.next() else {
-                let why = format!(
-                    "it has no key that begins with {}; check the prefix, or name the folder of an older backup",
+                let reason = format!(
+                    "the backup contains no key that begins with {}; check the prefix, or specify \
+                     an older backup",
                     shown(prefix)
                 );
-                return Err(CliError::of_file(&backup.path, why));
+                return Err(CliError::of_file(&backup.path, reason));
             };
-            for line in self.lines(&backup.read(part)?) {
+
+            for line in self.matching_records(&backup.read(part)?) {
                 let (record, _) = line?;
-                unseen.retain(|prefix| !record.key.starts_with(prefix));
+                unmatched.retain(|prefix| !record.key.starts_with(prefix));
             }
         }
         Ok(())
     }
 }
 
-/// What the cluster has in place of a record of the backup.
+/// How a key in the cluster compares with its record in the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Difference {
     Missing,
     Different,
     Same,
-    /// The record itself has expired since.
+    /// The record has expired since the backup was taken.
     Expired,
 }
 
@@ -145,40 +157,43 @@ pub(super) struct Differences {
     pub(super) different: SomeKeys,
     pub(super) same: u64,
     pub(super) expired: u64,
-    /// The keys that only the cluster has.
+    /// The keys that are in the cluster but not in the backup.
     new: SomeKeys,
 }
 
 impl Differences {
-    /// Takes what would happen to missing keys, and to different ones.
-    pub(super) fn summary(&self, [missing, different]: [&str; 2]) -> String {
+    /// Formats the counts, along with the effect that a restore would have on each kind of key.
+    pub(super) fn summary(&self, missing_effect: &str, different_effect: &str) -> String {
         let line = |keys: &SomeKeys, noun, effect| {
             let names = if keys.count > 0 { format!(": {}", keys.names()) } else { String::new() };
             format!("{} {effect}{names}\n", counted(keys.count, noun))
         };
-        line(&self.missing, "missing key", missing)
-            + &line(&self.different, "different value", different)
-            + &line(&self.new, "new key", "would stay")
-            + &format!("{} the same, {} expired since the backup", self.same, self.expired)
+
+        line(&self.missing, "missing key", missing_effect)
+            + &line(&self.different, "different value", different_effect)
+            + &line(&self.new, "new key", "would be kept")
+            + &format!("{} unchanged, {} expired since the backup", self.same, self.expired)
     }
 }
 
 #[derive(Deserialize)]
-struct ComparedPage {
+struct ListingPage {
     items: VecDeque<ComparedRecord>,
     next: Option<String>,
     strict: bool,
     covered: Option<bool>,
 }
 
+/// A merge join between the backup's records, which the caller feeds in, and the cluster's keys.
 #[derive(Clone)]
 pub(super) struct Comparison<'a> {
     client: &'a Client,
     host: &'a Host,
-    /// The prefixes that are not listed to their end, and the cursor in the first one.
+    /// The prefixes that have not been fully listed yet.
     prefixes: &'a [Vec<u8>],
+    /// Where the listing of the first remaining prefix continues.
     cursor: Option<String>,
-    listed: VecDeque<ComparedRecord>,
+    buffered_records: VecDeque<ComparedRecord>,
     differences: Differences,
 }
 
@@ -193,13 +208,13 @@ impl<'a> Comparison<'a> {
             host,
             prefixes,
             cursor: None,
-            listed: VecDeque::new(),
+            buffered_records: VecDeque::new(),
             differences: Differences::default(),
         }
     }
 
-    /// Compares the next record of the backup.
-    pub(super) async fn next(
+    /// Compares one record from the backup with the cluster. Records must be passed in key order.
+    pub(super) async fn compare(
         &mut self,
         record: &ComparedRecord,
         now_ms: u64,
@@ -207,6 +222,7 @@ impl<'a> Comparison<'a> {
         while let Some(new) = self.take_if(|key| *key < record.key).await? {
             self.differences.new.push(&new.key);
         }
+
         let current = self.take_if(|key| *key == record.key).await?;
         let difference = record.difference(current.as_ref(), now_ms);
         match difference {
@@ -218,11 +234,11 @@ impl<'a> Comparison<'a> {
         Ok(difference)
     }
 
-    pub(super) fn so_far(self) -> Differences {
+    pub(super) fn into_differences(self) -> Differences {
         self.differences
     }
 
-    /// Also counts the new keys after the last one of the backup.
+    /// Counts the cluster's keys that sort after the backup's last key, and returns the result.
     pub(super) async fn finish(mut self) -> Result<Differences, CliError> {
         while let Some(new) = self.take_if(|_| true).await? {
             self.differences.new.push(&new.key);
@@ -230,38 +246,41 @@ impl<'a> Comparison<'a> {
         Ok(self.differences)
     }
 
-    /// Returns the next key of the cluster, if it is the wanted one.
+    /// Consumes the cluster's next record if its key satisfies `is_wanted`.
     async fn take_if(
         &mut self,
         is_wanted: impl Fn(&Vec<u8>) -> bool,
     ) -> Result<Option<ComparedRecord>, CliError> {
-        while self.listed.is_empty()
+        while self.buffered_records.is_empty()
             && let [prefix, rest @ ..] = self.prefixes
         {
-            let page = with_retries(self.host, async || self.page(prefix).await).await?;
-            (self.listed, self.cursor) = (page.items, page.next);
+            let page = with_retries(self.host, async || self.fetch_page(prefix).await).await?;
+            self.buffered_records = page.items;
+            self.cursor = page.next;
             if self.cursor.is_none() {
                 self.prefixes = rest;
             }
         }
-        Ok(self.listed.pop_front_if(|record| is_wanted(&record.key)))
+
+        Ok(self.buffered_records.pop_front_if(|record| is_wanted(&record.key)))
     }
 
-    async fn page(&self, prefix: &[u8]) -> Result<ComparedPage, CliError> {
+    async fn fetch_page(&self, prefix: &[u8]) -> Result<ListingPage, CliError> {
         let prefix = percent_encode(prefix, NON_ALPHANUMERIC);
         let cursor =
             self.cursor.as_ref().map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
         let path = format!(
             "/kv?values=true&timeout=10s&limit={LISTING_ITEMS_MAX}&prefix={prefix}{cursor}"
         );
-        let page: ComparedPage = fetch(self.client, self.host, &path).await?;
-        // Such a page may still show a value that was deleted.
-        let why = "too many replicas are down to compare the keys; start the members that a3 status lists";
-        if page.covered.unwrap_or(page.strict) {
-            Ok(page)
-        } else {
-            Err(CliError::Unavailable(why.into()))
+        let page: ListingPage = fetch(self.client, self.host, &path).await?;
+
+        // A page from too few replicas may still show values that have been deleted.
+        if !page.covered.unwrap_or(page.strict) {
+            let reason = "too many replicas are down to compare the keys; start the members that \
+                          a3 status lists";
+            return Err(CliError::Unavailable(reason.into()));
         }
+        Ok(page)
     }
 }
 
@@ -276,8 +295,12 @@ mod tests {
         let record = |json: Value| ComparedRecord::deserialize(json).unwrap();
         let saved = record(json!({"key": "k", "value": "a", "expires_at_ms": 9}));
         let against = |json| saved.difference(Some(&record(json)), 0);
-        let same = json!({"value_base64": "YQ==", "content_type": "application/octet-stream", "expires_at_ms": 12});
+
+        let same = json!({
+            "value_base64": "YQ==", "content_type": "application/octet-stream", "expires_at_ms": 12,
+        });
         assert_eq!(against(same), Difference::Same);
+
         for other in [
             json!({"value": "b", "expires_at_ms": 9}),
             json!({"value": "a"}),
@@ -285,6 +308,7 @@ mod tests {
         ] {
             assert_eq!(against(other), Difference::Different);
         }
+
         assert_eq!(
             [8, 9].map(|now| saved.difference(None, now)),
             [Difference::Missing, Difference::Expired]

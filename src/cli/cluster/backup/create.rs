@@ -14,58 +14,65 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::directory::{ClusterBackup, Manifest, TOKENS, part_name, surplus};
+use super::directory::{ClusterBackup, Manifest, TOKENS_FILE, backups_to_prune, part_name};
 use super::verify::Damage;
 use super::{
-    GAP_TIMEOUT, PIECE_TIMEOUT, RETRY_INTERVAL, cluster_at, members_to_start, with_retries,
+    FRAME_TIMEOUT, MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, members_to_start,
+    with_retries,
 };
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, credentials, download, fetch, innermost, piece_within};
-use crate::cli::output::part_file::{PartFile, cannot};
+use crate::cli::client::{Client, Host, credentials, download, fetch, frame_within, root_cause};
+use crate::cli::output::part_file::{PartFile, write_error};
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 use crate::system::SystemClock;
 
-/// An interrupted backup is continued within this time, in milliseconds. Later its first keys would
+/// How long an interrupted backup can be resumed, in milliseconds. After that, its first keys would
 /// be much older than its last ones.
-const CONTINUED_WITHIN_MS: u64 = 3_600_000;
+const RESUME_WINDOW_MS: u64 = 3_600_000;
 
 pub(super) async fn run(
-    folder: &Path,
+    dir: &Path,
     keep: Option<NonZeroUsize>,
     host: &Host,
     output: Output,
 ) -> Result<(), CliError> {
     let client = Client::new();
-    let (cluster_id, is_secured) = cluster_at(&client, host).await?;
-    fs::create_dir_all(folder).map_err(|e| cannot(folder, &e))?;
-    // It is never finished. Its lock keeps a second backup out of the folder.
-    let _running = PartFile::begin(&folder.join("running"))?;
-    let mut backup = continued_or_new(folder, &cluster_id)?;
+    let (cluster_id, is_secured) = identify_cluster(&client, host).await?;
+
+    fs::create_dir_all(dir).map_err(|e| write_error(dir, &e))?;
+    // This file is never completed. Its lock keeps other backups out of the directory.
+    let _lock = PartFile::begin(&dir.join("running"))?;
+
+    let mut backup = resume_or_begin(dir, &cluster_id)?;
     while backup.manifest.parts.is_empty() || backup.manifest.next.is_some() {
         let (lines, end) = next_part(&backup.manifest, host).await?;
         add_part(&mut backup, &lines, end)?;
         if !output.is_json() {
-            output::note(&format!("saved {}", contents(&backup.manifest)));
+            output::note(&format!("saved {}", format_size(&backup.manifest)));
         }
     }
-    // They come last, so that the backup has the revocations made meanwhile.
+
+    // Save the tokens last, to include any that were revoked while the backup was running.
     if is_secured {
         let tokens =
             with_retries(host, async || client.get(host, "/tokens").await?.success()).await?;
-        backup.manifest.tokens = Some(backup.write(TOKENS.to_owned(), &tokens.body)?);
+        backup.manifest.tokens = Some(backup.write(TOKENS_FILE.to_owned(), &tokens.body)?);
         backup.manifest.ca = credentials::cluster_ca()?.map(|ca| ca.id().to_owned());
     }
+
     backup.manifest.finished = true;
     backup.save(SystemClock.wall_ms())?;
-    if let Some(damage) = Damage::of(&backup).text() {
+
+    if let Some(damage) = Damage::scan(&backup).text() {
         return Err(CliError::Failed(format!(
-            "the new backup is damaged, so no old one was deleted:\n  {damage}"
+            "the new backup is damaged, so no older backups were deleted:\n  {damage}"
         )));
     }
     if let Some(keep) = keep {
-        delete_surplus(folder, &backup, keep.get(), output)?;
+        prune_old_backups(dir, &backup, keep.get(), output)?;
     }
+
     report(&backup, output)?;
     let Some(gaps) = backup.manifest.gaps() else { return Ok(()) };
     let health = fetch(&client, host, "/cluster/health").await.unwrap_or_default();
@@ -75,46 +82,59 @@ pub(super) async fn run(
     )))
 }
 
-fn delete_surplus(
-    folder: &Path,
+/// Deletes the old backups that `--keep` no longer covers.
+fn prune_old_backups(
+    dir: &Path,
     new: &ClusterBackup,
     keep: usize,
     output: Output,
 ) -> Result<(), CliError> {
-    let (mut all, _) = ClusterBackup::all_in(folder)?;
-    // A wrong clock may have dated another one after the new one.
-    all.sort_by_key(|other| other.path != new.path);
+    let (mut backups, _) = ClusterBackup::list_in(dir)?;
+    // Put the new backup first, even if a wrong clock gave another one a later date.
+    backups.sort_by_key(|other| other.path != new.path);
+
     let is_intact = |backup: &ClusterBackup| {
-        let damage = (backup.path != new.path).then(|| Damage::of(backup).text()).flatten();
-        if let Some(damage) = damage.as_ref().filter(|_| !output.is_json()) {
-            output::note(&format!(
-                "a3: warning: a damaged backup does not count for --keep:\n  {damage}"
-            ));
+        // The new backup has just been verified.
+        if backup.path == new.path {
+            return true;
         }
-        damage.is_none()
+
+        let Some(damage) = Damage::scan(backup).text() else { return true };
+        output.hint(&format!(
+            "a3: warning: a damaged backup does not count toward --keep:\n  {damage}"
+        ));
+        false
     };
-    for old in surplus(&all, &new.manifest.cluster_id, keep, is_intact) {
+
+    for old in backups_to_prune(&backups, &new.manifest.cluster_id, keep, is_intact) {
         fs::remove_dir_all(&old.path).map_err(|e| CliError::of_file(&old.path, e))?;
     }
     Ok(())
 }
 
-fn continued_or_new(folder: &Path, cluster_id: &str) -> Result<ClusterBackup, CliError> {
-    let (now_ms, (all, _)) = (SystemClock.wall_ms(), ClusterBackup::all_in(folder)?);
-    let last = all.into_iter().find(|backup| backup.manifest.cluster_id == cluster_id);
-    let interrupted = last.filter(|ClusterBackup { manifest, .. }| {
-        !manifest.finished && now_ms.abs_diff(manifest.updated_ms) < CONTINUED_WITHIN_MS
-    });
-    interrupted.map_or_else(|| ClusterBackup::begin(folder, cluster_id.to_owned(), now_ms), Ok)
+fn resume_or_begin(dir: &Path, cluster_id: &str) -> Result<ClusterBackup, CliError> {
+    let now_ms = SystemClock.wall_ms();
+    let (backups, _) = ClusterBackup::list_in(dir)?;
+    let latest = backups.into_iter().find(|backup| backup.manifest.cluster_id == cluster_id);
+
+    if let Some(backup) = latest
+        && !backup.manifest.finished
+        && now_ms.abs_diff(backup.manifest.updated_ms) < RESUME_WINDOW_MS
+    {
+        return Ok(backup);
+    }
+    ClusterBackup::begin(dir, cluster_id.to_owned(), now_ms)
 }
 
 fn add_part(backup: &mut ClusterBackup, lines: &[u8], end: ExportEndBody) -> Result<(), CliError> {
     let name = part_name(backup.manifest.parts.len() + 1);
     let stored = backup.write(name, lines)?;
+
     let manifest = &mut backup.manifest;
     manifest.parts.push(stored);
     manifest.keys += end.keys;
     manifest.damaged += end.damaged;
+
     if !end.strict {
         manifest.covered = Some(manifest.is_covered() && end.is_covered());
         manifest.strict = false;
@@ -122,42 +142,54 @@ fn add_part(backup: &mut ClusterBackup, lines: &[u8], end: ExportEndBody) -> Res
     manifest.missing_slots.extend(end.unreachable_slots);
     manifest.missing_slots.sort();
     manifest.missing_slots.dedup();
+
     manifest.next = end.next;
     backup.save(SystemClock.wall_ms())
 }
 
-/// Returns the next part of the export with its last line. It has gaps only if they last.
+/// Downloads the next part of the export, and returns it with its parsed summary line. If slots are
+/// missing from it, retries for up to [`MISSING_SLOTS_TIMEOUT`] before accepting the gaps.
 async fn next_part(manifest: &Manifest, host: &Host) -> Result<(Vec<u8>, ExportEndBody), CliError> {
     let cursor = manifest.next.as_deref().map(|next| utf8_percent_encode(next, NON_ALPHANUMERIC));
     let cursor = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
     let path = format!("/export?part=true&partial=true{cursor}");
+
+    // There is no point in waiting if the backup is already incomplete.
     let has_gaps = !manifest.is_covered() || !manifest.missing_slots.is_empty();
-    let until = Instant::now() + if has_gaps { Duration::ZERO } else { GAP_TIMEOUT };
+    let deadline = Instant::now() + if has_gaps { Duration::ZERO } else { MISSING_SLOTS_TIMEOUT };
+
     loop {
-        let (lines, end) = with_retries(host, async || read_part(host, &path).await).await?;
-        if end.is_covered() && end.unreachable_slots.is_empty() || Instant::now() >= until {
+        let (lines, end) = with_retries(host, async || download_part(host, &path).await).await?;
+        let is_complete = end.is_covered() && end.unreachable_slots.is_empty();
+        if is_complete || Instant::now() >= deadline {
             return Ok((lines, end));
         }
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn read_part(host: &Host, path: &str) -> Result<(Vec<u8>, ExportEndBody), CliError> {
-    let cut = |why: &str| CliError::Unavailable(format!("{host}: the export stopped: {why}"));
-    let (mut body, mut lines) = (download(host, path, HeaderMap::new()).await?, Vec::new());
-    while let Some(piece) = piece_within(PIECE_TIMEOUT, host, body.frame()).await? {
-        let piece = piece.map_err(|e| cut(&innermost(&e)))?;
-        lines.extend_from_slice(&piece.into_data().unwrap_or_default());
+async fn download_part(host: &Host, path: &str) -> Result<(Vec<u8>, ExportEndBody), CliError> {
+    let export_error =
+        |reason: &str| CliError::Unavailable(format!("{host}: the export stopped: {reason}"));
+
+    let mut body = download(host, path, HeaderMap::new()).await?;
+    let mut lines = Vec::new();
+    while let Some(frame) = frame_within(FRAME_TIMEOUT, host, body.frame()).await? {
+        let frame = frame.map_err(|e| export_error(&root_cause(&e)))?;
+        lines.extend_from_slice(&frame.into_data().unwrap_or_default());
     }
-    let last = lines.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
-    match (serde_json::from_slice(last), serde_json::from_slice(last)) {
-        (Ok(ExportEndLine { end }), _) => Ok((lines, end)),
-        (_, Ok(ErrorLine { error })) => Err(cut(&error.detail)),
-        _ => Err(cut("its last line is missing")),
+
+    let last_line = lines.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+    if let Ok(ExportEndLine { end }) = serde_json::from_slice(last_line) {
+        return Ok((lines, end));
+    }
+    match serde_json::from_slice(last_line) {
+        Ok(ErrorLine { error }) => Err(export_error(&error.detail)),
+        Err(_) => Err(export_error("its last line is missing")),
     }
 }
 
-fn contents(manifest: &Manifest) -> String {
+fn format_size(manifest: &Manifest) -> String {
     format!("{}, {}", counted(manifest.keys, "key"), about_bytes(manifest.bytes()))
 }
 
@@ -165,20 +197,22 @@ fn report(
     ClusterBackup { path, manifest }: &ClusterBackup,
     output: Output,
 ) -> Result<(), CliError> {
-    let folder = path.display().to_string();
+    let dir = path.display().to_string();
     if output.is_json() {
-        let (keys, bytes, complete) = (manifest.keys, manifest.bytes(), manifest.complete);
-        let missing_slots = &manifest.missing_slots;
-        output::json(&json!({
-            "folder": folder, "keys": keys, "bytes": bytes, "complete": complete,
-            "missing_slots": missing_slots, "strict": manifest.strict,
-        }))?;
-    } else {
-        let state = if manifest.complete { "every slot is covered" } else { "incomplete" };
-        output::line(&format!("{folder}\n{}: {state}", contents(manifest)))?;
-        if let Some(warning) = manifest.outage_warning() {
-            output::note(&format!("{warning} Take another backup once all members are back."));
-        }
+        return output::json(&json!({
+            "folder": dir,
+            "keys": manifest.keys,
+            "bytes": manifest.bytes(),
+            "complete": manifest.complete,
+            "missing_slots": manifest.missing_slots,
+            "strict": manifest.strict,
+        }));
+    }
+
+    let state = if manifest.complete { "every slot is covered" } else { "incomplete" };
+    output::line(&format!("{dir}\n{}: {state}", format_size(manifest)))?;
+    if let Some(warning) = manifest.outage_warning() {
+        output::note(&format!("{warning} Take another backup once all members are back."));
     }
     Ok(())
 }

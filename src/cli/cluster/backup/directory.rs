@@ -1,13 +1,13 @@
-//! The backups of clusters in a folder.
+//! The on-disk layout of cluster backups.
 //!
 //! ```text
-//! 20261129T141334000Z/     one backup, named by its start
-//!   manifest.json          what the backup has and lacks, and the checksums of its files
-//!   keys-000001.ndjson     a part of an export
+//! 20261129T141334000Z/     one backup, named after its start time
+//!   manifest.json          what the backup covers, and the checksums of its files
+//!   keys-000001.ndjson     one part of an export
 //!   tokens.json            the response to GET /tokens
 //! ```
 //!
-//! Invariant: the manifest names only files that are complete and on disk.
+//! Invariant: the manifest lists only files that are complete and synced to disk.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -21,13 +21,13 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use time::UtcDateTime;
 
-use super::{hex, plain};
+use super::{hex, safe_file_name};
 use crate::cli::CliError;
-use crate::cli::output::part_file::{PartFile, cannot};
+use crate::cli::output::part_file::{PartFile, write_error};
 
-const MANIFEST: &str = "manifest.json";
-pub(super) const TOKENS: &str = "tokens.json";
-const FORMAT: u32 = 1;
+const MANIFEST_FILE: &str = "manifest.json";
+pub(super) const TOKENS_FILE: &str = "tokens.json";
+const FORMAT_VERSION: u32 = 1;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
@@ -35,12 +35,12 @@ pub(super) struct Manifest {
     pub(super) cluster_id: String,
     pub(super) started_ms: u64,
     pub(super) updated_ms: u64,
-    /// Whether the backup has reached the last key. Otherwise it continues at `next`.
+    /// Whether the backup has reached the last key. If not, it resumes from the cursor in `next`.
     pub(super) finished: bool,
     pub(super) next: Option<String>,
-    /// Whether it is finished, covers every slot, and has every value.
+    /// Whether the backup is finished, covers every slot, and contains no damaged keys.
     pub(super) complete: bool,
-    /// The slots that had no quorum at some time. Some of their keys may be missing.
+    /// The slots that lost their quorum during the backup. Some of their keys may be missing.
     pub(super) missing_slots: Vec<String>,
     /// False if a quorum relied on a fallback. Writes from that outage may then be missing.
     pub(super) strict: bool,
@@ -48,11 +48,11 @@ pub(super) struct Manifest {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) covered: Option<bool>,
     pub(super) keys: u64,
-    /// The keys of which every copy was damaged.
+    /// The number of keys that had no intact copy.
     pub(super) damaged: u64,
     pub(super) parts: Vec<StoredFile>,
     pub(super) tokens: Option<StoredFile>,
-    /// The id of the CA that the tokens need, if the command had its file.
+    /// The ID of the CA that signed the tokens, if the CLI had access to the CA file.
     pub(super) ca: Option<String>,
 }
 
@@ -64,18 +64,24 @@ pub(super) struct StoredFile {
 }
 
 impl Manifest {
-    /// Returns what the backup lacks, as text for people.
+    /// Describes why the backup is incomplete. Returns `None` if it is complete.
     pub(super) fn gaps(&self) -> Option<String> {
-        let slots = self.missing_slots.len();
-        let gaps = [
-            (!self.finished).then(|| "it was interrupted".to_owned()),
-            (slots > 0).then(|| format!("{slots} of {} slots had no quorum", Slot::COUNT)),
-            (!self.is_covered())
-                .then(|| "some writes may be only on members that were down".to_owned()),
-            (self.damaged > 0)
-                .then(|| format!("it lacks {}", counted(self.damaged, "damaged key"))),
-        ];
-        gaps.into_iter().flatten().reduce(|all, gap| format!("{all}; {gap}"))
+        let mut gaps = Vec::new();
+        if !self.finished {
+            gaps.push("it was interrupted".to_owned());
+        }
+        if !self.missing_slots.is_empty() {
+            let slots = self.missing_slots.len();
+            gaps.push(format!("{slots} of {} slots had no quorum", Slot::COUNT));
+        }
+        if !self.is_covered() {
+            gaps.push("some writes may exist only on members that were down".to_owned());
+        }
+        if self.damaged > 0 {
+            gaps.push(format!("it is missing {}", counted(self.damaged, "damaged key")));
+        }
+
+        (!gaps.is_empty()).then(|| gaps.join("; "))
     }
 
     /// Whether the replicas that responded hold every strict write.
@@ -87,7 +93,8 @@ impl Manifest {
     /// reach may have kept accepting them on the other side of a partition.
     pub(super) fn outage_warning(&self) -> Option<&'static str> {
         (!self.strict && self.is_covered()).then_some(
-            "Some members were unreachable during the backup. Writes from that outage may be missing.",
+            "Some members were unreachable during the backup. Writes from that outage may be \
+             missing.",
         )
     }
 
@@ -95,10 +102,14 @@ impl Manifest {
         self.parts.iter().fold(0, |sum, part| sum.saturating_add(part.bytes))
     }
 
+    /// Returns the name of the backup's directory, such as `20261129T141334000Z`.
     pub(super) fn name(&self) -> String {
-        let at = UtcDateTime::from_unix_timestamp((self.started_ms / 1000) as i64);
-        let (at, ms) = (at.unwrap_or(UtcDateTime::MAX), self.started_ms % 1000);
-        let (date, (hour, minute, second)) = (at.date().to_string().replace('-', ""), at.as_hms());
+        let started_at = UtcDateTime::from_unix_timestamp((self.started_ms / 1000) as i64)
+            .unwrap_or(UtcDateTime::MAX);
+
+        let date = started_at.date().to_string().replace('-', "");
+        let (hour, minute, second) = started_at.as_hms();
+        let ms = self.started_ms % 1000;
         format!("{date}T{hour:02}{minute:02}{second:02}{ms:03}Z")
     }
 }
@@ -107,14 +118,15 @@ pub(super) fn part_name(number: usize) -> String {
     format!("keys-{number:06}.ndjson")
 }
 
-/// Returns the name of a folder, if it has the form of [`Manifest::name`].
-pub(super) fn dated_name(path: &Path) -> Option<&str> {
+/// Returns a directory's name if it is a timestamp in the format of [`Manifest::name`].
+pub(super) fn timestamp_name(path: &Path) -> Option<&str> {
     let name = path.file_name()?.to_str()?;
-    (name.replace(|sign: char| sign.is_ascii_digit(), "0") == "00000000T000000000Z").then_some(name)
+    let pattern = name.replace(|c: char| c.is_ascii_digit(), "0");
+    (pattern == "00000000T000000000Z").then_some(name)
 }
 
 /// A backup without a usable manifest.
-pub(super) type Unreadable = (PathBuf, CliError);
+pub(super) type UnreadableBackup = (PathBuf, CliError);
 
 /// One backup of a cluster.
 #[derive(Clone, Debug)]
@@ -124,144 +136,179 @@ pub(super) struct ClusterBackup {
 }
 
 impl ClusterBackup {
-    /// Creates an empty backup in a folder.
-    pub(super) fn begin(folder: &Path, cluster_id: String, now_ms: u64) -> Result<Self, CliError> {
-        let (format, started_ms, empty) = (FORMAT, now_ms, Manifest::default());
-        let manifest = Manifest { format, cluster_id, started_ms, strict: true, ..empty };
-        let path = folder.join(manifest.name());
-        let created = DirBuilder::new().mode(0o700).create(&path);
-        created.and_then(|()| sync_directory(folder)).map_err(|e| cannot(&path, &e))?;
+    /// Creates an empty backup in a new subdirectory of `dir`.
+    pub(super) fn begin(dir: &Path, cluster_id: String, now_ms: u64) -> Result<Self, CliError> {
+        let manifest = Manifest {
+            format: FORMAT_VERSION,
+            cluster_id,
+            started_ms: now_ms,
+            strict: true,
+            ..Manifest::default()
+        };
+
+        let path = dir.join(manifest.name());
+        DirBuilder::new().mode(0o700).create(&path).map_err(|e| write_error(&path, &e))?;
+        sync_directory(dir).map_err(|e| write_error(&path, &e))?;
+
         let mut backup = Self { path, manifest };
         backup.save(now_ms)?;
         Ok(backup)
     }
 
-    /// Reads the backup at a path. `None` if the path is no backup.
+    /// Reads the manifest of the backup at `path`. Returns `None` if the path is not a backup.
     pub(super) fn open(path: &Path) -> Result<Option<Self>, CliError> {
-        let file = path.join(MANIFEST);
-        let failed = |why: String| CliError::of_file(&file, why);
         if !path.is_dir() {
             return Ok(None);
         }
-        if !file.try_exists().map_err(|e| failed(e.to_string()))? {
-            let is_backup = dated_name(path).is_some() || path.join(part_name(1)).exists();
-            let why =
-                "it is missing, so this backup cannot be checked; a3 import still reads its parts";
-            return if is_backup { Err(failed(why.into())) } else { Ok(None) };
+
+        let file = path.join(MANIFEST_FILE);
+        let manifest_error = |reason: String| CliError::of_file(&file, reason);
+        if !file.try_exists().map_err(|e| manifest_error(e.to_string()))? {
+            let is_backup = timestamp_name(path).is_some() || path.join(part_name(1)).exists();
+            let reason = "the file is missing, so this backup cannot be verified; a3 import can \
+                          still read its parts";
+            return if is_backup { Err(manifest_error(reason.into())) } else { Ok(None) };
         }
-        let text = fs::read(&file).map_err(|e| failed(e.to_string()))?;
+
+        let text = fs::read(&file).map_err(|e| manifest_error(e.to_string()))?;
         let manifest: Manifest = serde_json::from_slice(&text)
-            .map_err(|e| failed(format!("it is no manifest of a backup: {e}")))?;
-        if manifest.format != FORMAT {
-            return Err(failed("a newer a3 has written this backup: use that one".into()));
+            .map_err(|e| manifest_error(format!("not a valid backup manifest: {e}")))?;
+
+        if manifest.format != FORMAT_VERSION {
+            return Err(manifest_error(
+                "this backup was written by a newer a3; upgrade to read it".into(),
+            ));
         }
-        if dated_name(path).is_some_and(|name| name != manifest.name()) {
-            return Err(failed("its time is not that in the name of its folder".into()));
+        if timestamp_name(path).is_some_and(|name| name != manifest.name()) {
+            return Err(manifest_error("the start time does not match the directory name".into()));
         }
+
         Ok(Some(Self { path: path.to_owned(), manifest }))
     }
 
-    /// Returns the backups in a folder, the newest first, and the errors of those that cannot be
-    /// read.
-    pub(super) fn all_in(folder: &Path) -> Result<(Vec<Self>, Vec<Unreadable>), CliError> {
-        let entries = fs::read_dir(folder).map_err(|e| CliError::of_file(folder, e))?;
-        let (mut all, mut errors) = (Vec::new(), Vec::new());
-        // Only root may enter this folder of a file system.
+    /// Returns the backups in `dir`, newest first, and a separate list of the unreadable ones.
+    pub(super) fn list_in(dir: &Path) -> Result<(Vec<Self>, Vec<UnreadableBackup>), CliError> {
+        let entries = fs::read_dir(dir).map_err(|e| CliError::of_file(dir, e))?;
+
+        let mut backups = Vec::new();
+        let mut errors = Vec::new();
+        // A mount point may contain `lost+found`, which only root can read.
         for entry in entries.flatten().filter(|entry| entry.file_name() != "lost+found") {
             match Self::open(&entry.path()) {
-                Ok(backup) => all.extend(backup),
+                Ok(backup) => backups.extend(backup),
                 Err(error) => errors.push((entry.path(), error)),
             }
         }
-        all.sort_by_key(|backup| std::cmp::Reverse(backup.manifest.started_ms));
-        Ok((all, errors))
+
+        backups.sort_by_key(|backup| std::cmp::Reverse(backup.manifest.started_ms));
+        Ok((backups, errors))
     }
 
     pub(super) fn save(&mut self, now_ms: u64) -> Result<(), CliError> {
-        (self.manifest.updated_ms, self.manifest.complete) =
-            (now_ms, self.manifest.gaps().is_none());
-        // Strings, numbers and lists: serializing them to memory cannot fail.
+        self.manifest.updated_ms = now_ms;
+        self.manifest.complete = self.manifest.gaps().is_none();
+
+        // Serialization cannot fail, because a manifest contains only strings, numbers and lists.
         let text = serde_json::to_string_pretty(&self.manifest).unwrap_or_default() + "\n";
-        self.write(MANIFEST.to_owned(), text.as_bytes()).map(drop)
+        self.write(MANIFEST_FILE.to_owned(), text.as_bytes()).map(drop)
     }
 
     pub(super) fn write(&self, file: String, bytes: &[u8]) -> Result<StoredFile, CliError> {
         let mut part = PartFile::begin(&self.path.join(&file))?;
         part.write(bytes)?;
         part.finish()?;
+
         let sha256 = hex(digest(&SHA256, bytes).as_ref());
         Ok(StoredFile { file, bytes: bytes.len() as u64, sha256 })
     }
 
-    /// Returns the path of a file, if it exists with its length.
-    fn find(&self, stored: &StoredFile) -> Result<PathBuf, CliError> {
-        let name = plain(&stored.file);
-        let name = name.ok_or_else(|| CliError::of_file(&self.path, "its manifest is damaged"))?;
+    /// Returns the path of a file after checking that it exists and has the expected size.
+    fn checked_path(&self, stored: &StoredFile) -> Result<PathBuf, CliError> {
+        let name = safe_file_name(&stored.file)
+            .ok_or_else(|| CliError::of_file(&self.path, "the manifest is damaged"))?;
         let path = self.path.join(name);
-        match fs::metadata(&path).map_err(|e| CliError::of_file(&path, e))?.len() {
-            bytes if bytes == stored.bytes => Ok(path),
-            _ => Err(CliError::of_file(&path, "it is damaged: the manifest has another length")),
+
+        let metadata = fs::metadata(&path).map_err(|e| CliError::of_file(&path, e))?;
+        if metadata.len() != stored.bytes {
+            let reason = "the file is corrupt: its size does not match the manifest";
+            return Err(CliError::of_file(&path, reason));
         }
+        Ok(path)
     }
 
-    /// Reads a file, and verifies it.
+    /// Reads a file and verifies it against the manifest.
     pub(super) fn read(&self, stored: &StoredFile) -> Result<Vec<u8>, CliError> {
-        let path = self.find(stored)?;
+        let path = self.checked_path(stored)?;
         let bytes = fs::read(&path).map_err(|e| CliError::of_file(&path, e))?;
+
         if hex(digest(&SHA256, &bytes).as_ref()) != stored.sha256 {
-            return Err(CliError::of_file(
-                &path,
-                "it is damaged: the manifest has another SHA-256",
-            ));
+            let reason = "the file is corrupt: its SHA-256 does not match the manifest";
+            return Err(CliError::of_file(&path, reason));
         }
         Ok(bytes)
     }
 }
 
-/// Returns the backups to delete, of those in `all`, the newest first. The last `keep` complete
-/// ones of the cluster stay, and as many incomplete ones that are newer. So do backups that a
-/// person has renamed, and those of other clusters: a new cluster must not delete what it is to
-/// restore. A damaged backup displaces no other one.
-pub(super) fn surplus<'a>(
-    all: &'a [ClusterBackup],
+/// Selects the backups to delete from `backups`, which must be sorted newest first.
+///
+/// The cluster's latest `keep` complete backups are kept, along with up to `keep` incomplete ones
+/// that are newer than all of them. Damaged backups do not count toward either limit.
+pub(super) fn backups_to_prune<'a>(
+    backups: &'a [ClusterBackup],
     cluster_id: &str,
     keep: usize,
     mut is_intact: impl FnMut(&ClusterBackup) -> bool,
 ) -> Vec<&'a ClusterBackup> {
-    let is_ours = |ClusterBackup { path, manifest }: &&ClusterBackup| {
-        manifest.cluster_id == cluster_id && path.ends_with(manifest.name())
-    };
-    let (mut complete, mut incomplete) = (0, 0);
-    let goes = |backup: &&ClusterBackup| {
-        let is_outdated = !backup.manifest.complete && complete > 0;
-        let count = if backup.manifest.complete { &mut complete } else { &mut incomplete };
-        *count += usize::from(*count >= keep || is_outdated || is_intact(backup));
-        *count > keep || is_outdated
-    };
-    all.iter().filter(is_ours).filter(goes).collect()
+    let mut to_delete = Vec::new();
+    let mut complete_kept = 0;
+    let mut incomplete_kept = 0;
+
+    for backup in backups {
+        // Never delete a backup that the user has renamed, or one from another cluster. A new
+        // cluster must not delete the backup that it is about to be restored from.
+        let ClusterBackup { path, manifest } = backup;
+        if manifest.cluster_id != cluster_id || !path.ends_with(manifest.name()) {
+            continue;
+        }
+
+        let is_superseded = !manifest.complete && complete_kept > 0;
+        let kept = if manifest.complete { &mut complete_kept } else { &mut incomplete_kept };
+        if *kept >= keep || is_superseded {
+            to_delete.push(backup);
+        } else if is_intact(backup) {
+            *kept += 1;
+        }
+    }
+
+    to_delete
 }
 
-/// Returns the backup to restore, of those in `all`, the newest first.
+/// Selects the backup to restore from `backups`, which must be sorted newest first.
 ///
 /// # Errors
-/// There is none, or a person has to choose.
-pub(super) fn newest(all: &[ClusterBackup]) -> Result<&ClusterBackup, String> {
-    let complete = || all.iter().filter(|backup| backup.manifest.complete);
-    // A schedule may have backed up the new cluster before its restore.
-    let mut last_of_each: Vec<_> = complete().filter(|backup| backup.manifest.keys > 0).collect();
+/// Fails if there is no complete backup, or if the user has to choose between several clusters.
+pub(super) fn latest_complete(backups: &[ClusterBackup]) -> Result<&ClusterBackup, String> {
+    let complete = || backups.iter().filter(|backup| backup.manifest.complete);
+
+    // Prefer backups that contain keys. A scheduled job may have backed up the new, empty cluster
+    // before it was restored.
+    let mut latest_per_cluster: Vec<_> =
+        complete().filter(|backup| backup.manifest.keys > 0).collect();
     let mut clusters = BTreeSet::new();
-    last_of_each.retain(|backup| clusters.insert(&backup.manifest.cluster_id));
-    if last_of_each.len() > 1 {
+    latest_per_cluster.retain(|backup| clusters.insert(&backup.manifest.cluster_id));
+
+    if latest_per_cluster.len() > 1 {
         let line = |ClusterBackup { path, manifest }: &&ClusterBackup| {
             format!("\n  {}: {}", path.display(), counted(manifest.keys, "key"))
         };
-        let lines: String = last_of_each.iter().map(line).collect();
-        return Err(format!("it has backups of several clusters; name one of these:{lines}"));
+        let lines: String = latest_per_cluster.iter().map(line).collect();
+        return Err(format!("found backups of several clusters; specify one of these:{lines}"));
     }
-    let newest = last_of_each.pop().or_else(|| complete().next());
-    Ok(newest.ok_or(match all {
-        [] => "it has no backup of a cluster; a3 backup --cluster creates one",
-        _ => "it has no complete backup; name the folder of an incomplete one to restore that",
+
+    let latest_complete = latest_per_cluster.pop().or_else(|| complete().next());
+    Ok(latest_complete.ok_or(match backups {
+        [] => "no cluster backup found; create one with a3 backup --cluster",
+        _ => "no complete backup found; to restore an incomplete one, specify its directory",
     })?)
 }
 
@@ -269,15 +316,16 @@ pub(super) fn newest(all: &[ClusterBackup]) -> Result<&ClusterBackup, String> {
 mod tests {
     use super::*;
 
-    /// Returns backups by their cluster, completeness and keys. The first one is the newest.
-    fn backups(of: &[(&str, bool, u64)]) -> Vec<ClusterBackup> {
+    /// Builds backups from `(cluster, complete, keys)` tuples, newest first.
+    fn make_backups(specs: &[(&str, bool, u64)]) -> Vec<ClusterBackup> {
         let backup = |(&(cluster, complete, keys), age): (&(&str, bool, u64), u64)| {
-            let (cluster_id, started_ms) = (cluster.to_owned(), 100 - age);
+            let cluster_id = cluster.to_owned();
+            let started_ms = 100 - age;
             let manifest =
                 Manifest { cluster_id, started_ms, complete, keys, ..Manifest::default() };
             ClusterBackup { path: manifest.name().into(), manifest }
         };
-        of.iter().zip(0..).map(backup).collect()
+        specs.iter().zip(0..).map(backup).collect()
     }
 
     fn age(backup: &ClusterBackup) -> u64 {
@@ -286,11 +334,16 @@ mod tests {
 
     #[test]
     fn only_complete_backups_of_the_same_cluster_displace_one() {
-        let (whole, broken, other) = (("a", true, 1), ("a", false, 1), ("b", true, 1));
-        let mut all = backups(&[broken, broken, broken, whole, broken, other, whole, whole, whole]);
-        all[8].path = "before-the-upgrade".into();
+        let complete = ("a", true, 1);
+        let partial = ("a", false, 1);
+        let other = ("b", true, 1);
+        let mut backups = make_backups(&[
+            partial, partial, partial, complete, partial, other, complete, complete, complete,
+        ]);
+        backups[8].path = "before-the-upgrade".into();
+
         let deleted = |damaged| {
-            surplus(&all, "a", 2, |backup| age(backup) != damaged)
+            backups_to_prune(&backups, "a", 2, |backup| age(backup) != damaged)
                 .into_iter()
                 .map(age)
                 .collect::<Vec<_>>()
@@ -300,24 +353,28 @@ mod tests {
 
     #[test]
     fn restore_takes_the_last_complete_backup_unless_several_clusters_have_keys() {
-        let chosen = |of: &[(&str, bool, u64)]| newest(&backups(of)).map(age);
+        let chosen = |specs: &[(&str, bool, u64)]| latest_complete(&make_backups(specs)).map(age);
         assert_eq!(chosen(&[("new", true, 0), ("old", false, 9), ("old", true, 9)]), Ok(2));
         assert_eq!(chosen(&[("new", true, 1), ("new", true, 9)]), Ok(0));
-        assert!(chosen(&[("new", true, 1), ("old", true, 9)]).unwrap_err().contains("name one"));
+        assert!(chosen(&[("new", true, 1), ("old", true, 9)]).unwrap_err().contains("specify one"));
         assert!(chosen(&[("old", false, 9)]).unwrap_err().contains("no complete backup"));
     }
 
     #[test]
     fn changed_files_and_names_outside_the_backup_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let backup = ClusterBackup::begin(folder.path(), "a".into(), 1_700_000_000_123).unwrap();
-        assert!(backup.path.ends_with("20231114T221320123Z") && !backup.manifest.complete);
+        let dir = tempfile::tempdir().unwrap();
+        let backup = ClusterBackup::begin(dir.path(), "a".into(), 1_700_000_000_123).unwrap();
+        assert!(backup.path.ends_with("20231114T221320123Z"));
+        assert!(!backup.manifest.complete);
+
         let stored = backup.write("keys".into(), b"one").unwrap();
         assert_eq!(backup.read(&stored).unwrap(), b"one");
-        for (content, why) in [("two", "SHA-256"), ("four", "length")] {
+
+        for (content, reason) in [("two", "SHA-256"), ("four", "size")] {
             fs::write(backup.path.join("keys"), content).unwrap();
-            assert!(backup.read(&stored).unwrap_err().to_string().contains(why));
+            assert!(backup.read(&stored).unwrap_err().to_string().contains(reason));
         }
+
         let outside = StoredFile { file: "../keys".into(), ..stored };
         assert!(backup.read(&outside).unwrap_err().to_string().contains("manifest is damaged"));
     }

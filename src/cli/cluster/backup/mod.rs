@@ -1,8 +1,8 @@
-//! `a3 backup`: writes the database of one node to a file, or all keys to a folder.
+//! `a3 backup`: saves one node's database to a file, or all of a cluster's keys to a directory.
 //!
-//! A file is compared with the length and checksum from the node before it gets its name. A backup
-//! of the whole cluster is a `folder`: `create` writes it, `verify` checks it, `compare` finds how
-//! it differs from a cluster, and `restore` imports it.
+//! A node backup gets its final name only after it matches the size and checksum that the node
+//! reported. For a cluster backup, `directory` defines the layout, `create` writes it, `verify`
+//! checks it, `compare` diffs it against a running cluster, and `restore` imports it.
 
 mod compare;
 mod create;
@@ -28,23 +28,24 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::CliError;
 use crate::cli::client::{
-    Client, Host, HostArgs, block_on, empty_body, fetch, innermost, open, piece_within,
+    Client, Host, HostArgs, block_on, empty_body, fetch, frame_within, open, root_cause,
 };
 use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HealthBody};
 
-/// How long a node may copy and verify before its response begins.
+/// How long a node may take to copy and verify its database before it starts to respond.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Timeout of each piece of the backup.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a step of a cluster's backup or restore is repeated, and the pause in between.
+/// How long to wait for more data while downloading a backup.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to keep retrying a failed step of a cluster backup or restore.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a backup or restore waits for missing slots. A restarting member is usually back by then.
-const GAP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a problem, in bytes.
+/// How long a backup or restore waits for missing slots. This is usually enough for a member to
+/// restart.
+const MISSING_SLOTS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The largest error response that is read.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
 /// Back up a running cluster to a directory, or one node to a file.
@@ -71,13 +72,13 @@ pub(in crate::cli) struct Backup {
     #[arg(long, value_name = "FOLDER", conflicts_with_all = ["file", "cluster", "keep"])]
     verify: Option<PathBuf>,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
-/// The completed file.
-struct WrittenFile {
+/// A node backup that has been downloaded and verified.
+struct NodeBackup {
     file: PathBuf,
     bytes: u64,
     sha256: String,
@@ -85,13 +86,14 @@ struct WrittenFile {
 
 impl Backup {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        if let Some(folder) = &self.verify {
-            return verify::run(folder, self.output);
+        if let Some(dir) = &self.verify {
+            return verify::run(dir, self.output);
         }
-        if let Some(folder) = &self.cluster {
-            return block_on(create::run(folder, self.keep, &self.asked.host, self.output));
+        if let Some(dir) = &self.cluster {
+            return block_on(create::run(dir, self.keep, &self.target.host, self.output));
         }
-        let WrittenFile { file, bytes, sha256 } = block_on(self.fetch())?;
+
+        let NodeBackup { file, bytes, sha256 } = block_on(self.download())?;
         if self.output.is_json() {
             return output::json(
                 &json!({ "file": file.display().to_string(), "bytes": bytes, "sha256": sha256 }),
@@ -100,44 +102,49 @@ impl Backup {
         output::line(&format!("{}\n{bytes} bytes, SHA-256 {sha256}", file.display()))
     }
 
-    async fn fetch(&self) -> Result<WrittenFile, CliError> {
-        let host = &self.asked.host;
-        // Created before the request, because the node may copy and verify for minutes.
-        let named = self.file.as_deref().map(PartFile::begin).transpose()?;
+    async fn download(&self) -> Result<NodeBackup, CliError> {
+        let host = &self.target.host;
+        // Create the file first, so that a bad path fails before the node spends minutes copying.
+        let requested_file = self.file.as_deref().map(PartFile::begin).transpose()?;
+
         let request = open(Method::POST, host, "/backup", HeaderMap::new(), empty_body());
-        let response = timeout(START_TIMEOUT, request).await;
-        let response = response
+        let response = timeout(START_TIMEOUT, request)
+            .await
             .map_err(|_| CliError::Unavailable(format!("{host}: no response within an hour")))??;
         let status = response.status();
         if !status.is_success() {
             let body = Limited::new(response.into_body(), PROBLEM_BYTES_MAX).collect().await;
-            return Err(CliError::from_response(
-                status.as_u16(),
-                &body.map(|b| b.to_bytes()).unwrap_or_default(),
-            ));
+            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+            return Err(CliError::from_response(status.as_u16(), &body));
         }
-        let headers = BackupHeaders::of(&response)?;
-        let mut part = named.map_or_else(|| PartFile::begin(Path::new(&headers.name)), Ok)?;
+
+        let headers = BackupHeaders::from_response(&response)?;
+        let mut part = match requested_file {
+            Some(part) => part,
+            None => PartFile::begin(Path::new(&headers.name))?,
+        };
         receive(response.into_body(), &headers, &mut part, host).await?;
+
         let file = part.finish()?;
         let sha256 = hex(&headers.sha256);
-        Ok(WrittenFile { file, bytes: headers.bytes, sha256 })
+        Ok(NodeBackup { file, bytes: headers.bytes, sha256 })
     }
 }
 
-/// Repeats a step of a cluster's backup or restore while the cluster is unavailable, at another
-/// node if there is one. A node may be restarted meanwhile.
+/// Retries a step of a cluster backup or restore while the cluster is unavailable, switching to
+/// another node if possible. This lets the command survive a node restart.
 async fn with_retries<T>(
     host: &Host,
     mut step: impl AsyncFnMut() -> Result<T, CliError>,
 ) -> Result<T, CliError> {
-    let mut until = None;
+    let mut deadline = None;
     loop {
         let result = step().await;
-        let until = *until.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
-        if !result.as_ref().is_err_and(CliError::is_unavailable) || Instant::now() >= until {
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
+        if !result.as_ref().is_err_and(CliError::is_unavailable) || Instant::now() >= deadline {
             return result;
         }
+
         host.set_in_use(None);
         sleep(RETRY_INTERVAL).await;
     }
@@ -151,17 +158,19 @@ fn members_to_start(health: &HealthBody) -> String {
     }
 }
 
-/// Returns the id of the cluster, and whether it has access tokens. A wrong address fails at once.
-async fn cluster_at(client: &Client, host: &Host) -> Result<(String, bool), CliError> {
+/// Returns the cluster's ID and whether it is secured. The first request is not retried, so a wrong
+/// address fails immediately.
+async fn identify_cluster(client: &Client, host: &Host) -> Result<(String, bool), CliError> {
     let index: Value = fetch(client, host, "/").await?;
     let cluster: ClusterBody =
         with_retries(host, async || fetch(client, host, "/cluster").await).await?;
-    let id = plain(&cluster.cluster_id);
-    let id = id.ok_or_else(|| CliError::Failed(format!("{host} is no node of a3")))?;
+
+    let id = safe_file_name(&cluster.cluster_id)
+        .ok_or_else(|| CliError::Failed(format!("{host} is not an a3 node")))?;
     Ok((id, index["secured"] == true))
 }
 
-/// The description of the file in the response headers.
+/// The file name, size and checksum that the node announces in its response headers.
 struct BackupHeaders {
     name: String,
     bytes: u64,
@@ -169,15 +178,20 @@ struct BackupHeaders {
 }
 
 impl BackupHeaders {
-    fn of<T>(response: &Response<T>) -> Result<Self, CliError> {
+    fn from_response<T>(response: &Response<T>) -> Result<Self, CliError> {
         let parse = || {
             let header = |name: &str| response.headers().get(name)?.to_str().ok();
             let name =
                 header("content-disposition")?.split_once("filename=\"")?.1.strip_suffix('"')?;
             let digest = header("repr-digest")?.split_once("sha-256=:")?.1.split_once(':')?.0;
             let bytes = header("content-length")?.parse().ok()?;
-            Some(Self { name: plain(name)?, bytes, sha256: BASE64_STANDARD.decode(digest).ok()? })
+            Some(Self {
+                name: safe_file_name(name)?,
+                bytes,
+                sha256: BASE64_STANDARD.decode(digest).ok()?,
+            })
         };
+
         parse().ok_or_else(|| {
             CliError::Failed("the response is not a backup: is this an a3 node?".into())
         })
@@ -189,33 +203,36 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Accepts only a plain file name, because the name comes from the network or from a manifest.
-fn plain(name: &str) -> Option<String> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    (!name.is_empty() && !name.starts_with('.') && name.chars().all(allowed))
+fn safe_file_name(name: &str) -> Option<String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    (!name.is_empty() && !name.starts_with('.') && name.chars().all(is_allowed))
         .then(|| name.to_owned())
 }
 
+/// Streams the response into `part`, and verifies its size and checksum.
 async fn receive(
     mut body: Incoming,
     headers: &BackupHeaders,
     part: &mut PartFile,
     host: &Host,
 ) -> Result<(), CliError> {
-    let unavailable = |why: String| CliError::Unavailable(format!("{host}: {why}"));
-    let (mut sha256, mut bytes, mut progress) =
-        (Context::new(&SHA256), 0, TransferProgressLine::new("received"));
-    loop {
-        let piece = piece_within(PIECE_TIMEOUT, host, body.frame()).await?;
-        let Some(piece) = piece else { break };
-        let piece = piece
-            .map_err(|e| unavailable(format!("the backup was interrupted: {}", innermost(&e))))?;
-        let Ok(piece) = piece.into_data() else { continue };
-        part.write(&piece)?;
-        sha256.update(&piece);
-        bytes += piece.len() as u64;
+    let unavailable = |reason: String| CliError::Unavailable(format!("{host}: {reason}"));
+
+    let mut sha256 = Context::new(&SHA256);
+    let mut bytes = 0;
+    let mut progress = TransferProgressLine::new("received");
+    while let Some(frame) = frame_within(FRAME_TIMEOUT, host, body.frame()).await? {
+        let frame = frame
+            .map_err(|e| unavailable(format!("the backup was interrupted: {}", root_cause(&e))))?;
+        let Ok(data) = frame.into_data() else { continue };
+
+        part.write(&data)?;
+        sha256.update(&data);
+        bytes += data.len() as u64;
         progress.show(bytes);
     }
     progress.clear();
+
     if bytes != headers.bytes {
         return Err(unavailable(format!(
             "the backup was interrupted after {bytes} of {} bytes",
@@ -224,7 +241,7 @@ async fn receive(
     }
     if sha256.finish().as_ref() != headers.sha256 {
         return Err(CliError::Failed(
-            "the received backup is damaged: its SHA-256 differs; try again".into(),
+            "the downloaded backup is corrupt: its SHA-256 does not match; try again".into(),
         ));
     }
     Ok(())
@@ -236,9 +253,9 @@ mod tests {
 
     #[test]
     fn unsafe_file_names_are_rejected() {
-        assert_eq!(plain("a3-n1-x.db").as_deref(), Some("a3-n1-x.db"));
+        assert_eq!(safe_file_name("a3-n1-x.db").as_deref(), Some("a3-n1-x.db"));
         for bad in ["", "../a", "a/b", ".hidden", "a b", "a\0"] {
-            assert_eq!(plain(bad), None, "{bad:?}");
+            assert_eq!(safe_file_name(bad), None, "{bad:?}");
         }
     }
 
@@ -252,14 +269,14 @@ mod tests {
                 .body(())
                 .unwrap()
         };
-        let headers = BackupHeaders::of(&response("sha-256=:AAEC:")).unwrap();
+
+        let headers = BackupHeaders::from_response(&response("sha-256=:AAEC:")).unwrap();
         assert_eq!(
             (headers.bytes, headers.sha256, headers.name),
             (7, vec![0, 1, 2], "n.db".into())
         );
-        assert!(
-            BackupHeaders::of(&response("md5=:AAEC:")).is_err()
-                && BackupHeaders::of(&Response::new(())).is_err()
-        );
+
+        assert!(BackupHeaders::from_response(&response("md5=:AAEC:")).is_err());
+        assert!(BackupHeaders::from_response(&Response::new(())).is_err());
     }
 }

@@ -1,9 +1,9 @@
-//! `a3 restore FOLDER`: imports the backup of a cluster into a running one, part by part.
+//! `a3 restore DIR`: imports a cluster backup into a running cluster, one part at a time.
 //!
 //! Invariants:
-//! - Nothing is written before the whole backup is checked.
-//! - Any part may be sent again. A file in the backup notes how many parts a cluster has, only to
-//!   save time after an interruption.
+//! - Nothing is written until the whole backup has been verified.
+//! - It is always safe to send a part again. A progress file in the backup records how many parts
+//!   have been restored, but only to save time after an interruption.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,29 +17,30 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::json;
-use tokio::time::timeout;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::compare::{Comparison, Difference, Differences, Prefixes};
-use super::directory::{ClusterBackup, dated_name, newest};
-use super::restore_report::Restored;
+use super::directory::{ClusterBackup, latest_complete, timestamp_name};
+use super::restore_report::RestoreReport;
 use super::verify::Damage;
-use super::{GAP_TIMEOUT, RETRY_INTERVAL, cluster_at, members_to_start, with_retries};
+use super::{
+    MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, members_to_start, with_retries,
+};
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key, shown};
-use crate::cli::client::{Client, Host, credentials, fetch, innermost, open};
+use crate::cli::client::{Client, Host, credentials, fetch, open, root_cause};
 use crate::cli::output::transfer::TransferProgressLine;
-use crate::cli::output::{self, Output, confirmed};
+use crate::cli::output::{self, Output, ask_yes_no};
 use crate::rest::cluster::HealthBody;
 use crate::rest::problem::{ImportBody, ProblemBody};
 use crate::rest::tokens::{RESTORED_MAX, TokensBody};
 use crate::security::ClusterCa;
 use crate::system::SystemClock;
 
-/// Timeout of the import of one part.
+/// How long the import of a single part may take.
 const PART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// The options for the backup of a cluster.
+/// The options for restoring a cluster backup.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RestoreArgs {
     /// Restore only keys with this prefix, and skip access tokens. May be repeated.
@@ -70,102 +71,114 @@ struct Restore<'a> {
     client: Client,
     host: &'a Host,
     output: Output,
-    /// Its manifest has only the intact files.
+    /// The backup to restore. Damaged files have been removed from its in-memory manifest.
     backup: ClusterBackup,
     prefixes: Prefixes,
 }
 
 impl RestoreArgs {
-    pub(in crate::cli) fn needs_folder(&self) -> bool {
-        !self.prefix.is_empty() || self.gives_new_versions() || self.dry_run || self.skip_damaged
+    pub(in crate::cli) fn needs_cluster_backup(&self) -> bool {
+        !self.prefix.is_empty() || self.writes_new_versions() || self.dry_run || self.skip_damaged
     }
 
-    fn has_tokens(&self) -> bool {
+    fn includes_tokens(&self) -> bool {
         self.prefix.is_empty() && !self.without_tokens
     }
 
-    fn gives_new_versions(&self) -> bool {
+    fn writes_new_versions(&self) -> bool {
         self.overwrite || self.missing
     }
 
-    /// Restores the backup at a path, or the last one in that folder.
+    /// Restores the backup at `path`, or the latest one if `path` is a directory of backups.
     pub(in crate::cli) async fn run(
         &self,
         path: &Path,
         host: &Host,
         output: Output,
     ) -> Result<(), CliError> {
-        let (client, prefixes) = (Client::new(), Prefixes::of(&self.prefix)?);
-        let (cluster_id, is_secured) = cluster_at(&client, host).await?;
-        let (mut backup, warning) = choose(path, &cluster_id, !self.needs_folder())?;
-        let damage = Damage::of(&backup);
-        let mut restored = Restored::of(&backup, damage.text());
-        let parts = backup.manifest.parts.len();
-        damage.remove_from(&mut backup.manifest);
-        if let Some(damage) = damage.text().filter(|_| !self.skip_damaged) {
-            let intact = backup.manifest.parts.len();
-            return Err(CliError::Failed(format!(
-                "the backup is damaged, so nothing was written:\n  {damage}\n  Name the folder of \
-                 another backup, or restore the intact parts ({intact} of {parts}) with --skip-damaged"
-            )));
-        }
-        prefixes.check_found(&backup)?;
-        // Only the parts of a plain, whole restore are the same in each run.
-        let progress = (!self.needs_folder()).then(|| progress_file(&backup, &cluster_id));
+        let client = Client::new();
+        let prefixes = Prefixes::new(&self.prefix)?;
+        let (cluster_id, is_secured) = identify_cluster(&client, host).await?;
+
+        // Only a full restore with default options sends the same data on every run.
+        let is_resumable = !self.needs_cluster_backup();
+        let (mut backup, warning) = choose_backup(path, &cluster_id, is_resumable)?;
+        let progress_path = is_resumable.then(|| progress_file(&backup, &cluster_id));
+
+        let damage = Damage::scan(&backup);
+        let mut report = RestoreReport::new(&backup, damage.text());
+        self.exclude_damaged_files(&mut backup, &damage)?;
+        prefixes.check_all_match(&backup)?;
+
         let restore = Restore { args: self, client, host, output, backup, prefixes };
-        let ClusterBackup { path, manifest } = &restore.backup;
-        restore.note(&format!(
-            "{} has {}, saved on {}",
-            path.display(),
-            counted(manifest.keys, "key"),
-            output::time(Some(manifest.started_ms))
-        ));
-        for warning in [warning.as_deref(), manifest.outage_warning()].into_iter().flatten() {
-            restore.note(warning);
-            restored.warn(warning);
-        }
+        restore.describe_backup(warning.as_deref(), &mut report);
         restore.check_reachable().await?;
         if self.dry_run {
-            let differences = restore.preview().await?;
-            if output.is_json() {
-                output::json(
-                    &json!({ "folder": path.display().to_string(), "differences": differences, "warning": restored.warning }),
-                )?;
-            }
-            restore.note("nothing was written");
-            return restored.verdict(false);
+            return restore.dry_run(report).await;
         }
-        if self.gives_new_versions() && !(self.yes && output.is_json()) {
+
+        let skips_preview = self.yes && output.is_json();
+        if self.writes_new_versions() && !skips_preview {
             self.confirm(&restore.preview().await?)?;
         }
-        restore.keys(progress.as_deref(), &mut restored).await?;
-        if restored.lacks_reasons {
-            restored.left_out.purged = restore.preview().await?.missing;
+
+        restore.restore_keys(progress_path.as_deref(), &mut report).await?;
+        if report.has_unexplained_skips {
+            report.left_out.purged = restore.preview().await?.missing;
         }
-        // They come last, so that their clients do not see half of the keys.
-        if self.has_tokens() {
-            restore.tokens(is_secured, &mut restored).await?;
+
+        // Restore the tokens last, so that their clients never see a half-restored cluster.
+        if self.includes_tokens() {
+            restore.restore_tokens(is_secured, &mut report).await?;
         }
-        drop(progress.map(fs::remove_file));
-        if output.is_json() { output::json(&restored) } else { output::line(&restored.summary()) }?;
-        restored.verdict(!self.prefix.is_empty())
+        if let Some(path) = progress_path {
+            let _ = fs::remove_file(path);
+        }
+
+        if output.is_json() {
+            output::json(&report)?;
+        } else {
+            output::line(&report.summary())?;
+        }
+        report.into_result(!self.prefix.is_empty())
+    }
+
+    /// Drops damaged files from the manifest. Without `--skip-damaged`, any damage is an error.
+    fn exclude_damaged_files(
+        &self,
+        backup: &mut ClusterBackup,
+        damage: &Damage,
+    ) -> Result<(), CliError> {
+        let total = backup.manifest.parts.len();
+        damage.remove_from(&mut backup.manifest);
+        let intact = backup.manifest.parts.len();
+
+        match damage.text() {
+            Some(damage) if !self.skip_damaged => Err(CliError::Failed(format!(
+                "the backup is damaged, so nothing was written:\n  {damage}\n  Specify another \
+                 backup, or restore the intact parts ({intact} of {total}) with --skip-damaged"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn confirm(&self, differences: &Differences) -> Result<(), CliError> {
-        let missing = differences.missing.count;
-        let replaced = if self.overwrite { differences.different.count } else { 0 };
         if self.yes {
             return Ok(());
         }
-        let what = format!(
+
+        let missing = differences.missing.count;
+        let replaced = if self.overwrite { differences.different.count } else { 0 };
+        let action = format!(
             "bring back {} and replace {}",
             counted(missing, "key"),
             counted(replaced, "value")
         );
-        match confirmed(&format!("{what}?"))? {
+
+        match ask_yes_no(&format!("{action}?"))? {
             Some(true) => Ok(()),
             Some(false) => Err(CliError::Failed("nothing was written".into())),
-            None => Err(CliError::Usage(format!("nothing was written; to {what}, add --yes"))),
+            None => Err(CliError::Usage(format!("nothing was written; to {action}, add --yes"))),
         }
     }
 }
@@ -177,20 +190,52 @@ impl Restore<'_> {
         }
     }
 
+    /// Tells the user which backup is being restored, and adds any warnings about it to the report.
+    fn describe_backup(&self, warning: Option<&str>, report: &mut RestoreReport) {
+        let ClusterBackup { path, manifest } = &self.backup;
+        self.note(&format!(
+            "{} has {}, saved on {}",
+            path.display(),
+            counted(manifest.keys, "key"),
+            output::time(Some(manifest.started_ms))
+        ));
+
+        for warning in [warning, manifest.outage_warning()].into_iter().flatten() {
+            self.note(warning);
+            report.warn(warning);
+        }
+    }
+
+    async fn dry_run(&self, report: RestoreReport) -> Result<(), CliError> {
+        let differences = self.preview().await?;
+        if self.output.is_json() {
+            output::json(&json!({
+                "folder": self.backup.path.display().to_string(),
+                "differences": differences,
+                "warning": report.warning,
+            }))?;
+        }
+
+        self.note("nothing was written");
+        report.into_result(false)
+    }
+
     /// Fails before the first write if too many members are down for the restore to finish.
     async fn check_reachable(&self) -> Result<(), CliError> {
-        let compares = self.args.dry_run || self.args.gives_new_versions();
-        let until = Instant::now() + GAP_TIMEOUT;
+        let needs_comparison = self.args.dry_run || self.args.writes_new_versions();
+        let deadline = Instant::now() + MISSING_SLOTS_TIMEOUT;
+
         loop {
-            // If the health is unknown, the restore itself finds out.
+            // If the health request fails, go ahead and let the restore report any problem.
             let health: HealthBody =
                 fetch(&self.client, self.host, "/cluster/health").await.unwrap_or_default();
-            let slots =
-                health.slots_unavailable.max(if compares { health.slots_uncovered } else { 0 });
+            let uncovered = if needs_comparison { health.slots_uncovered } else { 0 };
+            let slots = health.slots_unavailable.max(uncovered);
             if slots == 0 {
                 return Ok(());
             }
-            if Instant::now() >= until {
+
+            if Instant::now() >= deadline {
                 return Err(CliError::Unavailable(format!(
                     "{slots} of 256 slots have too few replicas, so nothing was written; {}",
                     members_to_start(&health)
@@ -200,99 +245,124 @@ impl Restore<'_> {
         }
     }
 
-    /// Shows how the cluster differs from the backup. A dry run also lists each such key.
+    /// Compares the backup with the cluster, and prints what a restore would change.
     async fn preview(&self) -> Result<Differences, CliError> {
+        let differences = self.compare_all_parts().await?;
+
+        self.note(&if self.args.overwrite {
+            differences.summary("would be restored", "would be replaced")
+        } else if self.args.missing {
+            differences.summary("would be restored", "would be kept")
+        } else {
+            differences.summary("would be restored unless deleted since", "would be kept if newer")
+        });
+        if self.args.includes_tokens() && self.backup.manifest.tokens.is_some() {
+            self.note("The access tokens would also be restored.");
+        }
+
+        Ok(differences)
+    }
+
+    /// Compares every selected record with the cluster. A dry run also lists the keys that differ.
+    async fn compare_all_parts(&self) -> Result<Differences, CliError> {
+        let lists_keys = self.args.dry_run && !self.output.is_json();
         let mut comparison = Comparison::new(&self.client, self.host, &self.prefixes);
         let total = Some(self.backup.manifest.bytes());
-        let (mut progress, mut bytes) =
-            (TransferProgressLine::new("compared").with_total(total), 0);
+        let mut progress = TransferProgressLine::new("compared").with_total(total);
+        let mut bytes = 0;
+
         for part in &self.backup.manifest.parts {
-            let mut listed = String::new();
-            for line in self.prefixes.lines(&self.backup.read(part)?) {
+            let mut listing = String::new();
+            for line in self.prefixes.matching_records(&self.backup.read(part)?) {
                 let (record, _) = line?;
-                match comparison.next(&record, SystemClock.wall_ms()).await? {
-                    _ if !self.args.dry_run || self.output.is_json() => {}
-                    Difference::Missing => {
-                        listed += &format!("missing    {}\n", shown(&record.key))
-                    }
-                    Difference::Different => {
-                        listed += &format!("different  {}\n", shown(&record.key))
-                    }
-                    Difference::Same | Difference::Expired => {}
+                let label = match comparison.compare(&record, SystemClock.wall_ms()).await? {
+                    Difference::Missing => "missing",
+                    Difference::Different => "different",
+                    Difference::Same | Difference::Expired => continue,
+                };
+                if lists_keys {
+                    listing += &format!("{label:<9}  {}\n", shown(&record.key));
                 }
             }
-            if !listed.is_empty() {
+
+            if !listing.is_empty() {
                 progress.clear();
-                output::write(listed.as_bytes())?;
+                output::write(listing.as_bytes())?;
             }
             bytes += part.bytes;
             progress.show(bytes);
         }
+
         let differences = comparison.finish().await?;
         progress.clear();
-        let effects = match (self.args.overwrite, self.args.missing) {
-            (true, _) => ["would return", "would be replaced"],
-            (_, true) => ["would return", "would stay"],
-            _ => ["would return, unless deleted here", "would stay, if newer"],
-        };
-        self.note(&differences.summary(effects));
-        if self.args.has_tokens() && self.backup.manifest.tokens.is_some() {
-            self.note("The access tokens would return, too.");
-        }
         Ok(differences)
     }
 
-    async fn keys(&self, progress: Option<&Path>, restored: &mut Restored) -> Result<(), CliError> {
-        let (host, parts) = (self.host, &self.backup.manifest.parts);
-        let done = progress.and_then(|file| fs::read_to_string(file).ok()?.parse().ok());
-        restored.parts_skipped = done.filter(|done| *done <= parts.len()).unwrap_or(0);
-        // The backup may be read-only. An interrupted restore then starts again.
-        let note_progress =
-            |parts: usize| drop(progress.map(|file| fs::write(file, parts.to_string())));
-        note_progress(restored.parts_skipped);
-        let mut comparison = Comparison::new(&self.client, host, &self.prefixes);
-        for (part, number) in parts.iter().zip(1..).skip(restored.parts_skipped) {
+    /// Imports the parts in order, skipping those that an interrupted run already restored.
+    async fn restore_keys(
+        &self,
+        progress_path: Option<&Path>,
+        report: &mut RestoreReport,
+    ) -> Result<(), CliError> {
+        let parts = &self.backup.manifest.parts;
+        let parts_done = progress_path.and_then(load_progress);
+        report.parts_skipped = parts_done.filter(|done| *done <= parts.len()).unwrap_or(0);
+        save_progress(progress_path, report.parts_skipped);
+
+        let mut comparison = Comparison::new(&self.client, self.host, &self.prefixes);
+        for (part, number) in parts.iter().zip(1..).skip(report.parts_skipped) {
             let lines = self.backup.read(part)?;
-            // A retry compares again, so that it need not write the whole part once more.
-            let attempt = async || {
-                let mut next = comparison.clone();
-                let lines = self.to_write(&lines, &mut next).await?;
-                let result = if lines.is_empty() {
-                    ImportBody::default()
-                } else {
-                    import(host, self.import_path(), lines).await?
-                };
-                Ok((result, next))
-            };
-            let (result, next) = with_retries(host, attempt).await?;
-            comparison = next;
-            restored.add(part, result);
-            // The next run must report the same keys.
-            if restored.lacks_nothing() {
-                note_progress(number);
+            report.add(part, self.import_part(&lines, &mut comparison).await?);
+
+            // Stop recording progress once a key is skipped, so that a resumed run reports it too.
+            if report.has_no_skipped_keys() {
+                save_progress(progress_path, number);
             }
-            self.note(&format!(
-                "restored part {number} of {} ({}%)",
-                parts.len(),
-                number * 100 / parts.len()
-            ));
+
+            let percent = number * 100 / parts.len();
+            self.note(&format!("restored part {number} of {} ({percent}%)", parts.len()));
         }
-        restored.add_unsent(comparison.so_far(), self.args.overwrite);
+
+        report.add_unsent(comparison.into_differences(), self.args.overwrite);
         Ok(())
     }
 
-    /// Returns the lines of a part that the cluster must get.
-    async fn to_write(
+    /// Imports one part with retries, and advances the comparison past it.
+    async fn import_part(
+        &self,
+        part: &[u8],
+        comparison: &mut Comparison<'_>,
+    ) -> Result<ImportBody, CliError> {
+        // Each attempt redoes the comparison, so that a retry need not rewrite the whole part.
+        let attempt = async || {
+            let mut advanced = comparison.clone();
+            let lines = self.lines_to_import(part, &mut advanced).await?;
+            let result = if lines.is_empty() {
+                ImportBody::default()
+            } else {
+                import(self.host, self.import_path(), lines).await?
+            };
+            Ok((result, advanced))
+        };
+
+        let (result, advanced) = with_retries(self.host, attempt).await?;
+        *comparison = advanced;
+        Ok(result)
+    }
+
+    /// Selects the lines in `part` that need to be sent to the cluster.
+    async fn lines_to_import(
         &self,
         part: &[u8],
         comparison: &mut Comparison<'_>,
     ) -> Result<Bytes, CliError> {
         let mut lines = Vec::new();
-        for line in self.prefixes.lines(part) {
+        for line in self.prefixes.matching_records(part) {
             let (record, text) = line?;
-            // The clocks of the cluster decide what has expired, and not that of this machine.
-            let is_needed = !self.args.gives_new_versions()
-                || match comparison.next(&record, 0).await? {
+
+            // Pass 0 as the time, so that the cluster's clocks decide what has expired, not ours.
+            let is_needed = !self.args.writes_new_versions()
+                || match comparison.compare(&record, 0).await? {
                     Difference::Missing => true,
                     Difference::Different => self.args.overwrite,
                     Difference::Same | Difference::Expired => false,
@@ -301,6 +371,7 @@ impl Restore<'_> {
                 lines.extend_from_slice(text);
             }
         }
+
         Ok(lines.into())
     }
 
@@ -312,21 +383,30 @@ impl Restore<'_> {
         }
     }
 
-    async fn tokens(&self, is_secured: bool, restored: &mut Restored) -> Result<(), CliError> {
+    async fn restore_tokens(
+        &self,
+        is_secured: bool,
+        report: &mut RestoreReport,
+    ) -> Result<(), CliError> {
         let ClusterBackup { path, manifest } = &self.backup;
         let Some(file) = &manifest.tokens else { return Ok(()) };
         if !is_secured {
-            restored.warn("The cluster has no CA, so it has no access tokens.");
+            report.warn("The cluster has no CA, so the access tokens were not restored.");
             return Ok(());
         }
-        let tokens = serde_json::from_slice(&self.backup.read(file)?);
-        let tokens = tokens.map_err(|e| CliError::of_file(&path.join(&file.file), e))?;
-        (restored.tokens, restored.revocations) =
-            restore_tokens(&self.client, self.host, tokens).await?;
-        let both = manifest.ca.as_deref().zip(credentials::cluster_ca()?.map(ClusterCa::id));
-        if let Some((theirs, ours)) = both.filter(|(theirs, ours)| theirs != ours) {
-            restored.warn(&format!(
-                "The tokens work only with the CA {theirs} of the backup, and this one is {ours}."
+
+        let tokens = serde_json::from_slice(&self.backup.read(file)?)
+            .map_err(|e| CliError::of_file(&path.join(&file.file), e))?;
+        (report.tokens, report.revocations) =
+            upload_tokens(&self.client, self.host, tokens).await?;
+
+        if let Some(cluster_ca) = credentials::cluster_ca()?.map(ClusterCa::id)
+            && let Some(backup_ca) = &manifest.ca
+            && backup_ca != cluster_ca
+        {
+            report.warn(&format!(
+                "The tokens work only with the CA that signed them ({backup_ca}), but this \
+                 cluster uses {cluster_ca}."
             ));
         }
         Ok(())
@@ -337,79 +417,101 @@ fn progress_file(backup: &ClusterBackup, cluster_id: &str) -> PathBuf {
     backup.path.join(format!("restored-into-{cluster_id}"))
 }
 
-/// Returns the backup to restore, and a warning if a newer one is passed over.
-fn choose(
+fn load_progress(path: &Path) -> Option<usize> {
+    fs::read_to_string(path).ok()?.parse().ok()
+}
+
+fn save_progress(path: Option<&Path>, parts_done: usize) {
+    if let Some(path) = path {
+        // The backup may be read-only, in which case an interrupted restore simply starts over.
+        let _ = fs::write(path, parts_done.to_string());
+    }
+}
+
+/// Returns the backup to restore, and a warning if a newer one had to be skipped.
+fn choose_backup(
     path: &Path,
     cluster_id: &str,
-    continues: bool,
+    is_resumable: bool,
 ) -> Result<(ClusterBackup, Option<String>), CliError> {
     if let Some(backup) = ClusterBackup::open(path)? {
         return Ok((backup, None));
     }
-    let (all, mut unreadable) = ClusterBackup::all_in(path)?;
-    // A backup without keys is passed over, so that number must be true.
-    for empty in all.iter().filter(|backup| backup.manifest.keys == 0) {
-        unreadable.extend(
-            Damage::of(empty).text().map(|why| (empty.path.clone(), CliError::Failed(why))),
-        );
+
+    let (backups, mut unreadable) = ClusterBackup::list_in(path)?;
+    // Empty backups are skipped, so make sure that they really are empty.
+    for empty in backups.iter().filter(|backup| backup.manifest.keys == 0) {
+        if let Some(damage) = Damage::scan(empty).text() {
+            unreadable.push((empty.path.clone(), CliError::Failed(damage)));
+        }
     }
-    // A schedule may have backed up the cluster in the middle of an interrupted restore.
-    let begun = all.iter().find(|backup| continues && progress_file(backup, cluster_id).exists());
-    let chosen = newest(&all).or_else(|why| begun.ok_or(why));
+
+    // A scheduled job may have backed up the half-restored cluster, which makes the choice
+    // ambiguous. In that case, resume the interrupted restore.
+    let interrupted =
+        backups.iter().find(|backup| is_resumable && progress_file(backup, cluster_id).exists());
+    let chosen = latest_complete(&backups).or_else(|reason| interrupted.ok_or(reason));
+
+    // Never silently fall back to an older backup because the latest one is unreadable.
     let name = chosen.as_ref().map(|backup| backup.manifest.name()).unwrap_or_default();
-    let may_be_newer = |path: &Path| dated_name(path).is_none_or(|other| *other > *name);
+    let may_be_newer = |path: &Path| timestamp_name(path).is_none_or(|other| *other > *name);
     if let Some((_, error)) = unreadable.iter().find(|(path, _)| may_be_newer(path)) {
         let other =
             chosen.map(|backup| format!(", such as {}", backup.path.display())).unwrap_or_default();
         return Err(CliError::Failed(format!(
-            "{error}\n  It may be the last backup, so nothing was written. Name the folder of the backup to restore{other}"
+            "{error}\n  This may be the latest backup, so nothing was written. Specify the \
+             backup to restore{other}"
         )));
     }
-    let chosen = chosen.map_err(|why| CliError::of_file(path, why))?;
-    let mut newer = all.iter().take_while(|backup| backup.path != chosen.path);
-    let warning = newer.next().map(|ClusterBackup { path, manifest }| {
-        let why =
+
+    let chosen = chosen.map_err(|reason| CliError::of_file(path, reason))?;
+    let newer = backups.first().filter(|backup| backup.path != chosen.path);
+    let warning = newer.map(|ClusterBackup { path, manifest }| {
+        let reason =
             manifest.gaps().unwrap_or_else(|| format!("it has {}", counted(manifest.keys, "key")));
-        format!("The newer backup {} is not used: {why}.", path.display())
+        format!("The newer backup {} was skipped: {reason}.", path.display())
     });
     Ok((chosen.clone(), warning))
 }
 
 async fn import(host: &Host, path: &str, lines: Bytes) -> Result<ImportBody, CliError> {
-    let unanswered = |why: String| CliError::Unanswered(format!("{host}: {why}"));
+    let unanswered = |reason: String| CliError::Unanswered(format!("{host}: {reason}"));
     let body = Full::new(lines).map_err(|never| match never {}).boxed_unsync();
+
     let exchange = async {
         let (head, body) =
             open(Method::POST, host, path, HeaderMap::new(), body).await?.into_parts();
-        let body = body.collect().await.map_err(|e| unanswered(innermost(&e)))?.to_bytes();
+        let body = body.collect().await.map_err(|e| unanswered(root_cause(&e)))?.to_bytes();
+
         let result = match serde_json::from_slice::<ProblemBody>(&body) {
             _ if head.status.is_success() => serde_json::from_slice(&body).ok(),
-            // Every line was refused.
+            // If every line was rejected, the counts arrive inside an error response.
             Ok(problem) if problem.code == "bad-line" => problem.import,
             _ => None,
         };
         result.ok_or_else(|| CliError::from_response(head.status.as_u16(), &body))
     };
-    timeout(PART_TIMEOUT, exchange)
-        .await
-        .map_err(|_| unanswered("the import does not end".into()))?
+
+    timeout(PART_TIMEOUT, exchange).await.map_err(|_| unanswered("the import timed out".into()))?
 }
 
-/// Returns the numbers of tokens that are valid, and of those that are revoked.
-async fn restore_tokens(
+/// Sends the tokens to the cluster. Returns how many are valid and how many are revoked.
+async fn upload_tokens(
     client: &Client,
     host: &Host,
     TokensBody { mut tokens }: TokensBody,
 ) -> Result<(usize, usize), CliError> {
-    // Release 0.2.0 revoked ids without their tokens. No new cluster accepts such a token.
+    // Release 0.2.0 could revoke an ID without knowing its token. Newer clusters reject those.
     tokens.retain(|token| token.created_ms.is_some());
-    // A list that is full of valid tokens would refuse the revoked ones.
+    // Send the revoked tokens first, in case the valid ones fill up the cluster's token list.
     tokens.sort_by_key(|token| !token.revoked);
-    for some in tokens.chunks(RESTORED_MAX) {
-        let body = Some(json!({ "tokens": some }));
+
+    for batch in tokens.chunks(RESTORED_MAX) {
+        let body = Some(json!({ "tokens": batch }));
         let send = async || client.send_json(Method::PATCH, host, "/tokens", body.clone()).await;
         with_retries(host, send).await?;
     }
+
     let revoked = tokens.iter().filter(|token| token.revoked).count();
     Ok((tokens.len() - revoked, revoked))
 }

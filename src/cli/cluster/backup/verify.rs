@@ -1,28 +1,32 @@
-//! The check of a cluster's backup: for `a3 backup --verify`, before a restore, and before `--keep`
-//! deletes an older one. It has one part in memory at a time.
+//! Verifies a cluster backup, one part at a time. This runs for `a3 backup --verify`, before a
+//! restore, and before `--keep` deletes older backups.
 
 use std::path::Path;
 
 use a3_types::text::counted;
 use serde_json::json;
 
-use super::directory::{ClusterBackup, Manifest, TOKENS};
+use super::directory::{ClusterBackup, Manifest, TOKENS_FILE};
 use crate::cli::CliError;
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
 
-/// The names of the damaged files of a backup, each with the reason.
+/// The damaged files in a backup, as pairs of file name and error.
 pub(super) struct Damage(Vec<(String, CliError)>);
 
 impl Damage {
-    pub(super) fn of(backup: &ClusterBackup) -> Self {
+    /// Reads every file in the backup and checks it against the manifest.
+    pub(super) fn scan(backup: &ClusterBackup) -> Self {
         let ClusterBackup { path, manifest } = backup;
         let mut progress = TransferProgressLine::new("checked").with_total(Some(manifest.bytes()));
-        let (mut damaged, mut bytes, mut keys) = (Vec::new(), 0_u64, 0);
+
+        let mut damaged = Vec::new();
+        let mut bytes = 0_u64;
+        let mut keys = 0;
         for stored in manifest.parts.iter().chain(&manifest.tokens) {
             match backup.read(stored) {
-                Ok(_) if stored.file == TOKENS => {}
-                // The last line of a part has its counts.
+                Ok(_) if stored.file == TOKENS_FILE => {}
+                // Every line is a key, except for one summary line per part.
                 Ok(lines) => {
                     keys += lines.split_inclusive(|byte| *byte == b'\n').skip(1).count() as u64
                 }
@@ -32,23 +36,24 @@ impl Damage {
             progress.show(bytes);
         }
         progress.clear();
-        // The manifest has no checksum, but it must fit the files.
-        let lacks_tokens =
-            manifest.finished && manifest.tokens.is_none() && path.join(TOKENS).exists();
-        if lacks_tokens
-            || damaged.is_empty() && keys != manifest.keys.saturating_add(manifest.damaged)
-        {
-            damaged.push((
-                String::new(),
-                CliError::of_file(path, "its manifest does not fit its files"),
-            ));
+
+        // The manifest has no checksum of its own, but it must be consistent with the files.
+        let has_unlisted_tokens =
+            manifest.finished && manifest.tokens.is_none() && path.join(TOKENS_FILE).exists();
+        let has_wrong_count =
+            damaged.is_empty() && keys != manifest.keys.saturating_add(manifest.damaged);
+        if has_unlisted_tokens || has_wrong_count {
+            let error = CliError::of_file(path, "the manifest does not match the backup's files");
+            damaged.push((String::new(), error));
         }
+
         Self(damaged)
     }
 
-    /// Returns `None` if the backup is intact.
+    /// Describes the damage, one file per line. Returns `None` if the backup is intact.
     pub(super) fn text(&self) -> Option<String> {
-        self.0.iter().map(|(_, why)| why.to_string()).reduce(|all, why| all + "\n  " + &why)
+        let errors: Vec<String> = self.0.iter().map(|(_, error)| error.to_string()).collect();
+        (!errors.is_empty()).then(|| errors.join("\n  "))
     }
 
     pub(super) fn remove_from(&self, manifest: &mut Manifest) {
@@ -59,41 +64,46 @@ impl Damage {
     }
 }
 
-/// Checks the backup at a path, or all in that folder. Fails if one is damaged, or if the last one
-/// is incomplete.
+/// Verifies the backup at `path`, or every backup in that directory. Fails if any of them is
+/// damaged, or if the latest one is incomplete.
 pub(super) fn run(path: &Path, output: Output) -> Result<(), CliError> {
-    let (all, unreadable) = match ClusterBackup::open(path)? {
+    let (backups, unreadable) = match ClusterBackup::open(path)? {
         Some(backup) => (vec![backup], Vec::new()),
-        None => ClusterBackup::all_in(path)?,
+        None => ClusterBackup::list_in(path)?,
     };
-    let mut failures: Vec<String> = unreadable.iter().map(|(_, why)| why.to_string()).collect();
-    // The first one may be in progress.
-    failures.extend(
-        match all.iter().take(2).find(|backup| backup.manifest.finished).or(all.first()) {
-            Some(last) => last
-                .manifest
-                .gaps()
-                .map(|gaps| format!("{} is incomplete: {gaps}", last.path.display())),
-            None => Some(format!("{} has no backup of a cluster", path.display())),
-        },
-    );
-    let mut backups = Vec::new();
-    for backup in &all {
-        let (folder, keys, damage) =
-            (backup.path.display().to_string(), backup.manifest.keys, Damage::of(backup).text());
+    let mut failures: Vec<String> =
+        unreadable.iter().map(|(_, reason)| reason.to_string()).collect();
+
+    // The newest backup may still be in progress, in which case the previous one counts.
+    let latest = backups.iter().take(2).find(|backup| backup.manifest.finished).or(backups.first());
+    if let Some(latest) = latest {
+        if let Some(gaps) = latest.manifest.gaps() {
+            failures.push(format!("{} is incomplete: {gaps}", latest.path.display()));
+        }
+    } else {
+        failures.push(format!("no cluster backup found in {}", path.display()));
+    }
+
+    let mut results = Vec::new();
+    for backup in &backups {
+        let dir = backup.path.display().to_string();
+        let keys = backup.manifest.keys;
+        let damage = Damage::scan(backup).text();
         let state = match (&damage, backup.manifest.gaps()) {
             (Some(_), _) => "damaged",
             (None, Some(_)) => "incomplete",
             (None, None) => "intact",
         };
+
         if !output.is_json() {
-            output::verbatim(&format!("{folder}: {}, {state}", counted(keys, "key")))?;
+            output::verbatim(&format!("{dir}: {}, {state}", counted(keys, "key")))?;
         }
-        backups.push(json!({ "folder": folder, "keys": keys, "state": state }));
+        results.push(json!({ "folder": dir, "keys": keys, "state": state }));
         failures.extend(damage);
     }
+
     if output.is_json() {
-        output::json(&json!({ "backups": backups }))?;
+        output::json(&json!({ "backups": results }))?;
     }
     if failures.is_empty() { Ok(()) } else { Err(CliError::Failed(failures.join("\n  "))) }
 }

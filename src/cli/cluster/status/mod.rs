@@ -1,14 +1,15 @@
 //! `a3 status`: an overview of the cluster.
 //!
 //! One node reports the state of the cluster. Then each member is queried for its own readiness,
-//! uptime, clock and disk. If a member cannot be queried from here, the report of the first node is
-//! used.
+//! uptime, clock and disk. If a member cannot be queried from here, the first node's view of it is
+//! used instead.
+
+mod member_table;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use a3_types::text::counted;
-use a3_types::units::about_bytes;
 use clap::Args;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
@@ -25,11 +26,11 @@ use crate::rest::repair::{ConvergenceBody, OperationsBody};
 use crate::rest::states::{CopyStatus, GossipState, HealthStatus, OperationStatus, OwnState};
 use crate::rest::topology::ChangeBody;
 
-/// Timeout of each response. The node itself may have to query the others, for copies and
-/// tombstones. These parts are missing if they take longer.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// Most pairs of members that are named because their copies differ.
-const PAIRS_SHOWN: usize = 6;
+/// The timeout for each request. To report on copies and tombstones, the node may have to query its
+/// peers. If that takes too long, those sections are left out.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of out-of-sync member pairs to list.
+const LISTED_PAIRS_MAX: usize = 6;
 
 /// Show the health of the cluster and its members.
 ///
@@ -42,12 +43,12 @@ const PAIRS_SHOWN: usize = 6;
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Status {
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
-/// All responses.
+/// Everything that `a3 status` has learned about the cluster.
 struct StatusReport {
     cluster: ClusterBody,
     health: HealthBody,
@@ -56,17 +57,14 @@ struct StatusReport {
     tombstones: Option<TombstonesBody>,
     operations: Option<OperationsBody>,
     change: Option<ChangeBody>,
-    /// The report of each member, in the order of the members.
-    facts: Vec<NodeReport>,
+    /// Each member's own report, in the same order as `cluster.members`.
+    node_reports: Vec<NodeReport>,
 }
 
 impl StatusReport {
-    /// Returns a line for each member for which `text` returns a text.
-    fn of_each(&self, text: impl Fn(&NodeReport) -> Option<String>) -> Vec<String> {
-        let members = self.cluster.members.iter().zip(&self.facts);
-        members
-            .filter_map(|(member, facts)| Some(format!("{}: {}", member.id, text(facts)?)))
-            .collect()
+    /// Pairs each member with its own report.
+    fn members(&self) -> impl Iterator<Item = (&MemberBody, &NodeReport)> {
+        self.cluster.members.iter().zip(&self.node_reports)
     }
 }
 
@@ -82,169 +80,204 @@ struct RawStatus {
 
 impl Status {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let (raw, report) = block_on(ask(&Client::new(), &self.asked.host))?;
+        let (raw, report) = block_on(fetch_status(&Client::new(), &self.target.host))?;
+
         if self.output.is_json() {
-            let members = report.cluster.members.iter().zip(&report.facts);
-            let members: Vec<Value> =
-                members.map(|(member, facts)| json!({ "id": member.id, "facts": facts })).collect();
+            let members: Vec<Value> = report
+                .members()
+                .map(|(member, node)| json!({ "id": member.id, "facts": node }))
+                .collect();
             output::json(&json!({
-                "cluster": raw.cluster, "health": raw.health, "convergence": raw.convergence,
-                "tombstones": raw.tombstones, "operations": raw.operations, "change": raw.change, "members": members,
+                "cluster": raw.cluster,
+                "health": raw.health,
+                "convergence": raw.convergence,
+                "tombstones": raw.tombstones,
+                "operations": raw.operations,
+                "change": raw.change,
+                "members": members,
             }))?;
         } else {
             output::line(&render(&report, self.output.is_wide()))?;
         }
+
         let problems = failures(&report);
         if problems.is_empty() { Ok(()) } else { Err(CliError::Unavailable(problems.join("\n  "))) }
     }
 }
 
-async fn ask(client: &Client, host: &Host) -> Result<(RawStatus, StatusReport), CliError> {
-    let fetch_value = async |path| within(TIMEOUT, host, fetch::<Value>(client, host, path)).await;
-    let response = within(TIMEOUT, host, client.get(host, "/cluster")).await?;
+async fn fetch_status(client: &Client, host: &Host) -> Result<(RawStatus, StatusReport), CliError> {
+    let fetch_value =
+        async |path| within(QUERY_TIMEOUT, host, fetch::<Value>(client, host, path)).await;
+
+    let response = within(QUERY_TIMEOUT, host, client.get(host, "/cluster")).await?;
     let cluster = match response.success() {
-        // The readiness of a node without a cluster contains what it waits for.
+        // A node that has not joined a cluster explains why in its readiness check.
         Err(error) if error.is_unavailable() => {
-            ready(client, host, TIMEOUT).await?;
+            ready(client, host, QUERY_TIMEOUT).await?;
             return Err(error);
         }
         response => response?.json()?,
     };
     let health = fetch_value("/cluster/health").await?;
-    let known: ClusterBody = read(Some(&cluster)).unwrap_or_default();
-    let (convergence, tombstones, operations, change, facts) = tokio::join!(
+    let cluster_body: ClusterBody = try_parse(Some(&cluster)).unwrap_or_default();
+
+    let (convergence, tombstones, operations, change, node_reports) = tokio::join!(
         async { fetch_value("/cluster/convergence").await.ok() },
         async { fetch_value("/tombstones").await.ok() },
         async { fetch_value("/operations").await.ok() },
         // Returns 404 if no change is in progress.
         async { fetch_value("/cluster/change").await.ok() },
-        join_all(known.members.iter().map(|m| node_report::of(client, host, &m.http_address)))
+        join_all(cluster_body.members.iter().map(|m| node_report::query(
+            client,
+            host,
+            &m.http_address
+        )))
     );
-    let known_health: HealthBody = read(Some(&health)).unwrap_or_default();
+
+    let health_body: HealthBody = try_parse(Some(&health)).unwrap_or_default();
     let report = StatusReport {
-        is_dev_fault: Box::pin(is_dev_fault(client, host, &known_health)).await,
-        health: known_health,
-        convergence: read(convergence.as_ref()),
-        tombstones: read(tombstones.as_ref()),
-        operations: read(operations.as_ref()),
-        change: read(change.as_ref()),
-        cluster: known,
-        facts,
+        is_dev_fault: Box::pin(is_dev_fault(client, host, &health_body)).await,
+        health: health_body,
+        convergence: try_parse(convergence.as_ref()),
+        tombstones: try_parse(tombstones.as_ref()),
+        operations: try_parse(operations.as_ref()),
+        change: try_parse(change.as_ref()),
+        cluster: cluster_body,
+        node_reports,
     };
     Ok((RawStatus { cluster, health, convergence, tombstones, operations, change }, report))
 }
 
-fn read<T: DeserializeOwned>(value: Option<&Value>) -> Option<T> {
+fn try_parse<T: DeserializeOwned>(value: Option<&Value>) -> Option<T> {
     T::deserialize(value?).ok()
 }
 
 fn render(report: &StatusReport, is_wide: bool) -> String {
-    let StatusReport { cluster, health, facts, .. } = report;
-    let members = if is_wide { all_columns } else { members };
-    let summary = match &failures(report)[..] {
-        // A member knows of its own failure before the node that was asked.
-        all @ [_, ..]
-            if health.status == HealthStatus::Healthy && health.members_down.is_empty() =>
-        {
-            format!("degraded: {}", all.join("; "))
-        }
-        _ => summary(health, &zones::dead(&cluster.members), report.is_dev_fault),
-    };
-    let about = [about(cluster, is_wide), summary, copies(report), tombstones(report)].join("\n");
-    let mut text = format!(
-        "{about}{}{}{}{}{}\n\n{}",
-        zones::line(&cluster.members),
-        running(report),
-        damaged(report),
-        rejected_repairs(report),
-        differing_rules(&cluster.members),
-        members(&cluster.members, facts)
-    );
-    let waits = |f: &NodeReport| (f.ready == Some(false)).then(|| f.waits_for.join("; "));
-    let warns = |f: &NodeReport| {
-        (f.ready == Some(true) && !f.waits_for.is_empty()).then(|| f.waits_for.join("; "))
-    };
-    // Behind a proxy, only the wide table lacks values.
-    let not_asked =
-        |f: &NodeReport| f.not_asked.clone().filter(|why| is_wide || why != BEHIND_PROXY);
-    for (title, lines) in [
-        ("not ready", report.of_each(waits)),
-        ("warnings", report.of_each(warns)),
-        ("could not be queried", report.of_each(not_asked)),
-    ] {
-        if !lines.is_empty() {
-            text.push_str(&format!("\n\n{title}:\n{}", lines.join("\n")));
-        }
-    }
-    text
+    let members = &report.cluster.members;
+
+    let mut lines = vec![
+        cluster_line(&report.cluster, is_wide),
+        health_summary(report),
+        copies_line(report),
+        tombstones_line(report),
+    ];
+    lines.extend(zones::summary(members));
+    lines.extend(progress_lines(report));
+    lines.extend(damage_lines(report));
+    lines.extend(rejected_repairs_warning(report));
+    lines.extend(prefix_rules_warning(members));
+
+    let table = member_table::render(members, &report.node_reports, is_wide);
+    let mut sections = vec![lines.join("\n"), table];
+    sections.extend(member_notes(report, is_wide));
+    sections.join("\n\n")
 }
 
-fn copies(report: &StatusReport) -> String {
+fn health_summary(report: &StatusReport) -> String {
+    let health = &report.health;
+    let failures = failures(report);
+
+    // A member can notice its own failure before the node that we asked hears about it.
+    let looks_healthy = health.status == HealthStatus::Healthy && health.members_down.is_empty();
+    if looks_healthy && !failures.is_empty() {
+        return format!("degraded: {}", failures.join("; "));
+    }
+
+    summary(health, &zones::dead_zones(&report.cluster.members), report.is_dev_fault)
+}
+
+/// Formats the sections below the table, which explain what is wrong with individual members.
+fn member_notes(report: &StatusReport, is_wide: bool) -> Vec<String> {
+    let mut not_ready = Vec::new();
+    let mut warnings = Vec::new();
+    let mut not_queried = Vec::new();
+
+    for (member, node) in report.members() {
+        let failed_checks = format!("{}: {}", member.id, node.waits_for.join("; "));
+        match node.ready {
+            Some(false) => not_ready.push(failed_checks),
+            Some(true) if !node.waits_for.is_empty() => warnings.push(failed_checks),
+            _ => {}
+        }
+
+        // Behind a proxy, only the wide table has missing values that need an explanation.
+        if let Some(reason) = &node.not_asked
+            && (is_wide || reason != BEHIND_PROXY)
+        {
+            not_queried.push(format!("{}: {reason}", member.id));
+        }
+    }
+
+    [("not ready", not_ready), ("warnings", warnings), ("could not be queried", not_queried)]
+        .into_iter()
+        .filter(|(_, lines)| !lines.is_empty())
+        .map(|(title, lines)| format!("{title}:\n{}", lines.join("\n")))
+        .collect()
+}
+
+fn copies_line(report: &StatusReport) -> String {
     let Some(convergence) = &report.convergence else { return "copies: no response".into() };
+
     let mut differing: Vec<String> = convergence
         .pairs
         .iter()
         .filter(|pair| pair.status != CopyStatus::Equal)
         .map(|pair| format!("{} {}", pair.nodes.join("-"), pair.status))
         .collect();
-    if differing.len() > PAIRS_SHOWN {
-        let more = differing.split_off(PAIRS_SHOWN).len();
+    if differing.len() > LISTED_PAIRS_MAX {
+        let more = differing.split_off(LISTED_PAIRS_MAX).len();
         differing.push(format!("and {}", counted(more, "more pair")));
     }
-    match differing.is_empty() {
-        true => format!("copies: {}", convergence.status),
-        false => format!("copies: {} ({})", convergence.status, differing.join(", ")),
+
+    if differing.is_empty() {
+        format!("copies: {}", convergence.status)
+    } else {
+        format!("copies: {} ({})", convergence.status, differing.join(", "))
     }
 }
 
-fn tombstones(report: &StatusReport) -> String {
+fn tombstones_line(report: &StatusReport) -> String {
     let Some(TombstonesBody { tombstones, waiting_for, .. }) = &report.tombstones else {
         return "tombstones: no response".into();
     };
+
     let waiting: Vec<String> =
         waiting_for.iter().map(|w| format!("{} ({})", w.node, w.reason)).collect();
-    match waiting.is_empty() {
-        true => format!("tombstones: {tombstones}"),
-        false => format!("tombstones: {tombstones}, waiting for {}", waiting.join(", ")),
+    if waiting.is_empty() {
+        format!("tombstones: {tombstones}")
+    } else {
+        format!("tombstones: {tombstones}, waiting for {}", waiting.join(", "))
     }
 }
 
-/// Formats the topology change in progress and the operations that run on this node, each in one
-/// line.
-fn running(report: &StatusReport) -> String {
-    let change = report
-        .change
-        .as_ref()
-        .map_or_else(String::new, |change| format!("\n{}", topology::summary(change)));
-    let operations = report
-        .operations
-        .iter()
-        .flat_map(|o| &o.operations)
-        .filter(|o| o.state == OperationStatus::Running);
-    let done = |total: Option<u64>| total.map_or_else(String::new, |total| format!(" of {total}"));
-    let operations =
-        operations.map(|o| format!("\n{} in progress: {}{} done", o.kind, o.done, done(o.total)));
-    change + &operations.collect::<String>()
+/// Returns a line for the current topology change, and for each operation running on the node.
+fn progress_lines(report: &StatusReport) -> Vec<String> {
+    let mut lines = Vec::new();
+    lines.extend(report.change.as_ref().map(topology::summary));
+
+    for operation in report.operations.iter().flat_map(|body| &body.operations) {
+        if operation.state == OperationStatus::Running {
+            let total = operation.total.map_or_else(String::new, |total| format!(" of {total}"));
+            lines.push(format!("{} in progress: {}{total} done", operation.kind, operation.done));
+        }
+    }
+    lines
 }
 
-/// Formats a line for each member that has found damaged rows since its start.
-fn damaged(report: &StatusReport) -> String {
-    let damaged = report
-        .cluster
-        .members
-        .iter()
-        .zip(&report.facts)
-        .filter_map(|(m, f)| Some((m, f.damaged_rows?)));
-    let damaged = damaged.filter(|(_, rows)| *rows > 0.0);
-    damaged
-        .map(|(m, rows)| {
-            format!("\n{} found {} since it started", m.id, counted(rows, "damaged row"))
-        })
-        .collect()
+/// Returns a line for each member that has found damaged rows since it started.
+fn damage_lines(report: &StatusReport) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (member, node) in report.members() {
+        if let Some(rows) = node.damaged_rows.filter(|rows| *rows > 0.0) {
+            let rows = counted(rows, "damaged row");
+            lines.push(format!("{} found {rows} since it started", member.id));
+        }
+    }
+    lines
 }
 
-/// Formats a warning if members whose copies differ have rejected repairs of a full prefix.
-fn rejected_repairs(report: &StatusReport) -> String {
+/// Warns about out-of-sync members that have rejected repairs because a prefix hit its disk limit.
+fn rejected_repairs_warning(report: &StatusReport) -> Option<String> {
     let pairs = report.convergence.iter().flat_map(|convergence| &convergence.pairs);
     let differing: Vec<_> = pairs
         .filter(|pair| pair.status == CopyStatus::Differs)
@@ -252,218 +285,126 @@ fn rejected_repairs(report: &StatusReport) -> String {
         .collect();
 
     let mut names = Vec::new();
-    for (member, facts) in report.cluster.members.iter().zip(&report.facts) {
-        let has_rejected = facts.rejected_repairs.is_some_and(|count| count > 0.0);
+    for (member, node) in report.members() {
+        let has_rejected = node.rejected_repairs.is_some_and(|count| count > 0.0);
         if has_rejected && differing.contains(&&member.id) {
             names.push(member.id.to_string());
         }
     }
     if names.is_empty() {
-        return String::new();
+        return None;
     }
 
-    format!(
-        "\nwarning: {} rejected repairs because of PREFIX_DISK_MAX; if the copies keep differing, \
+    Some(format!(
+        "warning: {} rejected repairs because of PREFIX_DISK_MAX; if the copies keep differing, \
          delete keys or add disk space",
         names.join(", ")
-    )
+    ))
 }
 
-/// Formats a warning if the members have different rules by prefix.
-fn differing_rules(members: &[MemberBody]) -> String {
-    let mut groups: BTreeMap<&String, Vec<String>> = BTreeMap::new();
-    for (member, rules) in members.iter().filter_map(|m| Some((m, m.prefix_rules.as_ref()?))) {
-        groups.entry(rules).or_default().push(member.id.to_string());
-    }
-    let mut groups: Vec<String> = groups.into_values().map(|names| names.join(", ")).collect();
-    groups.sort();
-    match groups.len() {
-        0 | 1 => String::new(),
-        _ => format!(
-            "\nwarning: DEFAULT_TTL, PREFIX_BYTES_MAX or PREFIX_DISK_MAX differ: {}",
-            groups.join(" / ")
-        ),
-    }
-}
-
-/// Returns the reasons for exit code 69.
-fn failures(report: &StatusReport) -> Vec<String> {
-    let of = |(member, facts): (&MemberBody, &NodeReport)| {
-        let id = &member.id;
-        match (&member.liveness, &member.state, facts.ready) {
-            (GossipState::Down, ..) => Some(format!("{id} is down")),
-            (_, _, Some(false)) => {
-                Some(format!("{id} is not ready: {}", facts.waits_for.join(", ")))
-            }
-            (_, _, Some(true)) if member.reachable => None,
-            _ if !member.reachable => {
-                Some(format!("{id} is unreachable from {}", report.cluster.node))
-            }
-            (_, Some(OwnState::Serving), _) => None,
-            (_, state, _) => Some(format!(
-                "{id} is not ready: {}",
-                state.as_ref().map_or("its state is unknown", OwnState::as_str)
-            )),
+/// Warns if the members are configured with different per-prefix rules.
+fn prefix_rules_warning(members: &[MemberBody]) -> Option<String> {
+    let mut names_by_rules: BTreeMap<&String, Vec<String>> = BTreeMap::new();
+    for member in members {
+        if let Some(rules) = &member.prefix_rules {
+            names_by_rules.entry(rules).or_default().push(member.id.to_string());
         }
-    };
-    let dead_zones = zones::dead(&report.cluster.members);
-    let members = report.cluster.members.iter().zip(&report.facts);
-    let others =
-        members.filter(|(m, _)| !m.zone.as_deref().is_some_and(|z| dead_zones.contains(&z)));
-    let dead_zones = dead_zones.iter().map(|zone| format!("zone {zone} is down or unreachable"));
-    let mut problems: Vec<String> = dead_zones.chain(others.filter_map(of)).collect();
+    }
+    if names_by_rules.len() < 2 {
+        return None;
+    }
+
+    let mut groups: Vec<_> = names_by_rules.into_values().map(|names| names.join(", ")).collect();
+    groups.sort();
+    Some(format!(
+        "warning: DEFAULT_TTL, PREFIX_BYTES_MAX or PREFIX_DISK_MAX differ: {}",
+        groups.join(" / ")
+    ))
+}
+
+/// Lists the problems that make the command exit with code 69.
+fn failures(report: &StatusReport) -> Vec<String> {
+    // Report a dead zone once, rather than once per member.
+    let dead_zones = zones::dead_zones(&report.cluster.members);
+    let mut problems: Vec<String> =
+        dead_zones.iter().map(|zone| format!("zone {zone} is down or unreachable")).collect();
+    for (member, node) in report.members() {
+        let is_in_dead_zone = member.zone.as_deref().is_some_and(|zone| dead_zones.contains(&zone));
+        if !is_in_dead_zone {
+            problems.extend(member_failure(member, node, &report.cluster));
+        }
+    }
+
     for degradation in &report.health.sick {
         if !problems.iter().any(|problem| problem.contains(&degradation.text)) {
             problems.push(degradation.text.clone());
         }
     }
-    if report.health.slots_unavailable > 0 {
-        problems
-            .push(format!("{} cannot be served", counted(report.health.slots_unavailable, "slot")));
+
+    let unavailable = report.health.slots_unavailable;
+    if unavailable > 0 {
+        problems.push(format!("{} cannot be served", counted(unavailable, "slot")));
     }
     problems
 }
 
-fn about(cluster: &ClusterBody, is_wide: bool) -> String {
-    let ClusterBody {
-        node,
-        cluster_id,
-        epoch,
-        rf,
-        features,
-        features_supported,
-        features_max,
-        members,
-    } = cluster;
-    let homes = members.iter().filter(|member| member.slots > 0).count();
-    let copies = ring::copies(*rf, homes);
-    let id = if is_wide {
-        format!("cluster {cluster_id}, feature level {features}, ")
-    } else {
-        String::new()
-    };
+/// Describes what is wrong with a member, if anything.
+fn member_failure(member: &MemberBody, node: &NodeReport, cluster: &ClusterBody) -> Option<String> {
+    let id = &member.id;
+    if member.liveness == GossipState::Down {
+        return Some(format!("{id} is down"));
+    }
+    if node.ready == Some(false) {
+        return Some(format!("{id} is not ready: {}", node.waits_for.join(", ")));
+    }
+    if !member.reachable {
+        return Some(format!("{id} is unreachable from {}", cluster.node));
+    }
+
+    // If the member could not be queried, rely on the state that it last gossiped.
+    if node.ready == Some(true) || member.state == Some(OwnState::Serving) {
+        return None;
+    }
+    let state = member.state.as_ref().map_or("its state is unknown", OwnState::as_str);
+    Some(format!("{id} is not ready: {state}"))
+}
+
+fn cluster_line(cluster: &ClusterBody, is_wide: bool) -> String {
+    let ClusterBody { node, cluster_id, epoch, rf, features, members, .. } = cluster;
+    let members_with_slots = members.iter().filter(|member| member.slots > 0).count();
+    let copies = ring::copies(*rf, members_with_slots);
     let members = counted(members.len(), "member");
-    let about = format!("{id}epoch {epoch}, {members}, {copies}, as seen by {node}");
+
+    let mut line = format!("epoch {epoch}, {members}, {copies}, as seen by {node}");
+    if is_wide {
+        line = format!("cluster {cluster_id}, feature level {features}, {line}");
+    }
+
+    match feature_level_note(cluster) {
+        Some(note) => format!("{line}\n{note}"),
+        None => line,
+    }
+}
+
+/// Explains what is keeping the cluster at its current feature level, if anything.
+fn feature_level_note(cluster: &ClusterBody) -> Option<String> {
+    let ClusterBody { node, features, features_supported, features_max, .. } = cluster;
+
     if let Some(max) = features_max.filter(|max| max <= features) {
-        let held = if max == *features { "held by" } else { "already above" };
-        return format!(
-            "{about}\nfeature level {features}, {held} FEATURE_LEVEL_MAX={max} of {node}"
-        );
+        let relation = if max == *features { "held by" } else { "already above" };
+        return Some(format!(
+            "feature level {features}, {relation} FEATURE_LEVEL_MAX={max} of {node}"
+        ));
     }
     if features >= features_supported {
-        return about;
+        return None;
     }
+
     let next = features_max.unwrap_or(u32::MAX).min(*features_supported);
-    format!(
-        "{about}\nfeature level {features} until all members are upgraded, then {next} (unless one has FEATURE_LEVEL_MAX)"
-    )
-}
-
-/// Formats the members with the columns that fit any terminal.
-fn members(members: &[MemberBody], facts: &[NodeReport]) -> String {
-    let row = |(m, f): (&MemberBody, &NodeReport)| {
-        let not_ready = f.ready == Some(false) && m.state == Some(OwnState::Serving);
-        let state = if not_ready { format!("{}, not ready", state(m)) } else { state(m) };
-        vec![m.id.to_string(), state, keys(m, f), size(m, f), m.http_address.clone()]
-    };
-    let rows: Vec<_> = members.iter().zip(facts).map(row).collect();
-    output::rows(&["NODE", "STATE", "KEYS", "SIZE", "REST"], &rows)
-}
-
-fn keys(member: &MemberBody, facts: &NodeReport) -> String {
-    known(facts.keys.map(|n| n as u64).or(member.keys), |n| n.to_string())
-}
-
-fn size(member: &MemberBody, facts: &NodeReport) -> String {
-    known(facts.bytes.map(|n| n as u64).or(member.bytes), about_bytes)
-}
-
-fn all_columns(members: &[MemberBody], facts: &[NodeReport]) -> String {
-    let header = [
-        "NODE",
-        "STATE",
-        "READY",
-        "ZONE",
-        "VERSION",
-        "UP",
-        "SLOTS",
-        "KEYS",
-        "SIZE",
-        "HINTS WAITING",
-        "OPS/S",
-        "RTT",
-        "CLOCK",
-        "DISK",
-        "FREE",
-        "REST",
-        "MESH",
-    ];
-    let row = |(m, f): (&MemberBody, &NodeReport)| {
-        let bytes = |bytes: f64| about_bytes(bytes as u64);
-        vec![
-            m.id.to_string(),
-            state(m),
-            known(f.ready, |ready| if ready { "yes" } else { "no" }.to_owned()),
-            m.zone.clone().unwrap_or_else(|| "-".into()),
-            known(m.program.clone(), |version| version),
-            known(f.up_seconds, age),
-            m.slots.to_string(),
-            keys(m, f),
-            size(m, f),
-            m.hints_owed.to_string(),
-            known(m.requests_per_second, |n| n.to_string()),
-            m.round_trip_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms}ms")),
-            known(f.clock_skew_seconds, skew),
-            known(f.disk_used_bytes, bytes),
-            known(f.disk_free_bytes, bytes),
-            m.http_address.clone(),
-            m.mesh_address.clone(),
-        ]
-    };
-    output::rows(&header, &members.iter().zip(facts).map(row).collect::<Vec<_>>())
-}
-
-fn known<T>(value: Option<T>, show: impl FnOnce(T) -> String) -> String {
-    value.map_or_else(|| "?".to_owned(), show)
-}
-
-/// Formats a duration in its two greatest units.
-fn age(seconds: f64) -> String {
-    let s = seconds as u64;
-    match s {
-        0..60 => format!("{s}s"),
-        60..3600 => format!("{}m{}s", s / 60, s % 60),
-        3600..86_400 => format!("{}h{}m", s / 3600, s % 3600 / 60),
-        _ => format!("{}d{}h", s / 86_400, s % 86_400 / 3600),
-    }
-}
-
-/// Formats the difference to the other clocks. A positive number means that the clock is ahead.
-fn skew(seconds: f64) -> String {
-    if seconds.abs() < 1.0 {
-        format!("{:+.0}ms", seconds * 1000.0)
-    } else {
-        format!("{seconds:+.1}s")
-    }
-}
-
-/// Formats what gossip reports of a member, and the member's own state unless it is serving.
-fn state(member: &MemberBody) -> String {
-    let mut state = member.liveness.to_string();
-    if let Some(own) = member
-        .state
-        .as_ref()
-        .filter(|own| **own != OwnState::Serving && member.liveness == GossipState::Alive)
-    {
-        state = format!("{state}, {own}");
-    }
-    if !member.reachable && member.liveness == GossipState::Alive {
-        state.push_str(", unreachable");
-    }
-    for cause in &member.sick {
-        state = format!("{state}, {cause}");
-    }
-    state
+    Some(format!(
+        "feature level {features} until all members are upgraded, then {next} (unless one has \
+         FEATURE_LEVEL_MAX)"
+    ))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `a3 change`: shows, follows or aborts the topology change in progress.
 //!
-//! The followed node may be the leaving member, which stops when the change ends. The command then
-//! continues with other members.
+//! The node being polled may be the one that is leaving, and it shuts down when the change
+//! finishes. The command therefore fails over to other members.
 
 use std::time::Duration;
 
@@ -18,17 +18,16 @@ use crate::cli::CliError;
 use crate::cli::arguments::{duration, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, within};
 use crate::cli::output::terminal::progress;
-use crate::cli::output::{self, Output, read};
+use crate::cli::output::{self, Output, from_json};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody};
 
-const PATH: &str = "/cluster/change";
-/// How often progress is requested.
-const PROGRESS: Duration = Duration::from_secs(1);
-/// Timeout of a progress report. The node itself queries the others for two seconds.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of rounds in a row without a response from any node.
-const SILENT_MAX: u32 = 10;
+const CHANGE_PATH: &str = "/cluster/change";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for one poll. The node itself may spend two seconds querying its peers.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many polls in a row may go unanswered by every node before the command gives up.
+const FAILED_POLLS_MAX: u32 = 10;
 
 /// Show or abort the topology change in progress.
 ///
@@ -43,7 +42,7 @@ pub(in crate::cli) struct Change {
         value_parser = duration, conflicts_with = "abort")]
     wait: Option<Option<Duration>>,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -51,76 +50,86 @@ pub(in crate::cli) struct Change {
 impl Change {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         block_on(async {
-            let (client, host) = (Client::new(), &self.asked.host);
+            let client = Client::new();
+            let host = &self.target.host;
             let method = if self.abort { Method::DELETE } else { Method::GET };
-            let mut change = client
-                .send(method, host, PATH, HeaderMap::new(), Bytes::new())
-                .await?
-                .success()?
-                .json()?;
+            let response =
+                client.send(method, host, CHANGE_PATH, HeaderMap::new(), Bytes::new()).await?;
+            let mut change = response.success()?.json()?;
+
             if self.abort {
                 change["ended"] = json!("taken back");
             } else if self.wait.is_some() {
-                let ended = wait_until_ended(&client, host, &change, None);
-                change = wait_for(self.wait, "the change", ended).await?;
+                let completion = wait_until_finished(&client, host, &change, None);
+                change = wait_for(self.wait, "the change", completion).await?;
             }
+
             show(&change, self.output)
         })
     }
 }
 
-/// Follows a change until it is over. Returns its last state and how it ended.
+/// Polls a change until it finishes. Returns its last state, with the outcome added as `ended`.
 ///
 /// # Errors
-/// [`CliError::Failed`] if the cluster then differs from `wanted`. [`CliError::Unavailable`] if no
-/// node responds any more.
-pub(super) async fn wait_until_ended(
+/// [`CliError::Failed`] if the change was aborted, and [`CliError::Unavailable`] if all nodes stop
+/// responding.
+pub(super) async fn wait_until_finished(
     client: &Client,
     host: &Host,
     started: &Value,
-    wanted: Option<&RequestedChange>,
+    requested: Option<&RequestedChange>,
 ) -> Result<Value, CliError> {
-    let since = read::<ChangeBody>(started)?.since;
+    let since = from_json::<ChangeBody>(started)?.since;
     let mut nodes = NodeCandidates { client, hosts: vec![host.clone()] };
-    let (mut change, mut silent) = (started.clone(), 0);
-    let mut followed = None;
+    let mut change = started.clone();
+    let mut inferred = None;
+    let mut failed_polls = 0;
+
     loop {
-        progress(&progress_line(&read(&change)?));
+        progress(&progress_line(&from_json(&change)?));
         match nodes.query_any().await {
-            Ok((Some(now), cluster)) if read::<ChangeBody>(&now)?.since == since => {
-                followed = followed.or(RequestedChange::under_way(&read(&now)?, &cluster));
-                (change, silent) = (now, 0);
+            Ok((Some(current), cluster)) if from_json::<ChangeBody>(&current)?.since == since => {
+                inferred = inferred.or(RequestedChange::infer(&from_json(&current)?, &cluster));
+                change = current;
+                failed_polls = 0;
             }
-            // A node that does not know the beginning of the change does not know its end either.
-            Ok((_, cluster)) if cluster.epoch <= since => silent = 0,
+            // This node is lagging behind, so it cannot tell us whether the change has finished.
+            Ok((_, cluster)) if cluster.epoch <= since => failed_polls = 0,
             Ok((_, cluster)) => {
                 progress("");
-                let wanted = wanted.or(followed.as_ref());
-                let applied = wanted.is_none_or(|wanted| wanted.is_applied(&cluster));
-                change["ended"] = json!(match wanted {
-                    None => "over",
-                    Some(_) if applied => "done",
-                    Some(_) => "taken back",
-                });
-                change["epoch"] = json!(cluster.epoch);
-                let text = read::<ChangeBody>(&change)?.text;
-                return if applied {
-                    Ok(change)
-                } else {
-                    Err(CliError::Failed(format!("{text}: the change was aborted")))
-                };
+                return add_outcome(change, requested.or(inferred.as_ref()), &cluster);
             }
-            Err(error) if silent >= SILENT_MAX => {
+            Err(error) if failed_polls >= FAILED_POLLS_MAX => {
                 progress("");
                 return Err(error);
             }
-            Err(_) => silent += 1,
+            Err(_) => failed_polls += 1,
         }
-        tokio::time::sleep(PROGRESS).await;
+
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The nodes that can be queried. The one that responded last comes first.
+/// Adds the outcome to a finished change. Fails if the cluster does not reflect the change, which
+/// means that it was aborted.
+fn add_outcome(
+    mut change: Value,
+    requested: Option<&RequestedChange>,
+    cluster: &ClusterBody,
+) -> Result<Value, CliError> {
+    if requested.is_some_and(|requested| !requested.is_applied(cluster)) {
+        let text = from_json::<ChangeBody>(&change)?.text;
+        return Err(CliError::Failed(format!("{text}: the change was aborted")));
+    }
+
+    // Without knowing what was requested, all we can say is that the change is over.
+    change["ended"] = json!(if requested.is_some() { "done" } else { "over" });
+    change["epoch"] = json!(cluster.epoch);
+    Ok(change)
+}
+
+/// The nodes that can be polled, starting with the one that responded most recently.
 struct NodeCandidates<'a> {
     client: &'a Client,
     hosts: Vec<Host>,
@@ -130,29 +139,36 @@ impl NodeCandidates<'_> {
     /// Returns the change in progress, if there is one, and the cluster. Both are from the first
     /// node that responds.
     async fn query_any(&mut self) -> Result<(Option<Value>, ClusterBody), CliError> {
-        let mut error = CliError::Unavailable("no node is known".into());
-        for (at, host) in self.hosts.clone().into_iter().enumerate() {
-            match within(TIMEOUT, &host, self.query(&host)).await {
+        let mut last_error = CliError::Unavailable("there are no nodes to query".into());
+        for (index, host) in self.hosts.clone().into_iter().enumerate() {
+            match within(POLL_TIMEOUT, &host, self.query(&host)).await {
                 Ok((change, cluster)) => {
-                    self.hosts.swap(0, at);
-                    let known =
-                        cluster.members.iter().filter_map(|m| host.beside(&m.http_address).ok());
-                    let new: Vec<Host> = known.filter(|host| !self.hosts.contains(host)).collect();
-                    self.hosts.extend(new);
+                    self.hosts.swap(0, index);
+                    self.add_members(&host, &cluster);
                     return Ok((change, cluster));
                 }
-                Err(why) => error = why,
+                Err(error) => last_error = error,
             }
         }
-        Err(error)
+
+        Err(last_error)
+    }
+
+    /// Remembers the members that `source` reported, so that polling can fail over to them.
+    fn add_members(&mut self, source: &Host, cluster: &ClusterBody) {
+        let members =
+            cluster.members.iter().filter_map(|m| source.for_member(&m.http_address).ok());
+        let new_hosts: Vec<Host> = members.filter(|host| !self.hosts.contains(host)).collect();
+        self.hosts.extend(new_hosts);
     }
 
     async fn query(&self, host: &Host) -> Result<(Option<Value>, ClusterBody), CliError> {
-        let response = self.client.get(host, PATH).await?;
+        let response = self.client.get(host, CHANGE_PATH).await?;
         let change = match response.status {
             404 => None,
             _ => Some(response.success()?.json()?),
         };
+
         // The cluster is fetched after the change, so it is at least as new.
         Ok((change, fetch(self.client, host, "/cluster").await?))
     }
@@ -162,17 +178,18 @@ impl NodeCandidates<'_> {
 pub(in crate::cli) fn summary(change: &ChangeBody) -> String {
     let ChangeBody { text, since, slots, .. } = change;
     let moving = counted(slots, "slot");
-    format!("{text}: in progress since epoch {since}, moving {moving}{}", advance(change))
+    format!("{text}: in progress since epoch {since}, moving {moving}{}", progress_details(change))
 }
 
-/// Formats only the parts that change, so that the line fits a terminal.
+/// A shorter version of [`summary`] that fits on a terminal's progress line.
 fn progress_line(change: &ChangeBody) -> String {
-    format!("{}{}", change.text, advance(change))
+    format!("{}{}", change.text, progress_details(change))
 }
 
-/// Formats how far a change is, with a comma before each part.
-fn advance(change: &ChangeBody) -> String {
+/// Formats a change's progress as clauses to append to a line, each starting with a comma.
+fn progress_details(change: &ChangeBody) -> String {
     let ChangeBody { done, total, not_heard, .. } = change;
+
     let mut line = String::new();
     if *total > 0 {
         line.push_str(&format!(", {done} of {total} transferred"));
@@ -180,35 +197,33 @@ fn advance(change: &ChangeBody) -> String {
     if !not_heard.is_empty() {
         line.push_str(&format!(", no report from {}", not_heard.join(", ")));
     }
-    if let Some(left) = change.eta_ms.filter(|left| *left > 0) {
-        line.push_str(&format!(
-            ", about {} left",
-            show_duration(Duration::from_secs(left.div_ceil(1000)))
-        ));
+    if let Some(eta_ms) = change.eta_ms.filter(|ms| *ms > 0) {
+        let remaining = show_duration(Duration::from_secs(eta_ms.div_ceil(1000)));
+        line.push_str(&format!(", about {remaining} left"));
     }
     line
 }
 
-/// Prints a change. This program adds `ended` to the JSON when the change has ended.
+/// Prints a change. The `ended` field, if present, was added by the CLI rather than by the node.
 pub(super) fn show(document: &Value, output: Output) -> Result<(), CliError> {
     output.show(document, |change| render(change, document["ended"].as_str()))
 }
 
-fn render(change: &ChangeBody, ended: Option<&str>) -> String {
-    match ended {
+fn render(change: &ChangeBody, outcome: Option<&str>) -> String {
+    match outcome {
         Some("taken back") => return format!("{}: aborted", change.text),
         Some(_) => return format!("{}: done, epoch {}", change.text, change.epoch),
         None => {}
     }
+
     let mut lines = vec![summary(change)];
-    let waits = change
-        .waiting_for
-        .iter()
-        .map(|waiting| format!("waits for {}: {}", waiting.node, waiting.reason));
-    lines.extend(waits);
+    for waiting in &change.waiting_for {
+        lines.push(format!("waiting for {}: {}", waiting.node, waiting.reason));
+    }
     if change.members.is_empty() {
         return lines.join("\n");
     }
+
     let mut table = output::table(&["NODE", "CAUGHT UP", "KEYS", "BYTES", "ERROR"]);
     for member in &change.members {
         let ChangeMemberBody { node, slots, done, keys, bytes, error } = member;
@@ -223,6 +238,7 @@ fn render(change: &ChangeBody, ended: Option<&str>) -> String {
             error.to_owned(),
         ]);
     }
+
     format!("{}\n\n{}", lines.join("\n"), output::rendered(&table))
 }
 
@@ -235,24 +251,32 @@ mod tests {
 
     #[test]
     fn change_output_shows_progress_and_delaying_members() {
-        let response: ChangeBody = read(&json!({
-            "text": "n4 joins", "since": 2, "epoch": 2, "slots": 128, "done": 60, "total": 128, "eta_ms": 1500,
+        let response: ChangeBody = from_json(&json!({
+            "text": "n4 joins", "since": 2, "epoch": 2, "slots": 128,
+            "done": 60, "total": 128, "eta_ms": 1500,
             "waiting_for": [{"node": "n4", "reason": "it has caught up on 60 of 128 slots"}],
-            "members": [{"node": "n4", "slots": 128, "done": 60, "keys": 9, "bytes": 12, "error": null}],
+            "members": [
+                {"node": "n4", "slots": 128, "done": 60, "keys": 9, "bytes": 12, "error": null},
+            ],
         }))
         .unwrap();
+
         let text = render(&response, None);
         let lines: Vec<&str> = text.lines().collect();
-        let first = "n4 joins: in progress since epoch 2, moving 128 slots, 60 of 128 transferred, about 2s left";
-        assert_eq!(lines[..2], [first, "waits for n4: it has caught up on 60 of 128 slots"]);
+        let first = "n4 joins: in progress since epoch 2, moving 128 slots, 60 of 128 transferred, \
+                     about 2s left";
+        assert_eq!(lines[..2], [first, "waiting for n4: it has caught up on 60 of 128 slots"]);
         assert_eq!(
             lines[4].split_whitespace().collect::<Vec<_>>()[..5],
             ["n4", "60", "of", "128", "9"]
         );
+
         let node = NodeName::from(NodeNum(5));
-        let (not_heard, error) = (vec![node.clone()], Some("lost".into()));
+        let not_heard = vec![node.clone()];
+        let error = Some("lost".into());
         let lost = ChangeMemberBody { node, slots: 9, error, ..ChangeMemberBody::default() };
         let response = ChangeBody { eta_ms: Some(0), not_heard, members: vec![lost], ..response };
+
         let text = render(&response, None);
         assert!(
             text.starts_with(&first.replace(", about 2s left", ", no report from n5\n")),
@@ -260,6 +284,7 @@ mod tests {
         );
         let row = text.lines().last().unwrap().split_whitespace().collect::<Vec<_>>();
         assert_eq!(row, ["n5", "no", "report", "0", "0", "B", "lost"]);
+
         assert_eq!(
             render(&ChangeBody { epoch: 3, ..response }, Some("done")),
             "n4 joins: done, epoch 3"

@@ -19,7 +19,7 @@ use clap::Args;
 use crate::cli::CliError;
 use crate::cli::arguments::{NodeArg, duration, wait_for};
 use crate::cli::client::{Client, HostArgs, block_on};
-use crate::cli::output::{self, Output, confirmed, read};
+use crate::cli::output::{self, Output, ask_yes_no, from_json};
 use crate::rest::topology::PlanBody;
 pub(in crate::cli) use change::{Change, summary};
 pub(in crate::cli) use plan::Plan;
@@ -43,7 +43,7 @@ pub(in crate::cli) struct Leave {
     #[arg(long, value_name = "N", conflicts_with = "node")]
     above: Option<NodeArg>,
     #[command(flatten)]
-    how: StartChangeArgs,
+    options: StartChangeArgs,
 }
 
 /// Change a member's share of the slots.
@@ -55,7 +55,7 @@ pub(in crate::cli) struct Weight {
     #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(WEIGHT_MAX)))]
     weight: u32,
     #[command(flatten)]
-    how: StartChangeArgs,
+    options: StartChangeArgs,
 }
 
 /// Change a member's zone.
@@ -72,7 +72,7 @@ pub(in crate::cli) struct Zone {
     #[arg(long, conflicts_with = "zone")]
     none: bool,
     #[command(flatten)]
-    how: StartChangeArgs,
+    options: StartChangeArgs,
 }
 
 /// Change the number of replicas of each key.
@@ -82,34 +82,35 @@ pub(in crate::cli) struct ReplicationFactor {
     #[arg(value_parser = clap::value_parser!(u8).range(1..=REPLICATION_FACTOR_MAX as i64))]
     copies: u8,
     #[command(flatten)]
-    how: StartChangeArgs,
+    options: StartChangeArgs,
 }
 
 impl Leave {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         if let Some(node) = self.node {
-            return self.how.run(&RequestedChange::Leave { node });
+            return self.options.run(&RequestedChange::Leave { node });
         }
-        let last = self.above.map_or(u16::MAX, |last| last.0);
-        block_on(wait_for(self.how.wait, "the change", self.how.shrink_to(last)))
+
+        let highest_kept = self.above.map_or(u16::MAX, |highest_kept| highest_kept.0);
+        block_on(wait_for(self.options.wait, "the change", self.options.shrink_to(highest_kept)))
     }
 }
 
 impl Weight {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        self.how.run(&RequestedChange::Weight { node: self.node, weight: self.weight })
+        self.options.run(&RequestedChange::Weight { node: self.node, weight: self.weight })
     }
 }
 
 impl Zone {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        self.how.run(&RequestedChange::Zone { node: self.node, zone: self.zone })
+        self.options.run(&RequestedChange::Zone { node: self.node, zone: self.zone })
     }
 }
 
 impl ReplicationFactor {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        self.how.run(&RequestedChange::ReplicationFactor { rf: self.copies })
+        self.options.run(&RequestedChange::ReplicationFactor { rf: self.copies })
     }
 }
 
@@ -126,38 +127,43 @@ struct StartChangeArgs {
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
 
 impl StartChangeArgs {
-    fn run(self, wanted: &RequestedChange) -> Result<(), CliError> {
+    fn run(self, requested: &RequestedChange) -> Result<(), CliError> {
         block_on(async {
-            let (client, host) = (Client::new(), &self.asked.host);
-            let planned = wanted.plan(&client, host).await?;
+            let client = Client::new();
+            let host = &self.target.host;
+
+            let plan = requested.plan(&client, host).await?;
             if !self.output.is_json() {
-                // The plan goes to stderr, because only the started change is the result.
-                output::note(&format!("{}\n", plan::render(&read(&planned)?)));
+                // The plan goes to stderr, because stdout is reserved for the command's result.
+                output::note(&format!("{}\n", plan::render(&from_json(&plan)?)));
             }
-            if !self.yes && !agreed(&read(&planned)?, self.output)? {
+            if !self.yes && !confirm_plan(&from_json(&plan)?, self.output)? {
                 return Err(CliError::Failed("the change was not started".into()));
             }
-            let started = wanted.begin(&client, host).await?;
+
+            let started = requested.begin(&client, host).await?;
             let result = if self.wait.is_some() {
-                let ended = change::wait_until_ended(&client, host, &started, Some(wanted));
-                wait_for(self.wait, "the change", ended).await?
+                let completion =
+                    change::wait_until_finished(&client, host, &started, Some(requested));
+                wait_for(self.wait, "the change", completion).await?
             } else {
                 started
             };
+
             change::show(&result, self.output)
         })
     }
 }
 
 /// Asks the user to confirm. Without a terminal, starting the command counts as confirmation.
-fn agreed(plan: &PlanBody, output: Output) -> Result<bool, CliError> {
-    let answer = confirmed(&format!("{}: start this change?", plan.text))?;
+fn confirm_plan(plan: &PlanBody, output: Output) -> Result<bool, CliError> {
+    let answer = ask_yes_no(&format!("{}: start this change?", plan.text))?;
     if answer.is_none() {
         output.warn_unconfirmed("starting the change");
     }

@@ -18,9 +18,9 @@ use crate::rest::topology::{PlanBody, PlanMemberBody};
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Plan {
     #[command(subcommand)]
-    what: PlanCommand,
+    command: PlanCommand,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -74,7 +74,7 @@ enum PlanCommand {
 
 impl Plan {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let wanted = match self.what {
+        let requested = match self.command {
             PlanCommand::Join { node, weight, zone } => {
                 RequestedChange::Join { node, weight, zone }
             }
@@ -83,7 +83,9 @@ impl Plan {
             PlanCommand::Zone { node, zone, .. } => RequestedChange::Zone { node, zone },
             PlanCommand::Rf { copies } => RequestedChange::ReplicationFactor { rf: copies },
         };
-        self.output.show(&block_on(wanted.plan(&Client::new(), &self.asked.host))?, render)
+
+        let plan = block_on(requested.plan(&Client::new(), &self.target.host))?;
+        self.output.show(&plan, render)
     }
 }
 
@@ -91,10 +93,12 @@ pub(super) fn render(plan: &PlanBody) -> String {
     let PlanBody {
         text, epoch, rf_before, rf, slots, copies, copies_ideal, bytes_estimate, ..
     } = plan;
+
     let mut lines = vec![format!("plan: {text} (from epoch {epoch})")];
     if rf != rf_before {
         lines.push(format!("{} of each key instead of {rf_before}", counted(rf, "copy")));
     }
+
     let bytes = about_bytes(*bytes_estimate);
     lines.push(format!("{slots} of 256 slots get other replicas"));
     lines.push(format!(
@@ -102,6 +106,11 @@ pub(super) fn render(plan: &PlanBody) -> String {
         counted(copies, "slot copy")
     ));
     lines.extend(plan.warnings.iter().map(|warning| format!("warning: {warning}")));
+
+    format!("{}\n\n{}", lines.join("\n"), member_table(&plan.members))
+}
+
+fn member_table(members: &[PlanMemberBody]) -> String {
     let mut table = output::table(&[
         "NODE",
         "ZONE",
@@ -113,26 +122,22 @@ pub(super) fn render(plan: &PlanBody) -> String {
         "LOSES",
         "FETCHES",
     ]);
-    for member in &plan.members {
-        let PlanMemberBody {
-            node,
-            zone,
-            weight,
-            slots_before,
-            slots,
-            slots_by_weight,
-            gained,
-            given_up,
-            ..
-        } = member;
-        let slots = [slots_before, slots, slots_by_weight, gained, given_up].map(usize::to_string);
-        let zone = zone.as_deref().unwrap_or("-").to_owned();
-        let bytes = about_bytes(member.bytes_estimate);
-        table.add_row(
-            [&[node.to_string(), zone, weight.to_string()], &slots[..], &[bytes]].concat(),
-        );
+
+    for member in members {
+        table.add_row([
+            member.node.to_string(),
+            member.zone.as_deref().unwrap_or("-").to_owned(),
+            member.weight.to_string(),
+            member.slots_before.to_string(),
+            member.slots.to_string(),
+            member.slots_by_weight.to_string(),
+            member.gained.to_string(),
+            member.given_up.to_string(),
+            about_bytes(member.bytes_estimate),
+        ]);
     }
-    format!("{}\n\n{}", lines.join("\n"), output::rendered(&table))
+
+    output::rendered(&table)
 }
 
 #[cfg(test)]
@@ -144,20 +149,21 @@ mod tests {
     #[test]
     fn plan_output_shows_moves_and_warnings() {
         let plan: PlanBody = serde_json::from_value(json!({
-            "text": "n2 leaves", "epoch": 3, "rf": 2, "rf_before": 2, "slots": 170, "copies": 171, "copies_ideal": 170,
-            "bytes_estimate": 2048, "warnings": ["two zones"],
-            "members": [{"node": "n1", "zone": "a", "weight": 1, "slots_before": 170, "slots": 256, "slots_by_weight": 256,
-                         "gained": 86, "given_up": 0, "bytes_estimate": 1024}],
+            "text": "n2 leaves", "epoch": 3, "rf": 2, "rf_before": 2, "slots": 170,
+            "copies": 171, "copies_ideal": 170, "bytes_estimate": 2048, "warnings": ["two zones"],
+            "members": [{
+                "node": "n1", "zone": "a", "weight": 1, "slots_before": 170, "slots": 256,
+                "slots_by_weight": 256, "gained": 86, "given_up": 0, "bytes_estimate": 1024,
+            }],
         }))
         .unwrap();
+
         let text = render(&plan);
+
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "plan: n2 leaves (from epoch 3)");
-        assert!(
-            lines[2].starts_with("moves 171 slot copies, about 2")
-                && lines[2].ends_with("the minimum is 170"),
-            "{text}"
-        );
+        assert!(lines[2].starts_with("moves 171 slot copies, about 2"), "{text}");
+        assert!(lines[2].ends_with("the minimum is 170"), "{text}");
         assert_eq!(lines[3], "warning: two zones");
         let cells: Vec<&str> = lines[6].split_whitespace().collect();
         assert_eq!(cells[..8], ["n1", "a", "1", "170", "256", "256", "86", "0"], "{text}");

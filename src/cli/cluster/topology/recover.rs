@@ -1,7 +1,7 @@
-//! `a3 recover`: the remaining members continue without those that are permanently lost.
+//! `a3 recover`: lets the surviving members continue without those that are permanently lost.
 //!
-//! Invariant: the user confirms this, on a terminal or with `--yes`. The command shows first which
-//! writes may be lost.
+//! Invariant: the command first shows which writes may be lost, and proceeds only after the user
+//! has confirmed, either on a terminal or with `--yes`.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, HostArgs, block_on};
-use crate::cli::output::{self, Output, confirmed, read};
+use crate::cli::output::{self, Output, ask_yes_no, from_json};
 use crate::rest::states::FoundState;
 use crate::rest::topology::{RecoveredBody, RecoveryBody, RecoveryMemberBody};
 
-const PATH: &str = "/cluster/recovery";
-/// How long the command waits until the state of each member is known. A silent member counts as
+const RECOVERY_PATH: &str = "/cluster/recovery";
+/// How long to wait for every member's state to become known. An unresponsive member is considered
 /// lost after a minute.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+const MEMBER_STATE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Recover a cluster that has permanently lost its majority.
@@ -36,7 +36,7 @@ pub(in crate::cli) struct Recover {
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
-    asked: HostArgs,
+    target: HostArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -44,39 +44,30 @@ pub(in crate::cli) struct Recover {
 impl Recover {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         block_on(async {
-            let (client, host) = (Client::new(), &self.asked.host);
+            let client = Client::new();
+            let host = &self.target.host;
+
             let recovery = fetch_recovery(&client, host).await?;
-            // The report goes to stderr, because only the recovery is the result.
+            // The report goes to stderr, because stdout is reserved for the command's result.
             output::note(&format!("{}\n", render(&recovery)));
-            if let Some(why) = &recovery.refused {
-                return Err(CliError::Failed(format!("nothing was changed: {why}")));
+            if let Some(reason) = &recovery.refused {
+                return Err(CliError::Failed(format!("nothing was changed: {reason}")));
             }
-            let lost = names(&recovery, FoundState::Lost);
             if !self.yes {
-                let question = if lost.is_empty() {
-                    "recover?".to_owned()
-                } else {
-                    format!("give up {lost} permanently?")
-                };
-                let needs = || {
-                    CliError::Usage(
-                        "nothing was changed: a3 recover needs --yes if there is no terminal"
-                            .into(),
-                    )
-                };
-                if !confirmed(&question)?.ok_or_else(needs)? {
-                    return Err(CliError::Failed("nothing was changed".into()));
-                }
+                confirm_recovery(&recovery)?;
             }
-            let instances: Vec<&str> = in_state(&recovery, FoundState::Lost)
+
+            let instances: Vec<&str> = members_in_state(&recovery, FoundState::Lost)
                 .map(|member| member.instance.as_str())
                 .collect();
             let request = json!({ "epoch": recovery.epoch, "lost": instances });
             let response =
-                client.send_json(Method::POST, host, PATH, Some(request)).await?.json()?;
+                client.send_json(Method::POST, host, RECOVERY_PATH, Some(request)).await?.json()?;
+
             self.output.show(&response, |RecoveredBody { epoch, members }| {
                 format!(
-                    "epoch {epoch}: the cluster continues with {}. Start new nodes with empty data directories; they join it.",
+                    "epoch {epoch}: the cluster continues with {}. To add members, start new \
+                     nodes with empty data directories.",
                     members.join(", ")
                 )
             })
@@ -84,37 +75,61 @@ impl Recover {
     }
 }
 
-/// Fetches the report until the state of each member is known.
+fn confirm_recovery(recovery: &RecoveryBody) -> Result<(), CliError> {
+    let lost = names_in_state(recovery, FoundState::Lost);
+    let question = if lost.is_empty() {
+        "recover the cluster?".to_owned()
+    } else {
+        format!("permanently remove {lost}?")
+    };
+
+    match ask_yes_no(&question)? {
+        Some(true) => Ok(()),
+        Some(false) => Err(CliError::Failed("nothing was changed".into())),
+        None => Err(CliError::Usage(
+            "nothing was changed: a3 recover needs --yes if there is no terminal".into(),
+        )),
+    }
+}
+
+/// Polls the recovery report until every member's state is known, or the wait times out.
 async fn fetch_recovery(client: &Client, host: &Host) -> Result<RecoveryBody, CliError> {
-    let (deadline, mut waits_for) = (Instant::now() + WAIT_MAX, String::new());
+    let deadline = Instant::now() + MEMBER_STATE_TIMEOUT;
+    let mut last_announced = String::new();
+
     loop {
-        let recovery: RecoveryBody = read(&client.get(host, PATH).await?.success()?.json()?)?;
-        let unclear = names(&recovery, FoundState::Unclear);
+        let recovery: RecoveryBody =
+            from_json(&client.get(host, RECOVERY_PATH).await?.success()?.json()?)?;
+        let unclear = names_in_state(&recovery, FoundState::Unclear);
         if unclear.is_empty() || Instant::now() >= deadline {
             return Ok(recovery);
         }
-        if unclear != waits_for {
+
+        if unclear != last_announced {
             output::note(&format!(
                 "waiting for {unclear}: a member that does not respond counts as lost after 60 s"
             ));
-            waits_for = unclear;
+            last_announced = unclear;
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-fn in_state(
+fn members_in_state(
     recovery: &RecoveryBody,
     state: FoundState,
 ) -> impl Iterator<Item = &RecoveryMemberBody> {
     recovery.members.iter().filter(move |member| member.state == state)
 }
 
-fn names(recovery: &RecoveryBody, state: FoundState) -> String {
-    in_state(recovery, state).map(|member| member.node.to_string()).collect::<Vec<_>>().join(", ")
+fn names_in_state(recovery: &RecoveryBody, state: FoundState) -> String {
+    members_in_state(recovery, state)
+        .map(|member| member.node.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
-/// Formats the members, and what may be missing without the lost ones.
+/// Formats the state of each member, and which data a recovery may lose.
 fn render(recovery: &RecoveryBody) -> String {
     let row = |member: &RecoveryMemberBody| {
         let RecoveryMemberBody { node, state, mesh_address, instance, reason, .. } = member.clone();
@@ -128,39 +143,51 @@ fn render(recovery: &RecoveryBody) -> String {
     };
     let rows: Vec<_> = recovery.members.iter().map(row).collect();
     let table = output::rows(&["NODE", "STATE", "ADDRESS", "INSTANCE", "REASON"], &rows);
-    let mut lines = vec![format!("{} has epoch {}", recovery.node, recovery.epoch), table];
-    if recovery.refused.is_some() {
-        return lines.join("\n\n");
+
+    let mut sections = vec![format!("{} is at epoch {}", recovery.node, recovery.epoch), table];
+    if recovery.refused.is_none() {
+        sections.push(describe_risks(recovery));
     }
+    sections.join("\n\n")
+}
+
+fn describe_risks(recovery: &RecoveryBody) -> String {
     let slots = &recovery.slots;
     let mut risks = Vec::new();
+
     if slots.lost > 0 {
         risks.push(format!(
-            "{} of 256 slots have no complete copy left: their keys are lost, except those that another member has fetched.",
+            "{} of 256 slots have no complete copy left: their keys are lost, except those that \
+             another member has fetched.",
             slots.lost
         ));
     }
     if slots.at_risk > 0 {
         risks.push(format!(
-            "{} of 256 slots have few copies left: acknowledged writes may be missing, conditional writes and locks too.",
+            "{} of 256 slots have few copies left: acknowledged writes may be missing, including \
+             conditional writes and locks.",
             slots.at_risk
         ));
     }
     if slots.safe > 0 {
-        risks.push(format!("{} of 256 slots lost copies, but no strict write.", slots.safe));
+        risks.push(format!("{} of 256 slots lost copies, but no strict writes.", slots.safe));
     }
+
     risks.push(
-        "Any slot may miss writes with consistency=one, and writes made while a remaining member was down or cut off."
+        "Any slot may be missing writes made with consistency=one, or while a remaining member \
+         was down or cut off."
             .to_owned(),
     );
-    let lost = names(recovery, FoundState::Lost);
+
+    let lost = names_in_state(recovery, FoundState::Lost);
     if !lost.is_empty() {
         risks.push(format!(
-            "{lost}: given up permanently. An instance that still runs stops, and its writes since the cut are lost."
+            "{lost} will be removed permanently. A removed instance that is still running will \
+             shut down, and any writes it accepted while cut off will be lost."
         ));
     }
-    lines.push(risks.join("\n"));
-    lines.join("\n\n")
+
+    risks.join("\n")
 }
 
 #[cfg(test)]
@@ -169,23 +196,28 @@ mod tests {
 
     #[test]
     fn recovery_output_lists_lost_members_and_slots_at_risk() {
-        let member = |node: &str, state: &str| json!({"node": node, "state": state, "instance": "i", "reason": null});
+        fn member(node: &str, state: &str) -> serde_json::Value {
+            json!({"node": node, "state": state, "instance": "i", "reason": null})
+        }
+
         let members = [member("n1", "whole"), member("n2", "rebuilding"), member("n3", "lost")];
         let slots = json!({"complete": 1, "safe": 2, "at_risk": 3, "lost": 250});
-        let found =
+        let report =
             json!({"node": "n1", "epoch": 7, "refused": null, "members": members, "slots": slots});
-        let text = render(&read(&found).unwrap());
+
+        let text = render(&from_json(&report).unwrap());
         for part in [
-            "n1 has epoch 7",
+            "n1 is at epoch 7",
             "250 of 256 slots have no complete copy",
             "3 of 256",
             "2 of 256",
-            "n3: given up",
+            "n3 will be removed",
             "while a remaining member was down",
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }
+
         let refused = json!({"node": "n1", "refused": "no", "members": members});
-        assert!(!render(&read(&refused).unwrap()).contains("slots"));
+        assert!(!render(&from_json(&refused).unwrap()).contains("slots"));
     }
 }

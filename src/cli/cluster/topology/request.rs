@@ -1,5 +1,5 @@
-//! A requested topology change: the requests that plan and start it, and a check whether the
-//! cluster already has its result.
+//! Translates a topology change into the REST requests that plan and start it, and checks whether
+//! it has taken effect.
 
 use a3_types::NodeNum;
 use hyper::Method;
@@ -26,7 +26,9 @@ impl RequestedChange {
     fn plan_body(&self) -> Value {
         match self {
             RequestedChange::Join { node, weight, zone } => {
-                json!({ "change": "join", "node": node.to_string(), "weight": weight, "zone": zone })
+                json!({
+                    "change": "join", "node": node.to_string(), "weight": weight, "zone": zone,
+                })
             }
             RequestedChange::Leave { node } => {
                 json!({ "change": "leave", "node": node.to_string() })
@@ -47,6 +49,7 @@ impl RequestedChange {
     /// is started.
     fn request(&self) -> Option<(Method, String, Option<Value>)> {
         let member = |node: &NodeArg| format!("/cluster/members/{node}");
+
         Some(match self {
             RequestedChange::Join { .. } => return None,
             RequestedChange::Leave { node } => {
@@ -76,14 +79,15 @@ impl RequestedChange {
         client.send_json(method, host, &path, body).await?.json()
     }
 
-    /// Returns the change that another client started. It is derived from the change and from the
-    /// cluster while the change is in progress.
-    pub(super) fn under_way(change: &ChangeBody, cluster: &ClusterBody) -> Option<Self> {
+    /// Infers what another client requested, from a change in progress and the cluster's current
+    /// state.
+    pub(super) fn infer(change: &ChangeBody, cluster: &ClusterBody) -> Option<Self> {
         let node = || match &change.member {
             Some(name) => name.to_string().parse::<NodeArg>().ok(),
-            // Nodes up to release 0.3.0 name the member only in the text, as its first word.
+            // Up to release 0.3.0, the member appears only as the first word of the text.
             None => change.text.split(' ').next()?.parse().ok(),
         };
+
         Some(match change.change.as_str() {
             "join" => RequestedChange::Join { node: node()?, weight: 1, zone: None },
             "leave" => RequestedChange::Leave { node: node()? },
@@ -101,7 +105,7 @@ impl RequestedChange {
         })
     }
 
-    /// Whether the cluster has the result of this change.
+    /// Whether this change has taken effect in the cluster.
     pub(super) fn is_applied(&self, cluster: &ClusterBody) -> bool {
         let member = |node: &NodeArg| member(cluster, node);
         match self {
@@ -126,21 +130,26 @@ mod tests {
 
     #[test]
     fn requested_changes_become_api_requests() {
-        let (node, zone) = (NodeArg(2), Some("b".to_owned()));
+        let node = NodeArg(2);
+        let zone = Some("b".to_owned());
         let requests = |change: &RequestedChange| (change.plan_body(), change.request());
         let put = |path: &str, body| Some((Method::PUT, path.to_owned(), Some(body)));
+
         let leave = RequestedChange::Leave { node: node.clone() };
         let posted = Some((Method::POST, "/cluster/members/n2/leave".to_owned(), None));
         assert_eq!(requests(&leave), (json!({"change": "leave", "node": "n2"}), posted));
+
         let moved = RequestedChange::Zone { node: node.clone(), zone: zone.clone() };
         let request = put("/cluster/members/n2", json!({"zone": "b"}));
         assert_eq!(
             requests(&moved),
             (json!({"change": "zone", "node": "n2", "zone": "b"}), request)
         );
+
         let copies = RequestedChange::ReplicationFactor { rf: 3 };
         let request = put("/cluster/replication-factor", json!({"rf": 3}));
         assert_eq!(requests(&copies), (json!({"change": "replication-factor", "rf": 3}), request));
+
         let join = RequestedChange::Join { node, weight: 1, zone };
         assert_eq!(
             requests(&join),
@@ -149,19 +158,19 @@ mod tests {
     }
 
     #[test]
-    fn node_of_a_change_is_its_member_or_else_begins_its_text() {
+    fn node_is_inferred_from_the_member_field_or_the_text() {
         for document in [
             json!({"change": "leave", "member": "n2", "text": "any words"}),
             json!({"change": "leave", "text": "n2 leaves"}),
         ] {
             let change = serde_json::from_value(document).unwrap();
-            let found = RequestedChange::under_way(&change, &ClusterBody::default());
+            let found = RequestedChange::infer(&change, &ClusterBody::default());
             assert_eq!(found, Some(RequestedChange::Leave { node: NodeArg(2) }));
         }
     }
 
     #[test]
-    fn change_holds_if_the_cluster_already_matches_it() {
+    fn change_is_applied_if_the_cluster_matches_it() {
         let member =
             |id, weight| MemberBody { id: NodeNum(id).into(), weight, ..MemberBody::default() };
         let cluster = ClusterBody {
@@ -169,8 +178,9 @@ mod tests {
             members: vec![member(1, 1), member(2, 3)],
             ..ClusterBody::default()
         };
+
         let node = NodeArg;
-        for (change, holds) in [
+        for (change, expected) in [
             (RequestedChange::Leave { node: node(2) }, false),
             (RequestedChange::Leave { node: node(3) }, true),
             (RequestedChange::Weight { node: node(2), weight: 3 }, true),
@@ -180,7 +190,7 @@ mod tests {
             (RequestedChange::ReplicationFactor { rf: 2 }, true),
             (RequestedChange::ReplicationFactor { rf: 3 }, false),
         ] {
-            assert_eq!(change.is_applied(&cluster), holds, "{change:?}");
+            assert_eq!(change.is_applied(&cluster), expected, "{change:?}");
         }
     }
 }

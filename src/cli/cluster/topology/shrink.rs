@@ -1,4 +1,4 @@
-//! `a3 leave --above`: removes the members with the highest numbers, as a scale-down stops them.
+//! `a3 leave --above`: removes the highest-numbered members, which a scale-down would stop.
 //!
 //! Each step fetches the members again, so the command may be interrupted and run again.
 
@@ -13,73 +13,92 @@ use super::{StartChangeArgs, change};
 use crate::cli::CliError;
 use crate::cli::arguments::NodeArg;
 use crate::cli::client::{Client, fetch};
-use crate::cli::output::{self, confirmed};
+use crate::cli::output::{self, ask_yes_no};
 use crate::rest::cluster::ClusterBody;
 
-/// How long rounds may fail in a row. The node that is asked may be the one that has just left.
+/// How long to keep retrying after a failure. Failures are expected, because the node that we are
+/// talking to may be the one that just left.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl StartChangeArgs {
-    pub(super) async fn shrink_to(&self, last: u16) -> Result<(), CliError> {
-        let cluster: ClusterBody = fetch(&Client::new(), &self.asked.host, "/cluster").await?;
-        let leaving = above(&cluster, last);
+    /// Removes every member numbered above `highest_kept`, after asking for confirmation.
+    pub(super) async fn shrink_to(&self, highest_kept: u16) -> Result<(), CliError> {
+        let cluster: ClusterBody = fetch(&Client::new(), &self.target.host, "/cluster").await?;
+        let leaving = members_above(&cluster, highest_kept);
         let names: Vec<String> = leaving.iter().map(NodeArg::to_string).collect();
-        let (staying, copies) = (cluster.members.len() - leaving.len(), usize::from(cluster.rf));
-        if !leaving.is_empty() && staying < copies {
-            let (members, copies) = (counted(staying, "member"), cluster.rf);
-            let why =
-                format!("{members} cannot have {copies} copies of each key; no member has left");
-            return Err(CliError::Failed(why));
+
+        let remaining = cluster.members.len() - leaving.len();
+        if !leaving.is_empty() && remaining < usize::from(cluster.rf) {
+            return Err(CliError::Failed(format!(
+                "{} cannot hold {} copies of each key; no members were removed",
+                counted(remaining, "member"),
+                cluster.rf
+            )));
         }
+
         if !leaving.is_empty() && !self.yes {
-            match confirmed(&format!("Remove {} from the cluster?", names.join(", ")))? {
+            match ask_yes_no(&format!("Remove {} from the cluster?", names.join(", ")))? {
                 Some(true) => {}
                 Some(false) => return Err(CliError::Failed("the change was not started".into())),
                 None => self.output.warn_unconfirmed("starting the change"),
             }
         }
+
+        self.remove_all(highest_kept).await?;
+
+        if self.output.is_json() {
+            output::json(&json!({ "left": names }))
+        } else {
+            output::line(&format!("no member has a number above {highest_kept}"))
+        }
+    }
+
+    /// Removes members one at a time, retrying after transient failures.
+    async fn remove_all(&self, highest_kept: u16) -> Result<(), CliError> {
         let mut failing_since = None;
         loop {
-            match self.remove_one(last).await {
+            match self.remove_one(highest_kept).await {
                 Ok(true) => failing_since = None,
-                Ok(false) => break,
+                Ok(false) => return Ok(()),
                 Err(error) => {
                     let since = *failing_since.get_or_insert_with(Instant::now);
-                    let may_pass = error.is_unavailable() || error.is_not_found();
-                    if !may_pass || since.elapsed() >= RETRY_TIMEOUT {
+                    let is_transient = error.is_unavailable() || error.is_not_found();
+                    if !is_transient || since.elapsed() >= RETRY_TIMEOUT {
                         return Err(error);
                     }
                     sleep(RETRY_INTERVAL).await;
                 }
             }
         }
-        match self.output.is_json() {
-            true => output::json(&json!({ "left": names })),
-            false => output::line(&format!("no member has a number above {last}")),
-        }
     }
 
-    /// Waits for the change in progress, or removes the highest member. Returns whether there was
-    /// anything to do.
-    async fn remove_one(&self, last: u16) -> Result<bool, CliError> {
-        let (client, host) = (Client::new(), &self.asked.host);
+    /// Removes the highest-numbered member, or waits for a change that is already in progress.
+    /// Returns false if no members are left to remove.
+    async fn remove_one(&self, highest_kept: u16) -> Result<bool, CliError> {
+        let client = Client::new();
+        let host = &self.target.host;
         let cluster: ClusterBody = fetch(&client, host, "/cluster").await?;
-        let Some(node) = above(&cluster, last).pop() else { return Ok(false) };
-        let wanted = RequestedChange::Leave { node };
-        let (change, wanted) = match client.get(host, "/cluster/change").await? {
-            none if none.status == 404 => (wanted.begin(&client, host).await?, Some(&wanted)),
-            pending => (pending.success()?.json()?, None),
+        let Some(node) = members_above(&cluster, highest_kept).pop() else { return Ok(false) };
+
+        let leave = RequestedChange::Leave { node };
+        let response = client.get(host, "/cluster/change").await?;
+        let (change, requested) = if response.status == 404 {
+            (leave.begin(&client, host).await?, Some(&leave))
+        } else {
+            (response.success()?.json()?, None)
         };
+
         if !self.output.is_json() {
-            output::note(&change::summary(&output::read(&change)?));
+            output::note(&change::summary(&output::from_json(&change)?));
         }
-        change::wait_until_ended(&client, host, &change, wanted).await.map(|_| true)
+        change::wait_until_finished(&client, host, &change, requested).await?;
+        Ok(true)
     }
 }
 
-/// Returns the members with a number above `last`, in order.
-fn above(cluster: &ClusterBody, last: u16) -> Vec<NodeArg> {
+/// Returns the members with a number above `highest_kept`, in order.
+fn members_above(cluster: &ClusterBody, highest_kept: u16) -> Vec<NodeArg> {
     let nodes = cluster.members.iter().filter_map(|member| member.id.to_string().parse().ok());
-    nodes.filter(|node: &NodeArg| node.0 > last).collect()
+    nodes.filter(|node: &NodeArg| node.0 > highest_kept).collect()
 }
