@@ -175,7 +175,7 @@ impl ControlRequest {
             }
             Self::Disk { node, fault } => match fault {
                 Some(DiskFault::Full) => format!("the disk of n{node} is full"),
-                Some(DiskFault::Frozen) => format!("the disk of n{node} finishes no more writes"),
+                Some(DiskFault::Frozen) => format!("n{node}'s disk is frozen"),
                 None => format!("the disk of n{node} works again"),
             },
             Self::Load { on: true, .. } => "the clients have started, and count from zero".into(),
