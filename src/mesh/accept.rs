@@ -1,8 +1,8 @@
-//! The connections that the mesh port accepts.
+//! Accepts connections on the mesh port.
 //!
-//! With TLS, only members get past the handshake. Without it, every program that reaches the port
-//! can connect. The number of connections is limited, and a connection that does not begin with
-//! HTTP/2 is closed. Later, HTTP/2 pings close a connection that does not respond.
+//! With TLS, only members get past the handshake. Without it, anyone who can reach the port can
+//! connect. The number of connections is limited, and a connection that does not send the HTTP/2
+//! preface in time is closed. After that, HTTP/2 pings detect unresponsive connections.
 
 use std::collections::BTreeMap;
 use std::future::{Future as _, ready};
@@ -29,13 +29,13 @@ use super::Options;
 use super::endpoint::{MeshStream, send_promptly};
 use crate::security::{HandshakeError, MemberTls, begins_with_tls};
 
-/// The pause after a connection could not be accepted.
-const ACCEPT_REST: Duration = Duration::from_millis(100);
-/// The length of the HTTP/2 connection preface (RFC 9113, section 3.4). Pings watch a connection
-/// only after the preface.
-const GREETING_BYTES: usize = 24;
-/// Maximum number of unfinished handshakes from one address. Without it, one stranger could take
-/// all connections from the members. A member opens fewer than ten.
+/// How long to back off after `accept` fails.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The length of the HTTP/2 connection preface (RFC 9113, section 3.4). Keep-alive pings only start
+/// after the preface, so it needs its own timeout.
+const PREFACE_BYTES: usize = 24;
+/// Maximum number of unfinished handshakes per IP address, so that a single host cannot use up all
+/// connections and lock out the members. A member opens fewer than ten.
 const HANDSHAKES_MAX: usize = 128;
 /// Minimum time between two warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -47,8 +47,9 @@ const TLS_REQUIRED: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0
 pub(super) struct AcceptedConnection {
     stream: MeshStream,
     caller: CertifiedInstance,
-    /// The number of bytes missing from the preface, and their deadline.
-    greeting: Option<(usize, Pin<Box<Sleep>>)>,
+    /// How many bytes of the preface are still missing, and the timer that limits the wait for
+    /// them.
+    pending_preface: Option<(usize, Pin<Box<Sleep>>)>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -62,7 +63,7 @@ impl CertifiedInstance {
         extensions.get().copied().unwrap_or_default()
     }
 
-    /// Checks that a message is from the node that the certificate names.
+    /// Checks that the sender in the header matches the certificate.
     pub(super) fn check(self, header: &Header) -> Result<(), PeerError> {
         if self.0.is_none_or(|instance| instance == header.instance) {
             return Ok(());
@@ -71,76 +72,96 @@ impl CertifiedInstance {
     }
 }
 
-/// Returns the connections of a listener, at most `options.connections_max` at a time. Further
-/// connections are closed at once. Each connection must finish its handshake and send the HTTP/2
-/// preface within `options.greeting_timeout`.
+/// Yields incoming connections, keeping at most `options.connections_max` open and closing the
+/// excess immediately. Each connection must finish its handshake and send the HTTP/2 preface within
+/// `options.greeting_timeout`.
 pub(super) fn connections(
     listener: TcpListener,
     options: &Options,
 ) -> impl Stream<Item = io::Result<AcceptedConnection>> + use<> {
-    let (max, greeting_timeout) = (options.connections_max, options.greeting_timeout);
-    let (tls, warnings) = (options.tls.clone(), Arc::<Warnings>::default());
-    let greet = {
-        let (warnings, handshakes) = (Arc::clone(&warnings), Arc::<Handshakes>::default());
-        move |(stream, peer, permit): (TcpStream, SocketAddr, OwnedSemaphorePermit)| {
-            let (tls, warnings) = (tls.clone(), Arc::clone(&warnings));
-            let handshake = tls.as_ref().map(|_| handshakes.begin(peer.ip()));
-            async move {
-                if handshake.as_ref().is_some_and(|handshake| handshake.number > HANDSHAKES_MAX) {
-                    let why = format!("{HANDSHAKES_MAX} handshakes of its address are unfinished");
-                    warnings.warn(&format!("refused a connection from {peer}: {why}"));
-                    return None;
-                }
-                let deadline = Instant::now() + greeting_timeout;
-                let (stream, caller) = match &tls {
-                    None => (Either::Left(stream), CertifiedInstance(None)),
-                    Some(tls) => match timeout_at(deadline, secure(stream, tls)).await {
-                        Ok(Ok(secured)) => secured,
-                        // For example, a probe that only connects.
-                        Ok(Err(HandshakeError::Failed(error)))
-                            if error.kind() == io::ErrorKind::UnexpectedEof =>
-                        {
-                            return None;
-                        }
-                        Ok(Err(error)) => {
-                            warnings.warn(&format!("refused a connection from {peer}: {error}"));
-                            return None;
-                        }
-                        Err(_) => return None,
-                    },
-                };
-                let greeting = Some((GREETING_BYTES, Box::pin(sleep_until(deadline))));
-                Some(Ok(AcceptedConnection { stream, caller, greeting, _permit: permit }))
-            }
-        }
-    };
-    accepted(listener, max, warnings).map(greet).buffer_unordered(max).filter_map(ready)
+    let max = options.connections_max;
+    let greeting_timeout = options.greeting_timeout;
+    let tls = options.tls.clone();
+    let warnings = Arc::<ThrottledWarnings>::default();
+    let handshakes = Arc::<Handshakes>::default();
+
+    let sockets = accept_sockets(listener, max, Arc::clone(&warnings));
+    let connections = sockets.map(move |socket| {
+        let handshake = tls.is_some().then(|| handshakes.begin(socket.peer.ip()));
+        establish(socket, tls.clone(), handshake, greeting_timeout, Arc::clone(&warnings))
+    });
+    connections.buffer_unordered(max).filter_map(ready).map(Ok)
 }
 
-/// Accepts connections up to the limit. If no connection can be accepted, for example because no
-/// file descriptor is left, the stream pauses. Retrying at once would keep a processor busy.
-fn accepted(
+/// A TCP connection that has been accepted but has not started its handshake.
+struct IncomingSocket {
+    stream: TcpStream,
+    peer: SocketAddr,
+    permit: OwnedSemaphorePermit,
+}
+
+/// Performs the TLS handshake, if TLS is enabled, and starts the timer for the HTTP/2 preface.
+/// Returns `None` if the connection is refused or the handshake times out.
+async fn establish(
+    socket: IncomingSocket,
+    tls: Option<Arc<MemberTls>>,
+    handshake: Option<CountedHandshake>,
+    greeting_timeout: Duration,
+    warnings: Arc<ThrottledWarnings>,
+) -> Option<AcceptedConnection> {
+    let IncomingSocket { stream, peer, permit } = socket;
+    if handshake.as_ref().is_some_and(|handshake| handshake.number > HANDSHAKES_MAX) {
+        let reason = format!("that address already has {HANDSHAKES_MAX} handshakes in progress");
+        warnings.warn(&format!("refused a connection from {peer}: {reason}"));
+        return None;
+    }
+
+    let deadline = Instant::now() + greeting_timeout;
+    let (stream, caller) = match &tls {
+        None => (Either::Left(stream), CertifiedInstance(None)),
+        Some(tls) => match timeout_at(deadline, negotiate_tls(stream, tls)).await.ok()? {
+            Ok(secured) => secured,
+            // A health check that connects and hangs up is not worth a warning.
+            Err(HandshakeError::Failed(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return None;
+            }
+            Err(error) => {
+                warnings.warn(&format!("refused a connection from {peer}: {error}"));
+                return None;
+            }
+        },
+    };
+
+    let pending_preface = Some((PREFACE_BYTES, Box::pin(sleep_until(deadline))));
+    Some(AcceptedConnection { stream, caller, pending_preface, _permit: permit })
+}
+
+/// Accepts TCP connections up to the limit. If `accept` fails, for example because the process is
+/// out of file descriptors, the stream backs off instead of spinning.
+fn accept_sockets(
     listener: TcpListener,
     max: usize,
-    warnings: Arc<Warnings>,
-) -> impl Stream<Item = (TcpStream, SocketAddr, OwnedSemaphorePermit)> {
+    warnings: Arc<ThrottledWarnings>,
+) -> impl Stream<Item = IncomingSocket> {
     let permits = Arc::new(Semaphore::new(max));
     stream::unfold(listener, move |listener| {
-        let (permits, warnings) = (Arc::clone(&permits), Arc::clone(&warnings));
+        let permits = Arc::clone(&permits);
+        let warnings = Arc::clone(&warnings);
         async move {
             loop {
                 match listener.accept().await {
                     Ok((stream, peer)) => match Arc::clone(&permits).try_acquire_owned() {
                         Ok(permit) => {
                             send_promptly(&stream);
-                            return Some(((stream, peer, permit), listener));
+                            return Some((IncomingSocket { stream, peer, permit }, listener));
                         }
                         Err(_) => warnings.warn(&format!(
-                            "refused a connection from {peer}: {max} connections are open on the mesh port"
+                            "refused a connection from {peer}: \
+                             {max} connections are open on the mesh port"
                         )),
                     },
                     Err(error) => {
-                        sleep(ACCEPT_REST).await;
+                        sleep(ACCEPT_RETRY_DELAY).await;
                         warnings
                             .warn(&format!("cannot accept a connection on the mesh port: {error}"));
                     }
@@ -150,8 +171,8 @@ fn accepted(
     })
 }
 
-/// Accepts a member, or any program if this node allows peers without TLS.
-async fn secure(
+/// Authenticates a member over TLS, or accepts a plaintext connection if this node allows that.
+async fn negotiate_tls(
     stream: TcpStream,
     tls: &MemberTls,
 ) -> Result<(MeshStream, CertifiedInstance), HandshakeError> {
@@ -162,11 +183,12 @@ async fn secure(
     if tls.allows_plain() {
         return Ok((Either::Left(stream), CertifiedInstance(None)));
     }
+
     refuse_plain(stream).await;
     Err(HandshakeError::NoTls)
 }
 
-/// Tells a caller that this port needs TLS, in the words of HTTP/2.
+/// Sends an HTTP/2 error to tell a plaintext caller that this port requires TLS.
 async fn refuse_plain(mut stream: TcpStream) {
     // The caller may be gone already.
     if stream.write_all(TLS_REQUIRED).await.is_ok() && stream.shutdown().await.is_ok() {
@@ -181,34 +203,35 @@ struct Handshakes(Mutex<BTreeMap<IpAddr, usize>>);
 
 /// A handshake that is counted until it is dropped.
 struct CountedHandshake {
-    all: Arc<Handshakes>,
+    handshakes: Arc<Handshakes>,
     address: IpAddr,
-    /// How many handshakes of the address were unfinished when it began, with this one.
+    /// How many handshakes from this address were in progress when this one began, including
+    /// itself.
     number: usize,
 }
 
 impl Handshakes {
     fn begin(self: &Arc<Self>, address: IpAddr) -> CountedHandshake {
         let number = *self.0.lock().entry(address).and_modify(|count| *count += 1).or_insert(1);
-        CountedHandshake { all: Arc::clone(self), address, number }
+        CountedHandshake { handshakes: Arc::clone(self), address, number }
     }
 }
 
 impl Drop for CountedHandshake {
     fn drop(&mut self) {
-        let mut all = self.all.0.lock();
-        match all.get_mut(&self.address) {
+        let mut handshakes = self.handshakes.0.lock();
+        match handshakes.get_mut(&self.address) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(all.remove(&self.address)),
+            _ => drop(handshakes.remove(&self.address)),
         }
     }
 }
 
-/// Logs refusals, but not each of them.
+/// Logs at most one warning per [`WARN_INTERVAL`].
 #[derive(Debug, Default)]
-struct Warnings(Mutex<Option<Instant>>);
+struct ThrottledWarnings(Mutex<Option<Instant>>);
 
-impl Warnings {
+impl ThrottledWarnings {
     fn warn(&self, refusal: &str) {
         let mut last = self.0.lock();
         if last.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
@@ -234,10 +257,11 @@ impl AsyncRead for AcceptedConnection {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        let Some((missing, timeout)) = &mut self.greeting else { return read };
+
+        let Some((missing, timeout)) = &mut self.pending_preface else { return read };
         *missing = missing.saturating_sub(buf.filled().len() - before);
         if *missing == 0 {
-            self.greeting = None;
+            self.pending_preface = None;
         } else if read.is_pending() && timeout.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -285,7 +309,7 @@ mod tests {
     use super::*;
     use crate::security::ClusterCa;
 
-    const SOON: Duration = Duration::from_secs(10);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
     #[tokio::test]
     async fn unfinished_handshakes_of_one_address_cannot_take_all_connections() {
@@ -294,10 +318,12 @@ mod tests {
         let ca = ClusterCa::load(file.path()).unwrap();
         let tls = MemberTls::new(&ca, InstanceId(uuid::Uuid::nil()), false).unwrap();
         let tls = Arc::new(tls);
+
         let greeting_timeout = Duration::from_secs(3600);
         let options = Options { tls: Some(tls.clone()), greeting_timeout, ..Options::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
+
         let callers = async {
             let connect = async || TcpStream::connect(address).await.unwrap();
             let mut silent = Vec::new();
@@ -312,9 +338,10 @@ mod tests {
                 }
             }
         };
+
         let mut accepted = pin!(connections(listener, &options));
         let both = async { tokio::join!(accepted.next(), callers) };
-        assert!(timeout(6 * SOON, both).await.unwrap().0.unwrap().is_ok());
+        assert!(timeout(6 * TEST_TIMEOUT, both).await.unwrap().0.unwrap().is_ok());
     }
 
     #[tokio::test]
@@ -327,10 +354,11 @@ mod tests {
             ..Options::default()
         };
         let mut accepted = pin!(connections(listener, &options));
-        let mut speaks = TcpStream::connect(address).await.unwrap();
+
+        let mut client = TcpStream::connect(address).await.unwrap();
         let mut first = accepted.next().await.unwrap().unwrap();
-        speaks.write_all(&[b'x'; GREETING_BYTES]).await.unwrap();
-        first.read_exact(&mut [0; GREETING_BYTES]).await.unwrap();
+        client.write_all(&[b'x'; PREFACE_BYTES]).await.unwrap();
+        first.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
 
         let mut refused = TcpStream::connect(address).await.unwrap();
         assert!(
@@ -338,19 +366,21 @@ mod tests {
             "the limit is reached"
         );
         assert_eq!(
-            timeout(SOON, refused.read(&mut [0])).await.unwrap().unwrap_or(0),
+            timeout(TEST_TIMEOUT, refused.read(&mut [0])).await.unwrap().unwrap_or(0),
             0,
             "it is closed"
         );
-        speaks.write_all(b"y").await.unwrap();
+        client.write_all(b"y").await.unwrap();
         assert_eq!(first.read_u8().await.unwrap(), b'y', "the preface timeout no longer applies");
 
         drop(first);
         let mut slow = TcpStream::connect(address).await.unwrap();
-        slow.write_all(&[b'x'; GREETING_BYTES - 1]).await.unwrap();
+        slow.write_all(&[b'x'; PREFACE_BYTES - 1]).await.unwrap();
         let mut second = accepted.next().await.unwrap().unwrap();
-        let cut =
-            timeout(SOON, second.read_exact(&mut [0; GREETING_BYTES])).await.unwrap().unwrap_err();
-        assert_eq!(cut.kind(), io::ErrorKind::TimedOut);
+        let error = timeout(TEST_TIMEOUT, second.read_exact(&mut [0; PREFACE_BYTES]))
+            .await
+            .unwrap()
+            .unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -1,12 +1,13 @@
-//! Rare requests, each sent as a gRPC call of its own. They use separate connections, so that
-//! gossip never waits behind a batch of values.
+//! Sends infrequent requests as unary gRPC calls. They do not share a connection with the streams,
+//! so gossip never waits behind a batch of values.
 //!
-//! Repair, listings and watches have connections of their own, too. Repair can move much data for a
-//! long time, and the calls of watches wait.
+//! Repair, listings and watches each have their own connections too, because repair can transfer a
+//! lot of data and watches use long polls.
 //!
-//! Proposals that cannot take the stream of a link may be large, and have their own connections. A
-//! proposal is sent once and never retried, neither here nor by tonic or hyper. After any reply,
-//! even an invalid one, the result never claims that the proposal was not executed.
+//! Proposals that cannot be sent on a link's stream may be large, so they also use separate
+//! connections. A proposal is sent once and never retried, whether here or by tonic or hyper. Once
+//! any reply has arrived, even an invalid one, the result never claims that the proposal was not
+//! executed.
 
 use std::sync::Arc;
 
@@ -34,8 +35,9 @@ impl UnaryCalls {
         Self { shared, control, proposals, repair, listings, watches }
     }
 
-    /// Sends a request to an address and returns the reply. If `instance` is given, every other
-    /// instance rejects the request. A call of repair may pass its deadline while bytes arrive.
+    /// Sends a request to an address and returns the reply. If `instance` is given, any other
+    /// instance rejects the request. A repair call may overrun its deadline as long as data keeps
+    /// arriving.
     pub(super) async fn call(
         &self,
         address: &str,
@@ -44,12 +46,15 @@ impl UnaryCalls {
         deadline: Instant,
     ) -> Result<PeerReply, PeerError> {
         let (channels, bytes) = self.channels_for(&request);
-        let pooled = channels.to(address, &self.shared)?;
+        let pooled = channels.get_or_create(address, &self.shared)?;
         let _permits = pooled.reserve(bytes)?;
+
         let call = Box::pin(self.call_on(&pooled, instance, request));
-        let result = match std::ptr::eq(channels, &self.repair) {
-            true => pooled.progress.unless_silent(deadline, call).await,
-            false => timeout_at(deadline, call).await.ok(),
+        let is_repair = std::ptr::eq(channels, &self.repair);
+        let result = if is_repair {
+            pooled.progress.timeout_when_stalled(deadline, call).await
+        } else {
+            timeout_at(deadline, call).await.ok()
         };
         result.unwrap_or(Err(PeerError::TimedOut))
     }
@@ -65,8 +70,9 @@ impl UnaryCalls {
         let mut client = endpoint::client(pooled.channel.clone());
         let header = Some(wire::header(&handler.header(instance), instance));
         let metrics = &self.shared.metrics;
-        /// Makes one call. A call that compares or repairs copies also names the functions that
-        /// count its two messages.
+
+        /// Makes one call. Repair calls also pass the `Metrics` methods that count the request and
+        /// the reply.
         macro_rules! send {
             ($call:ident($message:ident) $(, $sent:ident, $received:ident)?) => {{
                 let mut message: proto::$message = CallMessage::write(request.clone())?;
@@ -78,6 +84,7 @@ impl UnaryCalls {
                 (reply.header.take(), wire::read_reply(&request, reply))
             }};
         }
+
         let (header, reply) = match &request {
             PeerRequest::Gossip(_) => send!(gossip(GossipRequest)),
             PeerRequest::NodeInfo { .. } => send!(node_info(NodeInfoRequest)),
@@ -114,6 +121,7 @@ impl UnaryCalls {
             PeerRequest::Scan { .. } => send!(scan(ScanRequest)),
             PeerRequest::Changes { .. } => send!(changes(ChangesRequest)),
         };
+
         let admitted = self.shared.admit_reply(header, instance, sent_at);
         let result = admitted.and_then(|()| Ok(reply?));
         match (result, request) {
@@ -127,7 +135,7 @@ impl UnaryCalls {
         }
     }
 
-    /// Returns the connections for a request, and its size there in bytes.
+    /// Returns the connection pool for a request, and the number of bytes to reserve for it.
     fn channels_for(&self, request: &PeerRequest) -> (&Channels, usize) {
         match request {
             PeerRequest::Propose { proposal, trace, .. } => {

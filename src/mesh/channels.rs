@@ -1,9 +1,9 @@
-//! A pool of connections for calls, by address. A connection is opened at its first use and
-//! reconnects when it is used again.
+//! A pool of connections for unary calls, keyed by address. Connections are opened lazily, and a
+//! broken one is reopened the next time it is used.
 //!
 //! Invariant: the calls in progress on one connection are limited in number and in bytes. A call
-//! over the limit is rejected before any of it is sent. Otherwise it could wait inside HTTP/2 and
-//! leave after its caller has timed out.
+//! over the limit is rejected before any of it is sent. Otherwise it could queue inside HTTP/2 and
+//! be sent after its caller has timed out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use super::context::MeshContext;
 use super::endpoint::{self, STREAMS_MAX};
 use super::progress::Progress;
 
-/// At most [`channels_max`](super::Options::channels_max) connections. A new one replaces the least
-/// recently used one.
+/// Holds up to [`channels_max`](super::Options::channels_max) connections, and evicts the least
+/// recently used one when it is full.
 #[derive(Default)]
 pub(super) struct Channels(Mutex<OpenChannels>);
 
@@ -28,6 +28,15 @@ struct OpenChannels {
     by_address: BTreeMap<String, (u64, PooledChannel)>,
     /// Counts uses, to find the least recently used connection.
     uses: u64,
+}
+
+impl OpenChannels {
+    fn evict_least_recently_used(&mut self) {
+        let oldest = self.by_address.iter().min_by_key(|(_, (last_used, _))| *last_used);
+        if let Some(address) = oldest.map(|(address, _)| address.clone()) {
+            self.by_address.remove(&address);
+        }
+    }
 }
 
 /// One connection, and its limits for calls.
@@ -45,12 +54,12 @@ struct ChannelLimits {
 }
 
 impl Channels {
-    /// Returns the connection to an address. This sends nothing. A connection that leaves the pool
-    /// stays open until its last call ends.
+    /// Returns the connection to an address, without performing any I/O. An evicted connection
+    /// stays open until its last call finishes.
     ///
     /// # Errors
     /// [`PeerError::Unreachable`] if the address is invalid.
-    pub(super) fn to(
+    pub(super) fn get_or_create(
         &self,
         address: &str,
         shared: &MeshContext,
@@ -58,29 +67,14 @@ impl Channels {
         let mut open = self.0.lock();
         open.uses += 1;
         let now = open.uses;
-        if let Some((used, pooled)) = open.by_address.get_mut(address) {
-            *used = now;
+        if let Some((last_used, pooled)) = open.by_address.get_mut(address) {
+            *last_used = now;
             return Ok(pooled.clone());
         }
-        let options = &shared.options;
-        let progress = Progress::default();
-        let channel =
-            endpoint::endpoint(address, options, &shared.spawn, CancellationToken::new())?
-                .connect_with_connector_lazy(endpoint::connector(options, None, progress.clone()));
-        let bytes_max = options.bytes_in_flight_max.min(Semaphore::MAX_PERMITS);
-        let limits = ChannelLimits {
-            calls: Semaphore::new(STREAMS_MAX as usize),
-            bytes: Semaphore::new(bytes_max),
-            bytes_max,
-        };
-        let pooled = PooledChannel { channel, progress, limits: Arc::new(limits) };
-        if open.by_address.len() >= options.channels_max {
-            let oldest = open
-                .by_address
-                .iter()
-                .min_by_key(|(_, (used, _))| *used)
-                .map(|(address, _)| address.clone());
-            oldest.map(|address| open.by_address.remove(&address));
+
+        let pooled = PooledChannel::new(address, shared)?;
+        if open.by_address.len() >= shared.options.channels_max {
+            open.evict_least_recently_used();
         }
         open.by_address.insert(address.to_owned(), (now, pooled.clone()));
         Ok(pooled)
@@ -88,6 +82,22 @@ impl Channels {
 }
 
 impl PooledChannel {
+    fn new(address: &str, shared: &MeshContext) -> Result<Self, PeerError> {
+        let options = &shared.options;
+        let progress = Progress::default();
+        let channel =
+            endpoint::endpoint(address, options, &shared.spawn, CancellationToken::new())?
+                .connect_with_connector_lazy(endpoint::connector(options, None, progress.clone()));
+
+        let bytes_max = options.bytes_in_flight_max.min(Semaphore::MAX_PERMITS);
+        let limits = ChannelLimits {
+            calls: Semaphore::new(STREAMS_MAX as usize),
+            bytes: Semaphore::new(bytes_max),
+            bytes_max,
+        };
+        Ok(Self { channel, progress, limits: Arc::new(limits) })
+    }
+
     /// Reserves capacity for a call of `bytes` until the permits are dropped. A single call always
     /// fits.
     ///

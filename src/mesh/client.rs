@@ -19,18 +19,18 @@ use super::Options;
 use super::calls::UnaryCalls;
 use super::context::MeshContext;
 use super::metrics::Metrics;
-use super::pieces::Arrivals;
+use super::pieces::Reassembler;
 use super::resolver::Resolver;
 use super::stream::peer::{Peer, PeerAddress};
 use super::stream::pending::PendingRequests;
 use super::stream::{forwards, link};
 
-/// How often deadlines are checked. A timeout may be reported this much too late.
-const SWEEP: Duration = Duration::from_millis(100);
+/// How often deadlines are checked, and therefore how late a timeout may be reported.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The production [`Peers`]. The node and its peers need each other: build this first, pass it to
-/// the node, then [`MeshPeers::bind`] the node. Peers have only a weak reference to the node, so
-/// that dropping the node frees both.
+/// The production implementation of [`Peers`]. It and the node refer to each other, so create it
+/// first, pass it to the node, and then call [`MeshPeers::bind`]. The reference to the node is
+/// weak, so dropping the node frees both.
 pub struct MeshPeers {
     shared: Arc<MeshContext>,
     peers: RwLock<BTreeMap<NodeNum, Arc<Peer>>>,
@@ -49,7 +49,7 @@ impl MeshPeers {
             handler: SetOnce::new(),
             spawn,
             entropy,
-            arrivals: Arrivals::new(options.arriving_bytes_max),
+            reassembler: Reassembler::new(options.arriving_bytes_max),
             options,
             metrics: Metrics::default(),
         });
@@ -58,12 +58,13 @@ impl MeshPeers {
             shared: shared.clone(),
             peers: RwLock::default(),
         });
+
         shared.spawn.spawn(Box::pin(sweep(Arc::downgrade(&peers))));
         peers
     }
 
-    /// Connects this to its node. Before that nothing is sent: requests to known members queue, and
-    /// all others fail with `Unreachable`. A second call changes nothing.
+    /// Attaches the mesh to its node. Nothing is sent until then: requests to known members are
+    /// queued, and all others fail with `Unreachable`. Only the first call has any effect.
     pub fn bind(&self, handler: Weak<dyn PeerHandler>) {
         if self.shared.handler.set(handler).is_err() {
             tracing::error!("the mesh was bound to a node twice");
@@ -90,6 +91,7 @@ impl Peers for MeshPeers {
         if to == self.shared.me {
             return self.send_locally(call, reply_to);
         }
+
         let result = match self.peer(to) {
             Some(peer) => peer.send(call, reply_to),
             None => Err((reply_to, PeerError::Unreachable)),
@@ -115,15 +117,19 @@ impl Peers for MeshPeers {
                 if let Some(bytes) = forwards::size_on_stream(&request)
                     && let Some(peer) = peer.as_ref().filter(|peer| peer.takes_proposals())
                 {
-                    let (peer, shared) = (Arc::clone(peer), Arc::clone(&self.shared));
+                    let peer = Arc::clone(peer);
+                    let shared = Arc::clone(&self.shared);
                     return Box::pin(async move {
                         peer.forward(request, bytes, deadline, &shared.options).await
                     });
                 }
-                peer.map(|p| p.target()).map(|t| (t.address, Some(t.instance)))
+
+                let target = peer.map(|peer| peer.target());
+                target.map(|target| (target.address, Some(target.instance)))
             }
             Destination::Address(address) => Some((address, None)),
         };
+
         let calls = self.calls.clone();
         Box::pin(async move {
             let (address, instance) = target.ok_or(PeerError::Unreachable)?;
@@ -135,11 +141,13 @@ impl Peers for MeshPeers {
         if node == self.shared.me {
             return;
         }
+
         let target = PeerAddress { instance, address: mesh_address.to_owned() };
         if let Some(peer) = self.peer(node) {
             let lost = peer.set_target(target);
             return self.shared.fail(lost, &PeerError::Lost);
         }
+
         let mut peers = self.peers.write();
         if let Some(peer) = peers.get(&node).cloned() {
             // Another task has added the peer in the meantime.
@@ -147,16 +155,18 @@ impl Peers for MeshPeers {
             let lost = peer.set_target(target);
             return self.shared.fail(lost, &PeerError::Lost);
         }
+
         let options = &self.shared.options;
         let pending = PendingRequests::new(options.bytes_in_flight_max, options.request_timeout);
         let peer = Arc::new(Peer::new(node, target, pending));
         peers.insert(node, peer.clone());
         drop(peers);
+
         self.shared.spawn.spawn(Box::pin(link::maintain(peer, self.shared.clone())));
     }
 
-    /// Also returns true during the first connection attempt after `set_peer`. Returns false for an
-    /// unknown node.
+    /// Optimistically returns true during the first connection attempt after `set_peer`. Returns
+    /// false for an unknown node.
     fn is_connected(&self, to: NodeNum) -> bool {
         to == self.shared.me || self.peer(to).is_some_and(|peer| peer.is_connected())
     }
@@ -185,10 +195,11 @@ impl MeshPeers {
         let peers: Vec<_> = self.peers.read().values().cloned().collect();
         let now = Instant::now();
         for peer in peers {
-            let (overdue, up) = peer.overdue(now);
+            let (overdue, is_up) = peer.overdue(now);
             self.shared.fail(overdue.sent, &PeerError::TimedOut);
-            // These requests were never sent. Callers rely on the error to show this.
-            let unsent = if up { PeerError::Overloaded } else { PeerError::Unreachable };
+
+            // Callers rely on the error to tell that these requests were never sent.
+            let unsent = if is_up { PeerError::Overloaded } else { PeerError::Unreachable };
             self.shared.fail(overdue.queued, &unsent);
         }
     }
@@ -196,7 +207,7 @@ impl MeshPeers {
 
 /// Times out requests whose deadline has passed, until the peers are dropped.
 async fn sweep(peers: Weak<MeshPeers>) {
-    let mut ticks = tokio::time::interval(SWEEP);
+    let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;

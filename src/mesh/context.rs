@@ -9,28 +9,27 @@ use tokio::time::Instant;
 
 use super::Options;
 use super::metrics::Metrics;
-use super::pieces::Arrivals;
+use super::pieces::Reassembler;
 use super::wire::{self, proto};
 
-/// The node behind the mesh, and the ports, options and metrics of its connections.
 pub(super) struct MeshContext {
     pub(super) me: NodeNum,
     pub(super) handler: SetOnce<Weak<dyn PeerHandler>>,
     pub(super) spawn: Arc<dyn Spawn>,
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) options: Options,
-    pub(super) arrivals: Arc<Arrivals>,
+    pub(super) reassembler: Arc<Reassembler>,
     pub(super) metrics: Metrics,
 }
 
 impl MeshContext {
-    /// Returns the node itself. `None` before it is bound, and after it is dropped.
+    /// Returns the local node, or `None` if it has not been bound yet or has been dropped.
     pub(super) fn handler(&self) -> Option<Arc<dyn PeerHandler>> {
         self.handler.get()?.upgrade()
     }
 
-    /// Checks the header of a reply and observes its hybrid clock. Rejects a reply from another
-    /// cluster, for another recipient, or from another instance than `expected`.
+    /// Validates a reply's header and observes its hybrid logical clock. Rejects a reply that comes
+    /// from another cluster or an unexpected instance, or is addressed to another recipient.
     pub(super) fn admit(
         &self,
         header: Option<proto::Header>,
@@ -44,8 +43,8 @@ impl MeshContext {
         Ok(header)
     }
 
-    /// Does the same for the reply to a request sent at `sent_at`. Also passes the peer's
-    /// wall clock to the node.
+    /// Like [`Self::admit`], but also reports the peer's wall clock to the node. `sent_at` is when
+    /// the request was sent.
     pub(super) fn admit_reply(
         &self,
         header: Option<proto::Header>,

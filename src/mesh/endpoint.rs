@@ -28,25 +28,28 @@ use crate::security::{HandshakeError, TlsStream};
 /// Maximum size of a message that this node reads: two values of the maximum size, and the other
 /// fields. A promise contains both the accepted and the stored record.
 pub(super) const MESSAGE_BYTES_CEILING: usize = 2 * VALUE_BYTES_CEILING + MESH_MESSAGE_BYTES_MAX;
-/// Maximum number of open streams and calls on one connection. More would wait inside the client's
-/// HTTP/2, where no deadline reaches them.
+/// Maximum number of open streams and calls on one connection. Any more would queue inside the
+/// HTTP/2 client, where deadlines cannot be enforced.
 pub(super) const STREAMS_MAX: u32 = 1024;
 
-/// A connection between two nodes, without or with TLS.
+/// A plaintext or TLS connection between two nodes.
 pub(super) type MeshStream = Either<TcpStream, TlsStream>;
 
-/// Runs the tasks of connections as tasks of the node, so that they end with it. The token ends
-/// them sooner: a stream that waits for its next request would keep its connection open for ever.
-struct ConnectionExecutor(Arc<dyn Spawn>, CancellationToken);
+/// Spawns a connection's background tasks on the node, so that they stop when the node does.
+struct ConnectionExecutor {
+    spawn: Arc<dyn Spawn>,
+    /// Stops the tasks early. Otherwise, an idle stream would keep its connection open forever.
+    cancel: CancellationToken,
+}
 
 impl hyper::rt::Executor<Pin<Box<dyn Future<Output = ()> + Send>>> for ConnectionExecutor {
     fn execute(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        let task = self.1.clone().run_until_cancelled_owned(task);
-        self.0.spawn(Box::pin(async { task.await.unwrap_or(()) }));
+        let task = self.cancel.clone().run_until_cancelled_owned(task);
+        self.spawn.spawn(Box::pin(async { task.await.unwrap_or(()) }));
     }
 }
 
-/// Returns an endpoint at `host:port`. Its connections end with `end` at the latest.
+/// Returns an endpoint for `host:port`. Triggering `cancel` closes its connections.
 ///
 /// # Errors
 /// [`PeerError::Unreachable`] if the address is invalid.
@@ -54,7 +57,7 @@ pub(super) fn endpoint(
     address: &str,
     options: &Options,
     spawn: &Arc<dyn Spawn>,
-    end: CancellationToken,
+    cancel: CancellationToken,
 ) -> Result<Endpoint, PeerError> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|_| PeerError::Unreachable)?;
@@ -64,13 +67,14 @@ pub(super) fn endpoint(
         .keep_alive_while_idle(true)
         .initial_stream_window_size(options.stream_window_bytes)
         .initial_connection_window_size(options.connection_window_bytes)
-        .executor(ConnectionExecutor(spawn.clone(), end)))
+        .executor(ConnectionExecutor { spawn: spawn.clone(), cancel }))
 }
 
-/// Returns the connector of endpoints. With TLS, it connects only to a member of the cluster, and
-/// only to the expected instance. If this node allows peers without TLS, they are tried without it.
+/// Returns a connector for an [`endpoint`]. With TLS, it connects only to a member of the cluster,
+/// and only to the expected instance. If the peer does not speak TLS and this node allows
+/// plaintext, it reconnects without TLS.
 ///
-/// The look-up, the connection and the handshake each have a timeout of their own.
+/// The DNS lookup, the TCP connection and the handshake each have their own timeout.
 pub(super) fn connector(
     options: &Options,
     expected: Option<InstanceId>,
@@ -84,7 +88,8 @@ pub(super) fn connector(
 + use<> {
     let Options { tls, connect_timeout, greeting_timeout, .. } = options.clone();
     service_fn(move |uri: Uri| {
-        let (tls, progress) = (tls.clone(), progress.clone());
+        let tls = tls.clone();
+        let progress = progress.clone();
         async move {
             let stream = connect(uri.clone(), connect_timeout).await?;
             let stream = match tls {
@@ -95,7 +100,7 @@ pub(super) fn connector(
                         Either::Left(connect(uri, connect_timeout).await?)
                     }
                     Ok(Err(error)) => return Err(error.into()),
-                    Err(late) => return Err(std::io::Error::from(late).into()),
+                    Err(elapsed) => return Err(std::io::Error::from(elapsed).into()),
                 },
             };
             Ok(TokioIo::new(progress.count(stream)))
@@ -105,20 +110,22 @@ pub(super) fn connector(
 
 /// Connects to an address.
 ///
-/// The usual mesh ports are among those that Linux gives to outgoing connections. With
-/// `SO_REUSEADDR`, such a connection does not keep a node from listening on its port.
+/// The default mesh ports lie in Linux's ephemeral port range, so an outgoing connection may happen
+/// to use one. `SO_REUSEADDR` lets a node listen on that port anyway.
 async fn connect(uri: Uri, timeout: Duration) -> Result<TcpStream, BoxError> {
     let mut connector = HttpConnector::new_with_resolver(Resolver::shared());
     connector.set_connect_timeout(Some(timeout));
     connector.enforce_http(false);
     connector.set_reuse_address(true);
+
     let stream = connector.call(uri).await?.into_inner();
     send_promptly(&stream);
     Ok(stream)
 }
 
-/// Keeps small messages from waiting in the operating system: for an acknowledgement, or behind
-/// megabytes of values. On a slow link, a ping would time out there, and end the connection.
+/// Keeps the kernel from delaying small messages, either through Nagle's algorithm or behind
+/// megabytes of buffered values. On a slow link, a delayed ping would time out and close the
+/// connection.
 pub(super) fn send_promptly(stream: &TcpStream) {
     // These fail only if the connection is already closed, which its reader will notice.
     let _ = stream.set_nodelay(true);
@@ -149,7 +156,7 @@ mod tests {
     #[tokio::test]
     async fn outgoing_connection_does_not_occupy_a_port() {
         let peer = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        // A connection of another program may share the port, and occupy it.
+        // Try several times, because another process may happen to use the same port.
         for _ in 0..20 {
             let uri = format!("http://{}", peer.local_addr().unwrap()).parse().unwrap();
             let connection = connect(uri, Duration::from_secs(30)).await.unwrap();
@@ -170,6 +177,7 @@ mod tests {
             content: content.clone(),
             checksum: 1,
         };
+
         let ballot = Ballot { hlc: Hlc(u64::MAX), writer: Writer(u32::MAX) };
         let remembered = IdempotencyRecord {
             request: IdempotencyId { key: 1, request: 2 },
@@ -187,6 +195,7 @@ mod tests {
             floor,
             results: Default::default(),
         };
+
         let reply = replica::reply(
             1,
             Ok(ReplicaReply::Promised(Box::new(promise))),

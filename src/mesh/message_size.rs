@@ -1,5 +1,5 @@
-//! Upper limits for the size of requests and replies. They decide how much fits into a message, and
-//! which lane a request takes.
+//! Upper bounds on the size of requests and replies. They determine how many fit into a message,
+//! and which lane each one uses.
 //!
 //! Invariant: no request is longer on the wire than its computed size. The same holds for a
 //! replica's reply, unless it carries a topology. Messages and queues therefore stay within their
@@ -25,21 +25,21 @@ const REPLY_BYTES: usize = 160;
 /// Size of a register's state without the record's content and the idempotency records.
 const STATE_BYTES: usize = 128;
 /// Size of one idempotency record.
-const REMEMBERED_BYTES: usize = 96;
-/// Size of a trace without its texts.
+const IDEMPOTENCY_RECORD_BYTES: usize = 96;
+/// Size of a trace, excluding its strings.
 const TRACE_BYTES: usize = 12;
 /// Size of a proposal without its key, content and entity tags.
 const PROPOSAL_BYTES: usize = 296;
 /// Size of one version in a list.
 const VERSION_BYTES: usize = 24;
-/// Size of a comparison without its lists. A key is at most a quarter of it.
+/// Size of a comparison, excluding its lists. This leaves ample space for a key.
 const COMPARISON_BYTES: usize = 4 * KEY_BYTES_MAX;
 /// Size of one span and its sixteen digests.
 const SPAN_BYTES: usize = 3 + Span::PARTS * 8;
 /// Size of one leaf in a list.
 const LEAF_BYTES: usize = 3;
 /// Size of one token in a reply.
-const WANTED_BYTES: usize = 8;
+const TOKEN_BYTES: usize = 8;
 /// Maximum size of a reply that lists keys. Each key has a tag and a length.
 const NAMES_BYTES: usize = NAMES_BYTES_MAX + 4 * NAMES_MAX;
 /// Size of a scan and its reply. The reply is the larger part.
@@ -52,50 +52,54 @@ const TOPOLOGY_BYTES: usize = 32 * 1024;
 /// The size of one request or reply, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MessageSize {
-    /// The contents of its records. They decide the lane.
+    /// The size of the records' contents, which determines the lane.
     pub(super) content: usize,
-    /// The whole message.
+    /// The total size, including overhead.
     pub(super) bytes: usize,
 }
 
 pub(super) fn of_call(call: &ReplicaCall) -> MessageSize {
-    let (content, more) = match &call.request {
+    let (content, extra) = match &call.request {
         ReplicaRequest::Read { .. } => (0, 0),
-        ReplicaRequest::Prepare { results_of, .. } => (0, results_of.len() * REMEMBERED_BYTES),
-        ReplicaRequest::Remember { results, .. } => (0, results.len() * REMEMBERED_BYTES),
+        ReplicaRequest::Prepare { results_of, .. } => {
+            (0, results_of.len() * IDEMPOTENCY_RECORD_BYTES)
+        }
+        ReplicaRequest::Remember { results, .. } => (0, results.len() * IDEMPOTENCY_RECORD_BYTES),
         ReplicaRequest::Write { record, .. } | ReplicaRequest::Hint { record, .. } => {
             (record.content_bytes(), 0)
         }
         ReplicaRequest::Accept { accepted, .. } => {
-            (content(accepted.record.as_ref()), state(accepted))
+            (content_bytes(accepted.record.as_ref()), state_bytes(accepted))
         }
     };
-    let more = more + of_trace(call.trace.as_deref());
+
+    let extra = extra + of_trace(call.trace.as_deref());
     MessageSize {
         content,
-        bytes: REQUEST_BYTES + call.request.key().as_bytes().len() + content + more,
+        bytes: REQUEST_BYTES + call.request.key().as_bytes().len() + content + extra,
     }
 }
 
 pub(super) fn of_reply(result: &ReplicaResult) -> MessageSize {
-    let (content, more) = match result {
-        Ok(ReplicaReply::Record { record, .. }) => (content(record.as_ref()), 0),
+    let (content, extra) = match result {
+        Ok(ReplicaReply::Record { record, .. }) => (content_bytes(record.as_ref()), 0),
         Ok(ReplicaReply::Promised(promise)) => {
-            let own = promise
-                .accepted
-                .as_ref()
-                .filter(|_| !is_as_stored(promise))
-                .and_then(|a| a.record.as_ref());
+            let accepted = promise.accepted.as_ref();
+            let accepted_content = match accepted {
+                Some(accepted) if !is_as_stored(promise) => content_bytes(accepted.record.as_ref()),
+                _ => 0,
+            };
+            let results_bytes = (promise.results.matches.len() + 1) * IDEMPOTENCY_RECORD_BYTES;
             (
-                content(promise.record.as_ref()) + content(own),
-                promise.accepted.as_ref().map_or(0, state)
-                    + (promise.results.matches.len() + 1) * REMEMBERED_BYTES,
+                content_bytes(promise.record.as_ref()) + accepted_content,
+                accepted.map_or(0, state_bytes) + results_bytes,
             )
         }
         Ok(ReplicaReply::WrongEpoch { .. }) => (0, TOPOLOGY_BYTES),
         _ => (0, 0),
     };
-    MessageSize { content, bytes: REPLY_BYTES + content + more }
+
+    MessageSize { content, bytes: REPLY_BYTES + content + extra }
 }
 
 /// Returns the size of a proposal in bytes.
@@ -105,8 +109,13 @@ pub(super) fn of_proposal(proposal: &Proposal, trace: Option<&Trace>) -> usize {
         Some(EntityTags::Of(versions)) => versions.len() * VERSION_BYTES,
         Some(EntityTags::Any) | None => 0,
     };
-    let listed = tags(if_match) + tags(if_none_match);
-    PROPOSAL_BYTES + proposal.key.as_bytes().len() + proposal.edit.size() + listed + of_trace(trace)
+
+    let tag_bytes = tags(if_match) + tags(if_none_match);
+    PROPOSAL_BYTES
+        + proposal.key.as_bytes().len()
+        + proposal.edit.size()
+        + tag_bytes
+        + of_trace(trace)
 }
 
 fn of_trace(trace: Option<&Trace>) -> usize {
@@ -116,12 +125,12 @@ fn of_trace(trace: Option<&Trace>) -> usize {
 /// Returns the size of a repair call and its reply, in bytes. The reply is the larger part. Returns
 /// 0 for any other call.
 pub(super) fn of_repair(request: &PeerRequest) -> usize {
-    let more = match request {
+    let extra = match request {
         PeerRequest::GetChunkHash { spans, .. } => spans.len() * SPAN_BYTES,
         PeerRequest::FetchRange(comparison) => {
             let reply = if comparison.names_only { NAMES_BYTES } else { MESH_MESSAGE_BYTES_MAX };
             comparison.leaves.len() * LEAF_BYTES
-                + comparison.held.len() * (LeafEntry::BYTES + WANTED_BYTES)
+                + comparison.held.len() * (LeafEntry::BYTES + TOKEN_BYTES)
                 + reply
         }
         PeerRequest::CompareSlot { digests, .. } => digests.len() * size_of::<u64>(),
@@ -132,11 +141,11 @@ pub(super) fn of_repair(request: &PeerRequest) -> usize {
         PeerRequest::Converge { .. } => NAMES_BYTES,
         _ => return 0,
     };
-    COMPARISON_BYTES + more
+    COMPARISON_BYTES + extra
 }
 
-/// Returns the size of a call for changes and its reply, in bytes. The reply for a single key has
-/// at most one change.
+/// Returns the size of a `Changes` call and its reply, in bytes. If a single key is watched, the
+/// reply contains at most one change.
 pub(super) fn of_changes(request: &ChangesRequest) -> usize {
     let changes = match request.watched {
         WatchFilter::One(_) => 0,
@@ -145,12 +154,12 @@ pub(super) fn of_changes(request: &ChangesRequest) -> usize {
     COMPARISON_BYTES + changes
 }
 
-fn content(record: Option<&Record>) -> usize {
+fn content_bytes(record: Option<&Record>) -> usize {
     record.map_or(0, Record::content_bytes)
 }
 
-fn state(accepted: &Accepted) -> usize {
-    STATE_BYTES + accepted.recent.entries().len() * REMEMBERED_BYTES
+fn state_bytes(accepted: &Accepted) -> usize {
+    STATE_BYTES + accepted.recent.entries().len() * IDEMPOTENCY_RECORD_BYTES
 }
 
 #[cfg(test)]
@@ -176,80 +185,89 @@ mod tests {
     use crate::mesh::wire::{CallMessage, proto};
 
     /// Returns the size of a request or reply on the wire.
-    fn sent<M: CallMessage + Message>(value: M::Value) -> usize {
+    fn wire_size<M: CallMessage + Message>(value: M::Value) -> usize {
         M::write(value).unwrap().encoded_len()
     }
 
     /// Each item in a message has a tag and a length.
-    const IN_A_LIST: usize = 6;
+    const LIST_ITEM_OVERHEAD: usize = 6;
 
     proptest! {
         #[test]
         fn requests_fit_computed_size(id: u64, call in call()) {
             let size = of_call(&call);
-            prop_assert!(replica::request(id, call).encoded_len() + IN_A_LIST <= size.bytes);
+            prop_assert!(replica::request(id, call).encoded_len() + LIST_ITEM_OVERHEAD <= size.bytes);
         }
 
         #[test]
         fn replies_fit_computed_size(id: u64, result in replica_result()) {
             let size = of_reply(&result);
             let reply = replica::reply(id, result, &mut LastTopology::default());
-            prop_assert!(reply.encoded_len() + IN_A_LIST <= size.bytes);
+            prop_assert!(reply.encoded_len() + LIST_ITEM_OVERHEAD <= size.bytes);
         }
 
         #[test]
         fn proposals_fit_computed_size(proposal in proposal(), timeout_ms: u64, trace in trace()) {
             let size = of_proposal(&proposal, trace.as_deref());
-            let (proposal, wants_steps) = (Box::new(proposal), true);
-            let request = PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers: Vec::new() };
-            prop_assert!(sent::<proto::ProposeRequest>(request) <= size);
+            let request = PeerRequest::Propose {
+                proposal: Box::new(proposal),
+                timeout_ms,
+                trace,
+                wants_steps: true,
+                followers: Vec::new(),
+            };
+            prop_assert!(wire_size::<proto::ProposeRequest>(request) <= size);
         }
     }
 
     proptest! {
         #[test]
         fn comparisons_fit_computed_size(spans in spans(), comparison in leaf_comparison()) {
-            let (epoch, left_out) = (Epoch(u64::MAX), Slot::all().collect::<SlotSet>());
+            let epoch = Epoch(u64::MAX);
+            let left_out = Slot::all().collect::<SlotSet>();
             let digests = vec![Digest(u64::MAX); spans.len() * Span::PARTS];
             let hashes = PeerReply::ChunkHashes(ChunkHashes { left_out, digests });
             let request = PeerRequest::GetChunkHash { epoch, left_out, spans };
             let size = of_repair(&request);
-            let request = sent::<proto::ChunkHashRequest>(request);
-            prop_assert!(request + sent::<proto::ChunkHashReply>(hashes) <= size);
+            let request = wire_size::<proto::ChunkHashRequest>(request);
+            prop_assert!(request + wire_size::<proto::ChunkHashReply>(hashes) <= size);
+
             let names = if comparison.names_only { NAMES_MAX } else { 0 };
             let key = Key::new(vec![1; NAMES_BYTES_MAX / NAMES_MAX]).unwrap();
             let wanted: Vec<Token> = comparison.held.iter().map(|entry| entry.token).collect();
             let names = vec![key; names];
-            let (records, more, serving) = (Vec::new(), true, true);
-            let reply = LeafDifference { wanted, names, more, serving, records };
-            let reply = sent::<proto::RangeReply>(PeerReply::Differences(reply));
+            let reply =
+                LeafDifference { wanted, names, more: true, serving: true, records: Vec::new() };
+            let reply = wire_size::<proto::RangeReply>(PeerReply::Differences(reply));
+
             let records = if comparison.names_only { 0 } else { MESH_MESSAGE_BYTES_MAX };
             let request = PeerRequest::FetchRange(comparison);
             let size = of_repair(&request);
-            prop_assert!(sent::<proto::RangeRequest>(request) + reply + records <= size);
+            prop_assert!(wire_size::<proto::RangeRequest>(request) + reply + records <= size);
         }
     }
 
     #[test]
     fn slot_page_size_includes_reply() {
-        let (epoch, slot) = (Epoch(u64::MAX), Slot(255));
+        let epoch = Epoch(u64::MAX);
+        let slot = Slot(255);
         let after = Some(Key::new(vec![1; KEY_BYTES_MAX]).unwrap());
         let leaves = LeafSet::of([255]);
         let request = PeerRequest::FetchSlot { epoch, slot, leaves, after };
+
         let size = of_repair(&request);
-        assert!(sent::<proto::SlotRequest>(request) + MESH_MESSAGE_BYTES_MAX <= size);
+        assert!(wire_size::<proto::SlotRequest>(request) + MESH_MESSAGE_BYTES_MAX <= size);
         assert_eq!(of_repair(&PeerRequest::Topology), 0);
     }
 
     #[test]
     fn slot_comparison_size_includes_reply() {
-        let (epoch, slot, digests) =
-            (Epoch(u64::MAX), Slot(255), vec![Digest(u64::MAX); Leaf::IN_SLOT]);
-        let request = PeerRequest::CompareSlot { epoch, slot, digests };
+        let digests = vec![Digest(u64::MAX); Leaf::IN_SLOT];
+        let request = PeerRequest::CompareSlot { epoch: Epoch(u64::MAX), slot: Slot(255), digests };
         let size = of_repair(&request);
         let reply = PeerReply::SlotCompared { differing: LeafSet::ALL, floor: Floor::default() };
-        let reply = sent::<proto::SlotReply>(reply);
-        assert!(sent::<proto::SlotRequest>(request) + reply + 256 <= size);
+        let reply = wire_size::<proto::SlotReply>(reply);
+        assert!(wire_size::<proto::SlotRequest>(request) + reply + 256 <= size);
     }
 
     #[test]
@@ -273,12 +291,11 @@ mod tests {
                 differing: max,
                 scrubbed_ms: max,
             };
-            let reply = sent::<proto::ConvergeReply>(PeerReply::Convergence(Box::new(reply)));
+            let reply = wire_size::<proto::ConvergeReply>(PeerReply::Convergence(Box::new(reply)));
             let size = of_repair(&PeerRequest::Converge { with: NodeNum(u16::MAX), look });
-            assert!(
-                reply <= size && size <= reply + COMPARISON_BYTES + NAMES_MAX * 4,
-                "{look:?}: {reply} {size}"
-            );
+
+            assert!(reply <= size, "{look:?}: {reply} {size}");
+            assert!(size <= reply + COMPARISON_BYTES + NAMES_MAX * 4, "{look:?}: {reply} {size}");
         }
     }
 
@@ -288,6 +305,7 @@ mod tests {
         let lane = |size: MessageSize| Lane::of(size.content);
         assert_eq!(lane(of_call(&accept("k", vec![0; SMALL_VALUE_BYTES_MAX]))), Lane::Small);
         assert_eq!(lane(of_call(&accept("k", vec![0; SMALL_VALUE_BYTES_MAX + 1]))), Lane::Large);
+
         let promise = |accepted, stored| of_reply(&Ok(promised(accepted, stored)));
         assert_eq!(
             lane(promise(Some(vec![1; half]), Some(vec![1; half]))),
@@ -298,6 +316,7 @@ mod tests {
         assert_eq!(lane(promise(Some(vec![1; 2 * half]), None)), Lane::Large);
         assert_eq!(lane(promise(None, Some(vec![1; 2 * half]))), Lane::Large);
         assert_eq!(lane(promise(None, None)), Lane::Small);
+
         let old = Ok(ReplicaReply::WrongEpoch { topology: Arc::new(topology(3)) });
         assert!(of_reply(&old).bytes > TOPOLOGY_BYTES);
     }

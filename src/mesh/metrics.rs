@@ -1,6 +1,6 @@
-//! The metrics of the mesh. Their handles are created once.
+//! Mesh metrics, whose handles are created up front to keep lookups off the hot path.
 //!
-//! They count the messages themselves, without the frames and headers of HTTP/2.
+//! Byte counts cover only the messages, and exclude HTTP/2 frames and headers.
 
 use a3_ports::PeerError;
 use a3_ports::metrics::{self, Counter, DIRECTIONS, Histogram};
@@ -15,7 +15,8 @@ metrics::table! {
     MESH_BYTES: Counter = "a3_mesh_bytes_total",
         "Bytes sent to or received from peers over mesh streams, excluding framing.",
         direction: DIRECTIONS;
-    MESH_BATCH: Histogram = "a3_mesh_batch_requests", "Number of requests batched into each message to a peer.";
+    MESH_BATCH: Histogram = "a3_mesh_batch_requests",
+        "Number of requests batched into each message to a peer.";
     PEER_SECONDS: Histogram = "a3_mesh_request_duration_seconds",
         "Time from queuing a request for a peer to receiving the reply, in seconds.";
     MESH_ERRORS: Counter = "a3_mesh_errors_total",
@@ -39,7 +40,7 @@ pub(super) struct Metrics {
     errors: [Counter; REASONS.len()],
 }
 
-/// In the order of [`reason`].
+/// The values of the `reason` label, indexed by [`reason_index`].
 const REASONS: [&str; 9] = [
     "unreachable",
     "overloaded",
@@ -52,7 +53,7 @@ const REASONS: [&str; 9] = [
     "untrusted",
 ];
 
-fn reason(error: &PeerError) -> usize {
+fn reason_index(error: &PeerError) -> usize {
     match error {
         PeerError::Unreachable => 0,
         PeerError::Overloaded => 1,
@@ -68,15 +69,16 @@ fn reason(error: &PeerError) -> usize {
 
 impl Default for Metrics {
     fn default() -> Self {
-        let both = |metric| {
+        let counter_pair = |metric| {
             (
                 metrics::counter(metric, &[("direction", "sent")]),
                 metrics::counter(metric, &[("direction", "received")]),
             )
         };
-        let ((messages_sent, messages_received), (bytes_sent, bytes_received)) =
-            (both(MESH_MESSAGES), both(MESH_BYTES));
-        let (repair_sent, repair_received) = both(ANTI_ENTROPY_BYTES);
+        let (messages_sent, messages_received) = counter_pair(MESH_MESSAGES);
+        let (bytes_sent, bytes_received) = counter_pair(MESH_BYTES);
+        let (repair_sent, repair_received) = counter_pair(ANTI_ENTROPY_BYTES);
+
         Self {
             messages_sent,
             messages_received,
@@ -102,7 +104,7 @@ impl Metrics {
         self.bytes_received.increment(message.encoded_len() as u64);
     }
 
-    /// Counts a message that compares or repairs copies.
+    /// Counts an outgoing message as anti-entropy traffic.
     pub(super) fn repair_sent(&self, message: &impl Message) {
         self.repair_sent.increment(framed_bytes(message));
     }
@@ -116,8 +118,7 @@ impl Metrics {
     }
 
     pub(super) fn failed(&self, error: &PeerError) {
-        // `reason` returns only valid indexes of this array.
-        self.errors[reason(error)].increment(1);
+        self.errors[reason_index(error)].increment(1);
     }
 }
 

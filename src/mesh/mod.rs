@@ -3,26 +3,27 @@
 //!
 //! ```text
 //!  send -> Peer (queue and pending requests)             streams -> PeerHandler.deliver
-//!            | Outbox: one message a poll                  ^            | ReplyTo
+//!            | Outbox: one message per poll                ^            | ReplyTo
 //!            +------------- Requests ----------------> ServedStream     v
 //!            ^                                             |         ReplyQueues
 //!            +------------- Replies ------- drained by <---+------------+
 //! ```
 //!
 //! Reading order:
-//! 1. `stream::batcher` forms batches, `message_size` limits them, and `stream::pending` has the
-//!    requests without a reply. All three are synchronous.
-//! 2. `stream::peer` adds the state of the connection, and `stream::link` is the task that
-//!    connects.
-//! 3. `server`, `stream::replies` and `stream::reply_queues` are the other side.
-//! 4. `stream::forwards` adds small proposals to these messages, and `stream::verdicts` runs them.
-//! 5. `calls` and `channels` send rare requests and all other proposals.
-//! 6. `wire` converts from and to protobuf.
+//! 1. `stream::batcher` forms batches, `message_size` bounds their size, and `stream::pending`
+//!    tracks the requests that await a reply. All three are synchronous.
+//! 2. `stream::peer` adds the connection state, and `stream::link` is the task that keeps the
+//!    connection open.
+//! 3. `server`, `stream::replies` and `stream::reply_queues` are the receiving side.
+//! 4. `stream::forwards` piggybacks small proposals on the batches, and `stream::verdicts` runs
+//!    them on the receiver.
+//! 5. `calls` and `channels` send infrequent requests and all other proposals as unary calls.
+//! 6. `wire` converts to and from protobuf.
 //!
 //! Invariants:
-//! - Each request gets exactly one result, at most 0.1 s after its deadline. Background work
-//!   times out on silence instead: it gets the time that its bytes need on a slow link.
-//! - An attempt to connect that ends closes its connection.
+//! - Each request gets exactly one result, at most 0.1 s after its deadline. Background work is
+//!   allowed extra time, so that a large transfer can finish on a slow link.
+//! - A connection never outlives the attempt that opened it.
 //! - [`Unreachable`](a3_ports::PeerError::Unreachable), `Overloaded`, `WrongRecipient` and
 //!   `ForeignCluster` mean that the request was never executed. Other requests without a reply fail
 //!   with `TimedOut` or `Lost`.
@@ -30,11 +31,11 @@
 //!   instance and belongs to this cluster.
 //! - No request waits for a batch to fill. A message takes all queued requests as soon as the
 //!   stream is ready.
-//! - The requests and replies that a peer can make this node keep are limited ([`Options`]).
-//! - With TLS, only members can connect, and a member speaks for its own instance alone.
+//! - The number of requests and replies buffered for each peer is bounded (see [`Options`]).
+//! - With TLS, only members can connect, and no member can impersonate another instance.
 //!
-//! Caveats: without TLS, every program that reaches the port is trusted. Replies are matched to
-//! requests by id only; the coordinator checks that a reply is of the right kind.
+//! Caveats: without TLS, anyone who can reach the port is trusted. Replies are matched to requests
+//! by ID only; the coordinator checks that a reply is of the right kind.
 
 mod accept;
 mod calls;
@@ -68,15 +69,16 @@ use a3_types::memory::MemoryPlan;
 
 use crate::security::MemberTls;
 
-/// The tables of all files of this layer that record metrics.
+/// All metrics that the mesh records.
 pub const METRIC_TABLES: &[&[Metric]] = &[metrics::METRICS, stream::peer::METRICS];
 
-/// The options of the mesh. The defaults are meant for production.
+/// Timeouts and limits for the mesh. The defaults are suitable for production.
 #[derive(Clone)]
 pub struct Options {
-    /// How long a TCP connection may take, and how long requests wait for the first link to a peer.
+    /// The TCP connect timeout, which also limits how long requests wait for the first link to a
+    /// peer.
     pub connect_timeout: Duration,
-    /// The wait before the second connection attempt. It doubles with each failure and has jitter.
+    /// The initial reconnect delay. It doubles with each failure and is jittered.
     pub reconnect_min: Duration,
     /// Maximum wait between two connection attempts.
     pub reconnect_max: Duration,
@@ -91,23 +93,23 @@ pub struct Options {
     /// `Overloaded`. This is also the maximum size of queued replies to a peer: above it, the
     /// peer's streams are not read.
     pub bytes_in_flight_max: usize,
-    /// Maximum bytes of the huge values that arrive at a time in requests, and in replies.
+    /// Memory budget for reassembling huge values. It applies to requests and replies separately.
     pub arriving_bytes_max: usize,
-    /// Counts the large values in replies.
+    /// Tracks the memory held by large values in replies.
     pub read_values: Arc<ReadValues>,
-    /// Maximum number of unfinished requests from one peer. Above it, the peer's streams are not
-    /// read.
+    /// Maximum number of unfinished requests from one peer. At the limit, this node stops reading
+    /// from the peer's streams.
     pub requests_in_flight_max: usize,
-    /// Maximum number of unfinished proposals on a link. Further ones fail with `Overloaded`. With
-    /// 0, each proposal is a call of its own.
+    /// Maximum number of unfinished proposals on a link. Further proposals fail with `Overloaded`.
+    /// If 0, every proposal is sent as a unary call.
     pub proposals_in_flight_max: usize,
-    /// Maximum number of open connections for rare requests. A new one replaces the least recently
-    /// used one.
+    /// Maximum number of connections in each pool for unary calls. A full pool evicts the least
+    /// recently used connection.
     pub channels_max: usize,
-    /// Maximum number of connections from peers. Further connections are closed at once. A member
-    /// opens a few.
+    /// Maximum number of incoming connections, of which each member needs several. Excess
+    /// connections are closed immediately.
     pub connections_max: usize,
-    /// How long a new connection may take for its TLS handshake, and for its greetings.
+    /// The timeout for a new connection's TLS handshake, and for the exchange of greetings.
     pub greeting_timeout: Duration,
     /// HTTP/2's flow-control window for one stream, in bytes. It must fit several messages;
     /// otherwise the sender waits for the window instead of the network.
@@ -115,7 +117,7 @@ pub struct Options {
     /// HTTP/2's flow-control window for one connection, in bytes. It fits several streams, so that
     /// a stalled stream does not block the others.
     pub connection_window_bytes: u32,
-    /// How long a stopping server waits for unfinished requests.
+    /// How long the server waits for unfinished requests during shutdown.
     pub drain_timeout: Duration,
     /// The certificate of this node. Without one, the mesh has no TLS.
     pub tls: Option<Arc<MemberTls>>,

@@ -1,8 +1,8 @@
-//! Huge values travel in pieces, ahead of their message.
+//! Splits huge values into pieces, which are sent ahead of the message that they belong to.
 //!
-//! tonic copies each message into a buffer of its stream, and that buffer never shrinks. Whole
-//! values would therefore stay in memory four times for each peer. With pieces, the receiver also
-//! learns the length first, and can wait for memory. Older programs get whole messages.
+//! tonic copies each message into a per-stream buffer that never shrinks, so sending a value whole
+//! would tie up four times its size for each peer. Pieces also tell the receiver the length up
+//! front, which lets it wait for memory. Peers that run an older release are sent whole messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,16 +16,16 @@ use tonic::Status;
 
 use crate::mesh::wire::proto::{self, Piece, reply, request};
 
-/// The metadata with which each side of a stream shows that it reads pieces.
-pub(super) const PIECES: &str = "a3-pieces";
+/// The metadata key with which each side of a stream advertises that it supports pieces.
+pub(super) const PIECES_HEADER: &str = "a3-pieces";
 const PIECE_BYTES: usize = 256 * 1024;
-/// A peer that sends no piece for this long no longer keeps the values of others waiting.
-const STALLED_AFTER: Duration = Duration::from_secs(2);
-/// A huge value has a message of its own, but a promise may have two. Mostly they are equal, and an
-/// empty piece stands for the second one.
+/// A peer that sends no piece for this long loses its permit, so that it cannot block other peers.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of huge values per message. Normally there is only one, but a promise may carry
+/// two. If they are equal, as they usually are, the second is sent as a single empty piece.
 const VALUES_MAX: usize = 2;
 
-/// A message of a stream.
+/// A stream message whose values can be split into pieces.
 pub(super) trait Divisible: Default + Send + 'static {
     fn piece(&mut self) -> &mut Option<Piece>;
     fn records(&mut self) -> impl Iterator<Item = &mut proto::Record>;
@@ -63,25 +63,31 @@ impl Divisible for proto::Replies {
     }
 }
 
-/// Returns the messages to send for this one.
+/// Moves the huge values out of `message`, and yields their pieces followed by the message itself.
 pub(super) fn divide<M: Divisible>(
     mut message: M,
     peer_reads_pieces: bool,
 ) -> impl Stream<Item = M> {
-    let (mut pieces, mut last) = (Vec::new(), Bytes::new());
+    let mut pieces = Vec::new();
+    let mut previous_value = Bytes::new();
     for (proto::Record { value, .. }, record) in message.records().zip(0..) {
-        if peer_reads_pieces && value.len() >= HUGE_VALUE_BYTES_MIN {
-            let value = std::mem::take(value);
-            if value == last {
-                pieces.push(Piece { record, ..Piece::default() });
-                continue;
-            }
-            let value_bytes = value.len() as u32;
-            let piece = |chunk| Piece { record, value_bytes, bytes: value.slice_ref(chunk) };
-            pieces.extend(value.chunks(PIECE_BYTES).map(piece));
-            last = value;
+        if !peer_reads_pieces || value.len() < HUGE_VALUE_BYTES_MIN {
+            continue;
         }
+
+        let value = std::mem::take(value);
+        if value == previous_value {
+            pieces.push(Piece { record, ..Piece::default() });
+            continue;
+        }
+
+        let value_bytes = value.len() as u32;
+        for chunk in value.chunks(PIECE_BYTES) {
+            pieces.push(Piece { record, value_bytes, bytes: value.slice_ref(chunk) });
+        }
+        previous_value = value;
     }
+
     let carrier = |piece| {
         let mut carrier = M::default();
         *carrier.piece() = Some(piece);
@@ -90,74 +96,94 @@ pub(super) fn divide<M: Divisible>(
     stream::iter(pieces.into_iter().map(carrier).chain([message]))
 }
 
-/// The limit of the values that arrive at a time, on all streams of one direction. With one limit
-/// for both directions, two nodes could wait for each other.
+/// Reassembles values from their pieces, within a memory budget that all streams in one direction
+/// share. If requests and replies shared a single budget, two nodes could deadlock.
 #[derive(Debug)]
-pub(super) struct Arrivals {
+pub(super) struct Reassembler {
     bytes: Semaphore,
     bytes_max: u32,
 }
 
-impl Arrivals {
+impl Reassembler {
     pub(super) fn new(bytes_max: usize) -> Arc<Self> {
         let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
         Arc::new(Self { bytes: Semaphore::new(bytes_max as usize), bytes_max })
     }
 
-    /// Returns the whole messages of a stream.
+    /// Turns a stream that may contain pieces into a stream of complete messages.
     pub(super) fn join<M: Divisible>(
         self: &Arc<Self>,
         incoming: impl Stream<Item = Result<M, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<M, Status>> {
         let messages =
             stream::unfold((Arc::clone(self), incoming.boxed()), |(limit, mut incoming)| async {
-                let message = limit.next(&mut incoming).await.transpose()?;
+                let message = limit.next_message(&mut incoming).await.transpose()?;
                 Some((message, (limit, incoming)))
             });
         messages.fuse().boxed()
     }
 
-    async fn next<M: Divisible>(
+    async fn next_message<M: Divisible>(
         &self,
         incoming: &mut BoxStream<'static, Result<M, Status>>,
     ) -> Result<Option<M>, Status> {
-        let invalid = || Status::invalid_argument("the pieces of a value do not fit together");
         let mut values: Vec<(u32, Vec<u8>)> = Vec::new();
-        let (mut missing, mut permit) = (0, None::<SemaphorePermit<'_>>);
+        let mut missing_bytes = 0;
+        let mut permit: Option<SemaphorePermit<'_>> = None;
+
         loop {
+            // If the sender stalls, release its permit but keep waiting.
             let mut next = None;
             if permit.is_some() {
-                next = timeout(STALLED_AFTER, incoming.next()).await.ok();
+                next = timeout(STALL_TIMEOUT, incoming.next()).await.ok();
             }
             if next.is_none() {
                 permit = None;
                 next = Some(incoming.next().await);
             }
+
             let Some(mut message) = next.flatten().transpose()? else { return Ok(None) };
             let Some(Piece { record, value_bytes, bytes }) = message.piece().take() else {
-                let mut last = Bytes::new();
-                for (record, value) in values {
-                    last = if value.is_empty() { last } else { value.into() };
-                    message.records().nth(record as usize).ok_or_else(invalid)?.value =
-                        last.clone();
-                }
-                return if missing == 0 { Ok(Some(message)) } else { Err(invalid()) };
+                restore_values(&mut message, values)?;
+                return if missing_bytes == 0 { Ok(Some(message)) } else { Err(invalid_pieces()) };
             };
-            if missing == 0 {
-                missing = value_bytes as usize;
-                if missing > VALUE_BYTES_CEILING || values.len() == VALUES_MAX {
-                    return Err(invalid());
+
+            let starts_new_value = missing_bytes == 0;
+            if starts_new_value {
+                missing_bytes = value_bytes as usize;
+                if missing_bytes > VALUE_BYTES_CEILING || values.len() == VALUES_MAX {
+                    return Err(invalid_pieces());
                 }
                 if permit.is_none() {
                     // The semaphore is never closed.
                     permit = self.bytes.acquire_many(value_bytes.min(self.bytes_max)).await.ok();
                 }
-                values.push((record, Vec::with_capacity(missing)));
+                values.push((record, Vec::with_capacity(missing_bytes)));
             }
-            missing = missing.checked_sub(bytes.len()).ok_or_else(invalid)?;
-            values.last_mut().ok_or_else(invalid)?.1.extend_from_slice(&bytes);
+
+            missing_bytes = missing_bytes.checked_sub(bytes.len()).ok_or_else(invalid_pieces)?;
+            let (_, value) = values.last_mut().ok_or_else(invalid_pieces)?;
+            value.extend_from_slice(&bytes);
         }
     }
+}
+
+/// Puts each reassembled value back into the record at the given index. An empty value stands for
+/// a copy of the previous one.
+fn restore_values(message: &mut impl Divisible, values: Vec<(u32, Vec<u8>)>) -> Result<(), Status> {
+    let mut current = Bytes::new();
+    for (index, value) in values {
+        if !value.is_empty() {
+            current = value.into();
+        }
+        let record = message.records().nth(index as usize).ok_or_else(invalid_pieces)?;
+        record.value = current.clone();
+    }
+    Ok(())
+}
+
+fn invalid_pieces() -> Status {
+    Status::invalid_argument("the pieces of a value do not fit together")
 }
 
 #[cfg(test)]
@@ -180,10 +206,11 @@ mod tests {
     async fn huge_value_is_divided_only_for_a_peer_that_reads_pieces() {
         for (reads_pieces, count) in [(true, 6), (false, 1)] {
             assert_eq!(divide(huge(), reads_pieces).count().await, count);
-            let mut joined = Arrivals::new(1).join(divide(huge(), reads_pieces).map(Ok));
+            let mut joined = Reassembler::new(1).join(divide(huge(), reads_pieces).map(Ok));
             assert!(joined.next().await.unwrap().unwrap() == huge());
         }
-        let mut incomplete = Arrivals::new(1).join(divide(huge(), true).skip(1).map(Ok));
+
+        let mut incomplete = Reassembler::new(1).join(divide(huge(), true).skip(1).map(Ok));
         assert!(incomplete.next().await.unwrap().is_err());
     }
 
@@ -192,17 +219,21 @@ mod tests {
         let mut twice = huge();
         twice.requests.extend(huge().requests);
         assert_eq!(divide(twice.clone(), true).count().await, 7);
-        let mut joined = Arrivals::new(1).join(divide(twice.clone(), true).map(Ok));
+
+        let mut joined = Reassembler::new(1).join(divide(twice.clone(), true).map(Ok));
         assert!(joined.next().await.unwrap().unwrap() == twice);
     }
 
     #[tokio::test(start_paused = true)]
     async fn value_waits_for_another_one_until_that_stalls() {
-        let limit = Arrivals::new(1);
+        let limit = Reassembler::new(1);
         let mut first = limit.join(divide(huge(), true).take(1).chain(stream::pending()).map(Ok));
         let mut second = limit.join(divide(huge(), true).map(Ok));
-        assert!(first.next().now_or_never().is_none() && second.next().now_or_never().is_none());
-        assert!(timeout(2 * STALLED_AFTER, first.next()).await.is_err());
+
+        assert!(first.next().now_or_never().is_none());
+        assert!(second.next().now_or_never().is_none());
+
+        assert!(timeout(2 * STALL_TIMEOUT, first.next()).await.is_err());
         assert!(second.next().await.unwrap().is_ok());
     }
 }

@@ -1,5 +1,5 @@
-//! Counts the bytes that arrive on a connection, so that a call times out on silence. A large reply
-//! on a slow link would otherwise be requested again and again.
+//! Counts the bytes received on a connection, so that a call times out only once the transfer
+//! stalls. Otherwise, a large reply on a slow link would time out and be requested again forever.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,14 +10,15 @@ use tokio::io::AsyncRead;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::io::InspectReader;
 
-/// Fewer bytes in a second are silence. Pings and small replies stay below it.
+/// Below this rate, a transfer counts as stalled. Pings and small replies alone do not reach it.
 const BYTES_PER_SECOND_MIN: u64 = 4096;
-/// How often a late call checks for progress.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
-/// The progress may be that of other calls, so no call gets more time than this.
-const LATE_MAX: Duration = Duration::from_secs(3600);
+/// How often an overdue call checks for progress.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How far a call may overrun its deadline. The cap is needed because the bytes that keep arriving
+/// may belong to other calls.
+const OVERRUN_MAX: Duration = Duration::from_secs(3600);
 
-/// The number of bytes that have arrived.
+/// The number of bytes received on a connection.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress(Arc<AtomicU64>);
 
@@ -29,24 +30,29 @@ impl Progress {
         })
     }
 
-    /// Returns the result of a call, or `None` once it is late and the connection is silent.
-    pub(super) async fn unless_silent<F: Future>(
+    /// Awaits `call`, but returns `None` if the deadline has passed and the connection has stalled.
+    pub(super) async fn timeout_when_stalled<F: Future>(
         &self,
         deadline: Instant,
         call: F,
     ) -> Option<F::Output> {
-        let (mut call, mut until) = (pin!(call), deadline);
+        let mut call = pin!(call);
+        let mut next_check = deadline;
+
         loop {
-            let (began, before) = (Instant::now(), self.0.load(Ordering::Relaxed));
-            if let Ok(result) = timeout_at(until, &mut call).await {
+            let started_at = Instant::now();
+            let bytes_before = self.0.load(Ordering::Relaxed);
+            if let Ok(result) = timeout_at(next_check, &mut call).await {
                 return Some(result);
             }
-            let arrived = self.0.load(Ordering::Relaxed) - before;
-            let is_silent = arrived < BYTES_PER_SECOND_MIN * began.elapsed().as_secs().max(1);
-            if is_silent || until > deadline + LATE_MAX {
+
+            let bytes_received = self.0.load(Ordering::Relaxed) - bytes_before;
+            let seconds = started_at.elapsed().as_secs().max(1);
+            let is_stalled = bytes_received < BYTES_PER_SECOND_MIN * seconds;
+            if is_stalled || next_check > deadline + OVERRUN_MAX {
                 return None;
             }
-            until = Instant::now() + CHECK_EVERY;
+            next_check = Instant::now() + CHECK_INTERVAL;
         }
     }
 }
@@ -58,11 +64,15 @@ mod tests {
 
     use super::*;
 
-    /// Reads a megabyte of which this many bytes arrive each second, for at most 60 seconds.
+    /// Reads a megabyte from a sender that stops after 60 seconds. Returns whether the read
+    /// finished, and how many seconds it took.
     async fn read(bytes_per_second: usize) -> (bool, u64) {
-        let ((near, mut far), progress, began) =
-            (duplex(1 << 20), Progress::default(), Instant::now());
-        let (mut near, mut all) = (progress.clone().count(near), vec![0; 1 << 20]);
+        let (near, mut far) = duplex(1 << 20);
+        let progress = Progress::default();
+        let started_at = Instant::now();
+        let mut near = progress.clone().count(near);
+        let mut buffer = vec![0; 1 << 20];
+
         let send = async {
             for _ in 0..60 {
                 sleep(Duration::from_secs(1)).await;
@@ -70,10 +80,11 @@ mod tests {
             }
             std::future::pending().await
         };
-        let deadline = began + Duration::from_millis(5_500);
+
+        let deadline = started_at + Duration::from_millis(5_500);
         tokio::select! {
-            read = progress.unless_silent(deadline, near.read_exact(&mut all)) => {
-                (read.is_some(), began.elapsed().as_secs())
+            read = progress.timeout_when_stalled(deadline, near.read_exact(&mut buffer)) => {
+                (read.is_some(), started_at.elapsed().as_secs())
             }
             never = send => never,
         }

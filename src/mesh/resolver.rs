@@ -1,5 +1,5 @@
-//! Looks up the addresses of names. A look-up has a time of its own: it goes on when its caller has
-//! stopped waiting, and the last addresses are used meanwhile.
+//! A caching DNS resolver. A lookup continues in the background even if its caller stops waiting,
+//! and the cached addresses are used in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,36 +15,36 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tower::Service;
 
-/// How long a connection waits for a look-up before it uses the last addresses.
-const FRESH_WAIT: Duration = Duration::from_millis(200);
-/// How long it waits for the first look-up of a name.
-const FIRST_WAIT: Duration = Duration::from_secs(30);
-/// How long a start waits for the names of its seeds.
-const SEEDS_WAIT: Duration = Duration::from_secs(2);
-/// The log reports a look-up that takes this long.
-const SLOW: Duration = Duration::from_secs(1);
-/// Most names that are remembered. At this number, all are forgotten.
+/// How long to wait for a lookup before falling back to the cached addresses.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long to wait for a lookup when no addresses are cached.
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a starting node waits for its seeds to resolve.
+const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// A lookup that takes at least this long is logged.
+const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_secs(1);
+/// Maximum number of cached names. The cache is cleared when it fills up.
 const NAMES_MAX: usize = 1024;
 
 type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
-/// The resolver of an `HttpConnector`.
+/// Resolves host names for an `HttpConnector`.
 #[derive(Clone)]
 pub struct Resolver {
-    names: Arc<Mutex<BTreeMap<String, watch::Sender<KnownName>>>>,
+    names: Arc<Mutex<BTreeMap<String, watch::Sender<CacheEntry>>>>,
     look_up: Arc<LookUp>,
 }
 
 #[derive(Default)]
-struct KnownName {
+struct CacheEntry {
     addresses: Vec<SocketAddr>,
     is_running: bool,
-    /// Why the last look-up failed, or that it was slow.
+    /// What went wrong, if the last lookup failed or was slow.
     trouble: Option<String>,
 }
 
 impl Resolver {
-    /// Returns the resolver of this process, which asks the operating system.
+    /// Returns the process-wide resolver, which delegates lookups to the operating system.
     pub fn shared() -> Self {
         static SHARED: LazyLock<Resolver> = LazyLock::new(|| Resolver {
             names: Arc::default(),
@@ -53,57 +53,75 @@ impl Resolver {
         SHARED.clone()
     }
 
-    /// Returns the addresses of `host:port` by the last look-up, and starts the next one. A name of
-    /// one machine stays as it is, because people know it better. It has at most one address of
-    /// each IP version.
+    /// Expands `host:port` to its cached addresses, and starts a refresh. A name with at most one
+    /// address per IP version is assumed to be a single machine, and is returned unchanged because
+    /// it is easier to recognize than an IP address.
     pub(super) fn addresses_of(&self, address: &str) -> Vec<String> {
         let Some((name, port)) = name_and_port(address) else { return vec![address.to_owned()] };
         let found: BTreeSet<IpAddr> =
-            self.start(name).borrow().addresses.iter().map(SocketAddr::ip).collect();
-        let ipv4 = found.iter().filter(|ip| ip.is_ipv4()).count();
-        if ipv4.max(found.len() - ipv4) < 2 {
+            self.start_lookup(name).borrow().addresses.iter().map(SocketAddr::ip).collect();
+
+        let ipv4_count = found.iter().filter(|ip| ip.is_ipv4()).count();
+        let ipv6_count = found.len() - ipv4_count;
+        if ipv4_count <= 1 && ipv6_count <= 1 {
             return vec![address.to_owned()];
         }
         found.into_iter().map(|ip| SocketAddr::new(ip, port).to_string()).collect()
     }
 
-    /// Looks up the names of seeds, so that the first round of a node has all their addresses.
+    /// Resolves the seeds up front, so that a node knows all their addresses when it first contacts
+    /// them.
     pub async fn look_up_seeds(&self, seeds: &[String]) {
         let names = seeds.iter().filter_map(|seed| name_and_port(seed));
-        timeout(SEEDS_WAIT, join_all(names.map(|(name, _)| self.resolve(name)))).await.ok();
+        timeout(SEED_LOOKUP_TIMEOUT, join_all(names.map(|(name, _)| self.resolve(name))))
+            .await
+            .ok();
     }
 
     async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        let mut known = self.start(name);
-        let wait = if known.borrow().addresses.is_empty() { FIRST_WAIT } else { FRESH_WAIT };
-        timeout(wait, known.wait_for(|known| !known.is_running)).await.ok();
-        let known = known.borrow();
-        if !known.addresses.is_empty() {
-            return Ok(known.addresses.clone());
+        let mut entry = self.start_lookup(name);
+        let wait = if entry.borrow().addresses.is_empty() {
+            FIRST_LOOKUP_TIMEOUT
+        } else {
+            REFRESH_TIMEOUT
+        };
+        timeout(wait, entry.wait_for(|entry| !entry.is_running)).await.ok();
+
+        let entry = entry.borrow();
+        if !entry.addresses.is_empty() {
+            return Ok(entry.addresses.clone());
         }
-        Err(io::Error::other(known.trouble.as_deref().unwrap_or("DNS does not reply")))
+        Err(io::Error::other(entry.trouble.as_deref().unwrap_or("the DNS lookup timed out")))
     }
 
-    /// Starts a look-up, unless one is running.
-    #[expect(clippy::disallowed_methods, reason = "the look-up of the system blocks")]
-    fn start(&self, name: &str) -> watch::Receiver<KnownName> {
+    /// Starts a lookup, unless one is already running for this name.
+    #[expect(clippy::disallowed_methods, reason = "the system resolver blocks")]
+    fn start_lookup(&self, name: &str) -> watch::Receiver<CacheEntry> {
         let mut names = self.names.lock();
         if names.len() >= NAMES_MAX {
             names.clear();
         }
-        let known = names.entry(name.to_owned()).or_default().clone();
-        let receiver = known.subscribe();
-        if known.send_if_modified(|known| !std::mem::replace(&mut known.is_running, true)) {
-            let (look_up, name, began) = (self.look_up.clone(), name.to_owned(), Instant::now());
-            // Not a blocking task: the runtime would wait for it when the process ends.
-            let finished = known.clone();
-            let thread = std::thread::Builder::new().name("a3-dns".into()).spawn(move || {
-                let found = look_up(&name);
-                finished.send_modify(|known| known.finish(&name, found, began.elapsed()));
-            });
-            if thread.is_err() {
-                known.send_modify(|known| known.is_running = false);
-            }
+
+        let entry = names.entry(name.to_owned()).or_default().clone();
+        let receiver = entry.subscribe();
+        let was_idle =
+            entry.send_if_modified(|entry| !std::mem::replace(&mut entry.is_running, true));
+        if !was_idle {
+            return receiver;
+        }
+
+        let look_up = self.look_up.clone();
+        let name = name.to_owned();
+        let started_at = Instant::now();
+        let sender = entry.clone();
+
+        // Use a plain thread, because the runtime would wait for a blocking task at shutdown.
+        let thread = std::thread::Builder::new().name("a3-dns".into()).spawn(move || {
+            let found = look_up(&name);
+            sender.send_modify(|entry| entry.finish(&name, found, started_at.elapsed()));
+        });
+        if thread.is_err() {
+            entry.send_modify(|entry| entry.is_running = false);
         }
         receiver
     }
@@ -115,19 +133,24 @@ fn name_and_port(address: &str) -> Option<(&str, u16)> {
     address.parse::<SocketAddr>().is_err().then_some((name, port.parse().ok()?))
 }
 
-impl KnownName {
-    fn finish(&mut self, name: &str, found: io::Result<Vec<SocketAddr>>, took: Duration) {
+impl CacheEntry {
+    fn finish(&mut self, name: &str, found: io::Result<Vec<SocketAddr>>, elapsed: Duration) {
         let trouble = match found {
             Ok(addresses) => {
                 self.addresses = addresses;
-                (took >= SLOW).then(|| format!("it took {:.1} s", took.as_secs_f64()))
+                (elapsed >= SLOW_LOOKUP_THRESHOLD)
+                    .then(|| format!("it took {:.1} s", elapsed.as_secs_f64()))
             }
             Err(error) => Some(error.to_string()),
         };
-        if let (None, Some(trouble)) = (&self.trouble, &trouble) {
+
+        if self.trouble.is_none()
+            && let Some(trouble) = &trouble
+        {
             tracing::warn!(name, trouble, "a DNS look-up failed or was slow");
         }
-        (self.trouble, self.is_running) = (trouble, false);
+        self.trouble = trouble;
+        self.is_running = false;
     }
 }
 
@@ -157,6 +180,7 @@ mod tests {
             Ok(found.map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)).to_vec())
         });
         let resolver = Resolver { names: Arc::default(), look_up };
+
         resolver.look_up_seeds(&["all:7".into(), "one:7".into()]).await;
         assert_eq!(resolver.addresses_of("all:7"), ["10.0.0.1:7", "10.0.0.2:7"]);
         for seed in ["one:7", "10.0.0.9:7", "[::1]:7"] {
@@ -176,11 +200,14 @@ mod tests {
         answer.send(Ok(old.clone())).unwrap();
         assert_eq!(resolver.resolve("n1").await.unwrap(), old);
         assert_eq!(resolver.resolve("n1").await.unwrap(), old, "while a look-up hangs");
+
         answer.send(Err(io::Error::other("no such name"))).unwrap();
         assert_eq!(resolver.resolve("n1").await.unwrap(), old, "after a failure");
+
         answer.send(Ok(new.clone())).unwrap();
         let changes = async { while resolver.resolve("n1").await.unwrap() != new {} };
-        timeout(FIRST_WAIT, changes).await.unwrap();
+        timeout(FIRST_LOOKUP_TIMEOUT, changes).await.unwrap();
+
         drop(answer);
         assert!(resolver.resolve("n2").await.is_err());
     }

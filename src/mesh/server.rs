@@ -1,4 +1,4 @@
-//! The gRPC server of the mesh. It passes the calls of peers to the [`PeerHandler`].
+//! The mesh's gRPC server, which dispatches incoming calls to the [`PeerHandler`].
 
 use std::io;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use super::Options;
 use super::accept::{CertifiedInstance, connections};
 use super::endpoint::{MESSAGE_BYTES_CEILING, STREAMS_MAX};
 use super::metrics::Metrics;
-use super::pieces::{Arrivals, PIECES, divide};
-use super::stream::forwards::PROPOSALS;
-use super::stream::link::{LANE, LINK, lane_name};
+use super::pieces::{PIECES_HEADER, Reassembler, divide};
+use super::stream::forwards::PROPOSALS_HEADER;
+use super::stream::link::{LANE_HEADER, LINK_HEADER, lane_name};
 use super::stream::link_registry::{LinkRegistry, StreamGuard};
 use super::stream::pending::Lane;
 use super::stream::replies::{ServedStream, StreamState};
@@ -38,12 +38,13 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
     let stop = CancellationToken::new();
-    // Streams are long-lived. This token ends them, also when the future is dropped.
+    // Streams are long-lived, so they must be stopped even if this future is dropped.
     let _stop_streams = stop.clone().drop_guard();
+
     let mesh = MeshService {
         handler,
         links: Arc::default(),
-        arrivals: Arrivals::new(options.arriving_bytes_max),
+        reassembler: Reassembler::new(options.arriving_bytes_max),
         bounds: Bounds {
             in_flight_max: options.requests_in_flight_max,
             bytes_max: options.bytes_in_flight_max,
@@ -53,6 +54,7 @@ pub async fn serve(
         stop: stop.clone(),
     };
     let service = MeshServer::new(mesh).max_decoding_message_size(MESSAGE_BYTES_CEILING);
+
     let mut builder = Server::builder()
         .initial_stream_window_size(options.stream_window_bytes)
         .initial_connection_window_size(options.connection_window_bytes)
@@ -62,6 +64,7 @@ pub async fn serve(
     let accepted = connections(listener, &options);
     let serving =
         builder.add_service(service).serve_with_incoming_shutdown(accepted, stop.cancelled());
+
     let drained = async {
         shutdown.await;
         stop.cancel();
@@ -79,7 +82,7 @@ type ReplyStream = BoxStream<'static, Result<proto::Replies, Status>>;
 struct MeshService {
     handler: Arc<dyn PeerHandler>,
     links: Arc<LinkRegistry>,
-    arrivals: Arc<Arrivals>,
+    reassembler: Arc<Reassembler>,
     bounds: Bounds,
     proposals_max: usize,
     metrics: Arc<Metrics>,
@@ -90,20 +93,24 @@ impl MeshService {
     /// Registers a stream with its link, according to its metadata.
     fn register_stream(&self, metadata: &MetadataMap) -> StreamGuard {
         let text = |key: &str| metadata.get(key).and_then(|v| v.to_str().ok());
-        let lane =
-            if text(LANE) == Some(lane_name(Lane::Large)) { Lane::Large } else { Lane::Small };
-        self.links.join(text(LINK), lane, self.bounds)
+        let lane = if text(LANE_HEADER) == Some(lane_name(Lane::Large)) {
+            Lane::Large
+        } else {
+            Lane::Small
+        };
+        self.links.join(text(LINK_HEADER), lane, self.bounds)
     }
 
     /// Serves the requests of a stream.
     fn serve_stream(&self, request: Request<Streaming<proto::Requests>>) -> Response<ReplyStream> {
-        let reads_pieces = request.metadata().contains_key(PIECES);
+        let reads_pieces = request.metadata().contains_key(PIECES_HEADER);
         let proposals_max =
-            if request.metadata().contains_key(PROPOSALS) { self.proposals_max } else { 0 };
+            if request.metadata().contains_key(PROPOSALS_HEADER) { self.proposals_max } else { 0 };
+
         let replies = ServedStream {
             guard: self.register_stream(request.metadata()),
             caller: CertifiedInstance::of(request.extensions()),
-            incoming: self.arrivals.join(request.into_inner()),
+            incoming: self.reassembler.join(request.into_inner()),
             handler: self.handler.clone(),
             metrics: self.metrics.clone(),
             stop: Box::pin(self.stop.clone().cancelled_owned()),
@@ -111,15 +118,16 @@ impl MeshService {
             proposals: ServedProposals::new(proposals_max),
         };
         let replies = replies.map_ok(move |message| divide(message, reads_pieces).map(Ok));
+
         let mut response = Response::new(replies.try_flatten().boxed());
-        response.metadata_mut().insert(PIECES, MetadataValue::from_static("1"));
+        response.metadata_mut().insert(PIECES_HEADER, MetadataValue::from_static("1"));
         if proposals_max > 0 {
-            response.metadata_mut().insert(PROPOSALS, MetadataValue::from_static("1"));
+            response.metadata_mut().insert(PROPOSALS_HEADER, MetadataValue::from_static("1"));
         }
         response
     }
 
-    /// Admits and handles a request. Returns the header of the reply, and its message.
+    /// Admits and handles a request. Returns the reply's header and body.
     async fn handle<M: CallMessage<Value = PeerReply>>(
         &self,
         caller: CertifiedInstance,
@@ -131,19 +139,22 @@ impl MeshService {
         self.handler
             .admit(&from, to)
             .map_err(|error| status::not_admitted(error, &*self.handler))?;
+
         let reply = self.handler.clone().handle(from, request?).await.map_err(status::status)?;
-        // A reply to another call is a bug in this node. The caller must assume that the request
+
+        // A reply of the wrong kind is a bug in this node. The caller must assume that the request
         // may have been executed.
         let reply = M::write(reply).map_err(|error| {
             tracing::error!(%error, "this node created a reply of the wrong kind");
             Status::internal("the node created a reply of the wrong kind")
         })?;
-        Ok((wire::header(&self.handler.header(Some(from.instance)), Some(from.instance)), reply))
+        let recipient = Some(from.instance);
+        Ok((wire::header(&self.handler.header(recipient), recipient), reply))
     }
 }
 
-/// Implements the service: `call(request) -> reply`. A call that compares or repairs copies also
-/// names the functions that count its two messages.
+/// Implements the service from a list of `call(request) -> reply` entries. Repair calls also list
+/// the `Metrics` methods that count the request and the reply.
 macro_rules! service {
     ($($call:ident($request:ident) -> $reply:ident $(, $received:ident, $sent:ident)?;)+) => {
         #[tonic::async_trait]
@@ -164,9 +175,11 @@ macro_rules! service {
                 let caller = CertifiedInstance::of(request.extensions());
                 let mut request = request.into_inner();
                 $(self.metrics.$received(&request);)?
+
                 let header = request.header.take();
                 let (header, mut reply): (_, proto::$reply) =
                     self.handle(caller, header, request.read()).await?;
+
                 reply.header = Some(header);
                 $(self.metrics.$sent(&reply);)?
                 Ok(Response::new(reply))

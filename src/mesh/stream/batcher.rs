@@ -1,8 +1,7 @@
-//! The batcher: a queue that returns one message of items at a time.
+//! A queue that is drained in batches, each of which fits into one message.
 //!
-//! Batches form by themselves: everything that was queued while the last message was sent travels
-//! in the next one. No item waits for a batch to fill, and a single item travels alone. The batcher
-//! is synchronous and does no I/O.
+//! Batches form naturally: whatever is queued while one message is being sent goes into the next.
+//! No item ever waits for a batch to fill. The batcher is synchronous and does no I/O.
 
 use std::collections::VecDeque;
 use std::collections::vec_deque::Drain;
@@ -41,7 +40,8 @@ impl<T> Batcher<T> {
     /// Takes the next message: as many items as fit into [`MESH_MESSAGE_BYTES_MAX`], or a single
     /// larger one. Empty if nothing is queued.
     pub(super) fn message(&mut self) -> Drain<'_, (usize, T)> {
-        let (mut items, mut bytes) = (0, 0);
+        let mut items = 0;
+        let mut bytes = 0;
         for (size, _) in &self.queue {
             if items > 0 && bytes + size > MESH_MESSAGE_BYTES_MAX {
                 break;
@@ -49,20 +49,22 @@ impl<T> Batcher<T> {
             items += 1;
             bytes += size;
         }
+
         self.bytes -= bytes;
         self.queue.drain(..items)
     }
 
-    /// Removes and returns the picked items. The others keep their order.
-    pub(super) fn remove(&mut self, mut picked: impl FnMut(&T) -> bool) -> Vec<(usize, T)> {
-        if !self.queue.iter().any(|(_, item)| picked(item)) {
+    /// Removes and returns the items that match `predicate`. The others keep their order.
+    pub(super) fn remove(&mut self, mut predicate: impl FnMut(&T) -> bool) -> Vec<(usize, T)> {
+        if !self.queue.iter().any(|(_, item)| predicate(item)) {
             return Vec::new();
         }
-        let (out, kept): (Vec<_>, Vec<_>) =
-            self.queue.drain(..).partition(|(_, item)| picked(item));
+
+        let (removed, kept): (Vec<_>, Vec<_>) =
+            self.queue.drain(..).partition(|(_, item)| predicate(item));
         self.bytes = kept.iter().map(|(bytes, _)| bytes).sum();
         self.queue = kept.into();
-        out
+        removed
     }
 }
 
@@ -82,10 +84,12 @@ mod tests {
         for (item, bytes) in [(1, 10), (2, 3 * MESH_MESSAGE_BYTES_MAX), (3, 10), (4, 10)] {
             batcher.push(bytes, item);
         }
+
         assert_eq!(next(&mut batcher), [1]);
         assert_eq!(next(&mut batcher), [2]);
         assert_eq!(next(&mut batcher), [3, 4]);
-        assert!(batcher.is_empty() && next(&mut batcher).is_empty());
+        assert!(batcher.is_empty());
+        assert!(next(&mut batcher).is_empty());
     }
 
     #[test]
@@ -106,11 +110,12 @@ mod tests {
             sizes in prop::collection::vec(0usize..2 * MESH_MESSAGE_BYTES_MAX, 0..40),
         ) {
             let mut batcher = Batcher::default();
-            sizes.iter().enumerate().for_each(|(n, w)| batcher.push(*w, n));
+            sizes.iter().enumerate().for_each(|(n, size)| batcher.push(*size, n));
+
             let mut seen = 0;
             while !batcher.is_empty() {
                 let message: Vec<_> = batcher.message().collect();
-                let bytes: usize = message.iter().map(|(w, _)| w).sum();
+                let bytes: usize = message.iter().map(|(size, _)| size).sum();
                 prop_assert!(bytes <= MESH_MESSAGE_BYTES_MAX || message.len() == 1);
                 for (_, n) in message {
                     prop_assert_eq!(n, seen);

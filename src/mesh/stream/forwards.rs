@@ -1,9 +1,10 @@
-//! The proposals that this node forwards to one peer, in the messages of the small lane.
+//! Tracks the proposals that this node forwards to one peer over the small lane.
 //!
 //! Invariants:
-//! - A proposal is in at most one message, and never waits for another link.
+//! - A proposal is sent at most once, and is never carried over to a new link.
 //! - Proposals have their own limits, so they take no capacity from requests to the replica.
-//! - If the caller stops waiting, a queued proposal is removed, and the peer is told of a sent one.
+//! - If the caller stops waiting, the proposal is removed from the queue. If it has already been
+//!   sent, the peer is told to abandon it.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +17,9 @@ use super::batcher::Batcher;
 use crate::mesh::wire::proto;
 use crate::mesh::{Options, message_size};
 
-/// The metadata with which each side shows that a stream can carry proposals.
-pub(in crate::mesh) const PROPOSALS: &str = "a3-proposals";
-/// A larger proposal is a call of its own, so that it does not delay small requests.
+/// The metadata key with which each side advertises that a stream can carry proposals.
+pub(in crate::mesh) const PROPOSALS_HEADER: &str = "a3-proposals";
+/// Larger proposals are sent as unary calls, so that they do not delay small requests.
 const FORWARD_BYTES_MAX: usize = 16 * 1024;
 
 pub(super) type ProposerResult = Result<PeerReply, PeerError>;
@@ -29,7 +30,8 @@ pub(in crate::mesh) fn size_on_stream(request: &PeerRequest) -> Option<usize> {
     else {
         return None;
     };
-    // The verdict of a read has the value, whatever its size.
+
+    // The verdict for a read contains the value, which may be large.
     let is_read = proposal.condition == Condition::never();
     let bytes = message_size::of_proposal(proposal, trace.as_deref());
     (!is_read && followers.is_empty() && bytes <= FORWARD_BYTES_MAX).then_some(bytes)
@@ -52,7 +54,7 @@ impl PendingForward {
 
 #[derive(Debug, Default)]
 pub(super) struct PendingForwards {
-    /// Queued and sent proposals. An id is used once.
+    /// Queued and sent proposals. IDs are never reused.
     by_id: BTreeMap<u64, PendingForward>,
     next_id: u64,
     bytes: usize,
@@ -64,7 +66,7 @@ impl PendingForwards {
     /// Queues a proposal and returns its id.
     ///
     /// # Errors
-    /// [`PeerError::Overloaded`] at a limit. Nothing was queued.
+    /// [`PeerError::Overloaded`] if too many proposals or bytes are in flight. Nothing was queued.
     pub(super) fn push(
         &mut self,
         request: proto::ProposeRequest,
@@ -77,6 +79,7 @@ impl PendingForwards {
         {
             return Err(PeerError::Overloaded);
         }
+
         let id = self.next_id;
         self.next_id += 1;
         self.bytes += bytes;
@@ -101,7 +104,7 @@ impl PendingForwards {
         Some(forward)
     }
 
-    /// Ends a proposal whose caller waits no longer.
+    /// Cancels a proposal whose caller has stopped waiting.
     pub(super) fn abandon(&mut self, id: u64) {
         let Some(forward) = self.remove(id) else { return };
         if self.queue.remove(|queued| queued.id == id).is_empty() {
@@ -121,7 +124,7 @@ impl PendingForwards {
         }
     }
 
-    /// Fails all proposals, the sent ones with this error.
+    /// Fails sent proposals with `error`, and queued proposals with `Unreachable`.
     pub(super) fn fail_all(&mut self, error: &PeerError) {
         self.fail_queued();
         self.abandoned.clear();

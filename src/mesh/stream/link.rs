@@ -1,8 +1,8 @@
 //! The task that connects to a peer, exchanges greetings, reads replies and reconnects.
 //!
-//! A link is one connection with two streams. It is up once the expected instance has greeted on
-//! both, and ends when either stream ends. While the link is down, requests fail at once. The task
-//! reconnects after a wait that doubles with each failure.
+//! A link is one connection with two streams. It is up once the expected instance has sent a
+//! greeting on both, and goes down when either stream closes. While the link is down, requests fail
+//! immediately and the task reconnects with exponential backoff.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::forwards::PROPOSALS;
+use super::forwards::PROPOSALS_HEADER;
 use super::peer::{Attempt, MatchedReply, Outbox, Peer};
 use super::pending::Lane;
 use crate::mesh::context::MeshContext;
 use crate::mesh::endpoint;
-use crate::mesh::pieces::{PIECES, divide};
+use crate::mesh::pieces::{PIECES_HEADER, divide};
 use crate::mesh::progress::Progress;
 use crate::mesh::wire::replica::{self, LastTopology};
 use crate::mesh::wire::{forward, proto, status};
@@ -31,6 +31,7 @@ use crate::mesh::wire::{forward, proto, status};
 /// Maintains a link to the peer until the node is dropped.
 pub(in crate::mesh) async fn maintain(peer: Arc<Peer>, shared: Arc<MeshContext>) {
     shared.handler.wait().await;
+
     let mut failures = 0u32;
     // The handler is gone once the node has been dropped.
     while shared.handler().is_some() {
@@ -41,11 +42,13 @@ pub(in crate::mesh) async fn maintain(peer: Arc<Peer>, shared: Arc<MeshContext>)
                 failures = 0;
                 continue;
             }
-            ended = run(&peer, &shared, &attempt) => ended,
+            outcome = run(&peer, &shared, &attempt) => outcome,
         };
-        report(&peer, &attempt, was_up, failures, &error);
+
+        log_failure(&peer, &attempt, was_up, failures, &error);
         shared.fail(peer.close(&attempt, &error), &error);
         shared.fail(peer.take_sent_requests(&attempt), &PeerError::Lost);
+
         failures = if was_up { 0 } else { failures.saturating_add(1) };
         let wait = backoff(
             failures,
@@ -61,9 +64,10 @@ pub(in crate::mesh) async fn maintain(peer: Arc<Peer>, shared: Arc<MeshContext>)
     }
 }
 
-/// Logs one line for each change of the state, not for each attempt.
-fn report(peer: &Peer, attempt: &Attempt, was_up: bool, failures: u32, error: &PeerError) {
-    let (node, address) = (peer.node, &attempt.target.address);
+/// Logs a link failure. Only state changes are warnings, so that retries do not flood the log.
+fn log_failure(peer: &Peer, attempt: &Attempt, was_up: bool, failures: u32, error: &PeerError) {
+    let node = peer.node;
+    let address = &attempt.target.address;
     if was_up {
         tracing::warn!(peer = %node, %address, %error, "lost the connection to a peer");
     } else if failures == 0 {
@@ -81,16 +85,16 @@ fn backoff(failures: u32, min: Duration, max: Duration, entropy: &dyn Entropy) -
     Duration::from_micros(half_us + entropy.below(half_us + 1))
 }
 
-/// Runs one link from its first packet to its end. Returns whether it was up, and the error that
-/// ended it.
+/// Opens a link and runs it until it fails. Returns whether it ever came up, and the error.
 async fn run(peer: &Arc<Peer>, shared: &Arc<MeshContext>, attempt: &Attempt) -> (bool, PeerError) {
-    let end = CancellationToken::new();
-    let _closes_connection = end.clone().drop_guard();
-    let mut connecting = pin!(open(peer, shared, attempt, end));
+    let cancel = CancellationToken::new();
+    let _closes_connection = cancel.clone().drop_guard();
+
+    let mut connecting = pin!(open(peer, shared, attempt, cancel));
     let opened = match timeout(shared.options.connect_timeout, &mut connecting).await {
         Ok(opened) => opened,
         Err(_) => {
-            // Requests wait no longer. The peer may only be far away, so the attempt goes on.
+            // Fail the queued requests, but keep connecting, because the peer may just be slow.
             shared.fail(peer.close(attempt, &PeerError::Unreachable), &PeerError::Unreachable);
             connecting.await
         }
@@ -99,9 +103,10 @@ async fn run(peer: &Arc<Peer>, shared: &Arc<MeshContext>, attempt: &Attempt) -> 
         Ok(replies) => replies,
         Err(error) => return (false, error),
     };
+
     peer.mark_up(attempt);
     tracing::info!(peer = %peer.node, address = %attempt.target.address, "connected to a peer");
-    (true, read(peer, shared, attempt, replies).await)
+    (true, read_replies(peer, shared, attempt, replies).await)
 }
 
 /// An item from a stream of replies. `None` if the peer ended the stream normally.
@@ -112,13 +117,15 @@ async fn open(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
     attempt: &Attempt,
-    end: CancellationToken,
+    cancel: CancellationToken,
 ) -> Result<impl Stream<Item = Incoming> + use<>, PeerError> {
-    let (options, target) = (&shared.options, &attempt.target);
-    let endpoint = endpoint::endpoint(&target.address, options, &shared.spawn, end)?;
+    let options = &shared.options;
+    let target = &attempt.target;
+    let endpoint = endpoint::endpoint(&target.address, options, &shared.spawn, cancel)?;
     let connector = endpoint::connector(options, Some(target.instance), Progress::default());
     let channel = endpoint.connect_with_connector(connector).await;
-    let channel = channel.map_err(|error| never_up(status::connection_error(&error)))?;
+    let channel = channel.map_err(|error| setup_error(status::connection_error(&error)))?;
+
     let link = shared.entropy.uuid().to_string();
     let lanes = Lane::BOTH.map(|lane| greet(peer, shared, attempt, channel.clone(), &link, lane));
     let lanes = timeout(options.greeting_timeout, try_join_all(lanes)).await;
@@ -135,36 +142,43 @@ async fn greet(
     lane: Lane,
 ) -> Result<stream::BoxStream<'static, Incoming>, PeerError> {
     let link = MetadataValue::try_from(link)
-        .map_err(|_| PeerError::Protocol("a UUID is printable ASCII".into()))?;
+        .map_err(|_| PeerError::Protocol("the link ID is not printable ASCII".into()))?;
+
+    // Values are sent whole until the response shows that the peer supports pieces.
     let outbox = Outbox::new(peer.clone(), shared.clone(), attempt.clone(), lane);
     let reads_pieces = Arc::new(AtomicBool::new(false));
-    let divides = Arc::clone(&reads_pieces);
+    let should_divide = Arc::clone(&reads_pieces);
     let mut request = Request::new(
-        outbox.flat_map(move |message| divide(message, divides.load(Ordering::Relaxed))),
+        outbox.flat_map(move |message| divide(message, should_divide.load(Ordering::Relaxed))),
     );
-    request.metadata_mut().insert(PIECES, MetadataValue::from_static("1"));
-    request.metadata_mut().insert(LINK, link);
-    request.metadata_mut().insert(LANE, MetadataValue::from_static(lane_name(lane)));
+
+    request.metadata_mut().insert(PIECES_HEADER, MetadataValue::from_static("1"));
+    request.metadata_mut().insert(LINK_HEADER, link);
+    request.metadata_mut().insert(LANE_HEADER, MetadataValue::from_static(lane_name(lane)));
     let offers_proposals = lane == Lane::Small && shared.options.proposals_in_flight_max > 0;
     if offers_proposals {
-        request.metadata_mut().insert(PROPOSALS, MetadataValue::from_static("1"));
+        request.metadata_mut().insert(PROPOSALS_HEADER, MetadataValue::from_static("1"));
     }
-    let (sent_at, failed) = (Instant::now(), |status| never_up(status::error(&status)));
-    let response = endpoint::client(channel).exchange(request).await.map_err(failed)?;
-    reads_pieces.store(response.metadata().contains_key(PIECES), Ordering::Relaxed);
-    if offers_proposals && response.metadata().contains_key(PROPOSALS) {
+
+    let sent_at = Instant::now();
+    let to_error = |status| setup_error(status::error(&status));
+    let response = endpoint::client(channel).exchange(request).await.map_err(to_error)?;
+    reads_pieces.store(response.metadata().contains_key(PIECES_HEADER), Ordering::Relaxed);
+    if offers_proposals && response.metadata().contains_key(PROPOSALS_HEADER) {
         peer.allow_proposals(attempt);
     }
+
     let mut replies = response.into_inner();
-    let greeting = replies.message().await.map_err(failed)?.ok_or(PeerError::Unreachable)?;
+    let greeting = replies.message().await.map_err(to_error)?.ok_or(PeerError::Unreachable)?;
     shared.admit_reply(greeting.header, Some(attempt.target.instance), sent_at)?;
-    let replies = shared.arrivals.join(replies).map(|message| message.map(Some));
+
+    let replies = shared.reassembler.join(replies).map(|message| message.map(Some));
     Ok(replies.chain(stream::once(async { Ok(None) })).boxed())
 }
 
-/// Returns the error of a link that never was up. No request was sent, so a lost connection counts
-/// as unreachable.
-fn never_up(error: PeerError) -> PeerError {
+/// Maps an error that occurred before the link came up. No request has been sent yet, so a lost
+/// connection counts as unreachable.
+fn setup_error(error: PeerError) -> PeerError {
     match error {
         PeerError::Lost | PeerError::TimedOut => PeerError::Unreachable,
         error => error,
@@ -173,9 +187,9 @@ fn never_up(error: PeerError) -> PeerError {
 
 /// Passes replies to their callers until the link ends, and returns the reason.
 ///
-/// A peer that stops ends both streams normally, each after its last reply. At the first end this
-/// node stops sending, and reads the other stream to its end as well.
-async fn read(
+/// A peer that shuts down gracefully closes each stream after its last reply. When the first stream
+/// closes, this node stops sending and drains the other one.
+async fn read_replies(
     peer: &Peer,
     shared: &MeshContext,
     attempt: &Attempt,
@@ -184,11 +198,15 @@ async fn read(
     let mut topologies = LastTopology::default();
     let mut matched = Vec::new();
     let mut deadline = None;
+
     loop {
         let next = match deadline {
             None => incoming.next().await,
-            Some(until) => tokio::time::timeout_at(until, incoming.next()).await.unwrap_or(None),
+            Some(deadline) => {
+                tokio::time::timeout_at(deadline, incoming.next()).await.unwrap_or(None)
+            }
         };
+
         match next {
             None => return PeerError::Unreachable,
             Some(Err(status)) => return link_error(&status),
@@ -202,6 +220,7 @@ async fn read(
                     Ok(header) => header,
                     Err(error) => return error,
                 };
+
                 matched.extend(message.replies.into_iter().map(|reply| MatchedReply {
                     id: reply.id,
                     result: replica::read_reply(reply.reply, &mut topologies),
@@ -217,7 +236,7 @@ async fn read(
     }
 }
 
-/// Passes the replies in the list to the callers that still wait, and empties the list.
+/// Drains `matched`, and delivers each reply to its caller if the caller is still waiting.
 fn complete_requests(
     peer: &Peer,
     shared: &MeshContext,
@@ -225,12 +244,16 @@ fn complete_requests(
     matched: &mut Vec<MatchedReply>,
 ) {
     peer.match_requests(matched);
+
     // The peer created the header after it received the last of these requests.
-    let sent_at =
-        matched.iter().filter_map(|s| s.request.as_ref()).map(|request| request.queued_at).max();
-    if let (Some(sent_at), Some(handler)) = (sent_at, shared.handler()) {
+    let requests = matched.iter().filter_map(|reply| reply.request.as_ref());
+    let sent_at = requests.map(|request| request.queued_at).max();
+    if let Some(sent_at) = sent_at
+        && let Some(handler) = shared.handler()
+    {
         handler.hear_clock(header, sent_at);
     }
+
     let now = Instant::now();
     for MatchedReply { result, request, .. } in matched.drain(..) {
         let Some(request) = request else { continue };
@@ -242,8 +265,8 @@ fn complete_requests(
     }
 }
 
-/// Passes verdicts to the callers that still wait. A proposal takes several rounds, so its time is
-/// not recorded as that of a request.
+/// Delivers verdicts to the callers that are still waiting. A proposal takes several round trips,
+/// so it is left out of the request latency metric.
 fn complete_forwards(
     peer: &Peer,
     shared: &MeshContext,
@@ -256,6 +279,7 @@ fn complete_forwards(
         sent_at = sent_at.max(Some(pending.queued_at));
         pending.complete(forward::read_reply(verdict));
     }
+
     if let Some(sent_at) = sent_at
         && let Some(handler) = shared.handler()
     {
@@ -263,7 +287,7 @@ fn complete_forwards(
     }
 }
 
-/// Returns the error for new requests while the link is down. They are not sent.
+/// Returns the error with which new requests are rejected while the link is down.
 fn link_error(status: &Status) -> PeerError {
     match status::error(status) {
         error @ (PeerError::WrongRecipient | PeerError::ForeignCluster(_)) => error,
@@ -271,9 +295,9 @@ fn link_error(status: &Status) -> PeerError {
     }
 }
 
-/// The metadata of a stream: the name of its link, and its lane.
-pub(in crate::mesh) const LINK: &str = "a3-link";
-pub(in crate::mesh) const LANE: &str = "a3-lane";
+/// The metadata keys that identify a stream's link and lane.
+pub(in crate::mesh) const LINK_HEADER: &str = "a3-link";
+pub(in crate::mesh) const LANE_HEADER: &str = "a3-lane";
 
 pub(in crate::mesh) fn lane_name(lane: Lane) -> &'static str {
     match lane {
@@ -304,7 +328,8 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_limit_with_half_jitter() {
-        let (min, max) = (Duration::from_millis(50), Duration::from_secs(1));
+        let min = Duration::from_millis(50);
+        let max = Duration::from_secs(1);
         let between = |n| {
             (backoff(n, min, max, &Lowest).as_millis(), backoff(n, min, max, &Highest).as_millis())
         };

@@ -16,7 +16,7 @@ const NAME_BYTES_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(in crate::mesh) struct LinkRegistry(Mutex<BTreeMap<String, Weak<ReplyQueues>>>);
 
-/// The registration of a stream in its link. Dropping it removes the stream.
+/// Keeps a stream registered with its link until the guard is dropped.
 #[derive(Debug)]
 pub(in crate::mesh) struct StreamGuard {
     pub(super) replies: Arc<ReplyQueues>,
@@ -41,6 +41,7 @@ impl LinkRegistry {
         let Some(name) = name.filter(|name| name.len() <= NAME_BYTES_MAX) else {
             return new_link(None);
         };
+
         let link = Some((self.clone(), name.to_owned()));
         let mut links = self.0.lock();
         match links.get(name).and_then(Weak::upgrade) {
@@ -72,8 +73,9 @@ mod tests {
 
     #[test]
     fn streams_of_a_link_share_queues_until_both_close() {
-        let (links, bounds) =
-            (Arc::new(LinkRegistry::default()), Bounds { in_flight_max: 1, bytes_max: 1 });
+        let links = Arc::new(LinkRegistry::default());
+        let bounds = Bounds { in_flight_max: 1, bytes_max: 1 };
+
         let small = links.join(Some("a"), Lane::Small, bounds);
         let large = links.join(Some("a"), Lane::Large, bounds);
         assert!(Arc::ptr_eq(&small.replies, &large.replies));
@@ -82,6 +84,7 @@ mod tests {
         {
             assert!(!Arc::ptr_eq(&small.replies, &other.replies));
         }
+
         drop(small);
         assert_eq!(links.0.lock().len(), 1);
         drop(large);

@@ -2,7 +2,7 @@
 //! outgoing ends of the streams.
 //!
 //! Locking: the state is locked only briefly, and never while a [`ReplyTo`] delivers a reply,
-//! because its receiver may send again at once.
+//! because the receiver may immediately send another request.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -44,11 +44,11 @@ pub(super) struct Attempt {
 
 #[derive(Clone, Debug, PartialEq)]
 enum ConnectionState {
-    /// The first attempt to reach the current address is not over. Requests queue.
-    Trying,
+    /// The first attempt to reach the current address is in progress. Requests are queued.
+    Connecting,
     /// Both sides have exchanged greetings. Requests are sent.
     Up,
-    /// The last attempt or link ended with this error. New requests fail with it at once.
+    /// The last attempt or link failed. New requests fail immediately with the same error.
     Down(PeerError),
 }
 
@@ -56,12 +56,12 @@ enum ConnectionState {
 struct PeerState {
     pending: PendingRequests,
     forwards: PendingForwards,
-    /// The attempt in which the peer announced that its stream takes proposals.
+    /// The attempt during which the peer advertised that it accepts proposals on its stream.
     proposals_attempt: Option<u64>,
     target: PeerAddress,
     attempt: u64,
     connection: ConnectionState,
-    /// Wake the outgoing streams of the link, by lane, when requests arrive.
+    /// For each lane, the waker that notifies the outgoing stream of new requests.
     wakers: [Option<Waker>; 2],
 }
 
@@ -71,9 +71,9 @@ impl PeerState {
     }
 }
 
-/// Unlocks the state, and wakes the stream that carries proposals.
-fn wake_small_lane(mut state: MutexGuard<'_, PeerState>) {
-    let waker = state.wakers[Lane::Small.index()].take();
+/// Wakes a lane's outgoing stream. The lock is released first, because the stream will need it.
+fn unlock_and_wake(mut state: MutexGuard<'_, PeerState>, lane: Lane) {
+    let waker = state.wakers[lane.index()].take();
     drop(state);
     if let Some(waker) = waker {
         waker.wake();
@@ -98,7 +98,7 @@ impl Drop for ForwardGuard<'_> {
         let Some(id) = self.id else { return };
         let mut state = self.peer.state.lock();
         state.forwards.abandon(id);
-        wake_small_lane(state);
+        unlock_and_wake(state, Lane::Small);
     }
 }
 
@@ -118,13 +118,14 @@ impl Peer {
     ) -> Self {
         let connected = metrics::gauge(MESH_CONNECTED, &[("peer", &node.to_string())]);
         connected.set(0.0);
+
         let state = PeerState {
             pending,
             forwards: PendingForwards::default(),
             proposals_attempt: None,
             target,
             attempt: 0,
-            connection: ConnectionState::Trying,
+            connection: ConnectionState::Connecting,
             wakers: [None, None],
         };
         Self { node, state: Mutex::new(state), target_changed: Notify::new(), connected }
@@ -141,17 +142,15 @@ impl Peer {
         if let ConnectionState::Down(error) = &state.connection {
             return Err((reply_to, error.clone()));
         }
-        match state.pending.push(call, reply_to, now) {
-            Err(reply_to) => Err((reply_to, PeerError::Overloaded)),
-            Ok((lane, first)) => {
-                let waker = if first { state.wakers[lane.index()].take() } else { None };
-                drop(state);
-                if let Some(waker) = waker {
-                    waker.wake();
-                }
-                Ok(())
-            }
+
+        let (lane, is_first) = state
+            .pending
+            .push(call, reply_to, now)
+            .map_err(|reply_to| (reply_to, PeerError::Overloaded))?;
+        if is_first {
+            unlock_and_wake(state, lane);
         }
+        Ok(())
     }
 
     pub(in crate::mesh) fn is_connected(&self) -> bool {
@@ -168,7 +167,7 @@ impl Peer {
         self.state.lock().takes_proposals()
     }
 
-    /// Sends a proposal of this size on the stream, and returns the reply.
+    /// Sends a proposal on the stream and waits for the reply. `bytes` is the proposal's size.
     pub(in crate::mesh) async fn forward(
         &self,
         request: PeerRequest,
@@ -184,14 +183,16 @@ impl Peer {
                 return Err(PeerError::Unreachable);
             }
             let id = state.forwards.push(request, bytes, caller, options)?;
-            wake_small_lane(state);
+            unlock_and_wake(state, Lane::Small);
             ForwardGuard { peer: self, id: Some(id) }
         };
+
         if let Ok(result) = timeout_at(deadline, &mut result).await {
             guard.disarm();
             return result.unwrap_or(Err(PeerError::Lost));
         }
-        // This gives the result, which shows whether the proposal was sent.
+
+        // Abandoning the proposal completes it with an error that tells whether it was sent.
         drop(guard);
         result.try_recv().unwrap_or(Err(PeerError::TimedOut))
     }
@@ -200,7 +201,7 @@ impl Peer {
         self.state.lock().proposals_attempt = Some(attempt.number);
     }
 
-    /// Returns the proposal of a verdict, or `None` if it is not pending any more.
+    /// Removes and returns the proposal with this ID, or `None` if it is no longer pending.
     pub(super) fn match_forward(&self, id: u64) -> Option<PendingForward> {
         self.state.lock().forwards.remove(id)
     }
@@ -214,20 +215,22 @@ impl Peer {
         }
     }
 
-    // ---------------------------------------------------------------------------- life of the link
+    // ------------------------------------------------------------------------------ link lifecycle
 
-    /// Sets the current address and instance of the peer. If they changed, the old link ends, and
-    /// its sent requests are returned. Queued requests stay and go to the new address.
+    /// Updates the peer's address and instance. If either changed, this closes the old link and
+    /// returns the requests that were sent on it. Queued requests will go to the new address.
     pub(in crate::mesh) fn set_target(&self, target: PeerAddress) -> Vec<ReplyTo> {
         let mut state = self.state.lock();
         if state.target == target {
             return Vec::new();
         }
+
         state.target = target;
         state.attempt += 1;
-        state.connection = ConnectionState::Trying;
+        state.connection = ConnectionState::Connecting;
         self.target_changed.notify_one();
         self.connected.set(0.0);
+
         state.forwards.fail_all(&PeerError::Lost);
         state.pending.take_sent()
     }
@@ -242,7 +245,7 @@ impl Peer {
         Attempt { number: state.attempt, target: state.target.clone() }
     }
 
-    /// Starts to send, because both sides have exchanged greetings.
+    /// Allows requests to be sent. Called once both sides have exchanged greetings.
     pub(super) fn mark_up(&self, attempt: &Attempt) {
         let mut state = self.state.lock();
         if state.attempt == attempt.number {
@@ -254,20 +257,22 @@ impl Peer {
         }
     }
 
-    /// Stops sending, because the attempt failed or its link ends. Returns the requests that were
-    /// still queued.
+    /// Stops sending, because the attempt failed or its link is closing. Returns the requests that
+    /// were still queued.
     pub(super) fn close(&self, attempt: &Attempt, error: &PeerError) -> Vec<ReplyTo> {
         let mut state = self.state.lock();
         if state.attempt != attempt.number {
             return Vec::new();
         }
+
         state.connection = ConnectionState::Down(error.clone());
         self.connected.set(0.0);
         state.forwards.fail_queued();
         state.pending.take_queued()
     }
 
-    /// Returns the sent requests that will not get a reply any more. Sent proposals are lost.
+    /// Returns the sent requests, which can no longer get a reply, and fails sent proposals with
+    /// `Lost`.
     pub(super) fn take_sent_requests(&self, attempt: &Attempt) -> Vec<ReplyTo> {
         let mut state = self.state.lock();
         if state.attempt != attempt.number {
@@ -280,15 +285,15 @@ impl Peer {
     /// Returns the requests whose deadline has passed, and whether the link is up.
     pub(in crate::mesh) fn overdue(&self, now: Instant) -> (OverdueRequests, bool) {
         let mut state = self.state.lock();
-        let up = state.connection == ConnectionState::Up;
-        (state.pending.overdue(now), up)
+        let is_up = state.connection == ConnectionState::Up;
+        (state.pending.overdue(now), is_up)
     }
 
-    /// Finds the pending request of each reply.
+    /// Pairs each reply with its pending request.
     pub(super) fn match_requests(&self, replies: &mut [MatchedReply]) {
         let mut state = self.state.lock();
         for reply in replies {
-            reply.request = state.pending.answered(reply.id);
+            reply.request = state.pending.take_by_id(reply.id);
         }
     }
 
@@ -304,6 +309,7 @@ impl Peer {
         if state.attempt != attempt.number {
             return Poll::Ready(None);
         }
+
         let has_forwards = lane == Lane::Small && state.forwards.has_queued();
         let has_queued = has_forwards || state.pending.has_queued(lane);
         if state.connection != ConnectionState::Up || !has_queued {
@@ -315,6 +321,7 @@ impl Peer {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let requests = state.pending.message(lane, wire::replica::request);
         let mut message = proto::Requests { requests, ..Default::default() };
         if has_forwards {
@@ -334,11 +341,11 @@ pub(super) struct MatchedReply {
 
 /// Lets an idle stream yield once before it forms its first message.
 ///
-/// Tokio runs a task that was just woken next on the same thread, before other ready tasks. Without
-/// the yield, the first of many simultaneous requests would leave before the others are queued.
-/// With 64 requests in flight, a message carries 50 requests instead of 27. A request costs a fifth
-/// less processor time on both sides together. The price is one more turn of the scheduler for a
-/// single request.
+/// Tokio runs a newly woken task ahead of the other ready tasks on its thread. Without the yield,
+/// the first of many concurrent requests would therefore be sent before the others are queued. With
+/// 64 requests in flight, yielding raises the batch size from 27 to 50, and cuts the combined CPU
+/// time per request on both nodes by a fifth. In exchange, a lone request pays for one extra trip
+/// through the scheduler.
 #[derive(Debug, Default)]
 pub(super) struct IdleYield {
     yielded: bool,
@@ -355,8 +362,8 @@ impl IdleYield {
     }
 }
 
-/// The outgoing end of one stream of a link. Each poll forms a message, so HTTP/2's flow control
-/// decides how much travels together. The first message is the greeting.
+/// The sending half of one of a link's streams. Each poll builds a message, so HTTP/2 flow control
+/// determines the batch size. The first message is the greeting.
 pub(super) struct Outbox {
     peer: Arc<Peer>,
     shared: Arc<MeshContext>,
@@ -397,13 +404,11 @@ impl Stream for Outbox {
             this.greeted = true;
             proto::Requests::default()
         };
+
         // Without a handler the node has been dropped, and the stream ends.
         let Some(handler) = this.shared.handler() else { return Poll::Ready(None) };
-        let header = wire::header(
-            &handler.header(Some(this.attempt.target.instance)),
-            Some(this.attempt.target.instance),
-        );
-        message.header = Some(header);
+        let recipient = Some(this.attempt.target.instance);
+        message.header = Some(wire::header(&handler.header(recipient), recipient));
         this.shared.metrics.sent(&message);
         Poll::Ready(Some(message))
     }

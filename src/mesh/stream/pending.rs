@@ -5,7 +5,7 @@
 //! deadline passes or the link is lost.
 //!
 //! Invariants:
-//! - Every pushed request is returned exactly once: by [`PendingRequests::answered`],
+//! - Every pushed request is returned exactly once: by [`PendingRequests::take_by_id`],
 //!   [`PendingRequests::overdue`], [`PendingRequests::take_sent`] or
 //!   [`PendingRequests::take_queued`].
 //! - An id is used once, so a late reply never matches another request.
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::batcher::Batcher;
 use crate::mesh::message_size::{self, MessageSize};
 
-/// The slowest link that background work waits for.
+/// The lowest bandwidth that the deadlines of background requests allow for.
 const BYTES_PER_SECOND_MIN: usize = 64 * 1024;
 
 /// One of the two streams of a link.
@@ -65,9 +65,9 @@ pub(in crate::mesh) struct PendingRequest {
 /// Requests whose deadline has passed.
 #[derive(Debug, Default)]
 pub(in crate::mesh) struct OverdueRequests {
-    /// These may have been executed.
+    /// Requests that were sent, and so may have been executed.
     pub sent: Vec<ReplyTo>,
-    /// These were never sent.
+    /// Requests that never left the queue.
     pub queued: Vec<ReplyTo>,
 }
 
@@ -107,24 +107,27 @@ impl PendingRequests {
     ) -> Result<(Lane, bool), ReplyTo> {
         let MessageSize { content, bytes } = message_size::of_call(&call);
         let lane = Lane::of(content);
-        let taken = self.bytes[lane.index()];
-        if taken > 0 && taken + bytes > self.bytes_max {
+        let used_bytes = self.bytes[lane.index()];
+        if used_bytes > 0 && used_bytes + bytes > self.bytes_max {
             return Err(reply_to);
         }
         self.bytes[lane.index()] += bytes;
+
         let mut deadline = call.deadline.unwrap_or_else(|| now + self.request_timeout);
         if call.kind.is_background() {
-            // It would only be sent again. Pings end a link that is silent meanwhile.
-            let ahead = self.bytes.iter().sum::<usize>() / BYTES_PER_SECOND_MIN;
-            deadline += Duration::from_secs(ahead as u64);
+            // A background request that timed out would just be resent, so allow time for the
+            // backlog to drain. Pings still detect a dead link.
+            let backlog_seconds = self.bytes.iter().sum::<usize>() / BYTES_PER_SECOND_MIN;
+            deadline += Duration::from_secs(backlog_seconds as u64);
         }
+
         let queue = &mut self.queues[lane.index()];
-        let first = queue.is_empty();
+        let is_first = queue.is_empty();
         queue.push(
             bytes,
             (call, PendingRequest { reply_to, queued_at: now, deadline, lane, bytes }),
         );
-        Ok((lane, first))
+        Ok((lane, is_first))
     }
 
     /// Whether the lane has a message to send.
@@ -132,23 +135,23 @@ impl PendingRequests {
         !self.queues[lane.index()].is_empty()
     }
 
-    /// Takes the next message of a lane. `make` converts each request from its id and call. Empty
-    /// if nothing is queued. The requests count as sent from then on.
+    /// Dequeues a lane's next batch, which may be empty, and marks its requests as sent. `encode`
+    /// converts each request to its wire format.
     pub(in crate::mesh) fn message<T>(
         &mut self,
         lane: Lane,
-        mut make: impl FnMut(u64, ReplicaCall) -> T,
+        mut encode: impl FnMut(u64, ReplicaCall) -> T,
     ) -> Vec<T> {
         let message = self.queues[lane.index()].message();
         let mut out = Vec::with_capacity(message.len());
         for (_, (call, request)) in message {
-            out.push(make(self.sent.insert(request), call));
+            out.push(encode(self.sent.insert(request), call));
         }
         out
     }
 
-    /// Returns the request of a reply, or `None` if it is not pending any more.
-    pub(in crate::mesh) fn answered(&mut self, id: u64) -> Option<PendingRequest> {
+    /// Removes and returns the sent request with this ID, or `None` if it is no longer pending.
+    pub(in crate::mesh) fn take_by_id(&mut self, id: u64) -> Option<PendingRequest> {
         let request = self.sent.remove(id)?;
         self.bytes[request.lane.index()] -= request.bytes;
         Some(request)
@@ -158,12 +161,14 @@ impl PendingRequests {
     pub(in crate::mesh) fn overdue(&mut self, now: Instant) -> OverdueRequests {
         let mut overdue = OverdueRequests::default();
         for lane in Lane::BOTH {
-            for (_, (_, request)) in self.queues[lane.index()].remove(|(_, w)| w.deadline <= now) {
+            let expired = self.queues[lane.index()].remove(|(_, request)| request.deadline <= now);
+            for (_, (_, request)) in expired {
                 self.bytes[lane.index()] -= request.bytes;
                 overdue.queued.push(request.reply_to);
             }
         }
-        for request in self.sent.take(|w| w.deadline <= now) {
+
+        for request in self.sent.take(|request| request.deadline <= now) {
             self.bytes[request.lane.index()] -= request.bytes;
             overdue.sent.push(request.reply_to);
         }
@@ -193,8 +198,8 @@ impl PendingRequests {
     }
 }
 
-/// The sent requests by id. Ids ascend, so the table is a queue with gaps. It needs no hashing and
-/// no allocation for each request. The longest timeout limits its length.
+/// The sent requests, indexed by ID. Because IDs are sequential, a queue with gaps is enough, which
+/// avoids hashing and per-request allocation. The longest timeout bounds its length.
 #[derive(Debug, Default)]
 struct SentRequests {
     first_id: u64,
@@ -208,14 +213,18 @@ impl SentRequests {
     }
 
     fn remove(&mut self, id: u64) -> Option<PendingRequest> {
-        let at = usize::try_from(id.checked_sub(self.first_id)?).ok()?;
-        let request = self.slots.get_mut(at)?.take();
+        let index = usize::try_from(id.checked_sub(self.first_id)?).ok()?;
+        let request = self.slots.get_mut(index)?.take();
         self.trim();
         request
     }
 
-    fn take(&mut self, mut picked: impl FnMut(&PendingRequest) -> bool) -> Vec<PendingRequest> {
-        let out = self.slots.iter_mut().filter_map(|slot| slot.take_if(|w| picked(w))).collect();
+    fn take(&mut self, mut predicate: impl FnMut(&PendingRequest) -> bool) -> Vec<PendingRequest> {
+        let out = self
+            .slots
+            .iter_mut()
+            .filter_map(|slot| slot.take_if(|request| predicate(request)))
+            .collect();
         self.trim();
         out
     }
@@ -245,28 +254,34 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn queued_requests_share_message_and_complete_once() {
-        let (mut requests, replies, now) = (requests(), CollectedReplies::new(), Instant::now());
+        let mut requests = requests();
+        let replies = CollectedReplies::new();
+        let now = Instant::now();
+
         for tag in 0..3 {
-            let (lane, first) = requests.push(read("k"), replies.reply_to(tag), now).unwrap();
-            assert_eq!((lane, first), (Lane::Small, tag == 0));
+            let (lane, is_first) = requests.push(read("k"), replies.reply_to(tag), now).unwrap();
+            assert_eq!((lane, is_first), (Lane::Small, tag == 0));
         }
         assert_eq!(ids(&mut requests, Lane::Small), [0, 1, 2]);
         assert!(ids(&mut requests, Lane::Small).is_empty());
-        assert!(
-            requests.answered(1).is_some()
-                && requests.answered(1).is_none()
-                && requests.answered(9).is_none()
-        );
+
+        assert!(requests.take_by_id(1).is_some());
+        assert!(requests.take_by_id(1).is_none());
+        assert!(requests.take_by_id(9).is_none());
+
         requests.push(read("k"), replies.reply_to(3), now).unwrap();
         assert_eq!(ids(&mut requests, Lane::Small), [3]);
         assert_eq!(requests.take_sent().len(), 3);
-        assert!(requests.answered(0).is_none());
+        assert!(requests.take_by_id(0).is_none());
         assert_eq!(requests.bytes, [0, 0]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn large_values_have_own_lane_and_limit() {
-        let (mut requests, replies, now) = (requests(), CollectedReplies::new(), Instant::now());
+        let mut requests = requests();
+        let replies = CollectedReplies::new();
+        let now = Instant::now();
+
         let large = || write("k", vec![0; SMALL_VALUE_BYTES_MAX + 1]);
         assert_eq!(requests.push(large(), replies.reply_to(0), now).unwrap(), (Lane::Large, true));
         let refused = requests.push(large(), replies.reply_to(1), now).unwrap_err();
@@ -275,37 +290,43 @@ mod tests {
             requests.push(write("k", vec![0; 10]), replies.reply_to(2), now).unwrap(),
             (Lane::Small, true)
         );
+
         assert_eq!(ids(&mut requests, Lane::Large).len(), 1);
         assert!(
             requests.push(large(), replies.reply_to(3), now).is_err(),
             "sent requests count, too"
         );
-        requests.answered(0).unwrap();
+        requests.take_by_id(0).unwrap();
         assert!(requests.push(large(), replies.reply_to(4), now).is_ok());
     }
 
     #[tokio::test(start_paused = true)]
     async fn oversized_request_is_accepted_when_lane_is_empty() {
-        let (mut requests, replies, now) = (
-            PendingRequests::new(10, Duration::from_secs(1)),
-            CollectedReplies::new(),
-            Instant::now(),
-        );
+        let mut requests = PendingRequests::new(10, Duration::from_secs(1));
+        let replies = CollectedReplies::new();
+        let now = Instant::now();
+
         assert!(requests.push(write("k", vec![0; 100]), replies.reply_to(0), now).is_ok());
         assert!(requests.push(read("k"), replies.reply_to(1), now).is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn overdue_separates_sent_from_queued_requests() {
-        let (mut requests, replies, now) = (requests(), CollectedReplies::new(), Instant::now());
-        let by = |ms| ReplicaCall { deadline: Some(now + Duration::from_millis(ms)), ..read("k") };
-        requests.push(by(10), replies.reply_to(0), now).unwrap();
-        requests.push(by(90), replies.reply_to(1), now).unwrap();
+        let mut requests = requests();
+        let replies = CollectedReplies::new();
+        let now = Instant::now();
+
+        let due_in =
+            |ms| ReplicaCall { deadline: Some(now + Duration::from_millis(ms)), ..read("k") };
+        requests.push(due_in(10), replies.reply_to(0), now).unwrap();
+        requests.push(due_in(90), replies.reply_to(1), now).unwrap();
         ids(&mut requests, Lane::Small);
-        requests.push(by(10), replies.reply_to(2), now).unwrap();
+        requests.push(due_in(10), replies.reply_to(2), now).unwrap();
         requests.push(read("k"), replies.reply_to(3), now).unwrap();
+
         let overdue = requests.overdue(now + Duration::from_millis(50));
         assert_eq!((overdue.sent.len(), overdue.queued.len()), (1, 1));
+
         let overdue = requests.overdue(now + Duration::from_millis(1000));
         assert_eq!(
             (overdue.sent.len(), overdue.queued.len()),

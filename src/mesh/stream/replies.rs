@@ -1,9 +1,9 @@
-//! The serving side of a link. It receives requests and sends replies in batches, which form like
-//! batches of requests.
+//! The server side of a link, which receives requests and sends back replies. Replies are batched
+//! in the same way as requests.
 //!
 //! Invariants:
-//! - A message is admitted before any of its content is used. A rejected message ends the stream
-//!   with the reason.
+//! - A message is admitted before any of its content is used. If it is rejected, the stream closes
+//!   with an error that gives the reason.
 //! - An invalid request gets an error as its reply and does not affect other requests.
 //! - A stream is not read while the link has too many unfinished requests or too many bytes of
 //!   queued replies. HTTP/2 then stops the sender.
@@ -28,8 +28,8 @@ use crate::mesh::metrics::Metrics;
 use crate::mesh::wire::replica::{self, LastTopology};
 use crate::mesh::wire::{self, proto, status};
 
-/// One stream of a link. HTTP/2 polls it for replies, and each poll also reads requests. A stream
-/// is therefore one task, and it reads no faster than its replies leave.
+/// The server side of one stream. HTTP/2 polls it for replies, and each poll also reads requests.
+/// It therefore needs only one task, and never reads faster than it can reply.
 pub(in crate::mesh) struct ServedStream {
     pub(in crate::mesh) incoming: BoxStream<'static, Result<proto::Requests, Status>>,
     pub(in crate::mesh) guard: StreamGuard,
@@ -45,29 +45,32 @@ pub(in crate::mesh) struct ServedStream {
 pub(in crate::mesh) struct StreamState {
     /// The calling instance. `None` until a message is admitted.
     from: Option<InstanceId>,
-    /// Whether a greeting waits for its reply.
-    greet: bool,
-    ended: bool,
+    /// Whether the peer's greeting still needs a reply.
+    owes_greeting: bool,
+    is_draining: bool,
     idle_yield: IdleYield,
     topologies: LastTopology,
 }
 
 impl ServedStream {
     /// Handles one message. All of its requests go to the handler in one call.
-    fn take(&mut self, message: proto::Requests) -> Result<(), Status> {
+    fn receive(&mut self, message: proto::Requests) -> Result<(), Status> {
         self.metrics.received(&message);
         let (header, to) = wire::read_header(message.header)?;
         self.caller.check(&header).map_err(status::status)?;
         self.handler
             .admit(&header, to)
             .map_err(|error| status::not_admitted(error, &*self.handler))?;
+
         if self.state.from.is_none() {
-            self.state.greet = true;
+            self.state.owes_greeting = true;
             self.handler.deliver(header.node, Some(header.instance), Deliveries::new());
         }
         self.state.from = Some(header.instance);
+
         self.proposals.abandon(&message.abandoned);
         self.proposals.receive(&header, message.proposals);
+
         if message.requests.is_empty() {
             return Ok(());
         }
@@ -86,6 +89,7 @@ impl ServedStream {
                 Err(malformed) => reply_to.send(Err(malformed.into())),
             }
         }
+
         if !batch.is_empty() {
             self.handler.deliver(header.node, Some(header.instance), batch);
         }
@@ -97,6 +101,7 @@ impl ServedStream {
             .into_iter()
             .map(|(id, result)| replica::reply(id, result, topologies))
             .collect();
+
         let header = wire::header(&self.handler.header(self.state.from), self.state.from);
         let verdicts = self.proposals.take_verdicts();
         let message =
@@ -105,7 +110,8 @@ impl ServedStream {
         message
     }
 
-    /// Returns, once, the message that lets the peer take its unread proposals to another node.
+    /// Builds the final message, which tells the peer that it can safely retry its unread proposals
+    /// on another node. Returns it at most once.
     fn last_message(&mut self) -> Option<proto::Replies> {
         let is_due = self.proposals.close() && self.state.from.is_some();
         is_due.then(|| proto::Replies { is_last: true, ..self.message(Vec::new()) })
@@ -117,14 +123,16 @@ impl Stream for ServedStream {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        this.state.ended |= this.stop.as_mut().poll(context).is_ready();
+        this.state.is_draining |= this.stop.as_mut().poll(context).is_ready();
+
         loop {
-            if std::mem::take(&mut this.state.greet) {
+            if std::mem::take(&mut this.state.owes_greeting) {
                 return Poll::Ready(Some(Ok(this.message(Vec::new()))));
             }
+
             match this.guard.replies.poll_batch(
                 this.guard.lane,
-                this.state.ended,
+                this.state.is_draining,
                 &mut this.state.idle_yield,
                 context,
             ) {
@@ -132,29 +140,35 @@ impl Stream for ServedStream {
                     this.proposals.advance(context);
                     return Poll::Ready(Some(Ok(this.message(results))));
                 }
-                Outgoing::Soon => return Poll::Pending,
+                Outgoing::Yield => return Poll::Pending,
                 Outgoing::Full => break,
-                Outgoing::Empty { idle: true } if this.state.ended && this.proposals.is_idle() => {
+                Outgoing::Empty { idle: true }
+                    if this.state.is_draining && this.proposals.is_idle() =>
+                {
                     return Poll::Ready(this.last_message().map(Ok));
                 }
-                Outgoing::Empty { .. } if this.state.ended || this.proposals.has_verdicts() => {
+                Outgoing::Empty { .. }
+                    if this.state.is_draining || this.proposals.has_verdicts() =>
+                {
                     break;
                 }
                 Outgoing::Empty { .. } => {}
             }
+
             match Pin::new(&mut this.incoming).poll_next(context) {
                 Poll::Pending => break,
-                Poll::Ready(None) => this.state.ended = true,
+                Poll::Ready(None) => this.state.is_draining = true,
                 Poll::Ready(Some(Ok(message))) => {
-                    if let Err(status) = this.take(message) {
+                    if let Err(status) = this.receive(message) {
                         return Poll::Ready(Some(Err(status)));
                     }
                 }
                 Poll::Ready(Some(Err(status))) => return Poll::Ready(Some(Err(status))),
             }
         }
-        // Proposals start after all that can be read. A node that was paused thus learns first
-        // which of them were abandoned.
+
+        // Start proposals only after reading all available input, so that a node resuming from a
+        // pause first learns which of them have been abandoned.
         this.proposals.start(&this.handler);
         this.proposals.advance(context);
         if this.proposals.has_verdicts() {

@@ -1,4 +1,4 @@
-//! The replies of a link that wait for their streams.
+//! Queues a link's replies until its streams can send them.
 //!
 //! The size of a reply decides its lane, so a large value does not delay the small replies behind
 //! it. A link with only one stream uses that stream for all replies.
@@ -19,12 +19,12 @@ pub(super) struct ReplyQueues {
     bounds: Bounds,
 }
 
-/// Limits for the requests and replies that a link can make this node keep.
+/// Limits on the requests and replies that this node buffers for one link.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::mesh) struct Bounds {
     /// Maximum number of requests that were delivered and have no reply yet.
     pub(in crate::mesh) in_flight_max: usize,
-    /// Maximum bytes of replies that wait for their streams.
+    /// Maximum total size of the queued replies.
     pub(in crate::mesh) bytes_max: usize,
 }
 
@@ -40,7 +40,7 @@ struct LaneState {
     /// Whether a stream takes replies from this lane.
     attached: bool,
     /// The stream reads no more requests and only waits for the last replies.
-    ended: bool,
+    is_draining: bool,
     queue: Batcher<(u64, ReplicaResult)>,
     waker: Option<Waker>,
 }
@@ -56,49 +56,54 @@ impl ReplyQueues {
         !std::mem::replace(&mut lane.attached, true)
     }
 
-    /// Removes a stream and drops the replies that waited for it. Returns whether it was the last
-    /// one.
+    /// Detaches a lane's stream and drops its queued replies. Returns whether it was the link's
+    /// last stream.
     pub(super) fn detach(&self, lane: Lane) -> bool {
         let mut state = self.state.lock();
         let removed = std::mem::take(&mut state.lanes[lane.index()]);
-        let last = state.lanes.iter().all(|l| !l.attached);
+        let is_last = state.lanes.iter().all(|lane| !lane.attached);
         drop(state);
         drop(removed);
-        last
+        is_last
     }
 
     pub(super) fn add_in_flight(&self, requests: usize) {
         self.state.lock().in_flight += requests;
     }
 
-    /// Returns what a lane's stream should do now. Unless it returns a batch, it calls the waker
-    /// when that changes.
+    /// Returns what a lane's stream should do next. If no batch is ready, the stream is woken when
+    /// it should poll again.
     pub(super) fn poll_batch(
         &self,
         lane: Lane,
-        ended: bool,
+        is_draining: bool,
         idle_yield: &mut IdleYield,
         context: &Context<'_>,
     ) -> Outgoing {
         let mut state = self.state.lock();
-        let (idle, full) = (state.in_flight == 0, state.is_full(&self.bounds));
+        let idle = state.in_flight == 0;
+        let was_full = state.is_full(&self.bounds);
         let lane_state = &mut state.lanes[lane.index()];
-        lane_state.ended = ended;
+        lane_state.is_draining = is_draining;
+
         if lane_state.queue.is_empty() {
             idle_yield.on_idle();
             lane_state.waker = Some(context.waker().clone());
-            return if full { Outgoing::Full } else { Outgoing::Empty { idle } };
+            return if was_full { Outgoing::Full } else { Outgoing::Empty { idle } };
         }
         if idle_yield.should_yield() {
             context.waker().wake_by_ref();
-            return Outgoing::Soon;
+            return Outgoing::Yield;
         }
+
         let batch = lane_state.queue.message().map(|(_, item)| item).collect();
-        if full && !state.is_full(&self.bounds) {
+        if was_full && !state.is_full(&self.bounds) {
             // The other stream may read again.
             let waker = state.lanes[lane.other().index()].waker.take();
             drop(state);
-            waker.into_iter().for_each(Waker::wake);
+            if let Some(waker) = waker {
+                waker.wake();
+            }
         }
         Outgoing::Batch(batch)
     }
@@ -115,10 +120,12 @@ impl ReplyQueuesState {
 pub(super) enum Outgoing {
     Batch(Vec<(u64, ReplicaResult)>),
     /// Replies are queued. The stream yields first, so that more replies can join them.
-    Soon,
+    Yield,
+    /// No reply is queued. If `idle` is set, no request is in flight either.
     Empty {
         idle: bool,
     },
+    /// The link is at its limit, so the stream must not read more requests.
     Full,
 }
 
@@ -128,23 +135,28 @@ impl Inbox for ReplyQueues {
         let mut state = self.state.lock();
         let was_full = state.is_full(&self.bounds);
         state.in_flight -= 1;
+
         let mut lane = Lane::of(content);
         if !state.lanes[lane.index()].attached {
             lane = lane.other();
         }
+
         let mut wakers = [None, None];
         let target = &mut state.lanes[lane.index()];
         if target.attached {
             target.queue.push(bytes, (tag, result));
             wakers[0] = target.waker.take();
         }
-        // A stream may read again, or was only waiting for the last reply.
-        let last = state.in_flight == 0;
+
+        // Also wake streams that may be able to resume reading, or that were only waiting for the
+        // last reply before closing.
+        let is_last = state.in_flight == 0;
         for (waker, lane) in wakers.iter_mut().zip(&mut state.lanes) {
-            if was_full || (last && lane.ended) {
+            if was_full || (is_last && lane.is_draining) {
                 *waker = waker.take().or_else(|| lane.waker.take());
             }
         }
+
         drop(state);
         wakers.into_iter().flatten().for_each(Waker::wake);
     }
@@ -172,7 +184,7 @@ mod tests {
         let context = Context::from_waker(Waker::noop());
         let mut idle_yield = IdleYield::default();
         match replies.poll_batch(lane, false, &mut idle_yield, &context) {
-            Outgoing::Soon => replies.poll_batch(lane, false, &mut idle_yield, &context),
+            Outgoing::Yield => replies.poll_batch(lane, false, &mut idle_yield, &context),
             other => other,
         }
     }
@@ -191,6 +203,7 @@ mod tests {
         replies.add_in_flight(2);
         replies.deliver(1, value(SMALL_VALUE_BYTES_MAX + 1));
         assert_eq!(batch(&replies, Lane::Small), [1]);
+
         replies.attach(Lane::Large);
         replies.add_in_flight(1);
         replies.deliver(2, value(SMALL_VALUE_BYTES_MAX + 1));
@@ -206,11 +219,14 @@ mod tests {
         assert!(Lane::BOTH.into_iter().all(|lane| replies.attach(lane)));
         replies.add_in_flight(2);
         assert!(matches!(next(&replies, Lane::Small), Outgoing::Full));
+
         replies.deliver(1, value(BOUNDS.bytes_max));
         assert!(matches!(next(&replies, Lane::Small), Outgoing::Full), "by bytes");
         assert_eq!(batch(&replies, Lane::Large), [1]);
         assert!(matches!(next(&replies, Lane::Small), Outgoing::Empty { idle: false }));
-        assert!(!replies.detach(Lane::Large) && replies.detach(Lane::Small));
+
+        assert!(!replies.detach(Lane::Large));
+        assert!(replies.detach(Lane::Small));
         replies.deliver(2, value(1));
         assert!(
             matches!(next(&replies, Lane::Small), Outgoing::Empty { idle: true }),

@@ -1,8 +1,9 @@
-//! The proposals that a stream has received. They run in the task of the stream, and end with it.
+//! Runs the proposals received on a stream. They run in the stream's task, so they are canceled
+//! when the stream closes.
 //!
 //! Invariants:
-//! - A proposal over the limit is refused, and the stream reads on. Otherwise proposals would block
-//!   the prepares behind them, and two nodes could wait for each other.
+//! - A proposal over the limit is rejected rather than pausing the stream. Otherwise proposals
+//!   would block the prepare requests behind them, and two nodes could deadlock.
 //! - Each proposal gets one reply, unless its sender has abandoned it.
 
 use std::collections::BTreeMap;
@@ -18,15 +19,15 @@ use prost::Message;
 use super::forwards::{ProposerResult, size_on_stream};
 use crate::mesh::wire::{forward, proto};
 
-/// The id of a proposal, and the handler's work on it.
+/// A future that resolves to a proposal's ID and result.
 type RunningProposal = Join<Ready<u64>, Abortable<BoxFuture<'static, ProposerResult>>>;
 
 #[derive(Default)]
 pub(in crate::mesh) struct ServedProposals {
     count_max: usize,
-    arrived: Vec<(u64, Header, PeerRequest)>,
+    queued: Vec<(u64, Header, PeerRequest)>,
     running: FuturesUnordered<RunningProposal>,
-    aborts: BTreeMap<u64, AbortHandle>,
+    abort_handles: BTreeMap<u64, AbortHandle>,
     verdicts: Vec<proto::Forwarded>,
 }
 
@@ -35,13 +36,13 @@ impl ServedProposals {
         Self { count_max, ..Self::default() }
     }
 
-    /// Takes the proposals of an admitted message. They wait for [`Self::start`].
+    /// Queues the proposals from an admitted message until [`Self::start`] is called.
     pub(super) fn receive(&mut self, from: &Header, proposals: Vec<proto::Forward>) {
         for proto::Forward { id, request } in proposals {
-            let has_capacity = self.arrived.len() + self.running.len() < self.count_max;
+            let has_capacity = self.queued.len() + self.running.len() < self.count_max;
             match forward::read_request(request) {
                 Ok(request) if has_capacity && size_on_stream(&request).is_some() => {
-                    self.arrived.push((id, *from, request));
+                    self.queued.push((id, *from, request));
                 }
                 Ok(_) => self.verdicts.push(forward::reply(id, Err(PeerError::Overloaded))),
                 Err(malformed) => self.verdicts.push(forward::reply(id, Err(malformed.into()))),
@@ -49,34 +50,34 @@ impl ServedProposals {
         }
     }
 
-    /// Drops proposals, as the reset of a call would.
+    /// Cancels the given proposals, just as resetting a unary call would.
     pub(super) fn abandon(&mut self, ids: &[u64]) {
         for id in ids {
-            match self.aborts.remove(id) {
+            match self.abort_handles.remove(id) {
                 Some(handle) => handle.abort(),
-                None => self.arrived.retain(|(arrived, ..)| arrived != id),
+                None => self.queued.retain(|(queued, ..)| queued != id),
             }
         }
     }
 
     /// Passes the received proposals to the handler.
     pub(super) fn start(&mut self, handler: &Arc<dyn PeerHandler>) {
-        for (id, from, request) in self.arrived.drain(..) {
+        for (id, from, request) in self.queued.drain(..) {
             let (handle, registration) = AbortHandle::new_pair();
             let work = Arc::clone(handler).handle(from, request);
-            self.aborts.insert(id, handle);
+            self.abort_handles.insert(id, handle);
             self.running.push(join(ready(id), Abortable::new(work, registration)));
         }
     }
 
-    /// Runs the started proposals until they all wait, or their verdicts fill a message.
+    /// Polls the running proposals until none is ready, or until their verdicts fill a message.
     pub(super) fn advance(&mut self, context: &mut Context<'_>) {
         let mut bytes = 0;
         while bytes < MESH_MESSAGE_BYTES_MAX && !self.running.is_empty() {
             let Poll::Ready(Some((id, result))) = self.running.poll_next_unpin(context) else {
                 return;
             };
-            self.aborts.remove(&id);
+            self.abort_handles.remove(&id);
             let verdict = forward::reply(id, result.unwrap_or(Err(PeerError::Lost)));
             bytes += verdict.encoded_len();
             self.verdicts.push(verdict);
@@ -92,10 +93,10 @@ impl ServedProposals {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.arrived.is_empty() && self.running.is_empty() && self.verdicts.is_empty()
+        self.queued.is_empty() && self.running.is_empty() && self.verdicts.is_empty()
     }
 
-    /// Takes no more proposals. Returns whether it took them until now.
+    /// Stops accepting proposals. Returns whether they were being accepted before.
     pub(super) fn close(&mut self) -> bool {
         std::mem::take(&mut self.count_max) > 0
     }

@@ -1,4 +1,4 @@
-//! Tests of proposals on the stream of a link.
+//! Tests of proposals that are sent on a link's stream.
 
 use a3_ports::Peers;
 use a3_types::Verdict;
@@ -12,7 +12,7 @@ fn with_capacity_for(proposals_in_flight_max: usize) -> Options {
 
 /// When this returns, the link is up, and the peer has read all earlier messages.
 async fn read_from_two(peers: &MeshPeers) {
-    until("it is connected", || peers.is_connected(TWO)).await;
+    wait_until("it is connected", || peers.is_connected(TWO)).await;
     let replies = CollectedReplies::new();
     peers.send(TWO, read("k"), replies.reply_to(0));
     replies.wait_for(0).await.unwrap();
@@ -24,37 +24,41 @@ struct LinkedNodes {
     peers: Arc<MeshPeers>,
 }
 
-async fn linked(sender_capacity: usize, receiver_capacity: usize) -> (LinkedNodes, Listening) {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
+async fn linked(sender_capacity: usize, receiver_capacity: usize) -> (LinkedNodes, TestServer) {
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
     *two.call_result.lock() = Ok(proposed(Verdict::Conflict));
-    let listening = Listening::with(&two, None, with_capacity_for(receiver_capacity));
-    let peers = peers_with_two(&one, &listening.text(), with_capacity_for(sender_capacity));
+    let server = TestServer::with(&two, None, with_capacity_for(receiver_capacity));
+    let peers = peers_with_two(&one, &server.address_string(), with_capacity_for(sender_capacity));
     read_from_two(&peers).await;
-    (LinkedNodes { _one: one, two, peers }, listening)
+    (LinkedNodes { _one: one, two, peers }, server)
 }
 
 #[tokio::test]
 async fn verdicts_and_errors_return_unchanged() {
-    let (nodes, _listening) = linked(1, 1).await;
+    let (nodes, _server) = linked(1, 1).await;
     let errors = [PeerError::Overloaded, PeerError::Refused("not ready".into()), PeerError::Lost];
     for result in errors.into_iter().map(Err).chain([Ok(proposed(Verdict::Conflict))]) {
         *nodes.two.call_result.lock() = result.clone();
         assert_eq!(call_two(&nodes.peers, propose(3)).await, result);
     }
+
     *nodes.two.call_result.lock() = Ok(PeerReply::Done);
     assert_eq!(call_two(&nodes.peers, propose(3)).await, Err(PeerError::Lost));
 }
 
-/// Only the stream has these limits, so the refusal also shows that proposals take it.
+/// These limits apply only to the stream, so the refusal also proves that proposals use it.
 #[tokio::test]
 async fn flood_of_proposals_leaves_requests_and_calls_free() {
     for (sender_capacity, receiver_capacity) in [(8, 100), (100, 8)] {
-        let (nodes, _listening) = linked(sender_capacity, receiver_capacity).await;
+        let (nodes, _server) = linked(sender_capacity, receiver_capacity).await;
         let LinkedNodes { two, peers, .. } = &nodes;
+
         two.mute.store(true, Ordering::SeqCst);
         let _waiting: Vec<_> = (0..8).map(|_| spawn_call_two(peers, propose(3))).collect();
-        until("all arrived", || two.calls.lock().len() == 8).await;
+        wait_until("all arrived", || two.calls.lock().len() == 8).await;
         assert_eq!(call_two(peers, propose(3)).await, Err(PeerError::Overloaded));
+
         read_from_two(peers).await;
         two.mute.store(false, Ordering::SeqCst);
         assert_eq!(call_two(peers, propose(20_000)).await, Ok(proposed(Verdict::Conflict)));
@@ -63,22 +67,25 @@ async fn flood_of_proposals_leaves_requests_and_calls_free() {
 }
 
 #[tokio::test]
-async fn peer_that_announces_nothing_gets_calls() {
-    let (nodes, _listening) = linked(8, 0).await;
+async fn proposal_falls_back_to_unary_call_without_peer_support() {
+    let (nodes, _server) = linked(8, 0).await;
     assert_eq!(call_two(&nodes.peers, propose(3)).await, Ok(proposed(Verdict::Conflict)));
 }
 
 #[tokio::test]
 async fn lost_link_loses_proposal_without_retry() {
-    let (nodes, listening) = linked(1, 1).await;
-    let (LinkedNodes { two, peers, .. }, address) = (&nodes, listening.address);
+    let (nodes, server) = linked(1, 1).await;
+    let LinkedNodes { two, peers, .. } = &nodes;
+    let address = server.address;
     two.mute.store(true, Ordering::SeqCst);
     let waiting = spawn_call_two(peers, propose(3));
-    until("it arrived", || two.calls.lock().len() == 1).await;
-    listening.kill();
+    wait_until("it arrived", || two.calls.lock().len() == 1).await;
+
+    server.kill();
     assert_eq!(waiting.await.unwrap(), Err(PeerError::Lost));
+
     two.mute.store(false, Ordering::SeqCst);
-    let _again = Listening::start(two, Some(address));
+    let _restarted = TestServer::start(two, Some(address));
     read_from_two(peers).await;
     assert_eq!(call_two(peers, propose(4)).await, Ok(proposed(Verdict::Conflict)));
     assert_eq!(*two.calls.lock(), [propose(3), propose(4)]);
@@ -86,13 +93,15 @@ async fn lost_link_loses_proposal_without_retry() {
 
 #[tokio::test]
 async fn abandoned_proposal_frees_its_capacity_at_both_ends() {
-    let (nodes, _listening) = linked(1, 1).await;
+    let (nodes, _server) = linked(1, 1).await;
     let LinkedNodes { two, peers, .. } = &nodes;
     two.mute.store(true, Ordering::SeqCst);
     let waiting = spawn_call_two(peers, propose(3));
-    until("it arrived", || two.calls.lock().len() == 1).await;
+    wait_until("it arrived", || two.calls.lock().len() == 1).await;
+
     waiting.abort();
     assert!(waiting.await.is_err());
+
     read_from_two(peers).await;
     two.mute.store(false, Ordering::SeqCst);
     assert_eq!(call_two(peers, propose(4)).await, Ok(proposed(Verdict::Conflict)));

@@ -6,16 +6,16 @@ use super::*;
 use crate::security::{ClusterCa, MemberTls};
 
 const TWO: NodeNum = NodeNum(2);
-const ANSWERED: Both = (Ok(()), Ok(()));
+const ANSWERED: Outcomes = (Ok(()), Ok(()));
 
-/// The results of a frequent request, which takes a link, and of a rare one.
-type Both = (Result<(), PeerError>, Result<(), PeerError>);
+/// The results of a streamed request and of a unary call.
+type Outcomes = (Result<(), PeerError>, Result<(), PeerError>);
 
 fn new_ca() -> ClusterCa {
     load(&[&ClusterCa::create().unwrap()])
 }
 
-/// Loads a file that consists of these files.
+/// Loads a CA file made by concatenating these contents.
 fn load(files: &[&str]) -> ClusterCa {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), files.concat()).unwrap();
@@ -28,25 +28,29 @@ fn with_tls(ca: &ClusterCa, instance: InstanceId, allows_plain: bool) -> Options
 }
 
 /// Sends both kinds of requests from node 1 to node 2.
-async fn exchange(from: Options, to: Options) -> Both {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
+async fn exchange(from: Options, to: Options) -> Outcomes {
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
     *two.call_result.lock() = Ok(PeerReply::Topology { topology: None });
-    let listening = Listening::with(&two, None, to);
+    let server = TestServer::with(&two, None, to);
     let peers = peers(&one, from);
-    peers.set_peer(TWO, two.header.instance, &listening.text());
+    peers.set_peer(TWO, two.header.instance, &server.address_string());
+
     let replies = CollectedReplies::new();
     peers.send(TWO, read("k"), replies.reply_to(1));
-    let frequent = replies.wait_for(1).await.map(drop);
-    let address = Destination::Address(listening.text());
-    let rare = peers.call(address, PeerRequest::Topology, Instant::now() + TIMEOUT).await.map(drop);
-    let answered = (usize::from(frequent.is_ok()), usize::from(rare.is_ok()));
+    let streamed = replies.wait_for(1).await.map(drop);
+    let address = Destination::Address(server.address_string());
+    let unary =
+        peers.call(address, PeerRequest::Topology, Instant::now() + TIMEOUT).await.map(drop);
+
+    let answered = (usize::from(streamed.is_ok()), usize::from(unary.is_ok()));
     assert_eq!((two.requests.load(Ordering::SeqCst), two.calls.lock().len()), answered);
-    (frequent, rare)
+    (streamed, unary)
 }
 
 #[track_caller]
-fn assert_untrusted((frequent, rare): Both, reason: &str) {
-    for result in [frequent, rare] {
+fn assert_untrusted((streamed, unary): Outcomes, reason: &str) {
+    for result in [streamed, unary] {
         match result {
             Err(PeerError::Untrusted(text)) if text.contains(reason) => {}
             other => panic!("{reason}: {other:?}"),
@@ -62,7 +66,7 @@ async fn members_exchange_requests() {
 }
 
 #[tokio::test]
-async fn caller_without_tls_gets_the_reason_alone() {
+async fn plaintext_caller_is_only_told_that_tls_is_required() {
     let to = with_tls(&new_ca(), instance(2), false);
     assert_untrusted(exchange(Options::default(), to).await, "requires TLS");
 }
@@ -84,8 +88,8 @@ async fn members_of_two_clusters_refuse_each_other() {
 async fn member_cannot_speak_for_another_instance() {
     let ca = new_ca();
     let from = with_tls(&ca, instance(3), false);
-    let (frequent, rare) = exchange(from, with_tls(&ca, instance(2), false)).await;
-    for result in [frequent, rare] {
+    let (streamed, unary) = exchange(from, with_tls(&ca, instance(2), false)).await;
+    for result in [streamed, unary] {
         assert!(matches!(result, Err(PeerError::Refused(_))), "{result:?}");
     }
 }
@@ -94,12 +98,12 @@ async fn member_cannot_speak_for_another_instance() {
 async fn link_needs_the_expected_instance() {
     let ca = new_ca();
     let from = with_tls(&ca, instance(1), false);
-    let (frequent, _) = exchange(from, with_tls(&ca, instance(3), false)).await;
-    assert_eq!(frequent, Err(PeerError::WrongRecipient));
+    let (streamed, _) = exchange(from, with_tls(&ca, instance(3), false)).await;
+    assert_eq!(streamed, Err(PeerError::WrongRecipient));
 }
 
 #[tokio::test]
-async fn cluster_that_gets_tls_also_speaks_without_it() {
+async fn cluster_migrating_to_tls_still_accepts_plaintext() {
     let ca = new_ca();
     let mixed = |n| with_tls(&ca, instance(n), true);
     assert_eq!(exchange(mixed(1), Options::default()).await, ANSWERED);
@@ -112,6 +116,7 @@ async fn members_exchange_requests_while_the_ca_changes() {
     let [old, new] = [(); 2].map(|()| ClusterCa::create().unwrap());
     let rounds = [vec![&*old], vec![&*old, &*new], vec![&*new, &*old], vec![&*new]];
     let options = |round: &[&str], n| with_tls(&load(round), instance(n), false);
+
     for pair in rounds.windows(2) {
         for (from, to) in [(&pair[0], &pair[1]), (&pair[1], &pair[0])] {
             assert_eq!(exchange(options(from, 1), options(to, 2)).await, ANSWERED);

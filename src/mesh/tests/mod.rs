@@ -1,4 +1,4 @@
-//! Tests of the mesh on loopback sockets, with a handler whose replies each test sets.
+//! Tests the mesh over loopback sockets, against a fake node with scripted replies.
 
 mod exchange;
 mod forwards;
@@ -95,13 +95,14 @@ pub(super) fn promised(accepted: Option<Vec<u8>>, stored: Option<Vec<u8>>) -> Re
 }
 
 /// Waits until the condition holds.
-pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(super) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let waiting = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("never: {what}"));
+    let result = tokio::time::timeout(TIMEOUT, waiting).await;
+    result.unwrap_or_else(|_| panic!("timed out waiting until: {what}"));
 }
 
 /// An inbox that keeps every reply. A second reply to the same tag fails the test.
@@ -156,7 +157,7 @@ pub(super) struct Node {
     pub(super) last: Mutex<Option<(NodeNum, ReplicaCall)>>,
     pub(super) calls: Mutex<Vec<PeerRequest>>,
     pub(super) call_result: Mutex<Result<PeerReply, PeerError>>,
-    /// Whether rare requests get no reply.
+    /// If set, unary calls never get a reply.
     pub(super) mute: AtomicBool,
     /// Whether every message is admitted.
     pub(super) admits_all: AtomicBool,
@@ -164,7 +165,7 @@ pub(super) struct Node {
     pub(super) requests: AtomicUsize,
     /// The highest hybrid clock that was observed.
     pub(super) highest_clock: AtomicU64,
-    /// The nodes whose wall clocks came with replies, and the duration of those calls.
+    /// For each wall clock reading in a reply, the sender and the round-trip time.
     pub(super) clocks: Mutex<Vec<(NodeNum, Duration)>>,
 }
 
@@ -183,6 +184,7 @@ impl Node {
             mark: None,
             known_mark: None,
         };
+
         Arc::new(Self {
             header,
             records: Mutex::default(),
@@ -208,6 +210,7 @@ impl Node {
         if let Some(result) = self.reply.lock().clone() {
             return result;
         }
+
         Ok(match call.request {
             ReplicaRequest::Remember { .. } => ReplicaReply::Accepted,
             ReplicaRequest::Read { key, .. } => ReplicaReply::Record {
@@ -235,6 +238,7 @@ impl PeerHandler for Node {
         if self.admits_all.load(Ordering::SeqCst) {
             return Ok(());
         }
+
         if let (Some(ours), Some(theirs)) = (self.header.cluster, from.cluster)
             && ours != theirs
         {
@@ -243,6 +247,7 @@ impl PeerHandler for Node {
         if to.is_some_and(|to| to != self.header.instance) {
             return Err(PeerError::WrongRecipient);
         }
+
         self.highest_clock.fetch_max(from.hlc.0, Ordering::SeqCst);
         Ok(())
     }
@@ -257,6 +262,7 @@ impl PeerHandler for Node {
         if let Some(held) = &mut *self.withheld.lock() {
             return held.push(batch);
         }
+
         for delivery in batch {
             *self.last.lock() = Some((from, delivery.call.clone()));
             delivery.reply_to.send(self.perform(delivery.call));
@@ -277,13 +283,13 @@ impl PeerHandler for Node {
     }
 }
 
-/// A node's server in a runtime of its own, so that a test can kill it with all its connections.
-pub(super) struct Listening {
+/// A mesh server with its own runtime, so that a test can kill it along with all its connections.
+pub(super) struct TestServer {
     runtime: Option<Runtime>,
     pub(super) address: SocketAddr,
 }
 
-impl Listening {
+impl TestServer {
     pub(super) fn start(node: &Arc<Node>, address: Option<SocketAddr>) -> Self {
         Self::with(node, address, Options::default())
     }
@@ -294,24 +300,25 @@ impl Listening {
             .enable_all()
             .build()
             .unwrap();
-        let std =
-            std::net::TcpListener::bind(address.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap()))
-                .unwrap();
-        std.set_nonblocking(true).unwrap();
-        let address = std.local_addr().unwrap();
+
+        let address = address.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap());
+        let listener = std::net::TcpListener::bind(address).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let address = listener.local_addr().unwrap();
+
         let handler: Arc<dyn PeerHandler> = node.clone();
         runtime.handle().spawn(async move {
-            let listener = TcpListener::from_std(std).unwrap();
+            let listener = TcpListener::from_std(listener).unwrap();
             serve(listener, handler, options, std::future::pending()).await.unwrap();
         });
         Self { runtime: Some(runtime), address }
     }
 
-    pub(super) fn text(&self) -> String {
+    pub(super) fn address_string(&self) -> String {
         self.address.to_string()
     }
 
-    /// Ends the server and all its connections at once. When this returns, the port is free.
+    /// Abruptly stops the server and closes its connections. The port is free when this returns.
     #[expect(
         clippy::disallowed_methods,
         reason = "a runtime may only be waited for outside of one"
@@ -322,7 +329,7 @@ impl Listening {
     }
 }
 
-impl Drop for Listening {
+impl Drop for TestServer {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -331,33 +338,34 @@ impl Drop for Listening {
 }
 
 /// A proxy to a server. It can stop forwarding in both directions without closing.
-pub(super) struct Silence {
+pub(super) struct BlackholeProxy {
     pub(super) address: String,
     started: tokio::sync::watch::Sender<bool>,
 }
 
-impl Silence {
+impl BlackholeProxy {
     pub(super) async fn in_front_of(server: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (started, silent) = tokio::sync::watch::channel(false);
+
         Tasks::default().spawn(Box::pin(async move {
-            let mut kept = Vec::new();
+            let mut open_sockets = Vec::new();
             while let Ok((mut from, _)) = listener.accept().await {
-                let (mut to, mut silent) =
-                    (tokio::net::TcpStream::connect(server).await.unwrap(), silent.clone());
+                let mut to = tokio::net::TcpStream::connect(server).await.unwrap();
+                let mut silent = silent.clone();
                 let _ = tokio::select! {
                     biased;
                     _ = silent.wait_for(|silent| *silent) => Ok((0, 0)),
                     done = tokio::io::copy_bidirectional(&mut from, &mut to) => done,
                 };
-                kept.push((from, to));
+                open_sockets.push((from, to));
             }
         }));
         Self { address, started }
     }
 
-    pub(super) fn start(&self) {
+    pub(super) fn stop_forwarding(&self) {
         self.started.send_replace(true);
     }
 }

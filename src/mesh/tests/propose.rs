@@ -54,9 +54,11 @@ pub(super) fn spawn_call_two(
 
 #[tokio::test]
 async fn rejected_proposals_return_distinct_errors() {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
-    let listening = Listening::start(&two, None);
-    let peers = peers_with_two(&one, &listening.text(), Options::default());
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
+    let server = TestServer::start(&two, None);
+    let peers = peers_with_two(&one, &server.address_string(), Options::default());
+
     for error in [PeerError::Overloaded, PeerError::Refused("not ready".into()), PeerError::Lost] {
         *two.call_result.lock() = Err(error.clone());
         assert_eq!(call_two(&peers, propose(3)).await, Err(error));
@@ -70,10 +72,12 @@ async fn unsent_and_rejected_proposals_are_not_executed() {
     let nobody = peers_with_two(&one, &free.to_string(), Options::default());
     assert_eq!(call_two(&nobody, propose(3)).await, Err(PeerError::Unreachable));
     assert_eq!(call_two(&nobody, propose(3)).await, Err(PeerError::Unreachable), "again");
+
     let other = Node::with_instance(2, 9, 77);
-    let listening = Listening::start(&other, None);
-    let peers = peers_with_two(&one, &listening.text(), Options::default());
+    let server = TestServer::start(&other, None);
+    let peers = peers_with_two(&one, &server.address_string(), Options::default());
     assert_eq!(call_two(&peers, propose(3)).await, Err(PeerError::WrongRecipient));
+
     other.admits_all.store(true, Ordering::SeqCst);
     let PeerRequest::Propose { proposal, .. } = propose(3) else { panic!("no proposal") };
     let late = PeerRequest::Propose {
@@ -89,25 +93,30 @@ async fn unsent_and_rejected_proposals_are_not_executed() {
 
 #[tokio::test]
 async fn broken_connection_loses_proposal_without_retry() {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
-    let listening = Listening::start(&two, None);
-    let address = listening.address;
-    let peers = peers_with_two(&one, &listening.text(), Options::default());
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
+    let server = TestServer::start(&two, None);
+    let address = server.address;
+    let peers = peers_with_two(&one, &server.address_string(), Options::default());
+
     two.mute.store(true, Ordering::SeqCst);
     let pending_call = spawn_call_two(&peers, propose(3));
-    until("it arrived", || two.calls.lock().len() == 1).await;
-    listening.kill();
+    wait_until("it arrived", || two.calls.lock().len() == 1).await;
+
+    server.kill();
     assert_eq!(pending_call.await.unwrap(), Err(PeerError::Lost));
-    until("the link is down", || !peers.is_connected(TWO)).await;
+    wait_until("the link is down", || !peers.is_connected(TWO)).await;
     assert_eq!(
         call_two(&peers, propose(3)).await,
         Err(PeerError::Unreachable),
         "the peer is known to be down"
     );
-    let _again = Listening::start(&two, Some(address));
+
+    let _restarted = TestServer::start(&two, Some(address));
     two.mute.store(false, Ordering::SeqCst);
     *two.call_result.lock() = Ok(PeerReply::Topology { topology: None });
     assert!(call_two(&peers, PeerRequest::Topology).await.is_ok());
+
     *two.call_result.lock() = Ok(proposed(Verdict::Conflict));
     assert_eq!(
         call_two(&peers, propose(4)).await,
@@ -119,37 +128,47 @@ async fn broken_connection_loses_proposal_without_retry() {
 
 #[tokio::test]
 async fn proposal_fails_at_deadline_or_keep_alive_timeout() {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
     two.mute.store(true, Ordering::SeqCst);
-    let listening = Listening::start(&two, None);
+    let server = TestServer::start(&two, None);
     let options = Options {
         keep_alive_interval: Duration::from_millis(250),
         keep_alive_timeout: Duration::from_secs(3),
         ..Options::default()
     };
-    let silence = Silence::in_front_of(listening.address).await;
+    let proxy = BlackholeProxy::in_front_of(server.address).await;
     let peers = peers(&one, options);
-    let by =
-        |deadline| peers.call(Destination::Address(silence.address.clone()), propose(3), deadline);
-    assert_eq!(by(Instant::now() + Duration::from_millis(50)).await, Err(PeerError::TimedOut));
+
+    let propose_with_deadline =
+        |deadline| peers.call(Destination::Address(proxy.address.clone()), propose(3), deadline);
+    assert_eq!(
+        propose_with_deadline(Instant::now() + Duration::from_millis(50)).await,
+        Err(PeerError::TimedOut)
+    );
+
     two.calls.lock().clear();
     let falling_silent = async {
-        until("it arrived", || !two.calls.lock().is_empty()).await;
-        silence.start();
+        wait_until("it arrived", || !two.calls.lock().is_empty()).await;
+        proxy.stop_forwarding();
     };
-    let (result, ()) = futures_util::join!(by(Instant::now() + TIMEOUT), falling_silent);
+    let (result, ()) =
+        futures_util::join!(propose_with_deadline(Instant::now() + TIMEOUT), falling_silent);
     assert_eq!(result, Err(PeerError::Lost));
 }
 
 #[tokio::test]
 async fn invalid_reply_becomes_lost() {
-    let (one, other) = (Node::new(1, 9), Node::with_instance(2, 9, 77));
-    let listening = Listening::start(&other, None);
-    let peers = peers_with_two(&one, &listening.text(), Options::default());
+    let one = Node::new(1, 9);
+    let other = Node::with_instance(2, 9, 77);
+    let server = TestServer::start(&other, None);
+    let peers = peers_with_two(&one, &server.address_string(), Options::default());
+
     // Another instance that accepts requests for any instance.
     other.admits_all.store(true, Ordering::SeqCst);
     *other.call_result.lock() = Ok(proposed(Verdict::Conflict));
     assert_eq!(call_two(&peers, propose(3)).await, Err(PeerError::Lost));
+
     *other.call_result.lock() = Ok(PeerReply::Done);
     assert_eq!(
         call_two(&peers, propose(3)).await,
@@ -164,42 +183,49 @@ async fn invalid_reply_becomes_lost() {
 #[tokio::test]
 async fn stream_reset_becomes_lost() {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    const RESET_OF_STREAM_1_FOR_CALM: [u8; 13] = [0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 0xb];
+    const RST_STREAM_ENHANCE_YOUR_CALM: [u8; 13] = [0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 0xb];
     let one = Node::new(1, 9);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peers = peers(&one, Options::default());
     let to = Destination::Address(listener.local_addr().unwrap().to_string());
     let call = peers.call(to, propose(3), Instant::now() + TIMEOUT);
+
     let serving = async {
         let (mut stream, _): (TcpStream, _) = listener.accept().await.unwrap();
         stream.write_all(&SETTINGS).await.unwrap();
-        let (mut received, proposal) = (Vec::new(), b"the-proposed-key");
+        let mut received = Vec::new();
+        let proposal = b"the-proposed-key";
         while !received.windows(proposal.len()).any(|bytes| bytes == proposal) {
             assert!(stream.read_buf(&mut received).await.unwrap() > 0);
         }
-        stream.write_all(&RESET_OF_STREAM_1_FOR_CALM).await.unwrap();
+        stream.write_all(&RST_STREAM_ENHANCE_YOUR_CALM).await.unwrap();
         stream
     };
+
     let (result, _stream) = futures_util::join!(call, serving);
     assert_eq!(result, Err(PeerError::Lost));
 }
 
 #[tokio::test]
 async fn calls_over_byte_limit_fail_but_gossip_passes() {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
-    let listening = Listening::start(&two, None);
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
+    let server = TestServer::start(&two, None);
     let peers = peers_with_two(
         &one,
-        &listening.text(),
+        &server.address_string(),
         Options { bytes_in_flight_max: 100_000, ..Options::default() },
     );
+
     two.mute.store(true, Ordering::SeqCst);
     let waiting =
         [spawn_call_two(&peers, propose(60_000)), spawn_call_two(&peers, propose(30_000))];
-    until("both arrived", || two.calls.lock().len() == 2).await;
+    wait_until("both arrived", || two.calls.lock().len() == 2).await;
     assert_eq!(call_two(&peers, propose(20_000)).await, Err(PeerError::Overloaded));
+
     two.mute.store(false, Ordering::SeqCst);
     assert_eq!(call_two(&peers, PeerRequest::Gossip(vec![1u8].into())).await, Ok(PeerReply::Done));
+
     for call in &waiting {
         call.abort();
     }
@@ -214,14 +240,17 @@ async fn calls_over_byte_limit_fail_but_gossip_passes() {
 
 #[tokio::test]
 async fn calls_over_stream_limit_fail_unsent() {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
-    let listening = Listening::start(&two, None);
-    let peers = peers_with_two(&one, &listening.text(), Options::default());
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
+    let server = TestServer::start(&two, None);
+    let peers = peers_with_two(&one, &server.address_string(), Options::default());
+
     two.mute.store(true, Ordering::SeqCst);
     let streams = super::super::endpoint::STREAMS_MAX as usize;
     // These are too large for the stream of the link.
     let _waiting: Vec<_> = (0..streams).map(|_| spawn_call_two(&peers, propose(17_000))).collect();
-    until("all arrived", || two.calls.lock().len() == streams).await;
+    wait_until("all arrived", || two.calls.lock().len() == streams).await;
+
     assert_eq!(call_two(&peers, propose(17_000)).await, Err(PeerError::Overloaded));
     assert_eq!(two.calls.lock().len(), streams);
 }

@@ -1,4 +1,4 @@
-//! Tests of rare requests: every kind, refusals and deadlines.
+//! Tests of unary calls: every kind of request, refusals and deadlines.
 
 use a3_ports::{Destination, Peers};
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ use crate::mesh::wire::tests::exchange;
 
 const TWO: NodeNum = NodeNum(2);
 
-fn soon() -> Instant {
+fn generous_deadline() -> Instant {
     Instant::now() + TIMEOUT
 }
 
@@ -18,22 +18,26 @@ fn soon() -> Instant {
 fn every_kind_round_trips_to_member_and_address() {
     let runtime = Runtime::new().unwrap();
     let _context = runtime.enter();
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
-    let listening = Listening::start(&two, None);
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
+    let server = TestServer::start(&two, None);
     let peers = peers(&one, Options::default());
-    peers.set_peer(TWO, two.header.instance, &listening.text());
+    peers.set_peer(TWO, two.header.instance, &server.address_string());
+
     let call = |to: &Destination, request: &PeerRequest, reply: PeerReply| {
         *two.call_result.lock() = Ok(reply);
-        let result = runtime.block_on(peers.call(to.clone(), request.clone(), soon()));
+        let result = runtime.block_on(peers.call(to.clone(), request.clone(), generous_deadline()));
         (result, two.calls.lock().pop())
     };
     let to = prop::sample::select(vec![
         Destination::Member(TWO),
-        Destination::Address(listening.text()),
+        Destination::Address(server.address_string()),
     ]);
+
     proptest!(|(to in to, (request, reply) in exchange())| {
         let result = call(&to, &request, reply.clone());
         prop_assert_eq!(result, (Ok(reply.clone()), Some(request.clone())));
+
         let other = match reply {
             PeerReply::Done => PeerReply::Topology { topology: None },
             _ => PeerReply::Done,
@@ -45,10 +49,12 @@ fn every_kind_round_trips_to_member_and_address() {
 
 #[tokio::test]
 async fn failures_return_distinct_errors() {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
-    let listening = Listening::start(&two, None);
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
+    let server = TestServer::start(&two, None);
     let peers = peers(&one, Options::default());
-    let send = |to| peers.call(to, PeerRequest::Topology, soon());
+    let send = |to| peers.call(to, PeerRequest::Topology, generous_deadline());
+
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     assert_eq!(
         send(Destination::Member(TWO)).await,
@@ -57,18 +63,21 @@ async fn failures_return_distinct_errors() {
     );
     assert_eq!(send(Destination::Address(free.to_string())).await, Err(PeerError::Unreachable));
     assert_eq!(send(Destination::Address("no address".into())).await, Err(PeerError::Unreachable));
+
     for error in
         [PeerError::Refused("not now".into()), PeerError::Lost, PeerError::Protocol("what?".into())]
     {
         *two.call_result.lock() = Err(error.clone());
-        assert_eq!(send(Destination::Address(listening.text())).await, Err(error));
+        assert_eq!(send(Destination::Address(server.address_string())).await, Err(error));
     }
-    peers.set_peer(TWO, instance(77), &listening.text());
+
+    peers.set_peer(TWO, instance(77), &server.address_string());
     assert_eq!(send(Destination::Member(TWO)).await, Err(PeerError::WrongRecipient));
+
     let foreign = Node::new(2, 8);
-    let elsewhere = Listening::start(&foreign, None);
+    let elsewhere = TestServer::start(&foreign, None);
     assert_eq!(
-        send(Destination::Address(elsewhere.text())).await,
+        send(Destination::Address(elsewhere.address_string())).await,
         Err(PeerError::ForeignCluster(cluster(8)))
     );
 }
@@ -85,22 +94,27 @@ async fn call_to_silent_listener_times_out() {
 
 #[tokio::test]
 async fn call_reconnects_after_peer_restart() {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
-    let listening = Listening::start(&two, None);
-    let (address, to) = (listening.address, Destination::Address(listening.text()));
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
+    let server = TestServer::start(&two, None);
+    let address = server.address;
+    let to = Destination::Address(server.address_string());
     let peers = peers(&one, Options { channels_max: 1, ..Options::default() });
-    let gossip = || peers.call(to.clone(), PeerRequest::Gossip(vec![1u8].into()), soon());
+    let gossip =
+        || peers.call(to.clone(), PeerRequest::Gossip(vec![1u8].into()), generous_deadline());
     assert_eq!(gossip().await, Ok(PeerReply::Done));
-    listening.kill();
+
+    server.kill();
     let _ = gossip().await;
-    let _again = Listening::start(&two, Some(address));
+    let _restarted = TestServer::start(&two, Some(address));
     assert_eq!(gossip().await, Ok(PeerReply::Done));
-    // Another address takes the only place in the pool. The first one is then connected again.
-    let elsewhere = Listening::start(&two, None);
+
+    // Calling another address evicts the pool's only connection, so the last call must reconnect.
+    let elsewhere = TestServer::start(&two, None);
     let other = peers.call(
-        Destination::Address(elsewhere.text()),
+        Destination::Address(elsewhere.address_string()),
         PeerRequest::Gossip(vec![2u8].into()),
-        soon(),
+        generous_deadline(),
     );
     assert_eq!(other.await, Ok(PeerReply::Done));
     assert_eq!(gossip().await, Ok(PeerReply::Done));

@@ -9,11 +9,12 @@ use crate::mesh::wire::{header, status};
 
 /// Sends messages on one stream, keeps it open and returns the replies.
 async fn exchange(
-    listening: &Listening,
+    server: &TestServer,
     messages: Vec<proto::Requests>,
 ) -> Streaming<proto::Replies> {
     use futures_util::StreamExt;
-    let mut client = MeshClient::connect(format!("http://{}", listening.text())).await.unwrap();
+    let mut client =
+        MeshClient::connect(format!("http://{}", server.address_string())).await.unwrap();
     let open = stream::iter(messages).chain(stream::pending());
     client.exchange(open).await.unwrap().into_inner()
 }
@@ -49,21 +50,24 @@ fn message(from: &Node, to: u128, requests: Vec<proto::Request>) -> proto::Reque
 
 #[tokio::test]
 async fn malformed_request_does_not_affect_others() {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
-    let listening = Listening::start(&two, None);
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
+    let server = TestServer::start(&two, None);
     let requests = vec![
         get(5, b"k"),
         get(6, b""),
         proto::Request { request: None, ..get(7, b"k") },
         get(8, b"k"),
     ];
-    let mut replies = exchange(&listening, vec![message(&one, 2, requests)]).await;
+
+    let mut replies = exchange(&server, vec![message(&one, 2, requests)]).await;
     assert!(next(&mut replies).await.unwrap().replies.is_empty(), "the greeting");
     let mut received = BTreeMap::new();
     while received.len() < 4 {
         received
             .extend(next(&mut replies).await.unwrap().replies.into_iter().map(|r| (r.id, r.reply)));
     }
+
     for (id, reply) in received {
         match reply {
             Some(reply::Reply::Record(_)) => assert!(id == 5 || id == 8),
@@ -78,11 +82,13 @@ async fn malformed_request_does_not_affect_others() {
 
 #[tokio::test]
 async fn rejected_message_ends_stream_with_reason() {
-    let (one, two) = (Node::new(1, 9), Node::new(2, 9));
-    let listening = Listening::start(&two, None);
+    let one = Node::new(1, 9);
+    let two = Node::new(2, 9);
+    let server = TestServer::start(&two, None);
     let mut replies =
-        exchange(&listening, vec![message(&one, 2, vec![]), message(&one, 3, vec![get(1, b"k")])])
+        exchange(&server, vec![message(&one, 2, vec![]), message(&one, 3, vec![get(1, b"k")])])
             .await;
+
     assert!(next(&mut replies).await.unwrap().replies.is_empty(), "the greeting");
     let refusal = next(&mut replies).await.unwrap_err();
     assert_eq!(
@@ -95,9 +101,9 @@ async fn rejected_message_ends_stream_with_reason() {
 #[tokio::test]
 async fn message_without_header_ends_stream() {
     let two = Node::new(2, 9);
-    let listening = Listening::start(&two, None);
+    let server = TestServer::start(&two, None);
     let bare = proto::Requests { header: None, requests: vec![get(1, b"k")], ..Default::default() };
-    let refusal = next(&mut exchange(&listening, vec![bare]).await).await.unwrap_err();
+    let refusal = next(&mut exchange(&server, vec![bare]).await).await.unwrap_err();
     assert!(matches!(status::error(&refusal), PeerError::Protocol(_)));
     assert_eq!(two.requests.load(Ordering::SeqCst), 0);
 }

@@ -1,4 +1,4 @@
-//! Messages of watches: a request for the recent changes of a replica, and its reply.
+//! Messages with which a watch fetches a replica's recent changes.
 
 use a3_ports::{PeerReply, PeerRequest};
 use a3_types::limits::{CHANGES_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
@@ -7,7 +7,8 @@ use a3_types::{
 };
 
 use super::value::{
-    CallMessage, WireValue, convert, message, oneof, other_call, read, replica_replies, required,
+    CallMessage, WireValue, convert, message, oneof, read, replica_replies, required,
+    wrong_call_error,
 };
 use super::{Malformed, proto};
 
@@ -28,15 +29,19 @@ impl CallMessage for proto::ChangesRequest {
     type Value = PeerRequest;
 
     fn write(request: PeerRequest) -> Result<Self, Malformed> {
-        let PeerRequest::Changes { epoch, ask } = request else { return Err(other_call(&request)) };
+        let PeerRequest::Changes { epoch, ask } = request else {
+            return Err(wrong_call_error(&request));
+        };
         Ok(Self { epoch: epoch.0, ..ask.into_wire() })
     }
 
     fn read(self) -> Result<PeerRequest, Malformed> {
-        let (epoch, mut ask) = (Epoch(self.epoch), ChangesRequest::from_wire(self)?);
+        let epoch = Epoch(self.epoch);
+        let mut ask = ChangesRequest::from_wire(self)?;
         if matches!(&ask.watched, WatchFilter::Prefix(prefix) if prefix.len() > KEY_BYTES_MAX) {
             return Err("the prefix is too long".into());
         }
+
         ask.wait_ms = ask.wait_ms.min(CHANGES_WAIT_MS_MAX);
         Ok(PeerRequest::Changes { epoch, ask })
     }
@@ -44,9 +49,10 @@ impl CallMessage for proto::ChangesRequest {
 
 /// Checks that the changes continue from the requested position.
 pub(super) fn check_page(request: &ChangesRequest, page: &ChangesPage) -> Result<(), Malformed> {
-    let forward =
+    let moves_forward =
         request.from.is_some_and(|from| from.boot == page.at.boot && from.seq <= page.at.seq);
-    if page.reaches && !forward || !page.reaches && !page.changes.is_empty() {
+    let is_valid = if page.reaches { moves_forward } else { page.changes.is_empty() };
+    if !is_valid {
         return Err("the changes do not continue from the requested position".into());
     }
     Ok(())
@@ -59,6 +65,7 @@ impl WireValue<proto::Change> for KeyChange {
             ChangeKind::Put { expires_at_ms } => (false, expires_at_ms),
             ChangeKind::Delete | ChangeKind::Expire => (true, None),
         };
+
         proto::Change {
             key: key.into_wire(),
             hlc: hlc.0,
@@ -72,10 +79,12 @@ impl WireValue<proto::Change> for KeyChange {
     fn from_wire(wire: proto::Change) -> Result<Self, Malformed> {
         let proto::Change { key, hlc, writer, rmw, tombstone, expires_at_ms } = wire;
         let version = Version { hlc: read("hlc", hlc)?, writer: read("writer", writer)?, rmw };
-        let kind = match tombstone {
-            false => ChangeKind::Put { expires_at_ms },
-            true if version.is_expiry() => ChangeKind::Expire,
-            true => ChangeKind::Delete,
+        let kind = if !tombstone {
+            ChangeKind::Put { expires_at_ms }
+        } else if version.is_expiry() {
+            ChangeKind::Expire
+        } else {
+            ChangeKind::Delete
         };
         Ok(KeyChange { key: read("key", key)?, version, kind })
     }

@@ -1,4 +1,4 @@
-//! Proposals on a stream. They have the messages and the status codes of the call.
+//! Encodes proposals sent on a stream, reusing the messages and status codes of the unary call.
 
 use a3_ports::{PeerError, PeerReply, PeerRequest};
 use tonic::{Code, Status};
@@ -16,7 +16,8 @@ pub(in crate::mesh) fn reply(id: u64, result: Result<PeerReply, PeerError>) -> p
         Ok(reply) => proto::Forwarded { id, reply: Some(reply), code: 0, detail: String::new() },
         Err(error) => {
             let status = status::status(error);
-            let (code, detail) = (status.code() as i32, status.message().to_owned());
+            let code = status.code() as i32;
+            let detail = status.message().to_owned();
             proto::Forwarded { id, reply: None, code, detail }
         }
     }

@@ -1,9 +1,8 @@
-//! Messages by which replicas compare and repair their copies: digests, lists and pages.
+//! Messages that replicas use to compare and repair their data: digests, record lists and pages.
 //!
-//! These messages are small. If two replicas are in sync, a round of anti-entropy is one request
-//! for all digests and its reply, together at most 400 bytes. Repeated fields are therefore packed,
-//! and empty ones are not sent. A reply is checked against its request and may contain only what
-//! the request asks for.
+//! These messages are kept small by packing repeated fields and omitting empty ones. If two
+//! replicas are in sync, a round of anti-entropy takes one request and one reply, totaling at most
+//! 400 bytes. Each reply is checked to contain only what was requested.
 
 use a3_ports::{PeerReply, PeerRequest, SlotEntry};
 use a3_types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_MAX};
@@ -17,7 +16,8 @@ use super::Malformed;
 use super::proto::{self, chunk_state, converge_request};
 use super::register::{read_register, register};
 use super::value::{
-    CallMessage, WireValue, calls, enumeration, message, other_call, read, replica_replies, values,
+    CallMessage, WireValue, calls, enumeration, message, read, replica_replies, values,
+    wrong_call_error,
 };
 
 // ----------------------------------------------------------------------------------------- digests
@@ -27,14 +27,15 @@ values! { u32 = Span: span, read_span; }
 
 calls! {
     ChunkHashRequest { epoch, left_out, spans } =
-        PeerRequest::GetChunkHash { epoch, left_out, spans }, spans = comparable(spans);
+        PeerRequest::GetChunkHash { epoch, left_out, spans }, spans = check_spans(spans);
 }
 replica_replies! { ChunkHashReply = ChunkHashes; RangeReply = Differences; }
 
-fn comparable(spans: Vec<Span>) -> Result<Vec<Span>, Malformed> {
+fn check_spans(spans: Vec<Span>) -> Result<Vec<Span>, Malformed> {
     if spans.len() > CHUNK_HASH_SPANS_MAX {
         return Err("the request has too many spans".into());
     }
+
     let digits = spans.first().map(|span| span.digits());
     if spans.iter().any(|span| Some(span.digits()) != digits) {
         return Err("the spans have different sizes".into());
@@ -52,18 +53,25 @@ pub(super) fn check_hashes(spans: &[Span], hashes: &ChunkHashes) -> Result<(), M
     Ok(())
 }
 
-/// Encodes a span as a one, followed by its digits. The highest bit thus gives the size.
+/// Encodes a span as a marker bit followed by its hex digits, so the highest set bit gives its
+/// length.
 fn span(span: Span) -> u32 {
     1 << (4 * span.digits()) | u32::from(span.bits())
 }
 
 fn read_span(wire: u32) -> Result<Span, Malformed> {
-    let read = || {
-        let one = wire.checked_ilog2()?;
-        let (digits, rest) = (u8::try_from(one / 4).ok()?, wire ^ (1 << one));
-        if one.is_multiple_of(4) { Span::new(digits, u16::try_from(rest).ok()?) } else { None }
-    };
-    read().ok_or_else(|| "a span is invalid".into())
+    decode_span(wire).ok_or_else(|| "a span is invalid".into())
+}
+
+fn decode_span(wire: u32) -> Option<Span> {
+    let marker_bit = wire.checked_ilog2()?;
+    if !marker_bit.is_multiple_of(4) {
+        return None;
+    }
+
+    let digits = u8::try_from(marker_bit / 4).ok()?;
+    let bits = u16::try_from(wire ^ (1 << marker_bit)).ok()?;
+    Span::new(digits, bits)
 }
 
 // ------------------------------------------------------------------------------------------- lists
@@ -97,8 +105,9 @@ impl WireValue<Bytes> for Vec<LeafEntry> {
     fn from_wire(mut wire: Bytes) -> Result<Self, Malformed> {
         let count = wire.len() / LeafEntry::BYTES;
         if !wire.len().is_multiple_of(LeafEntry::BYTES) {
-            return Err("the list ends within an entry".into());
+            return Err("the last entry in the list is truncated".into());
         }
+
         let entry = |_| LeafEntry {
             token: Token(wire.get_u64()),
             version: Version {
@@ -116,13 +125,16 @@ impl CallMessage for proto::RangeRequest {
     type Value = PeerRequest;
 
     fn write(request: PeerRequest) -> Result<Self, Malformed> {
-        let PeerRequest::FetchRange(comparison) = request else { return Err(other_call(&request)) };
+        let PeerRequest::FetchRange(comparison) = request else {
+            return Err(wrong_call_error(&request));
+        };
         Ok(comparison.into_wire())
     }
 
     fn read(self) -> Result<PeerRequest, Malformed> {
         let comparison = LeafComparison::from_wire(self)?;
         let LeafComparison { slot, leaves, held, .. } = &comparison;
+
         if leaves.iter().any(|leaf| leaf.slot() != *slot) {
             return Err("a leaf belongs to another slot".into());
         }
@@ -133,8 +145,9 @@ impl CallMessage for proto::RangeRequest {
             return Err("the entries are not in order".into());
         }
         if held.iter().any(|entry| leaves.binary_search(&Leaf::of(entry.token)).is_err()) {
-            return Err("an entry belongs to no requested leaf".into());
+            return Err("an entry is outside the requested leaves".into());
         }
+
         Ok(PeerRequest::FetchRange(comparison))
     }
 }
@@ -147,6 +160,7 @@ pub(super) fn check_difference(
     if !reply.wanted.iter().all(is_listed) {
         return Err("the peer requests a record that was not listed".into());
     }
+
     let unexpected =
         if request.names_only { !reply.records.is_empty() } else { !reply.names.is_empty() };
     if unexpected {
@@ -164,23 +178,28 @@ impl CallMessage for proto::SlotRequest {
         match request {
             PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
                 let leaves = Some(leaves).filter(|leaves| *leaves != LeafSet::ALL).into_wire();
-                let (slot, after) = (slot.into_wire(), after.into_wire());
+                let slot = slot.into_wire();
+                let after = after.into_wire();
                 Ok(Self { epoch: epoch.0, slot, after, leaves, ..Self::default() })
             }
             PeerRequest::CompareSlot { epoch, slot, digests } => {
-                let (slot, digests) = (slot.into_wire(), digests.into_wire());
+                let slot = slot.into_wire();
+                let digests = digests.into_wire();
                 Ok(Self { epoch: epoch.0, slot, digests, ..Self::default() })
             }
-            other => Err(other_call(&other)),
+            other => Err(wrong_call_error(&other)),
         }
     }
 
     fn read(self) -> Result<PeerRequest, Malformed> {
-        let (epoch, slot) = (Epoch(self.epoch), read("slot", self.slot)?);
+        let epoch = Epoch(self.epoch);
+        let slot = read("slot", self.slot)?;
+
         match self.digests.len() {
             0 => {
                 let leaves: Option<LeafSet> = read("leaves", self.leaves)?;
-                let (leaves, after) = (leaves.unwrap_or(LeafSet::ALL), read("after", self.after)?);
+                let leaves = leaves.unwrap_or(LeafSet::ALL);
+                let after = read("after", self.after)?;
                 Ok(PeerRequest::FetchSlot { epoch, slot, leaves, after })
             }
             Leaf::IN_SLOT => {
@@ -198,17 +217,19 @@ impl CallMessage for proto::SlotReply {
     fn write(reply: PeerReply) -> Result<Self, Malformed> {
         match reply {
             PeerReply::SlotPage { entries, floor, next, has_results } => {
-                let (entries, floor) = (entries.into_wire(), floor.into_wire());
+                let entries = entries.into_wire();
+                let floor = floor.into_wire();
                 Ok(Self { entries, floor, next: next.into_wire(), has_results, ..Self::default() })
             }
             PeerReply::SlotCompared { differing, floor } => {
-                let (floor, differing) = (floor.into_wire(), Some(differing.into_wire()));
+                let floor = floor.into_wire();
+                let differing = Some(differing.into_wire());
                 Ok(Self { floor, differing, ..Self::default() })
             }
             PeerReply::WrongEpoch { epoch } => {
                 Ok(Self { wrong_epoch: Some(epoch.0), ..Self::default() })
             }
-            other => Err(other_call(&other)),
+            other => Err(wrong_call_error(&other)),
         }
     }
 
@@ -216,27 +237,30 @@ impl CallMessage for proto::SlotReply {
         if let Some(epoch) = self.wrong_epoch {
             return Ok(PeerReply::WrongEpoch { epoch: Epoch(epoch) });
         }
+
         let floor = read("floor", self.floor)?;
         if let Some(differing) = read("differing", self.differing)? {
             return Ok(PeerReply::SlotCompared { differing, floor });
         }
-        let (entries, next) = (read("entries", self.entries)?, read("next", self.next)?);
+
+        let entries = read("entries", self.entries)?;
+        let next = read("next", self.next)?;
         Ok(PeerReply::SlotPage { entries, floor, next, has_results: self.has_results })
     }
 }
 
-/// Checks that the keys of a page and `next` ascend from `after`, so that a caller that follows the
-/// pages reaches an end.
+/// Checks that a page's keys and `next` ascend from `after`, which guarantees that paging makes
+/// progress.
 pub(super) fn check_page(
     after: Option<&Key>,
     entries: &[SlotEntry],
     next: Option<&Key>,
 ) -> Result<(), Malformed> {
-    let mut listed = after.into_iter().chain(entries.iter().map(|(key, ..)| key));
-    if !listed.clone().is_sorted_by(|a, b| a < b) {
-        return Err("the keys of a page are not in order".into());
+    let mut keys = after.into_iter().chain(entries.iter().map(|(key, ..)| key));
+    if !keys.clone().is_sorted_by(|a, b| a < b) {
+        return Err("the keys in the page are not in order".into());
     }
-    if next.is_some_and(|next| Some(next) == after || listed.any(|key| next < key)) {
+    if next.is_some_and(|next| Some(next) == after || keys.any(|key| next < key)) {
         return Err("the next page begins before the end of this one".into());
     }
     Ok(())
@@ -278,7 +302,9 @@ impl CallMessage for proto::ConvergeReply {
     type Value = PeerReply;
 
     fn write(reply: PeerReply) -> Result<Self, Malformed> {
-        let PeerReply::Convergence(convergence) = reply else { return Err(other_call(&reply)) };
+        let PeerReply::Convergence(convergence) = reply else {
+            return Err(wrong_call_error(&reply));
+        };
         Ok((*convergence).into_wire())
     }
 

@@ -12,14 +12,14 @@ use a3_types::{
 use super::Malformed;
 use super::proto::{self, disk_report, info};
 use super::value::{
-    CallMessage, WireValue, calls, enumeration, message, other_call, read, replica_replies,
-    required,
+    CallMessage, WireValue, calls, enumeration, message, read, replica_replies, required,
+    wrong_call_error,
 };
 
-/// Maximum length of a node's program version, in bytes.
-const PROGRAM_BYTES_MAX: usize = 64;
-/// Maximum length of the text about a slot whose transfer is stuck, in bytes.
-const STUCK_BYTES_MAX: usize = 1024;
+/// Maximum length of a node's version string, in bytes.
+const VERSION_STRING_BYTES_MAX: usize = 64;
+/// Maximum length of the explanation for a stuck slot transfer, in bytes.
+const STUCK_REASON_BYTES_MAX: usize = 1024;
 
 // ------------------------------------------------------------------------------------------ values
 
@@ -41,7 +41,7 @@ message!(proto::Info {
     zone if zone.as_ref().is_none_or(|zone| zone.len() <= ZONE_BYTES_MAX),
     weight if weight <= WEIGHT_MAX,
     state,
-    program if program.len() <= PROGRAM_BYTES_MAX,
+    program if program.len() <= VERSION_STRING_BYTES_MAX,
     epoch,
     keys,
     bytes,
@@ -66,8 +66,10 @@ impl WireValue<Option<proto::Health>> for HealthReport {
         if distances.len() > MEMBERS_MAX {
             return Err("there are more distances than members".into());
         }
-        let is_named = |known: &Degradation| sicknesses.iter().any(|name| name == known.as_str());
-        let sicknesses = Degradation::ALL.into_iter().filter(is_named).collect();
+
+        let is_reported =
+            |known: &Degradation| sicknesses.iter().any(|name| name == known.as_str());
+        let sicknesses = Degradation::ALL.into_iter().filter(is_reported).collect();
         Ok(Self { sicknesses, distances: read("distances", distances)? })
     }
 }
@@ -93,7 +95,7 @@ message!(proto::CatchUpReply {
     keys,
     bytes,
     hints,
-    stuck if stuck.len() <= STUCK_BYTES_MAX,
+    stuck if stuck.len() <= STUCK_REASON_BYTES_MAX,
     ..Default::default()
 } = CatchUpStatus);
 
@@ -122,11 +124,12 @@ calls! {
     AccessReply { list, unreliable } = PeerReply::Access { list, unreliable };
     VoteReply { vote } = PeerReply::Voted(vote);
 }
-replica_replies! { CatchUpReply = CaughtUp after shorten; }
+replica_replies! { CatchUpReply = CaughtUp after truncate_stuck_reason; }
 
-/// Shortens the text about a stuck slot.
-fn shorten(mut status: CatchUpStatus) -> CatchUpStatus {
-    while let Some(stuck) = status.stuck.as_mut().filter(|stuck| stuck.len() > STUCK_BYTES_MAX) {
+fn truncate_stuck_reason(mut status: CatchUpStatus) -> CatchUpStatus {
+    while let Some(stuck) =
+        status.stuck.as_mut().filter(|stuck| stuck.len() > STUCK_REASON_BYTES_MAX)
+    {
         stuck.pop();
     }
     status
@@ -138,16 +141,17 @@ impl CallMessage for proto::FoundRequest {
     fn write(request: PeerRequest) -> Result<Self, Malformed> {
         let committed = matches!(request, PeerRequest::Founded { .. });
         let (PeerRequest::Found { topology } | PeerRequest::Founded { topology }) = request else {
-            return Err(other_call(&request));
+            return Err(wrong_call_error(&request));
         };
         Ok(Self { header: None, topology: topology.into_wire(), committed })
     }
 
     fn read(self) -> Result<PeerRequest, Malformed> {
         let topology = read("topology", self.topology)?;
-        Ok(match self.committed {
-            true => PeerRequest::Founded { topology },
-            false => PeerRequest::Found { topology },
-        })
+        if self.committed {
+            Ok(PeerRequest::Founded { topology })
+        } else {
+            Ok(PeerRequest::Found { topology })
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Messages of proposals: a conditional write to its proposer, and the verdict back.
+//! Messages that carry a conditional write to its proposer and bring back the verdict.
 
 use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
@@ -11,7 +11,7 @@ use a3_types::{
 use super::proto::propose_reply::shortfall::Cause;
 use super::proto::{self, condition, propose_reply, propose_request};
 use super::value::{
-    CallMessage, WireValue, calls, convert, message, oneof, other_call, read, values,
+    CallMessage, WireValue, calls, convert, message, oneof, read, values, wrong_call_error,
 };
 use super::{Malformed, replica};
 
@@ -23,8 +23,9 @@ impl CallMessage for proto::ProposeRequest {
     fn write(request: PeerRequest) -> Result<Self, Malformed> {
         let PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers } = request
         else {
-            return Err(other_call(&request));
+            return Err(wrong_call_error(&request));
         };
+
         let Proposal { key, condition, edit, op, idempotency } = *proposal;
         let (content, update, ttl) = match edit {
             Edit::Touch { ttl } => (None, None, ttl),
@@ -34,6 +35,7 @@ impl CallMessage for proto::ProposeRequest {
                 (Some(content), None, ttl)
             }
         };
+
         Ok(Self {
             header: None,
             key: key.into_wire(),
@@ -54,6 +56,7 @@ impl CallMessage for proto::ProposeRequest {
         if self.timeout_ms > PROPOSAL_TIMEOUT_MS_MAX {
             return Err("the timeout is too long".into());
         }
+
         let condition: Option<Condition> = read("condition", self.condition)?;
         let proposal = Proposal {
             key: read("key", self.key)?,
@@ -66,18 +69,19 @@ impl CallMessage for proto::ProposeRequest {
             op: read("op", self.op)?,
             idempotency: read("idempotency", self.idempotency)?,
         };
-        let (timeout_ms, trace) = (self.timeout_ms, replica::read_trace(self.trace));
-        let wants_steps = self.wants_steps;
+        let trace = replica::read_trace(self.trace);
+
         let read_follower = |wire: Self| match wire.read()? {
             PeerRequest::Propose { proposal: next, .. } if next.key == proposal.key => Ok(*next),
-            _ => Err(Malformed::from("a follower has another key")),
+            _ => Err(Malformed::from("the batched proposals have different keys")),
         };
         let followers = self.followers.into_iter().map(read_follower).collect::<Result<_, _>>()?;
+
         Ok(PeerRequest::Propose {
             proposal: Box::new(proposal),
-            timeout_ms,
+            timeout_ms: self.timeout_ms,
             trace,
-            wants_steps,
+            wants_steps: self.wants_steps,
             followers,
         })
     }
@@ -102,6 +106,7 @@ fn read_edit(
         0 => None,
         ms => Some(Ttl::from_ms(ms).ok_or("the time to live is too long")?),
     };
+
     Ok(match content {
         None => update.map_or(Edit::Touch { ttl }, |update| Edit::Update { update, ttl }),
         Some(_) if update.is_some() => return Err("the proposal has two edits".into()),
@@ -125,7 +130,8 @@ impl WireValue<propose_request::Update> for Update {
             ),
             Update::Add(addition) => propose_request::Update::Add(addition.into_wire()),
             Update::Merge { patch, bytes_max } => {
-                let (patch, bytes_max) = (patch.bytes().clone(), bytes_max.into_wire());
+                let patch = patch.bytes().clone();
+                let bytes_max = bytes_max.into_wire();
                 propose_request::Update::Merge(propose_request::Merge { patch, bytes_max })
             }
         }
@@ -137,7 +143,7 @@ impl WireValue<propose_request::Update> for Update {
                 Content::Value { bytes, content_type, .. } => {
                     Update::Replace { bytes, content_type }
                 }
-                Content::Tombstone => return Err("a tombstone is no update".into()),
+                Content::Tombstone => return Err("an update cannot contain a tombstone".into()),
             },
             propose_request::Update::Add(addition) => Update::Add(read("add", addition)?),
             propose_request::Update::Merge(merge) => Update::Merge {
@@ -196,7 +202,7 @@ oneof!(propose_reply::Verdict = Verdict {
     Unfit(propose_reply::Unfit { error, expires_at_ms }) = Unfit { error, expires_at_ms },
     ConditionFailed(propose_reply::ConditionFailed { current }) = ConditionFailed { current },
     FailedBefore(propose_reply::FailedBefore { version }) = FailedBefore { version },
-    // The numbers are those of the enum `Plain`.
+    // These numbers are the values of the protobuf enum `Plain`.
     Plain(1) = KeyReused {},
     Plain(2) = Conflict {},
     Plain(3) = Exhausted {},
@@ -216,12 +222,13 @@ impl WireValue<Option<propose_reply::UpdateError>> for UpdateError {
         let wire = wire.unwrap_or_default();
         match read("answer", (wire.answer, wire.number))? {
             IdempotentResult::Unfit(error) => Ok(error),
-            _ => Err("the answer is no error".into()),
+            _ => Err("expected an update error".into()),
         }
     }
 }
 
-/// The reasons on which a response depends, with the texts that nodes up to 0.4.0 send and match.
+/// The failure causes that affect the HTTP response. The strings must not change, because nodes up
+/// to 0.4.0 identify a cause by its text.
 static CAUSES: [(Cause, ReplyError, &str); 7] = [
     (Cause::NotAsked, ReplyError::NotAsked, "not asked: the level cannot be met"),
     (Cause::NoReply, ReplyError::NoReply, "no reply yet"),
@@ -238,14 +245,15 @@ static CAUSES: [(Cause, ReplyError, &str); 7] = [
 
 impl WireValue<propose_reply::shortfall::Failed> for (NodeNum, ReplyError) {
     fn into_wire(self) -> propose_reply::shortfall::Failed {
-        let (node, why) = self;
-        let is_prefix_full = why == ReplyError::Refused(Refusal::PrefixFull);
-        // Releases up to 0.3.0 respond with 507 only to the text of a full disk.
-        let why = if is_prefix_full { ReplyError::Refused(Refusal::DiskFull) } else { why };
-        let known = CAUSES.iter().find(|(_, known, _)| *known == why);
+        let (node, error) = self;
+        let is_prefix_full = error == ReplyError::Refused(Refusal::PrefixFull);
+        // Releases up to 0.3.0 respond with 507 only if they see the message for a full disk.
+        let error = if is_prefix_full { ReplyError::Refused(Refusal::DiskFull) } else { error };
+
+        let known = CAUSES.iter().find(|(_, known, _)| *known == error);
         propose_reply::shortfall::Failed {
             node: node.into_wire(),
-            reason: known.map_or_else(|| why.to_string(), |(.., text)| (*text).to_owned()),
+            reason: known.map_or_else(|| error.to_string(), |(.., text)| (*text).to_owned()),
             cause: known.map_or(Cause::Unspecified, |(cause, ..)| *cause).into(),
             is_prefix_full,
         }
@@ -254,12 +262,12 @@ impl WireValue<propose_reply::shortfall::Failed> for (NodeNum, ReplyError) {
     fn from_wire(wire: propose_reply::shortfall::Failed) -> Result<Self, Malformed> {
         let known =
             CAUSES.iter().find(|(cause, _, text)| *cause == wire.cause() || *text == wire.reason);
-        let why = match known {
+        let error = match known {
             _ if wire.is_prefix_full => ReplyError::Refused(Refusal::PrefixFull),
-            Some((_, why, _)) => why.clone(),
+            Some((_, error, _)) => error.clone(),
             None => ReplyError::Other(wire.reason),
         };
-        Ok((read("node", wire.node)?, why))
+        Ok((read("node", wire.node)?, error))
     }
 }
 
@@ -279,14 +287,15 @@ calls! {
 
 fn read_verdict(wire: Option<propose_reply::Verdict>) -> Result<Box<Verdict>, Malformed> {
     let verdict = Verdict::from_wire(wire)?;
-    let nodes = match &verdict {
+    let node_count = match &verdict {
         Verdict::Applied { acked, .. } => acked.len(),
         Verdict::Unavailable { acked, failed, .. } | Verdict::Unknown { acked, failed, .. } => {
             acked.len().max(failed.len())
         }
         _ => 0,
     };
-    if nodes > MEMBERS_MAX {
+
+    if node_count > MEMBERS_MAX {
         return Err("the reply lists too many nodes".into());
     }
     Ok(Box::new(verdict))

@@ -1,5 +1,4 @@
-//! Messages that purge tombstones. They are rare but concern many slots at once, so sets of slots
-//! are bitmaps.
+//! Messages for purging tombstones. Each covers many slots, so sets of slots are sent as bitmaps.
 
 use a3_ports::{PeerReply, PeerRequest};
 use a3_protocol::repair::purge::UNSETTLED_MAX;
@@ -10,7 +9,9 @@ use a3_types::{
 
 use super::Malformed;
 use super::proto::{self, purge_reply, purge_request};
-use super::value::{CallMessage, WireValue, calls, convert, message, oneof, other_call, read};
+use super::value::{
+    CallMessage, WireValue, calls, convert, message, oneof, read, wrong_call_error,
+};
 
 /// Maximum length of a reason, in characters. Longer ones are truncated.
 const REASON_CHARS_MAX: usize = 200;
@@ -49,11 +50,11 @@ message!(
 );
 
 calls! {
-    PurgeRequest { epoch, step } = PeerRequest::Purge { epoch, step }, step = ordered(step);
+    PurgeRequest { epoch, step } = PeerRequest::Purge { epoch, step }, step = check_slot_order(step);
     PurgeReply { said } = PeerReply::Purge(said);
 }
 
-fn ordered(step: PurgeStep) -> Result<PurgeStep, Malformed> {
+fn check_slot_order(step: PurgeStep) -> Result<PurgeStep, Malformed> {
     let ascending = match &step {
         PurgeStep::Raise { floors } => floors.is_sorted_by(|(a, _), (b, _)| a < b),
         PurgeStep::Drop { drops } => drops.is_sorted_by(|a, b| a.slot < b.slot),

@@ -1,4 +1,4 @@
-//! Messages that many others contain: versions, records and floors.
+//! The building blocks of other messages: versions, records and purge floors.
 
 use a3_ports::RecordSummary;
 use a3_types::{Ballot, Content, Floor, Key, Record, Version};
@@ -15,8 +15,8 @@ message!(proto::Floor { written, version, ballot_hlc, ballot_writer } =
 
 required!(proto::Version = Version, proto::Ballot = Ballot, proto::Record = Record);
 
-/// A slot that was never purged has no floor. Nearly all slots are of this kind and thus cost
-/// nothing on the wire.
+/// The floor is omitted for a slot that has never been purged, so this common case costs nothing on
+/// the wire.
 impl WireValue<Option<proto::Floor>> for Floor {
     fn into_wire(self) -> Option<proto::Floor> {
         (self != Floor::default()).then(|| self.into_wire())
@@ -27,14 +27,20 @@ impl WireValue<Option<proto::Floor>> for Floor {
     }
 }
 
-/// The record is sent as its coordinator sealed it. The replica verifies the checksum.
+/// A record keeps the checksum that its coordinator computed, so that the replica can verify it.
 impl WireValue<proto::Record> for Record {
     fn into_wire(self) -> proto::Record {
         let proto::Content { tombstone, value, content_type, expires_at_ms } =
             self.content.into_wire();
-        let (version, written, checksum) =
-            (self.version.into_wire(), self.written.0, self.checksum);
-        proto::Record { version, written, tombstone, value, content_type, expires_at_ms, checksum }
+        proto::Record {
+            version: self.version.into_wire(),
+            written: self.written.0,
+            tombstone,
+            value,
+            content_type,
+            expires_at_ms,
+            checksum: self.checksum,
+        }
     }
 
     fn from_wire(wire: proto::Record) -> Result<Self, Malformed> {
@@ -71,16 +77,14 @@ impl WireValue<proto::Content> for Content {
 
     fn from_wire(wire: proto::Content) -> Result<Self, Malformed> {
         let proto::Content { tombstone, value, content_type, expires_at_ms } = wire;
-        match tombstone {
-            false => Ok(Content::Value {
-                bytes: value,
-                content_type: read("content_type", content_type)?,
-                expires_at_ms,
-            }),
-            true if value.is_empty() && content_type.is_empty() && expires_at_ms.is_none() => {
-                Ok(Content::Tombstone)
-            }
-            true => Err("a tombstone has a value".into()),
+        if !tombstone {
+            let content_type = read("content_type", content_type)?;
+            return Ok(Content::Value { bytes: value, content_type, expires_at_ms });
         }
+
+        if !value.is_empty() || !content_type.is_empty() || expires_at_ms.is_some() {
+            return Err("a tombstone has a value".into());
+        }
+        Ok(Content::Tombstone)
     }
 }

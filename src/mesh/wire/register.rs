@@ -1,7 +1,7 @@
-//! Messages of registers: states, promises and idempotency records.
+//! Messages for Paxos registers: accepted states, promises and idempotency records.
 //!
-//! A replica that accepts a state usually stores its record next. In a promise, or in a page of a
-//! slot, the accepted record is therefore usually also the stored one. It then travels only once.
+//! A replica that accepts a state usually goes on to store its record. In a promise or a slot page,
+//! the accepted and stored records are therefore often identical, in which case only one is sent.
 
 use a3_ports::{PeerReply, PeerRequest};
 use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX, RESULTS_PAGE_MAX};
@@ -11,7 +11,7 @@ use a3_types::{
 };
 
 use super::value::{
-    CallMessage, WireValue, calls, message, other_call, read, replica_replies, required,
+    CallMessage, WireValue, calls, message, read, replica_replies, required, wrong_call_error,
 };
 use super::{Malformed, proto};
 
@@ -56,7 +56,7 @@ impl WireValue<proto::Remembered> for IdempotencyRecord {
     }
 }
 
-/// The fields `answer` and `number`.
+/// Encoded as the pair of fields `answer` and `number`.
 impl WireValue<(i32, i64)> for IdempotentResult {
     fn into_wire(self) -> (i32, i64) {
         let (kind, number) = self.into_parts();
@@ -79,7 +79,7 @@ impl WireValue<Vec<proto::Remembered>> for IdempotencyHistory {
     }
 }
 
-/// Whether the accepted record is also the stored one and thus travels only once.
+/// Whether the accepted record equals the stored one, so that it only needs to be sent once.
 pub(in crate::mesh) fn is_as_stored(promise: &Promise) -> bool {
     promise.accepted.as_ref().is_some_and(|state| is_stored_record(state, promise.record.as_ref()))
 }
@@ -92,7 +92,8 @@ impl WireValue<proto::Promise> for Promise {
     fn into_wire(self) -> proto::Promise {
         let accepted = self.accepted.map(|state| accepted_with_record(state, self.record.as_ref()));
         let results = Some(self.results).filter(|found| *found != FoundResults::default());
-        let (record, floor) = (self.record.into_wire(), self.floor.into_wire());
+        let record = self.record.into_wire();
+        let floor = self.floor.into_wire();
         proto::Promise { accepted, record, floor, results: results.into_wire() }
     }
 
@@ -122,10 +123,12 @@ pub(super) fn read_register(
     Ok(Register { promised: read("promised", register.promised)?, accepted })
 }
 
-/// Converts a state that travels together with the stored record.
+/// Encodes an accepted state, omitting its record if that equals `stored`.
 fn accepted_with_record(mut state: Accepted, stored: Option<&Record>) -> proto::Accepted {
     let as_stored = is_stored_record(&state, stored);
-    state.record.take_if(|_| as_stored);
+    if as_stored {
+        state.record = None;
+    }
     proto::Accepted { as_stored, ..state.into_wire() }
 }
 
@@ -138,6 +141,6 @@ fn read_accepted_with_record(
         (true, None, Some(stored)) => {
             Ok(Accepted { record: Some(stored.clone()), ..Accepted::from_wire(state)? })
         }
-        (true, ..) => Err("the record of the register is missing or was sent twice".into()),
+        (true, ..) => Err("the register's record is missing or was sent twice".into()),
     }
 }

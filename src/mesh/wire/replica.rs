@@ -1,4 +1,4 @@
-//! Messages of the hot path: requests to a replica and its replies.
+//! The messages on the hot path: requests to a replica, and its replies.
 
 use std::sync::Arc;
 
@@ -16,23 +16,25 @@ use super::value::{WireValue, convert, oneof, read};
 
 // ---------------------------------------------------------------------------------------- requests
 
-/// Converts a request. Its reply carries the same id. The deadline is not sent, because it is a
-/// moment of this node's clock.
+/// Encodes a request, whose reply will carry the same ID. The deadline is not sent, because it is
+/// only meaningful on this node's clock.
 pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
     use request::Request;
+
     let mut results_of = Vec::new();
     let (key, request) = match call.request {
         ReplicaRequest::Read { key, part, hints } => {
             let version_only = part != ReadPart::Record;
             let known_checksum =
-                if let ReadPart::Confirmation(sum) = part { Some(sum) } else { None };
+                if let ReadPart::Confirmation(checksum) = part { Some(checksum) } else { None };
             (key, Request::Read(proto::Read { version_only, hints, known_checksum }))
         }
         ReplicaRequest::Write { key, record } => {
             (key, Request::Write(proto::Write { record: record.into_wire() }))
         }
         ReplicaRequest::Hint { target, key, record, counted } => {
-            let (target, record) = (target.into_wire(), record.into_wire());
+            let target = target.into_wire();
+            let record = record.into_wire();
             (key, Request::Hint(proto::KeepHint { target, record, counted }))
         }
         ReplicaRequest::Prepare { key, ballot, results_of: wanted } => {
@@ -48,22 +50,23 @@ pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
             (key, Request::Accept(state))
         }
     };
-    let (epoch, key, trace) = (call.epoch.0, key.into_wire(), call.trace.as_deref().map(trace));
+
     proto::Request {
         id,
-        epoch,
-        key,
+        epoch: call.epoch.0,
+        key: key.into_wire(),
         request: Some(request),
         is_background: call.kind.is_background(),
         is_read_repair: call.kind == CallKind::ReadRepair,
-        trace,
+        trace: call.trace.as_deref().map(trace),
         results_of,
     }
 }
 
-/// Converts a received request. Its id is valid even if the rest is not.
+/// Decodes a received request. If it is malformed, its ID can still be used to send back the error.
 pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCall, Malformed> {
     use request::Request;
+
     let key = read("key", request.key)?;
     let inner = match request.request.ok_or("the request is of an unknown kind")? {
         Request::Read(proto::Read { version_only, hints, known_checksum }) => {
@@ -102,9 +105,9 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
             ReplicaRequest::Accept { key, accepted, next: next.unwrap_or_default() }
         }
     };
-    let (epoch, trace) = (read("epoch", request.epoch)?, read_trace(request.trace));
+
     Ok(ReplicaCall {
-        epoch,
+        epoch: read("epoch", request.epoch)?,
         request: inner,
         deadline: None,
         kind: match (request.is_background, request.is_read_repair) {
@@ -112,7 +115,7 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
             (false, true) => CallKind::ReadRepair,
             (false, false) => CallKind::Client,
         },
-        trace,
+        trace: read_trace(request.trace),
     })
 }
 
@@ -121,7 +124,7 @@ pub(super) fn trace(trace: &Trace) -> proto::Trace {
     proto::Trace { request_id: trace.request_id().to_owned(), traceparent }
 }
 
-/// Drops an invalid trace, because nothing depends on it.
+/// Decodes a trace. An invalid one is ignored, because tracing must not fail a request.
 pub(super) fn read_trace(trace: Option<proto::Trace>) -> Option<Arc<Trace>> {
     trace.and_then(|t| Trace::new(&t.request_id, Some(&t.traceparent))).map(Arc::new)
 }
@@ -143,7 +146,7 @@ oneof!(reply::Reply = ReplicaResult {
     Failed(error) = Err(error),
 });
 
-/// Converts a reply. It carries the id of its request.
+/// Encodes the reply to the request with this ID.
 pub(in crate::mesh) fn reply(
     id: u64,
     result: ReplicaResult,
@@ -170,8 +173,9 @@ pub(in crate::mesh) fn read_reply(
         }
         reply => ReplicaResult::from_wire(reply),
     };
+
     result.unwrap_or_else(|malformed| {
-        tracing::warn!(%malformed, "the reply of a peer is invalid");
+        tracing::warn!(%malformed, "a peer sent an invalid reply");
         Err(PeerError::Lost)
     })
 }
@@ -181,7 +185,7 @@ impl WireValue<proto::Refused> for Refusal {
         use refused::Reason;
         let (reason, amount) = match self {
             Refusal::ClockSkew { ahead_ms } => (Reason::ClockSkew, ahead_ms),
-            // Releases up to 0.3.0 take an unknown reason for a malformed reply.
+            // Releases up to 0.3.0 would treat an unknown reason as a malformed reply.
             Refusal::DiskFull | Refusal::PrefixFull => (Reason::DiskFull, 0),
             Refusal::NotWriting => (Reason::NotWriting, 0),
             Refusal::HintsFull => (Reason::HintsFull, 0),
@@ -202,7 +206,7 @@ impl WireValue<proto::Refused> for Refusal {
     fn from_wire(wire: proto::Refused) -> Result<Self, Malformed> {
         use refused::Reason;
         Ok(match wire.reason() {
-            Reason::Unspecified => return Err("the reason of the refusal is unknown".into()),
+            Reason::Unspecified => return Err("unknown refusal reason".into()),
             Reason::ClockSkew => Refusal::ClockSkew { ahead_ms: wire.amount },
             Reason::DiskFull if wire.is_prefix_full => Refusal::PrefixFull,
             Reason::DiskFull => Refusal::DiskFull,
@@ -225,7 +229,7 @@ impl WireValue<proto::Failed> for PeerError {
             PeerError::Protocol(detail) => (Kind::NotUnderstood, detail),
             PeerError::Refused(reason) => (Kind::Refused, reason),
             lost if lost.may_have_executed() => (Kind::Lost, lost.to_string()),
-            undone => (Kind::Refused, undone.to_string()),
+            not_executed => (Kind::Refused, not_executed.to_string()),
         };
         proto::Failed { reason, kind: kind.into() }
     }
@@ -240,8 +244,8 @@ impl WireValue<proto::Failed> for PeerError {
     }
 }
 
-/// The last converted topology. After a change of the epoch, all pending requests are answered with
-/// the same topology. Its JSON is thus converted once, not for each request.
+/// Caches the most recently converted topology. After an epoch change, every pending request is
+/// answered with the same topology, so this avoids converting its JSON over and over.
 #[derive(Debug, Default)]
 pub(in crate::mesh) struct LastTopology(Option<(Bytes, Arc<Topology>)>);
 
@@ -263,7 +267,7 @@ impl LastTopology {
             _ => {
                 let topology =
                     Arc::new(Topology::decode(json).map_err(|e| Malformed::from(e.to_string()))?);
-                // A copy, so that the cache does not keep the whole message in memory.
+                // Copy the bytes, so that the cache does not keep the whole message in memory.
                 self.0 = Some((Bytes::copy_from_slice(json), topology.clone()));
                 Ok(topology)
             }

@@ -1,10 +1,10 @@
-//! Messages of listings: a request for keys in order, and its reply.
+//! Messages with which a listing fetches a replica's keys in order.
 
 use a3_ports::{PeerReply, PeerRequest};
 use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, SCAN_ROWS_MAX};
 use a3_types::{Epoch, RecordInfo, ScanEntry, ScanPage, ScanRequest, Version};
 
-use super::value::{CallMessage, WireValue, message, other_call, read, replica_replies};
+use super::value::{CallMessage, WireValue, message, read, replica_replies, wrong_call_error};
 use super::{Malformed, proto};
 
 /// A position may be one byte longer than a key.
@@ -44,25 +44,29 @@ impl CallMessage for proto::ScanRequest {
     type Value = PeerRequest;
 
     fn write(request: PeerRequest) -> Result<Self, Malformed> {
-        let PeerRequest::Scan { epoch, scan } = request else { return Err(other_call(&request)) };
+        let PeerRequest::Scan { epoch, scan } = request else {
+            return Err(wrong_call_error(&request));
+        };
         Ok(Self { epoch: epoch.0, ..scan.into_wire() })
     }
 
     fn read(self) -> Result<PeerRequest, Malformed> {
-        let (epoch, scan) = (Epoch(self.epoch), ScanRequest::from_wire(self)?);
-        let (samples, limit) = (scan.samples.max(1), scan.limit.max(1));
+        let epoch = Epoch(self.epoch);
+        let scan = ScanRequest::from_wire(self)?;
+        let samples = scan.samples.max(1);
+        let limit = scan.limit.max(1);
         Ok(PeerRequest::Scan { epoch, scan: ScanRequest { samples, limit, ..scan } })
     }
 }
 
-/// Checks that the keys and `next` ascend from the requested position, so that a caller that
-/// follows the pages reaches an end.
+/// Checks that the keys and `next` ascend from the requested position, which guarantees that paging
+/// makes progress.
 pub(super) fn check_page(request: &ScanRequest, page: &ScanPage) -> Result<(), Malformed> {
     let keys = page.entries.iter().map(|entry| entry.key.bytes());
     if !keys.clone().is_sorted_by(|a, b| a < b)
         || keys.clone().next().is_some_and(|first| first < &request.from)
     {
-        return Err("the keys of the scan are not in order".into());
+        return Err("the scanned keys are not in order".into());
     }
     if page.next.as_ref().is_some_and(|next| next <= keys.last().unwrap_or(&request.from)) {
         return Err("the next page begins before the end of this one".into());

@@ -1,15 +1,14 @@
 //! Conversions between a [`PeerError`] and a gRPC status.
 //!
-//! Some refusals must be distinguishable from all other failures, so the metadata field
-//! `a3-refusal` has their name. Any other status is judged by its code. In doubt it becomes
-//! [`PeerError::Lost`], because the request may have been executed. If a node rejects another
-//! cluster, `a3-cluster` has the id of its own cluster, for the user to read.
+//! Refusals that must be distinguishable from other failures are identified by the `a3-refusal`
+//! metadata. Any other status is interpreted by its code, and defaults to [`PeerError::Lost`]
+//! because the request may have been executed. A node that rejects a caller from another cluster
+//! puts its own cluster ID in `a3-cluster`, so that the error message can show it.
 //!
-//! This applies only to a status from the peer. If the connection fails, this side creates the
-//! status, and its source is the [connection error](connection_error). Its code then says nothing
-//! about the request.
-//! For example, a stream that was reset with `ENHANCE_YOUR_CALM` has the code `RESOURCE_EXHAUSTED`,
-//! like a refusal.
+//! All this applies only to a status sent by the peer. If the connection fails, the status is
+//! created locally, with the [connection error](connection_error) as its source, and its code says
+//! nothing about the request. For example, a stream that was reset with `ENHANCE_YOUR_CALM` has the
+//! code `RESOURCE_EXHAUSTED`, just like a refusal.
 
 use std::error::Error;
 
@@ -22,13 +21,13 @@ use tonic::{Code, ConnectError, Status};
 use super::Malformed;
 use crate::security::HandshakeError;
 
-const REFUSAL: &str = "a3-refusal";
-const CLUSTER: &str = "a3-cluster";
+const REFUSAL_HEADER: &str = "a3-refusal";
+const CLUSTER_HEADER: &str = "a3-cluster";
 const WRONG_RECIPIENT: &str = "wrong-recipient";
 const FOREIGN_CLUSTER: &str = "foreign-cluster";
 const REFUSED: &str = "refused";
 const NUMBER_IN_USE: &str = "number-in-use";
-/// Nodes up to 0.4.0 mark and recognize that refusal only by these words.
+/// Nodes up to 0.4.0 identify a `NUMBER_IN_USE` refusal only by this text.
 const NUMBER_IN_USE_TEXT: &str = "lives as instance";
 
 /// Returns the status that a server sends for an error.
@@ -37,9 +36,9 @@ pub(in crate::mesh) fn status(error: PeerError) -> Status {
         PeerError::WrongRecipient => refusal(WRONG_RECIPIENT, error.to_string()),
         PeerError::ForeignCluster(cluster) => {
             let mut status = refusal(FOREIGN_CLUSTER, error.to_string());
-            // A UUID is printable ASCII, so this always has a value to insert.
+            // A UUID is printable ASCII, so the conversion cannot fail.
             if let Ok(cluster) = MetadataValue::try_from(cluster.to_string()) {
-                status.metadata_mut().insert(CLUSTER, cluster);
+                status.metadata_mut().insert(CLUSTER_HEADER, cluster);
             }
             status
         }
@@ -53,8 +52,8 @@ pub(in crate::mesh) fn status(error: PeerError) -> Status {
     }
 }
 
-/// Returns the status for a caller that the handler does not admit. To the caller, the foreign
-/// cluster is this one.
+/// Returns the status for a caller that the handler rejected. A `ForeignCluster` error is given our
+/// own cluster ID, since from the caller's point of view we are the foreign cluster.
 pub(in crate::mesh) fn not_admitted(error: PeerError, handler: &dyn PeerHandler) -> Status {
     match (error, handler.header(None).cluster) {
         (PeerError::ForeignCluster(_), Some(ours)) => status(PeerError::ForeignCluster(ours)),
@@ -70,31 +69,19 @@ impl From<Malformed> for Status {
 
 fn refusal(reason: &'static str, text: String) -> Status {
     let mut status = Status::failed_precondition(text);
-    status.metadata_mut().insert(REFUSAL, MetadataValue::from_static(reason));
+    status.metadata_mut().insert(REFUSAL_HEADER, MetadataValue::from_static(reason));
     status
 }
 
-/// Returns the error that a received status means.
+/// Converts a received status to an error.
 pub(in crate::mesh) fn error(status: &Status) -> PeerError {
     if status.source().is_some() {
         return connection_error(status);
     }
-    let text = |name| status.metadata().get(name).and_then(|v| v.to_str().ok());
-    let cluster = || text(CLUSTER).and_then(|c| c.parse::<ClusterId>().ok());
-    match text(REFUSAL) {
-        Some(WRONG_RECIPIENT) => return PeerError::WrongRecipient,
-        Some(reason)
-            if reason == NUMBER_IN_USE || status.message().contains(NUMBER_IN_USE_TEXT) =>
-        {
-            return PeerError::NumberInUse(status.message().to_owned());
-        }
-        Some(reason) => {
-            let foreign =
-                cluster().filter(|_| reason == FOREIGN_CLUSTER).map(PeerError::ForeignCluster);
-            return foreign.unwrap_or_else(|| PeerError::Refused(status.message().to_owned()));
-        }
-        None => {}
+    if let Some(refusal) = read_refusal(status) {
+        return refusal;
     }
+
     match status.code() {
         Code::InvalidArgument | Code::Unimplemented => {
             PeerError::Protocol(status.message().to_owned())
@@ -106,26 +93,47 @@ pub(in crate::mesh) fn error(status: &Status) -> PeerError {
     }
 }
 
-/// Returns the error of a call whose connection failed. Unless there was no connection, the request
-/// may have been executed.
+fn read_refusal(status: &Status) -> Option<PeerError> {
+    let metadata = |name| status.metadata().get(name)?.to_str().ok();
+    let reason = metadata(REFUSAL_HEADER)?;
+
+    if reason == WRONG_RECIPIENT {
+        return Some(PeerError::WrongRecipient);
+    }
+    if reason == NUMBER_IN_USE || status.message().contains(NUMBER_IN_USE_TEXT) {
+        return Some(PeerError::NumberInUse(status.message().to_owned()));
+    }
+    if reason == FOREIGN_CLUSTER
+        && let Some(cluster) = metadata(CLUSTER_HEADER).and_then(|id| id.parse::<ClusterId>().ok())
+    {
+        return Some(PeerError::ForeignCluster(cluster));
+    }
+    Some(PeerError::Refused(status.message().to_owned()))
+}
+
+/// Classifies a connection failure. The request may have been executed unless the connection was
+/// never established.
 pub(in crate::mesh) fn connection_error(error: &(dyn Error + 'static)) -> PeerError {
-    let (mut found, mut next) = (PeerError::Lost, Some(error));
+    let mut peer_error = PeerError::Lost;
+    let mut next = Some(error);
     while let Some(cause) = next {
         match cause.downcast_ref() {
             Some(HandshakeError::OtherInstance) => return PeerError::WrongRecipient,
             Some(error) => return PeerError::Untrusted(error.to_string()),
             None => {}
         }
+
         let reason = cause.downcast_ref().and_then(h2::Error::reason);
         if reason == Some(Reason::INADEQUATE_SECURITY) {
             return PeerError::Untrusted(
                 "the peer requires TLS: copy its CLUSTER_CA to this node".into(),
             );
         }
+
         if cause.is::<ConnectError>() {
-            found = PeerError::Unreachable;
+            peer_error = PeerError::Unreachable;
         }
         next = cause.source();
     }
-    found
+    peer_error
 }

@@ -1,11 +1,12 @@
-//! The pattern of all conversions: a [`WireValue`] has both directions, and tables implement it.
+//! The traits and macros behind all conversions. A [`WireValue`] converts in both directions, and
+//! is usually implemented by a macro:
 //!
-//! - `message!` lists the fields of a message once, each with its rule.
-//! - `oneof!` and `enumeration!` list the variants once.
-//! - `values!` and `newtypes!` list the types that fit into one field.
+//! - `message!` converts a struct, given its fields and their validation rules.
+//! - `oneof!` and `enumeration!` convert an enum, given its variants.
+//! - `values!` and `newtypes!` convert types that fit into a single field.
 //!
-//! A [`CallMessage`] is the request or the reply of a call. `calls!` and `replica_replies!` list
-//! them.
+//! A [`CallMessage`] is the request or reply of a unary call. `calls!` and `replica_replies!`
+//! implement that trait.
 //!
 //! Only messages whose fields depend on each other implement these traits by hand.
 
@@ -22,7 +23,7 @@ use uuid::Uuid;
 
 use super::Malformed;
 
-/// A value that travels as `M`: a message, or the type of a field.
+/// A value that is encoded as `M`, which is a protobuf message or field type.
 pub(super) trait WireValue<M>: Sized {
     fn into_wire(self) -> M;
     fn from_wire(wire: M) -> Result<Self, Malformed>;
@@ -40,22 +41,23 @@ pub(in crate::mesh) trait CallMessage: Sized {
 }
 
 /// Returns the error for a value that belongs to another call.
-pub(super) fn other_call(value: &impl Debug) -> Malformed {
-    format!("the value belongs to another call: {value:?}").into()
+pub(super) fn wrong_call_error(value: &impl Debug) -> Malformed {
+    format!("wrong message type for this call: {value:?}").into()
 }
 
-/// Converts a field of a received message. The error names the field.
+/// Decodes a received field, and prefixes any error with the field's name.
 #[inline]
 pub(super) fn read<M, V: WireValue<M>>(field: &'static str, wire: M) -> Result<V, Malformed> {
     V::from_wire(wire).map_err(|error| format!("{field}: {error}").into())
 }
 
-// ------------------------------------------------------------------------------------------ tables
+// ------------------------------------------------------------------------------------------ macros
 
 /// Converts a struct: `message!(proto::Position { boot, seq } = LogPosition)`.
 ///
-/// A received field must meet its rule, as in `seq if seq > 0`. If the names differ, the value
-/// follows its type. The caller sets the fields that `..` skips.
+/// A field may have a validation rule, as in `seq if seq > 0`. If the Rust type has a different
+/// shape, add a pattern after it: `= Type: pattern`. Fields skipped by `..` are left for the caller
+/// to set.
 macro_rules! message {
     ($($message:ident)::+ {
         $($field:ident $(if $rule:expr)?),+ $(, ..$rest:expr)?
@@ -76,7 +78,9 @@ macro_rules! message {
             fn from_wire(wire: $($message)::+) -> Result<Self, Malformed> {
                 $(
                     let $field = wire.$field;
-                    $(if !$rule { return Err(concat!("a rule is broken: ", stringify!($rule)).into()); })?
+                    $(if !$rule {
+                        return Err(concat!("validation failed: ", stringify!($rule)).into());
+                    })?
                     let $field = read(stringify!($field), $field)?;
                 )+
                 Ok($($value)+)
@@ -85,8 +89,8 @@ macro_rules! message {
     };
 }
 
-/// Converts an enum whose variants have fields. Each line has a variant of the `oneof` and of the
-/// value. If the `oneof` has more variants, `else` has the error for them.
+/// Converts an enum whose variants have fields. Each line maps a `oneof` variant to a Rust variant.
+/// `else` gives the error for any variants that are not listed.
 macro_rules! oneof {
     ($message:ty = $type:ty {
         $($variant:ident $fields:tt = $value:ident $parts:tt,)+
@@ -101,7 +105,7 @@ macro_rules! oneof {
 
             fn from_wire(wire: Option<$message>) -> Result<Self, Malformed> {
                 type Message = $message;
-                Ok(match wire.ok_or("it is missing or of an unknown kind")? {
+                Ok(match wire.ok_or("the field is missing or of an unknown kind")? {
                     $(Message::$variant $fields => { convert!(from $fields); Self::$value $parts })+
                     $(_ => return Err($error.into()),)?
                 })
@@ -120,8 +124,8 @@ macro_rules! convert {
     };
 }
 
-/// Converts requests or replies whose message has the fields of one variant. A function at the end
-/// of the line checks a received field.
+/// Converts requests or replies whose fields match those of one enum variant. A trailing `field =
+/// check(field)` validates a field after it is decoded.
 macro_rules! calls {
     ($($message:ident { $($field:ident $(if $rule:expr)?),* } =
         $type:ident::$variant:ident $parts:tt $(, $checked:ident = $check:expr)?;)+) => {$(
@@ -129,14 +133,16 @@ macro_rules! calls {
             type Value = $type;
 
             fn write(value: $type) -> Result<Self, Malformed> {
-                let $type::$variant $parts = value else { return Err(other_call(&value)) };
+                let $type::$variant $parts = value else { return Err(wrong_call_error(&value)) };
                 Ok(Self { $($field: $field.into_wire(),)* ..Self::default() })
             }
 
             fn read(self) -> Result<$type, Malformed> {
                 let Self { $($field,)* .. } = self;
                 $(
-                    $(if !$rule { return Err(concat!("a rule is broken: ", stringify!($rule)).into()); })?
+                    $(if !$rule {
+                        return Err(concat!("validation failed: ", stringify!($rule)).into());
+                    })?
                     let $field = read(stringify!($field), $field)?;
                 )*
                 $(let $checked = $check?;)?
@@ -146,8 +152,8 @@ macro_rules! calls {
     )+};
 }
 
-/// Converts the replies of replicas. Each is a value, or the epoch of a replica with another
-/// topology. `after` names a function that prepares the value.
+/// Converts replies that carry either a value or, if the replica has a different topology, its
+/// epoch. `after f` applies `f` to the value before it is encoded.
 macro_rules! replica_replies {
     ($($message:ident = $variant:ident $(after $prepare:ident)?;)+) => {$(
         impl CallMessage for proto::$message {
@@ -159,7 +165,7 @@ macro_rules! replica_replies {
                     PeerReply::WrongEpoch { epoch } => {
                         Ok(Self { wrong_epoch: Some(epoch.0), ..Self::default() })
                     }
-                    other => Err(other_call(&other)),
+                    other => Err(wrong_call_error(&other)),
                 }
             }
 
@@ -191,7 +197,7 @@ macro_rules! enumeration {
     };
 }
 
-/// Converts values whose message must not be absent.
+/// Converts message fields that protobuf treats as optional but the protocol requires.
 macro_rules! required {
     ($($message:ty = $type:ty),+) => {$(
         impl WireValue<Option<$message>> for $type {
@@ -200,14 +206,14 @@ macro_rules! required {
             }
 
             fn from_wire(wire: Option<$message>) -> Result<Self, Malformed> {
-                Self::from_wire(wire.ok_or("it is missing")?)
+                Self::from_wire(wire.ok_or("the field is missing")?)
             }
         }
     )+};
 }
 
-/// Converts values that fit into one field, by a function for each direction. They are inlined,
-/// because the hot path converts many.
+/// Converts single-field values, given one function for each direction. The conversions are inlined
+/// because they are on the hot path.
 macro_rules! values {
     ($($field:ty = $type:ty: $into:expr, $from:expr;)+) => {$(
         impl WireValue<$field> for $type {
@@ -224,7 +230,7 @@ macro_rules! values {
     )+};
 }
 
-/// Converts numbers and ids like the value inside.
+/// Converts newtypes by delegating to the wrapped value.
 macro_rules! newtypes {
     ($($field:ty = $($type:ident),+;)+) => {
         values! { $($(
@@ -280,7 +286,7 @@ fn copy<const N: usize>(bytes: [u8; N]) -> Bytes {
 }
 
 fn array<const N: usize>(wire: Bytes) -> Result<[u8; N], Malformed> {
-    wire[..].try_into().map_err(|_| format!("it is not {N} bytes long").into())
+    wire[..].try_into().map_err(|_| format!("expected {N} bytes").into())
 }
 
 fn read_content_type(wire: Bytes) -> Result<ContentType, Malformed> {
@@ -295,7 +301,7 @@ fn read_vote(json: Bytes) -> Result<Box<Vote>, Malformed> {
     Vote::decode(&json).map(Box::new).map_err(malformed)
 }
 
-/// An empty set is sent as no bytes.
+/// An empty set is encoded as an empty byte string.
 impl WireValue<Bytes> for SlotSet {
     fn into_wire(self) -> Bytes {
         if self.is_empty() { Bytes::new() } else { copy(self.to_bytes()) }
@@ -316,7 +322,8 @@ impl<M, V: WireValue<M>> WireValue<Option<M>> for Option<V> {
     }
 }
 
-/// No value is sent as no bytes. Keys, ids and the like are never empty.
+/// `None` is encoded as an empty byte string, which is unambiguous because keys, IDs and similar
+/// values are never empty.
 impl<V: WireValue<Bytes>> WireValue<Bytes> for Option<V> {
     fn into_wire(self) -> Bytes {
         self.map(V::into_wire).unwrap_or_default()

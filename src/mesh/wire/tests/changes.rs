@@ -1,4 +1,4 @@
-//! Watches: an exchange to convert, and invalid messages.
+//! Generators and validation tests for watch messages.
 
 use a3_types::limits::{CHANGES_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
 use a3_types::{ChangesPage, ChangesRequest, KeyChange, LogPosition, WatchFilter};
@@ -47,16 +47,20 @@ fn malformed_changes_are_rejected() {
         let watched = Some(proto::changes_request::Watched::Prefix(Bytes::from(vec![1; bytes])));
         proto::ChangesRequest { watched, ..Default::default() }.read()
     };
-    assert!(prefix(KEY_BYTES_MAX).is_ok() && prefix(KEY_BYTES_MAX + 1).is_err());
+    assert!(prefix(KEY_BYTES_MAX).is_ok());
+    assert!(prefix(KEY_BYTES_MAX + 1).is_err());
     assert!(proto::ChangesRequest::default().read().is_err());
-    let read = |many: usize, at: Option<(u64, u64)>, reaches: bool, from: Option<(u64, u64)>| {
-        let changes = vec![proto::Change { key: "k".into(), ..Default::default() }; many];
+
+    let read = |count: usize, at: Option<(u64, u64)>, reaches: bool, from: Option<(u64, u64)>| {
+        let changes = vec![proto::Change { key: "k".into(), ..Default::default() }; count];
         let at = at.map(|(boot, seq)| proto::Position { boot, seq });
         let reply = proto::ChangesReply { changes, at, reaches, ..Default::default() };
         let from = from.map(|(boot, seq)| LogPosition { boot, seq });
         read_reply(&self::from(from), reply).is_ok()
     };
-    assert!(read(1, Some((2, 5)), true, Some((2, 5))) && read(0, Some((2, 5)), false, None));
+
+    assert!(read(1, Some((2, 5)), true, Some((2, 5))));
+    assert!(read(0, Some((2, 5)), false, None));
     assert!(read(CHANGES_PAGE_MAX, Some((2, 5)), true, Some((2, 1))));
     assert!(!read(CHANGES_PAGE_MAX + 1, Some((2, 5)), true, Some((2, 1))));
     assert!(!read(0, None, false, None), "without an end position");

@@ -125,6 +125,7 @@ pub(in crate::mesh) fn call() -> impl Strategy<Value = ReplicaCall> {
             ReplicaRequest::Accept { key, accepted: Box::new(accepted), next }
         }),
     ];
+
     let kind =
         prop::sample::select(&[CallKind::Client, CallKind::ReadRepair, CallKind::Background][..]);
     (any::<u64>(), request, kind, trace()).prop_map(|(epoch, request, kind, trace)| {
@@ -195,11 +196,11 @@ pub(in crate::mesh) fn replica_result() -> impl Strategy<Value = ReplicaResult> 
 }
 
 /// Encodes and decodes a message, as the wire does.
-fn wired<M: Message + Default>(message: &M) -> M {
+fn round_trip<M: Message + Default>(message: &M) -> M {
     M::decode(&*message.encode_to_vec()).unwrap()
 }
 
-/// Generates a rare request of any kind, and a reply to it.
+/// Generates a unary request of any kind, together with a valid reply.
 pub(in crate::mesh) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let exchange = prop_oneof![
         9 => peer::exchange().boxed(),
@@ -209,6 +210,7 @@ pub(in crate::mesh) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerRep
         1 => scan::exchange().boxed(),
         1 => changes::exchange().boxed(),
     ];
+
     (exchange, prop::option::weighted(0.1, epoch())).prop_map(|((request, reply), epoch)| {
         match (&reply, epoch) {
             (
@@ -231,14 +233,16 @@ proptest! {
     fn replica_messages_round_trip(
         id: u64, call in call(), results in prop::collection::vec(replica_result(), 1..4),
     ) {
-        let wire = wired(&replica::request(id, call.clone()));
+        let wire = round_trip(&replica::request(id, call.clone()));
         prop_assert_eq!(wire.id, id);
         prop_assert_eq!(replica::read_request(wire), Ok(call));
-        let (mut there, mut here) = (LastTopology::default(), LastTopology::default());
+
+        let mut sender_cache = LastTopology::default();
+        let mut receiver_cache = LastTopology::default();
         for (id, result) in (0..).zip(results) {
-            let wire = wired(&replica::reply(id, result.clone(), &mut there));
+            let wire = round_trip(&replica::reply(id, result.clone(), &mut sender_cache));
             prop_assert_eq!(wire.id, id);
-            prop_assert_eq!(replica::read_reply(wire.reply, &mut here), result);
+            prop_assert_eq!(replica::read_reply(wire.reply, &mut receiver_cache), result);
         }
     }
 
@@ -249,8 +253,8 @@ proptest! {
         [mark, known_mark]: [Option<u64>; 2],
     ) {
         let cluster = cluster.map(|id| ClusterId(Uuid::from_u128(id)));
-        let top = Header { cluster, node, instance, hlc: Hlc(hlc), wall_ms, mark, known_mark };
-        prop_assert_eq!(read_header(Some(wired(&header(&top, to)))), Ok((top, to)));
+        let original = Header { cluster, node, instance, hlc: Hlc(hlc), wall_ms, mark, known_mark };
+        prop_assert_eq!(read_header(Some(round_trip(&header(&original, to)))), Ok((original, to)));
     }
 
     /// Any bytes decode to an error or a value, never to a panic.
@@ -261,6 +265,7 @@ proptest! {
         fn read<M: Message + Default, V>(bytes: &[u8], read: impl FnOnce(M) -> V) {
             let _ = M::decode(bytes).map(read);
         }
+
         read(&bytes, replica::read_request);
         let mut topology = LastTopology::default();
         read(&bytes, |reply: proto::Reply| replica::read_reply(reply.reply, &mut topology));
@@ -279,6 +284,7 @@ proptest! {
         read(&bytes, proto::RangeRequest::read);
         read(&bytes, proto::SlotRequest::read);
         read(&bytes, proto::ConvergeReply::read);
+
         let range = PeerRequest::FetchRange(comparison);
         read(&bytes, |reply: proto::RangeReply| read_reply(&range, reply));
         read(&bytes, |reply: proto::ChangesReply| read_reply(&changes::from(None), reply));
@@ -303,31 +309,34 @@ fn malformed_requests_are_rejected() {
         trace: None,
         results_of: Vec::new(),
     };
-    let sound = proto::Record { version: Some(proto::Version::default()), ..Default::default() };
-    assert!(replica::read_request(write(Some(sound.clone()), b"k")).is_ok());
+    let valid = proto::Record { version: Some(proto::Version::default()), ..Default::default() };
+    assert!(replica::read_request(write(Some(valid.clone()), b"k")).is_ok());
+
     let content_type =
-        |bytes: &'static [u8]| proto::Record { content_type: bytes.into(), ..sound.clone() };
+        |bytes: &'static [u8]| proto::Record { content_type: bytes.into(), ..valid.clone() };
     let broken = [
-        write(Some(sound.clone()), b""),
-        write(Some(sound.clone()), &[0; 1025]),
+        write(Some(valid.clone()), b""),
+        write(Some(valid.clone()), &[0; 1025]),
         write(None, b"k"),
-        write(Some(proto::Record { version: None, ..sound.clone() }), b"k"),
-        write(Some(proto::Record { tombstone: true, value: "v".into(), ..sound.clone() }), b"k"),
+        write(Some(proto::Record { version: None, ..valid.clone() }), b"k"),
+        write(Some(proto::Record { tombstone: true, value: "v".into(), ..valid.clone() }), b"k"),
         write(Some(content_type(b"a\nb")), b"k"),
         write(Some(content_type(&[b'a'; 256])), b"k"),
         proto::Request { request: None, ..write(None, b"k") },
         proto::Request {
             request: Some(request::Request::Hint(proto::KeepHint {
                 target: 65536,
-                record: Some(sound.clone()),
+                record: Some(valid.clone()),
                 counted: true,
             })),
             ..write(None, b"k")
         },
     ];
+
     for request in broken {
         assert!(replica::read_request(request.clone()).is_err(), "{request:?}");
     }
+
     assert!(read_header(None).is_err());
     let short = proto::Header { instance: vec![1u8; 15].into(), ..Default::default() };
     assert!(read_header(Some(short)).is_err());

@@ -1,4 +1,4 @@
-//! Messages about nodes and their cluster: exchanges to convert, and invalid messages.
+//! Generators and validation tests for node and cluster messages.
 
 use a3_ports::{Announcement, InfoVersion, NodeInfo, NodeState};
 use a3_types::limits::{GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX};
@@ -10,8 +10,8 @@ use bytes::Bytes;
 use super::*;
 
 fn announcement() -> impl Strategy<Value = Announcement> {
-    let place = (node(), instance(), prop::option::of("[a-z]{0,64}"), 0..=WEIGHT_MAX);
-    (place, ["[!-~]{0,99}", "[!-~]{0,99}"], any::<(u16, u8)>()).prop_map(
+    let member = (node(), instance(), prop::option::of("[a-z]{0,64}"), 0..=WEIGHT_MAX);
+    (member, ["[!-~]{0,99}", "[!-~]{0,99}"], any::<(u16, u8)>()).prop_map(
         |((node, instance, zone, weight), [mesh_address, http_address], (cluster_size, rf))| {
             Announcement {
                 node,
@@ -46,6 +46,7 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
         epoch(),
         hints,
     );
+
     let distance = (node(), any::<(u32, bool)>()).prop_map(|(node, (ms, is_slow))| PeerDistance {
         node,
         ms,
@@ -54,19 +55,20 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
     let sicknesses = prop::sample::subsequence(Degradation::ALL.to_vec(), 0..3);
     let health = (sicknesses, prop::collection::vec(distance, 0..3))
         .prop_map(|(sicknesses, distances)| HealthReport { sicknesses, distances });
+
     (parts, any::<[u64; 3]>(), any::<Option<u64>>(), health).prop_map(
         |(
-            (stamp, place, state, program, epoch, hints),
+            (stamp, member, state, program, epoch, hints),
             [keys, bytes, requests_per_second],
             p99_us,
             health,
         )| NodeInfo {
             prefix_rules: Some(7),
             stamp,
-            mesh_address: place.mesh_address,
-            http_address: place.http_address,
-            zone: place.zone,
-            weight: place.weight,
+            mesh_address: member.mesh_address,
+            http_address: member.http_address,
+            zone: member.zone,
+            weight: member.weight,
             state,
             program,
             epoch,
@@ -101,9 +103,10 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let gossip = prop::collection::vec(any::<u8>(), 0..99)
         .prop_map(|packet| PeerRequest::Gossip(packet.into()));
     let lists = prop::collection::vec(any::<u8>(), 0..99).prop_map(Bytes::from);
-    let [asked, known] = [(); 2].map(|()| prop::collection::vec(info_version(), 0..3));
+    let [caller_digest, known] = [(); 2].map(|()| prop::collection::vec(info_version(), 0..3));
     let status =
         (any::<[u64; 3]>(), any::<bool>(), 0..=256u64, 0..=256u64, prop::option::of(".{1,99}"));
+
     prop_oneof![
         gossip.prop_map(|request| (request, PeerReply::Done)),
         topology().prop_map(|topology| (PeerRequest::Found { topology }, PeerReply::Done)),
@@ -117,9 +120,9 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
             (PeerRequest::DiskReport(ours), PeerReply::DiskReport(theirs))
         }),
         current.prop_map(|topology| (PeerRequest::Topology, PeerReply::Topology { topology })),
-        (asked, prop::collection::vec(node_info(), 0..3), known).prop_map(
-            |(asked, infos, digest)| (
-                PeerRequest::NodeInfo { digest: asked },
+        (caller_digest, prop::collection::vec(node_info(), 0..3), known).prop_map(
+            |(caller_digest, infos, digest)| (
+                PeerRequest::NodeInfo { digest: caller_digest },
                 PeerReply::NodeInfo { infos, digest }
             )
         ),
@@ -144,7 +147,8 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
         }),
         (epoch(), status).prop_map(
             |(epoch, ([keys, bytes, hints], caught_up, one, other, stuck))| {
-                let (slots, done) = (one.max(other), one.min(other));
+                let slots = one.max(other);
+                let done = one.min(other);
                 let status = CatchUpStatus { slots, done, caught_up, keys, bytes, hints, stuck };
                 (PeerRequest::CatchUp { epoch }, PeerReply::CaughtUp(status))
             }
@@ -158,22 +162,24 @@ fn messages_over_limits_are_rejected() {
         |bytes: usize| proto::GossipRequest { header: None, packet: vec![0; bytes].into() };
     assert!(packet(GOSSIP_PACKET_BYTES_MAX).read().is_ok());
     assert!(packet(GOSSIP_PACKET_BYTES_MAX + 1).read().is_err());
+
     let read = |announcement| {
         proto::AnnounceRequest { header: None, announcement: Some(announcement) }.read()
     };
-    let sound = || proto::Announcement { instance: vec![1; 16].into(), ..Default::default() };
+    let valid = || proto::Announcement { instance: vec![1; 16].into(), ..Default::default() };
     let long = "x".repeat(256);
-    assert!(read(sound()).is_ok());
+    assert!(read(valid()).is_ok());
     for announcement in [
-        proto::Announcement { mesh_address: long.clone(), ..sound() },
-        proto::Announcement { http_address: long.clone(), ..sound() },
-        proto::Announcement { zone: Some(long), ..sound() },
-        proto::Announcement { weight: WEIGHT_MAX + 1, ..sound() },
-        proto::Announcement { cluster_size: 65_536, ..sound() },
-        proto::Announcement { rf: 256, ..sound() },
+        proto::Announcement { mesh_address: long.clone(), ..valid() },
+        proto::Announcement { http_address: long.clone(), ..valid() },
+        proto::Announcement { zone: Some(long), ..valid() },
+        proto::Announcement { weight: WEIGHT_MAX + 1, ..valid() },
+        proto::Announcement { cluster_size: 65_536, ..valid() },
+        proto::Announcement { rf: 256, ..valid() },
     ] {
         assert!(read(announcement.clone()).is_err(), "{announcement:?}");
     }
-    let unsound = proto::FoundRequest { header: None, topology: "{}".into(), committed: true };
-    assert!(unsound.read().is_err());
+
+    let invalid = proto::FoundRequest { header: None, topology: "{}".into(), committed: true };
+    assert!(invalid.read().is_err());
 }

@@ -1,4 +1,4 @@
-//! Proposals and verdicts: an exchange to convert, and invalid messages.
+//! Generators and validation tests for proposals and verdicts.
 
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX, TTL_MS_MAX};
 use a3_types::{
@@ -24,6 +24,7 @@ fn edit() -> impl Strategy<Value = Edit> {
             Content::Tombstone => NewContent::Tombstone,
         })
     });
+
     let patch = MergePatch::new(r#"{"a":null}"#.into()).unwrap();
     let update = prop_oneof![
         any::<[i64; 3]>().prop_map(|[amount, min, max]| Update::Add(Addition { amount, min, max })),
@@ -65,9 +66,9 @@ fn shortfall() -> impl Strategy<Value = (usize, Vec<NodeNum>, Vec<(NodeNum, Repl
         ReplyError::Refused(Refusal::DiskFull),
         ReplyError::Refused(Refusal::PrefixFull),
     ];
-    let why =
+    let reason =
         prop_oneof![prop::sample::select(known.to_vec()), ".{0,9}".prop_map(ReplyError::Other)];
-    let failed = prop::collection::vec((any::<u16>().prop_map(NodeNum), why), 0..5);
+    let failed = prop::collection::vec((any::<u16>().prop_map(NodeNum), reason), 0..5);
     (any::<u32>().prop_map(|r| r as usize), nodes(), failed)
 }
 
@@ -106,7 +107,8 @@ fn step() -> impl Strategy<Value = TraceStep> {
     let kind = "send|reply|skip|silence|note|response".prop_map(|name| TraceStepKind::named(&name));
     (any::<(u64, u16, Option<u16>)>(), kind, ".{0,9}", ".{0,9}").prop_map(
         |((at_us, node, peer), kind, label, detail)| {
-            let (node, peer) = (NodeNum(node), peer.map(NodeNum));
+            let node = NodeNum(node);
+            let peer = peer.map(NodeNum);
             TraceStep { at_us, node, kind, peer, label, detail }
         },
     )
@@ -116,7 +118,8 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let steps = prop::collection::vec(step(), 0..3);
     (proposal(), 0..=PROPOSAL_TIMEOUT_MS_MAX, trace(), verdict(), steps).prop_map(
         |(proposal, timeout_ms, trace, verdict, steps)| {
-            let (proposal, wants_steps) = (Box::new(proposal), !steps.is_empty());
+            let proposal = Box::new(proposal);
+            let wants_steps = !steps.is_empty();
             let request = PeerRequest::Propose {
                 proposal,
                 timeout_ms,
@@ -132,7 +135,7 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     )
 }
 
-fn sound() -> proto::ProposeRequest {
+fn valid() -> proto::ProposeRequest {
     proto::ProposeRequest {
         update: None,
         header: None,
@@ -149,14 +152,15 @@ fn sound() -> proto::ProposeRequest {
     }
 }
 
-/// The bytes are those of the releases without steps, so these also understand each other.
+/// The encoding must match that of the releases that predate trace steps.
 #[test]
-fn proposal_without_steps_has_no_byte_for_them() {
+fn untraced_proposal_keeps_its_original_encoding() {
     use prost::Message as _;
     let sent = [&b"\x12\x01k\x2a\x10"[..], &[1; 16], b"\x38\x09"].concat();
     let request = proto::ProposeRequest::decode(&sent[..]).unwrap().read().unwrap();
     assert!(matches!(request, PeerRequest::Propose { wants_steps: false, .. }));
     assert_eq!(proto::ProposeRequest::write(request).unwrap().encode_to_vec(), sent);
+
     let reply = PeerReply::Proposed {
         verdict: Box::new(Verdict::Conflict),
         steps: Vec::new(),
@@ -165,40 +169,42 @@ fn proposal_without_steps_has_no_byte_for_them() {
     assert_eq!(proto::ProposeReply::write(reply).unwrap().encode_to_vec(), b"\x28\x02");
 }
 
-fn asking(any: bool, versions: usize) -> proto::ProposeRequest {
+fn with_etags(any: bool, versions: usize) -> proto::ProposeRequest {
     let tags = condition::Tags { any, versions: vec![proto::Version::default(); versions] };
     let condition = proto::Condition { if_none_match: Some(tags), ..Default::default() };
-    proto::ProposeRequest { condition: Some(condition), ..sound() }
+    proto::ProposeRequest { condition: Some(condition), ..valid() }
 }
 
 #[test]
 fn malformed_proposals_are_rejected() {
-    assert!(sound().read().is_ok());
-    assert!(asking(true, 0).read().is_ok());
-    assert!(asking(false, CONDITION_TAGS_MAX).read().is_ok());
-    let content = |content| proto::ProposeRequest { content: Some(content), ..sound() };
+    assert!(valid().read().is_ok());
+    assert!(with_etags(true, 0).read().is_ok());
+    assert!(with_etags(false, CONDITION_TAGS_MAX).read().is_ok());
+
+    let content = |content| proto::ProposeRequest { content: Some(content), ..valid() };
     let idempotency = |key: usize, request: usize| proto::ProposeRequest {
         idempotency: Some(proto::Idempotency {
             key: vec![0; key].into(),
             request: vec![0; request].into(),
         }),
-        ..sound()
+        ..valid()
     };
     assert!(idempotency(16, 16).read().is_ok());
+
     let broken = [
-        proto::ProposeRequest { key: "".into(), ..sound() },
-        proto::ProposeRequest { key: vec![0; 1025].into(), ..sound() },
-        proto::ProposeRequest { ttl_ms: TTL_MS_MAX + 1, ..sound() },
+        proto::ProposeRequest { key: "".into(), ..valid() },
+        proto::ProposeRequest { key: vec![0; 1025].into(), ..valid() },
+        proto::ProposeRequest { ttl_ms: TTL_MS_MAX + 1, ..valid() },
         content(proto::Content { tombstone: true, ..Default::default() }),
         content(proto::Content { expires_at_ms: Some(5), ..Default::default() }),
-        proto::ProposeRequest { op: vec![1; 17].into(), ..sound() },
-        proto::ProposeRequest { timeout_ms: PROPOSAL_TIMEOUT_MS_MAX + 1, ..sound() },
+        proto::ProposeRequest { op: vec![1; 17].into(), ..valid() },
+        proto::ProposeRequest { timeout_ms: PROPOSAL_TIMEOUT_MS_MAX + 1, ..valid() },
         content(proto::Content { tombstone: true, value: "v".into(), ..Default::default() }),
         content(proto::Content { content_type: "a\nb".into(), ..Default::default() }),
         idempotency(15, 16),
         idempotency(16, 0),
-        asking(true, 1),
-        asking(false, CONDITION_TAGS_MAX + 1),
+        with_etags(true, 1),
+        with_etags(false, CONDITION_TAGS_MAX + 1),
     ];
     for request in broken {
         assert!(request.clone().read().is_err(), "{request:?}");
@@ -219,6 +225,7 @@ fn malformed_verdicts_are_rejected() {
         ],
     };
     assert!(read(Some(Wire::Unknown(shortfall(MEMBERS_MAX, MEMBERS_MAX)))).is_ok());
+
     let broken = [
         None,
         Some(Wire::Applied(Applied { created: true, ..Applied::default() })),

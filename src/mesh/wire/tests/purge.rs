@@ -1,4 +1,4 @@
-//! Purge steps: an exchange to convert, and invalid messages.
+//! Generators and validation tests for purge messages.
 
 use a3_types::{
     DropRequest, DropResult, PurgeReply, PurgeStatus, PurgeStep, SealResult, SlotSurvey,
@@ -10,7 +10,8 @@ use super::*;
 fn step() -> impl Strategy<Value = PurgeStep> {
     let hlc = || any::<u64>().prop_map(Hlc);
     let slots = || prop::collection::btree_map(any::<u8>(), (floor(), hlc()), 0..5);
-    let (floors, drops) = (slots(), slots());
+    let floors = slots();
+    let drops = slots();
     prop_oneof![
         slot_set().prop_map(|slots| PurgeStep::Survey { slots }),
         (slot_set(), hlc()).prop_map(|(slots, up_to)| PurgeStep::Seal { slots, up_to }),
@@ -40,6 +41,7 @@ fn reply() -> impl Strategy<Value = PurgeReply> {
             oldest: oldest[0].map(Hlc),
             oldest_orphan: oldest[1].map(Hlc),
         });
+
     let sealed = (any::<u8>(), prop::collection::vec(key(), 0..4), any::<(bool, bool)>());
     let sealed = sealed.prop_map(|(slot, unsettled, (more, damaged))| SealResult {
         slot: Slot(slot),
@@ -49,6 +51,7 @@ fn reply() -> impl Strategy<Value = PurgeReply> {
     });
     let status =
         (any::<(u64, u64, u64, u64)>(), prop::collection::vec((any::<u16>(), "[ -~]{0,20}"), 0..3));
+
     prop_oneof![
         (any::<u64>(), prop::collection::vec(survey, 0..4))
             .prop_map(|(now, slots)| PurgeReply::Surveyed { now: Hlc(now), slots }),
@@ -83,8 +86,10 @@ fn malformed_steps_are_rejected() {
     let empty = proto::PurgeRequest::default();
     assert!(empty.read().is_err());
     assert!(proto::PurgeReply::default().read().is_err());
-    let twice = |slot| DropRequest { slot: Slot(slot), floor: Floor::default(), up_to: Hlc(1) };
-    let step = PurgeStep::Drop { drops: vec![twice(3), twice(3)] };
+
+    let drop_request =
+        |slot| DropRequest { slot: Slot(slot), floor: Floor::default(), up_to: Hlc(1) };
+    let step = PurgeStep::Drop { drops: vec![drop_request(3), drop_request(3)] };
     let unordered = proto::PurgeRequest::write(PeerRequest::Purge { epoch: Epoch(1), step });
     assert!(unordered.unwrap().read().is_err());
     assert!(proto::PurgeReply::write(PeerReply::Done).is_err());

@@ -1,4 +1,4 @@
-//! Tests of the register's messages: states, promises, and invalid ones.
+//! Generators and validation tests for Paxos register messages.
 
 use a3_types::limits::REGISTER_RESULTS_MAX;
 use a3_types::{
@@ -75,7 +75,7 @@ fn state(record: Option<Record>) -> Accepted {
     }
 }
 
-fn sent(promise: Promise) -> proto::Reply {
+fn encode_promise(promise: Promise) -> proto::Reply {
     replica::reply(1, Ok(ReplicaReply::Promised(Box::new(promise))), &mut LastTopology::default())
 }
 
@@ -89,21 +89,23 @@ fn promise_sends_record_once_if_accepted_equals_stored() {
         results: Default::default(),
     };
     let same = promise(record.clone(), Some(record.clone()));
-    let one_apart = Record { checksum: record.checksum ^ 1, ..record.clone() };
-    let apart = promise(record.clone(), Some(one_apart));
+    let altered = Record { checksum: record.checksum ^ 1, ..record.clone() };
+    let different = promise(record.clone(), Some(altered));
     let accepted_only = promise(record, None);
-    let bytes = |promise: &Promise| sent(promise.clone()).encoded_len();
+
+    let bytes = |promise: &Promise| encode_promise(promise.clone()).encoded_len();
     assert!((1000..1200).contains(&bytes(&same)));
     assert!((1000..1200).contains(&bytes(&accepted_only)));
-    assert!((2000..2400).contains(&bytes(&apart)));
-    for promise in [same, apart, accepted_only] {
-        let wire = wired(&sent(promise.clone()));
+    assert!((2000..2400).contains(&bytes(&different)));
+
+    for promise in [same, different, accepted_only] {
+        let wire = round_trip(&encode_promise(promise.clone()));
         let read = replica::read_reply(wire.reply, &mut LastTopology::default());
         assert_eq!(read, Ok(ReplicaReply::Promised(Box::new(promise))));
     }
 }
 
-fn sound() -> proto::Accepted {
+fn valid() -> proto::Accepted {
     let recent = proto::Remembered {
         number: 0,
         key: vec![1; 16].into(),
@@ -124,18 +126,18 @@ fn sound() -> proto::Accepted {
 
 fn broken_states() -> Vec<proto::Accepted> {
     let recent = |change: fn(&mut proto::Remembered)| {
-        let mut state = sound();
+        let mut state = valid();
         state.recent.iter_mut().for_each(change);
         state
     };
     vec![
-        proto::Accepted { ballot: None, ..sound() },
-        proto::Accepted { op: vec![3; 15].into(), ..sound() },
-        proto::Accepted { op: vec![].into(), ..sound() },
-        proto::Accepted { record: Some(proto::Record::default()), ..sound() },
+        proto::Accepted { ballot: None, ..valid() },
+        proto::Accepted { op: vec![3; 15].into(), ..valid() },
+        proto::Accepted { op: vec![].into(), ..valid() },
+        proto::Accepted { record: Some(proto::Record::default()), ..valid() },
         proto::Accepted {
-            recent: vec![sound().recent[0].clone(); REGISTER_RESULTS_MAX + 1],
-            ..sound()
+            recent: vec![valid().recent[0].clone(); REGISTER_RESULTS_MAX + 1],
+            ..valid()
         },
         recent(|r| r.key = vec![1; 17].into()),
         recent(|r| r.request = vec![].into()),
@@ -157,15 +159,17 @@ fn malformed_states_are_rejected() {
         trace: None,
         results_of: Vec::new(),
     };
-    let most = proto::Accepted {
-        recent: vec![sound().recent[0].clone(); REGISTER_RESULTS_MAX],
-        ..sound()
+    let at_limit = proto::Accepted {
+        recent: vec![valid().recent[0].clone(); REGISTER_RESULTS_MAX],
+        ..valid()
     };
-    assert!(replica::read_request(accept(sound())).is_ok());
-    assert!(replica::read_request(accept(most)).is_ok());
-    assert!(replica::read_request(proto::Request { key: "".into(), ..accept(sound()) }).is_err());
-    let refers = proto::Accepted { as_stored: true, ..sound() };
-    for state in broken_states().into_iter().chain([refers]) {
+
+    assert!(replica::read_request(accept(valid())).is_ok());
+    assert!(replica::read_request(accept(at_limit)).is_ok());
+    assert!(replica::read_request(proto::Request { key: "".into(), ..accept(valid()) }).is_err());
+
+    let refers_to_stored = proto::Accepted { as_stored: true, ..valid() };
+    for state in broken_states().into_iter().chain([refers_to_stored]) {
         assert!(replica::read_request(accept(state.clone())).is_err(), "{state:?}");
     }
 }
@@ -180,19 +184,21 @@ fn malformed_promise_becomes_lost() {
             &mut LastTopology::default(),
         )
     };
+
     let record = proto::Record { version: Some(proto::Version::default()), ..Default::default() };
-    let refers = proto::Accepted { as_stored: true, ..sound() };
-    assert!(read(sound(), None, None).is_ok());
-    assert!(read(refers.clone(), Some(record.clone()), None).is_ok());
-    let twice = proto::Accepted { record: Some(record.clone()), ..refers.clone() };
+    let refers_to_stored = proto::Accepted { as_stored: true, ..valid() };
+    assert!(read(valid(), None, None).is_ok());
+    assert!(read(refers_to_stored.clone(), Some(record.clone()), None).is_ok());
+
+    let twice = proto::Accepted { record: Some(record.clone()), ..refers_to_stored.clone() };
     assert_eq!(read(twice, Some(record.clone()), None), Err(PeerError::Lost));
     assert_eq!(
-        read(refers, None, None),
+        read(refers_to_stored, None, None),
         Err(PeerError::Lost),
         "there is no stored record to refer to"
     );
-    assert_eq!(read(sound(), Some(proto::Record::default()), None), Err(PeerError::Lost));
-    assert_eq!(read(sound(), None, Some(proto::Floor::default())), Err(PeerError::Lost));
+    assert_eq!(read(valid(), Some(proto::Record::default()), None), Err(PeerError::Lost));
+    assert_eq!(read(valid(), None, Some(proto::Floor::default())), Err(PeerError::Lost));
     for state in broken_states() {
         assert_eq!(
             read(state.clone(), Some(record.clone()), None),
@@ -202,8 +208,8 @@ fn malformed_promise_becomes_lost() {
     }
 }
 
-/// Messages of the hot path are moved many times. Those of the register are boxed, so that they do
-/// not enlarge the others.
+/// Messages on the hot path are moved many times, so the large register variants are boxed to keep
+/// the enums small.
 #[test]
 fn register_messages_do_not_enlarge_others() {
     let hint = size_of::<proto::KeepHint>();

@@ -1,4 +1,4 @@
-//! Listings: an exchange to convert, and invalid messages.
+//! Generators and validation tests for listing messages.
 
 use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, SCAN_ROWS_MAX};
 use a3_types::{RecordInfo, ScanEntry, ScanPage, ScanRequest};
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::tree::slot_set;
 use super::*;
 
-fn bytes(most: usize) -> impl Strategy<Value = Bytes> {
-    prop::collection::vec(any::<u8>(), 0..most).prop_map(Bytes::from)
+fn bytes(len_max: usize) -> impl Strategy<Value = Bytes> {
+    prop::collection::vec(any::<u8>(), 0..len_max).prop_map(Bytes::from)
 }
 
 fn scan_request() -> impl Strategy<Value = ScanRequest> {
@@ -73,6 +73,7 @@ fn malformed_scans_are_rejected() {
     ] {
         assert!(request.read().is_err());
     }
+
     let read = |keys: &[&'static str], next: Option<&'static str>| {
         let entry =
             |key: &&'static str| proto::ScanEntry { key: (*key).into(), ..Default::default() };
@@ -80,17 +81,12 @@ fn malformed_scans_are_rejected() {
         let reply = proto::ScanReply { entries, next: next.map(Bytes::from), ..Default::default() };
         read_reply(&from("b".into()), reply).map_err(|error| error.to_string())
     };
-    assert!(
-        read(&["b", "c"], Some("c\0")).is_ok()
-            && read(&[], Some("c")).is_ok()
-            && read(&[], None).is_ok()
-    );
+    assert!(read(&["b", "c"], Some("c\0")).is_ok());
+    assert!(read(&[], Some("c")).is_ok());
+    assert!(read(&[], None).is_ok());
+
     for (keys, next) in [(&["c", "b"][..], None), (&["a", "b"], None), (&["b", "b"], None)] {
-        assert_eq!(
-            read(keys, next).unwrap_err(),
-            "the keys of the scan are not in order",
-            "{keys:?}"
-        );
+        assert_eq!(read(keys, next).unwrap_err(), "the scanned keys are not in order", "{keys:?}");
     }
     for (keys, next) in [(&["b", "c"][..], "c"), (&["b", "c"], "b"), (&[], "b")] {
         assert_eq!(
@@ -99,6 +95,7 @@ fn malformed_scans_are_rejected() {
             "{keys:?}"
         );
     }
+
     let many: Vec<proto::ScanEntry> = (0..=SCAN_ROWS_MAX)
         .map(|n| proto::ScanEntry { key: format!("k{n:05}").into(), ..Default::default() })
         .collect();

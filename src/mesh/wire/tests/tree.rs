@@ -1,4 +1,4 @@
-//! Repair: exchanges to convert, invalid messages, and the size of a round.
+//! Generators, validation tests and size checks for repair messages.
 
 use a3_types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_MAX};
 use a3_types::{
@@ -11,12 +11,12 @@ use crate::mesh::metrics::framed_bytes;
 use crate::mesh::wire::Malformed;
 
 pub(in crate::mesh) fn spans() -> impl Strategy<Value = Vec<Span>> {
-    let of = |digits: u8| {
+    let with_digits = |digits: u8| {
         let span =
             (0..1u32 << (4 * digits)).prop_map(move |bits| Span::new(digits, bits as u16).unwrap());
         prop::collection::vec(span, 0..20)
     };
-    (0..Span::DIGITS_MAX).prop_flat_map(of)
+    (0..Span::DIGITS_MAX).prop_flat_map(with_digits)
 }
 
 pub(super) fn slot_set() -> impl Strategy<Value = SlotSet> {
@@ -25,13 +25,19 @@ pub(super) fn slot_set() -> impl Strategy<Value = SlotSet> {
 
 /// Generates some leaves of a slot, and some entries in them.
 pub(in crate::mesh) fn leaf_comparison() -> impl Strategy<Value = LeafComparison> {
-    let places = prop::collection::btree_set(any::<u8>(), 1..9);
-    let parts =
-        (epoch(), any::<u8>(), places, any::<bool>(), prop::option::of(any::<u64>().prop_map(Hlc)));
+    let indexes = prop::collection::btree_set(any::<u8>(), 1..9);
+    let parts = (
+        epoch(),
+        any::<u8>(),
+        indexes,
+        any::<bool>(),
+        prop::option::of(any::<u64>().prop_map(Hlc)),
+    );
     let entries = prop::collection::vec((any::<u64>(), version(), any::<u32>()), 0..20);
-    (parts, entries).prop_map(|((epoch, slot, places, names_only, up_to), entries)| {
+
+    (parts, entries).prop_map(|((epoch, slot, indexes, names_only, up_to), entries)| {
         let leaves: Vec<Leaf> =
-            places.iter().map(|place| Leaf(u16::from(slot) << 8 | u16::from(*place))).collect();
+            indexes.iter().map(|index| Leaf(u16::from(slot) << 8 | u16::from(*index))).collect();
         let within = |token: u64| {
             let leaf = leaves[token as usize % leaves.len()];
             Token(u64::from(leaf.0) << 48 | token >> 16)
@@ -68,7 +74,7 @@ fn any_register() -> impl Strategy<Value = Register> {
     (register::ballot(), accepted).prop_map(|(promised, accepted)| Register { promised, accepted })
 }
 
-/// The registers of a page often have the stored record.
+/// Generates a slot page in which the accepted and stored records are often identical.
 fn page() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let entry = (prop::option::of(record()), prop::option::of(any_register()), any::<bool>());
     let entries = prop::collection::btree_map(key(), entry, 0..4);
@@ -78,14 +84,14 @@ fn page() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
             let entries: Vec<_> = entries
                 .into_iter()
                 .map(|(key, (record, mut register, same))| {
-                    let accepted =
-                        register.as_mut().filter(|_| same).and_then(|r| r.accepted.as_mut());
-                    if let Some(state) = accepted {
+                    let accepted = register.as_mut().and_then(|r| r.accepted.as_mut());
+                    if same && let Some(state) = accepted {
                         state.record = record.clone();
                     }
                     (key, record, register)
                 })
                 .collect();
+
             let next = entries.last().filter(|_| more).map(|(key, ..)| key.clone());
             let before = entries.first().and_then(|(key, ..)| key.as_bytes().split_last());
             let after = before.and_then(|(_, before)| Key::new(before.to_vec()).ok());
@@ -116,6 +122,7 @@ fn convergence() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let chunks = prop::collection::btree_map(0u8..16, (agreement, any::<(u64, u64)>()), 0..16);
     let request = (any::<u16>(), look)
         .prop_map(|(with, look)| PeerRequest::Converge { with: NodeNum(with), look });
+
     (request, chunks, prop::collection::vec(key(), 0..4), any::<[u64; 2]>()).prop_map(
         |(request, chunks, keys, [differing, scrubbed_ms])| {
             let state = |(chunk, (agreement, (since_ms, equal_up_to_ms)))| ChunkState {
@@ -141,6 +148,7 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
             )
         },
     );
+
     let slot = (epoch(), any::<u8>(), any::<u64>(), leaf_set(), floor());
     let slot = slot.prop_map(|(epoch, slot, digest, differing, floor)| {
         let digests = vec![Digest(digest); Leaf::IN_SLOT];
@@ -165,6 +173,7 @@ fn malformed_digest_requests_are_rejected() {
     let read = |spans: Vec<u32>, left_out: &'static [u8]| {
         proto::ChunkHashRequest { header: None, epoch: 1, left_out: left_out.into(), spans }.read()
     };
+
     assert!(read(vec![0x1fff; CHUNK_HASH_SPANS_MAX], &[7; 32]).is_ok());
     assert_rejected(read(vec![1; CHUNK_HASH_SPANS_MAX + 1], b""), "the request has too many spans");
     for no_span in [0, 2, 0x20, 0x8000_0000, 0x0010_0000, u32::MAX] {
@@ -172,7 +181,8 @@ fn malformed_digest_requests_are_rejected() {
     }
     assert_rejected(read(vec![0x10, 0x100], b""), "the spans have different sizes");
     assert_rejected(read(vec![0x1_3f00], b""), "a leaf has no parts to compare");
-    assert_rejected(read(vec![1], &[0; 31]), "left_out: it is not 32 bytes long");
+    assert_rejected(read(vec![1], &[0; 31]), "left_out: expected 32 bytes");
+
     let short = proto::ChunkHashReply { digests: vec![0; 31], ..Default::default() };
     assert_rejected(
         read_reply(&hashes_of(vec![Span::ALL; 2]), short),
@@ -200,15 +210,19 @@ fn malformed_leaf_comparisons_are_rejected() {
     let read = |leaves: Vec<Leaf>, held: Vec<LeafEntry>| {
         proto::RangeRequest::write(PeerRequest::FetchRange(list(leaves, held))).unwrap().read()
     };
-    let (one, two) = (Leaf(0x3f00), Leaf(0x3f01));
-    let (first, last) = (entry(0x3f00 << 48), entry(0x3f01_ffff_ffff_ffff));
+    let one = Leaf(0x3f00);
+    let two = Leaf(0x3f01);
+    let first = entry(0x3f00 << 48);
+    let last = entry(0x3f01_ffff_ffff_ffff);
     assert!(read(vec![one, two], vec![first, first, last]).is_ok());
-    let order = "a rule is broken: leaves.is_sorted_by(|a, b| a < b)";
+
+    let order = "validation failed: leaves.is_sorted_by(|a, b| a < b)";
     assert_rejected(read(vec![two, one], vec![]), order);
     assert_rejected(read(vec![one, one], vec![]), order);
     assert_rejected(read(vec![Leaf(0x4000)], vec![]), "a leaf belongs to another slot");
     assert_rejected(read(vec![one, two], vec![last, first]), "the entries are not in order");
-    assert_rejected(read(vec![one], vec![last]), "an entry belongs to no requested leaf");
+    assert_rejected(read(vec![one], vec![last]), "an entry is outside the requested leaves");
+
     assert!(
         read(vec![one], vec![first; EXCHANGE_ENTRIES_MAX + 1]).is_ok(),
         "one leaf may hold any number"
@@ -216,10 +230,11 @@ fn malformed_leaf_comparisons_are_rejected() {
     assert!(read(vec![one, two], vec![first; EXCHANGE_ENTRIES_MAX]).is_ok());
     let long = read(vec![one, two], vec![first; EXCHANGE_ENTRIES_MAX + 1]);
     assert_rejected(long, "the list has too many entries");
+
     let request = PeerRequest::FetchRange(list(vec![one], vec![first]));
     let wire = proto::RangeRequest::write(request).unwrap();
-    let cut = proto::RangeRequest { held: wire.held.slice(..27), ..wire.clone() };
-    assert_rejected(cut.read(), "held: the list ends within an entry");
+    let truncated = proto::RangeRequest { held: wire.held.slice(..27), ..wire.clone() };
+    assert_rejected(truncated.read(), "held: the last entry in the list is truncated");
     assert_rejected(
         proto::RangeRequest { slot: 256, ..wire.clone() }.read(),
         "slot: the number is too large",
@@ -234,24 +249,30 @@ fn replies_outside_their_request_are_rejected() {
     let names_only =
         PeerRequest::FetchRange(LeafComparison { names_only: true, ..comparison.clone() });
     let comparison = PeerRequest::FetchRange(comparison);
+
     let unknown = proto::RangeReply { wanted: vec![0x3f00 << 48 | 1], ..Default::default() };
     assert_rejected(
         read_reply(&comparison, unknown),
         "the peer requests a record that was not listed",
     );
+
     let mixed = "the reply has records instead of names, or names instead of records";
     let names = proto::RangeReply { names: vec!["k".into()], ..Default::default() };
     assert_rejected(read_reply(&comparison, names.clone()), mixed);
     assert!(read_reply(&names_only, names).is_ok());
+
     let record = proto::Record { version: Some(proto::Version::default()), ..Default::default() };
     let records = |record| proto::RangeReply {
         records: vec![proto::KeyedRecord { key: "k".into(), record }],
         ..Default::default()
     };
     assert_rejected(read_reply(&names_only, records(Some(record))), mixed);
-    assert_rejected(read_reply(&comparison, records(None)), "records: record: it is missing");
+    assert_rejected(
+        read_reply(&comparison, records(None)),
+        "records: record: the field is missing",
+    );
     let many = proto::RangeReply { names: vec!["k".into(); NAMES_MAX + 1], ..Default::default() };
-    assert_rejected(read_reply(&names_only, many), "a rule is broken: names.len() <= NAMES_MAX");
+    assert_rejected(read_reply(&names_only, many), "validation failed: names.len() <= NAMES_MAX");
 }
 
 /// Returns a request for the page after this key.
@@ -270,10 +291,14 @@ fn pages_must_advance() {
         let page = proto::SlotReply { entries, next: next.into(), ..Default::default() };
         read_reply(&page_after(after.cloned()), page)
     };
+
     assert!(read(&["b", "c"], "c", Some(&key("a"))).is_ok());
     assert!(read(&[], "b", Some(&key("a"))).is_ok(), "a page may be empty");
-    assert_rejected(read(&["c", "b"], "", None), "the keys of a page are not in order");
-    assert_rejected(read(&["b", "c"], "c", Some(&key("b"))), "the keys of a page are not in order");
+    assert_rejected(read(&["c", "b"], "", None), "the keys in the page are not in order");
+    assert_rejected(
+        read(&["b", "c"], "c", Some(&key("b"))),
+        "the keys in the page are not in order",
+    );
     assert_rejected(
         read(&["b", "c"], "b", None),
         "the next page begins before the end of this one",
@@ -282,6 +307,7 @@ fn pages_must_advance() {
         read(&[], "b", Some(&key("b"))),
         "the next page begins before the end of this one",
     );
+
     let bare = proto::SlotEntry {
         key: "k".into(),
         register: Some(proto::Register {
@@ -291,10 +317,7 @@ fn pages_must_advance() {
         ..Default::default()
     };
     let page = proto::SlotReply { entries: vec![bare], ..Default::default() };
-    assert_rejected(
-        page.read(),
-        "entries: the record of the register is missing or was sent twice",
-    );
+    assert_rejected(page.read(), "entries: the register's record is missing or was sent twice");
 }
 
 #[test]
@@ -303,25 +326,26 @@ fn malformed_convergence_is_rejected() {
     let read = |chunks| proto::ConvergeReply { chunks, ..Default::default() }.read();
     assert_rejected(
         read(vec![state(16, 1)]),
-        "chunks: a rule is broken: chunk < Span::PARTS as u32",
+        "chunks: validation failed: chunk < Span::PARTS as u32",
     );
     assert_rejected(read(vec![state(1, 0)]), "chunks: agreement: the value is unknown");
     assert_rejected(read(vec![state(1, 9)]), "chunks: agreement: the value is unknown");
     assert_rejected(
         read(vec![state(2, 1), state(2, 1)]),
-        "a rule is broken: chunks.is_sorted_by(|a, b| a.chunk < b.chunk)",
+        "validation failed: chunks.is_sorted_by(|a, b| a.chunk < b.chunk)",
     );
+
     let many = proto::ConvergeReply { keys: vec!["k".into(); NAMES_MAX + 1], ..Default::default() };
-    assert_rejected(many.read(), "a rule is broken: keys.len() <= NAMES_MAX");
+    assert_rejected(many.read(), "validation failed: keys.len() <= NAMES_MAX");
     let vague = proto::ConvergeRequest { look: 7, with: 1, header: None };
     assert_rejected(vague.read(), "look: the value is unknown");
 }
 
-/// The cost of a round between two replicas in sync. It is measured with timestamps of the year
-/// 2100 and large numbers.
+/// Measures an anti-entropy round between two replicas that are in sync, using large numbers and
+/// timestamps in the year 2100.
 #[test]
 fn round_in_sync_takes_at_most_400_bytes() {
-    let of = |node: u16| Header {
+    let header_of = |node: u16| Header {
         cluster: Some(ClusterId(Uuid::from_u128(u128::MAX))),
         node: NodeNum(node),
         instance: InstanceId(Uuid::from_u128(u128::MAX)),
@@ -330,23 +354,25 @@ fn round_in_sync_takes_at_most_400_bytes() {
         mark: Some(u32::MAX.into()),
         known_mark: Some(u32::MAX.into()),
     };
-    let top = |from: u16| Some(header(&of(from), Some(InstanceId(Uuid::from_u128(u128::MAX)))));
+    let wire_header =
+        |from: u16| Some(header(&header_of(from), Some(InstanceId(Uuid::from_u128(u128::MAX)))));
+
     let round = |left_out: SlotSet| {
-        let (epoch, spans) = (Epoch(1_000_000), vec![Span::ALL]);
+        let epoch = Epoch(1_000_000);
+        let spans = vec![Span::ALL];
         let request = PeerRequest::GetChunkHash { epoch, left_out, spans };
         let mut request = proto::ChunkHashRequest::write(request).unwrap();
-        request.header = top(u16::MAX);
+        request.header = wire_header(u16::MAX);
         let digests = vec![Digest(u64::MAX); Span::PARTS];
         let reply = PeerReply::ChunkHashes(ChunkHashes { left_out, digests });
         let mut reply = proto::ChunkHashReply::write(reply).unwrap();
-        reply.header = top(1);
+        reply.header = wire_header(1);
         framed_bytes(&request) + framed_bytes(&reply)
     };
-    let (whole, torn) = (round(SlotSet::NONE), round(Slot::all().collect()));
-    assert_eq!((whole, torn), (WHOLE, TORN));
-    assert!(torn <= 400, "also while slots are left out on both sides");
-}
 
-/// Bytes of such a round, without and with slots that are left out.
-const WHOLE: u64 = 322;
-const TORN: u64 = 390;
+    let none_left_out = round(SlotSet::NONE);
+    let all_left_out = round(Slot::all().collect());
+
+    assert_eq!((none_left_out, all_left_out), (322, 390));
+    assert!(all_left_out <= 400, "even when both sides leave out slots");
+}
