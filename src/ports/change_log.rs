@@ -189,13 +189,16 @@ mod tests {
     fn page_has_the_watched_changes_after_a_position() {
         let log = ChangeLog::new(3);
         log.add(["a1", "b1", "a2", "b2", "b1"].map(change));
+
         let page = log.page(from(3, 1), &WatchFilter::Prefix(Bytes::from_static(b"a")));
         assert_eq!(
             (names(&page), page.at.seq, page.reaches, page.more),
             (vec!["a2".to_owned()], 5, true, false)
         );
+
         let one = log.page(from(3, 0), &WatchFilter::One(Key::new("b1").unwrap()));
         assert_eq!(names(&one), ["b1"]);
+
         let end = log.page(from(3, 5), &everything());
         assert_eq!((end.changes.len(), end.at.seq, end.reaches, end.more), (0, 5, true, false));
     }
@@ -204,6 +207,7 @@ mod tests {
     fn page_reports_a_position_that_the_log_does_not_reach() {
         let log = ChangeLog::new(3);
         log.add(["a", "b"].map(change));
+
         for place in [None, from(2, 1), from(4, 1), from(3, 3)] {
             let page = log.page(place, &everything());
             assert_eq!(
@@ -212,11 +216,11 @@ mod tests {
                 "{place:?}"
             );
         }
+
         log.forget();
-        assert!(
-            !log.page(from(3, 1), &everything()).reaches
-                && log.page(from(3, 2), &everything()).reaches
-        );
+        assert!(!log.page(from(3, 1), &everything()).reaches);
+        assert!(log.page(from(3, 2), &everything()).reaches);
+
         log.add([change("c")]);
         assert_eq!(names(&log.page(from(3, 2), &everything())), ["c"]);
     }
@@ -226,22 +230,30 @@ mod tests {
         let log = ChangeLog::new(1);
         log.add((0..CHANGES_MAX + 10).map(|n| change(format!("k{n}"))));
         assert!(!log.page(from(1, 9), &everything()).reaches);
-        let (mut at, mut received) = (LogPosition { boot: 1, seq: 10 }, 0);
+
+        let mut at = LogPosition { boot: 1, seq: 10 };
+        let mut received = 0;
         loop {
             let page = log.all(at);
-            assert!(page.reaches && page.changes.len() <= CHANGES_PAGE_MAX && page.at > at);
+            assert!(page.reaches);
+            assert!(page.changes.len() <= CHANGES_PAGE_MAX);
+            assert!(page.at > at);
             assert_eq!(page.changes[0].key.to_string(), format!("k{}", at.seq));
-            (at, received) = (page.at, received + page.changes.len());
+
+            at = page.at;
+            received += page.changes.len();
             if !page.more {
                 break;
             }
         }
         assert_eq!(received, CHANGES_MAX);
+
         let none = log.page(from(1, 10), &WatchFilter::Prefix(Bytes::from_static(b"x")));
         assert_eq!(
             (none.changes.len(), none.at.seq, none.more),
             (0, 10 + SCANNED_CHANGES_MAX as u64, true)
         );
+
         log.limit_to(100 * (1024 + CHANGE_OVERHEAD_BYTES));
         log.add((0..200).map(|n| change(format!("{n:01024}"))));
         assert_eq!(log.buffer.lock().changes.len(), 100);
@@ -253,8 +265,10 @@ mod tests {
         let waiting = log.grown(0);
         tokio::pin!(waiting);
         assert!(futures_util::poll!(&mut waiting).is_pending());
+
         log.add([]);
         assert!(futures_util::poll!(&mut waiting).is_pending(), "nothing was added");
+
         log.add([change("a")]);
         assert!(futures_util::poll!(&mut waiting).is_ready());
         log.grown(0).await;

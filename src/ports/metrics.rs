@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_of_departed_members_end() {
+    fn series_for_departed_members_are_removed() {
         let text = "# TYPE a3_mesh_peer_connected gauge
 a3_mesh_peer_connected{peer=\"n2\"} 0
 a3_mesh_peer_connected{peer=\"n3\"} 0

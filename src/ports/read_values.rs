@@ -134,13 +134,18 @@ mod tests {
     }
 
     #[test]
-    fn only_equal_and_small_values_pass_while_the_memory_is_used() {
-        let (values, large) = (ReadValues::new(1), SMALL_VALUE_BYTES_MAX + 1);
+    fn exhausted_budget_admits_only_small_or_shared_values() {
+        let values = ReadValues::new(1);
+        let large = SMALL_VALUE_BYTES_MAX + 1;
         let passes = |byte, bytes| values.hold(reply(byte, bytes)) == reply(byte, bytes);
+
         let first = values.hold(reply(1, large));
-        assert!(passes(1, large) && passes(2, large - 1));
+        assert!(passes(1, large));
+        assert!(passes(2, large - 1));
         assert!(values.hold(reply(2, large)) == ReplicaReply::Refused(Refusal::Overloaded));
+
         drop(first);
-        assert!(passes(2, large) && values.by_checksum.lock().is_empty());
+        assert!(passes(2, large));
+        assert!(values.by_checksum.lock().is_empty());
     }
 }

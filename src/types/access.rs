@@ -167,6 +167,7 @@ mod tests {
             write: vec!["orders/".into()],
             ..Grants::default()
         };
+
         for (key, read, write) in [
             ("orders/1", true, true),
             ("orders/", true, true),
@@ -178,6 +179,7 @@ mod tests {
             let key = key.as_bytes();
             assert_eq!((grants.may_read(key), grants.may_write(key)), (read, write), "{key:?}");
         }
+
         assert!(Grants { read: vec![String::new()], ..Grants::default() }.may_read(b""));
         assert!(Grants { admin: true, ..Grants::default() }.may_write(b""));
     }

@@ -83,11 +83,13 @@ mod tests {
 
     #[test]
     fn preconditions_are_checked_with_and_without_a_value() {
-        let (current, other) = (record(5_000), record(6_000));
+        let current = record(5_000);
+        let other = record(6_000);
         let of = |record: &Record| Some(EntityTags::Of(vec![record.version]));
         let is_met =
             |condition: Condition| (condition.is_met_by(Some(&current)), condition.is_met_by(None));
         let none = Condition::default;
+
         assert_eq!(is_met(none()), (true, true));
         assert_eq!(is_met(Condition { if_match: Some(EntityTags::Any), ..none() }), (true, false));
         assert_eq!(is_met(Condition { if_match: of(&current), ..none() }), (true, false));
@@ -96,12 +98,14 @@ mod tests {
             is_met(Condition { if_match: Some(EntityTags::Of(Vec::new())), ..none() }),
             (false, false)
         );
+
         assert_eq!(
             is_met(Condition { if_none_match: Some(EntityTags::Any), ..none() }),
             (false, true)
         );
         assert_eq!(is_met(Condition { if_none_match: of(&current), ..none() }), (false, true));
         assert_eq!(is_met(Condition { if_none_match: of(&other), ..none() }), (true, true));
+
         assert_eq!(is_met(Condition { if_unmodified_since: Some(5), ..none() }), (true, true));
         assert_eq!(is_met(Condition { if_unmodified_since: Some(4), ..none() }), (false, true));
     }
@@ -116,6 +120,7 @@ mod tests {
             ..Condition::default()
         };
         assert!(dated.is_met_by(Some(&current)));
+
         let both = Condition {
             if_match: Some(EntityTags::Any),
             if_none_match: of,

@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(
             id.digest(),
             ClusterId(random).digest(),
-            "clusters of one second differ in the first bytes"
+            "the digest ignores the bootstrap time"
         );
     }
 }

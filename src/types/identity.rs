@@ -133,11 +133,12 @@ mod tests {
     fn member_that_renews_itself_is_not_whole() {
         let fresh = Identity::fresh(NodeNum(1), InstanceId(Uuid::from_u128(1)));
         let member = Identity { cluster: Some(ClusterId(Uuid::from_u128(9))), ..fresh.clone() };
-        assert!(!fresh.is_whole_member() && member.is_whole_member());
+        assert!(!fresh.is_whole_member());
+        assert!(member.is_whole_member());
+
         let started_again =
             Identity { renewal: Some(Renewal::Compare { mark: 5 }), ..member.clone() };
-        assert!(
-            !started_again.is_whole_member() && !member.successor(fresh.instance).is_whole_member()
-        );
+        assert!(!started_again.is_whole_member());
+        assert!(!member.successor(fresh.instance).is_whole_member());
     }
 }

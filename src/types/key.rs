@@ -159,6 +159,7 @@ mod tests {
         let token = Key::new("name").unwrap().token(seed);
         assert_eq!(token.to_string(), Key::new("name").unwrap().token(seed).to_string());
         assert_eq!(token.slot().0, (token.0 >> 56) as u8);
+
         let other = TokenSeed::of(ClusterId(Uuid::from_u128(2)));
         assert_ne!(token, Key::new("name").unwrap().token(other));
     }

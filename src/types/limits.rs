@@ -146,7 +146,8 @@ mod tests {
     }
 
     fn thousands(number: usize) -> String {
-        let (above, below) = (number / 1000, number % 1000);
+        let above = number / 1000;
+        let below = number % 1000;
         if above == 0 { below.to_string() } else { format!("{},{below:03}", thousands(above)) }
     }
 }

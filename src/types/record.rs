@@ -249,9 +249,11 @@ mod tests {
             Record::seal(&key("k"), version(1), Hlc(1), content("", None, None)),
             Record::seal(&key("k"), version(1), Hlc(1), Content::Tombstone),
         ];
+
         let sums: std::collections::BTreeSet<u64> = all.iter().map(|r| r.checksum).collect();
         assert_eq!(sums.len(), all.len());
-        assert!(all[0].is_intact(&key("k")) && !all[0].is_intact(&key("l")));
+        assert!(all[0].is_intact(&key("k")));
+        assert!(!all[0].is_intact(&key("l")));
     }
 
     #[test]
@@ -272,6 +274,7 @@ mod tests {
             Record::seal(&k, version(Hlc::from_ms(2).0), Hlc::from_ms(2), content(Some(10)));
         let end = value.expiry_tombstone(&k).unwrap();
         assert_eq!((end.version, end.written), (value.version.expiry(), Hlc::from_ms(10)));
+
         let ahead =
             Record::seal(&k, version(Hlc::from_ms(12).0), Hlc::from_ms(12), content(Some(10)));
         assert_eq!(
@@ -279,15 +282,16 @@ mod tests {
             Some(ahead.written),
             "never earlier than the value"
         );
-        assert!(
-            end.is_intact(&k)
-                && end.is_tombstone()
-                && end.supersedes(&value)
-                && end.expiry_tombstone(&k).is_none()
-        );
+
+        assert!(end.is_intact(&k));
+        assert!(end.is_tombstone());
+        assert!(end.supersedes(&value));
+        assert!(end.expiry_tombstone(&k).is_none());
+
         let built =
             Record::seal(&k, value.version.conditional().unwrap(), Hlc::from_ms(3), content(None));
-        assert!(built.supersedes(&end) && built.expiry_tombstone(&k).is_none());
+        assert!(built.supersedes(&end));
+        assert!(built.expiry_tombstone(&k).is_none());
     }
 
     #[test]
@@ -298,6 +302,7 @@ mod tests {
         let first = version(Hlc::from_ms(2).0);
         let again = version(Hlc::from_ms(50).0);
         let stamped = |at| Record::seal(&k, first, first.hlc, content(at)).with_version(&k, again);
+
         assert_eq!(stamped(Some(12)), Record::seal(&k, again, again.hlc, content(Some(12))));
         assert_eq!(stamped(None), Record::seal(&k, again, again.hlc, content(None)));
     }
@@ -311,6 +316,7 @@ mod tests {
                 let content = if *v == 0 { Content::Tombstone } else { Content::value(vec![*v]) };
                 Record::seal(&k, version(*h), Hlc(*h), content)
             }).collect();
+
             let merge = |a: Record, b: &Record| if b.supersedes(&a) { b.clone() } else { a };
             let forward = built.iter().skip(1).fold(built[0].clone(), merge);
             let backward = built.iter().rev().skip(1).fold(built[built.len() - 1].clone(), merge);

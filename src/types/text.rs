@@ -86,7 +86,8 @@ mod tests {
     #[test]
     fn only_a_huge_text_of_control_characters_is_encoded() {
         let zeros = vec![0; HUGE_VALUE_BYTES_MIN];
-        assert!(json_text(&zeros).is_none() && json_text(&zeros[1..]).is_some());
+        assert!(json_text(&zeros).is_none());
+        assert!(json_text(&zeros[1..]).is_some());
         assert!(json_text(&vec![b'"'; HUGE_VALUE_BYTES_MIN]).is_some());
         assert_eq!([&zeros[..9], b"abc", b"\xff"].map(json_bytes_max), [54, 4, 4]);
     }

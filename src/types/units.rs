@@ -104,6 +104,7 @@ mod tests {
         assert_eq!(ms("3h"), Some(10_800_000));
         assert_eq!([ms("1h30m"), ms("1h 30min")], [ms("90m"); 2]);
         assert_eq!(ms("1d1s1ms"), Some(86_401_001));
+
         for wrong in [
             "",
             "30",
@@ -130,6 +131,7 @@ mod tests {
         for wrong in ["", "1G", "MiB", "1.5MiB", "-1", "99999999TiB"] {
             assert_eq!(parse_bytes(wrong), None, "{wrong}");
         }
+
         assert_eq!(about_bytes(1_572_864), "1.5 MiB");
         assert_eq!(about_bytes(1023), "1023 B");
     }

@@ -230,16 +230,16 @@ mod tests {
         let created = |at_ms| {
             Version::base_of(ClusterId::founded(uuid::Uuid::nil(), at_ms)).conditional().unwrap()
         };
-        let (earlier, later) = (created(1_700_000_000_999), created(1_700_000_001_000));
+        let earlier = created(1_700_000_000_999);
+        let later = created(1_700_000_001_000);
+
         assert_eq!(earlier.to_string(), "0000000000000000-6553f100-2");
-        assert!(
-            earlier.expiry().conditional().unwrap() < later
-                && later < Version::plain(Hlc(1), Writer(0))
-        );
+        assert!(earlier.expiry().conditional().unwrap() < later);
+        assert!(later < Version::plain(Hlc(1), Writer(0)));
         assert_eq!(
             Version::base_of(ClusterId(uuid::Uuid::nil())),
             Version::default(),
-            "the ID of an older program has no time"
+            "an ID from an older release contains no time"
         );
     }
 
@@ -248,17 +248,13 @@ mod tests {
         for rmw in [0, 2, 40] {
             let version = Version { rmw, ..Version::default() };
             let end = version.expiry();
-            assert!(
-                version < end
-                    && Some(end) < version.conditional()
-                    && end.conditional() == version.conditional()
-            );
-            assert!(
-                end.is_expiry()
-                    && !version.is_expiry()
-                    && end.expiry() == end
-                    && version.same_stamp(&end)
-            );
+            assert!(version < end);
+            assert!(Some(end) < version.conditional());
+            assert!(end.conditional() == version.conditional());
+            assert!(end.is_expiry());
+            assert!(!version.is_expiry());
+            assert!(end.expiry() == end);
+            assert!(version.same_stamp(&end));
         }
     }
 
@@ -267,19 +263,19 @@ mod tests {
         let fits = |hlc, writer, rmw, written| {
             Version { hlc: Hlc(hlc), writer: Writer(writer), rmw }.can_be_of(Hlc(written))
         };
-        assert!(fits(5, 1, 0, 5) && fits(5, 1, 2, 5) && fits(5, 1, 3, 9), "after a plain write");
-        assert!(
-            fits(0, 0, 2, 9) && fits(0, 0, 3, 9) && fits(0, 9, 2, 9),
-            "without an earlier version"
-        );
-        assert!(
-            !fits(5, 1, 0, 6) && !fits(5, 1, 0, 4) && !fits(5, 1, 2, 4),
-            "the write has another time"
-        );
-        assert!(
-            !fits(0, 0, 0, 0) && !fits(0, 0, 1, 9) && !fits(0, 0, 2, 0),
-            "no node creates these versions"
-        );
+
+        assert!(fits(5, 1, 0, 5), "after a plain write");
+        assert!(fits(5, 1, 2, 5), "after a plain write");
+        assert!(fits(5, 1, 3, 9), "after a plain write");
+        assert!(fits(0, 0, 2, 9), "without an earlier version");
+        assert!(fits(0, 0, 3, 9), "without an earlier version");
+        assert!(fits(0, 9, 2, 9), "without an earlier version");
+        assert!(!fits(5, 1, 0, 6), "the write has another time");
+        assert!(!fits(5, 1, 0, 4), "the write has another time");
+        assert!(!fits(5, 1, 2, 4), "the write has another time");
+        assert!(!fits(0, 0, 0, 0), "no node creates these versions");
+        assert!(!fits(0, 0, 1, 9), "no node creates these versions");
+        assert!(!fits(0, 0, 2, 0), "no node creates these versions");
     }
 
     proptest! {
@@ -298,7 +294,8 @@ mod tests {
             for (ms, tick) in steps {
                 if tick {
                     let now = clock.tick(ms);
-                    prop_assert!(now > last && now >= Hlc::from_ms(ms));
+                    prop_assert!(now > last);
+                    prop_assert!(now >= Hlc::from_ms(ms));
                     last = now;
                 } else {
                     clock.observe(Hlc::from_ms(ms));

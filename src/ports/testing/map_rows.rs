@@ -1,4 +1,4 @@
-//! Rows in ordered maps, under the rules of `a3_protocol`.
+//! An in-memory implementation of [`Rows`] that follows the rules in `a3_protocol`.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,14 +18,14 @@ use crate::{
     ReplicaRequest, SlotEntry, StoreTotals,
 };
 
-/// The content bytes after which a page of records ends.
+/// A page of records is full once its contents reach this size.
 const PAGE_BYTES: usize = 1024 * 1024;
 
-fn bytes_of(hint: &Hint) -> u64 {
+fn hint_bytes(hint: &Hint) -> u64 {
     (hint.key.as_bytes().len() + hint.record.content_bytes()) as u64
 }
 
-/// Rows in ordered maps. A test may damage them.
+/// Rows stored in ordered maps. The fields are public so that tests can inject damage.
 #[derive(Clone, Debug, Default)]
 pub struct MapRows {
     pub records: BTreeMap<Key, Record>,
@@ -33,9 +33,9 @@ pub struct MapRows {
     pub hints: BTreeMap<(NodeNum, Slot, Key), Hint>,
     pub results: BTreeMap<(Slot, ResultId), IdempotencyRecord>,
     pub floors: BTreeMap<Slot, SlotFloor>,
-    /// Limit of all hints, in bytes of keys and contents.
+    /// Maximum total size of all hints, counting keys and contents.
     pub hint_bytes_max: Option<u64>,
-    /// Limit of the copy that a register keeps of its row, in bytes of key and content.
+    /// The largest record, counting key and content, of which a register keeps its own copy.
     pub copy_bytes_max: usize,
     /// Keys whose records are damaged.
     pub damaged: BTreeSet<Key>,
@@ -59,7 +59,8 @@ impl MapRows {
         })
     }
 
-    /// Without a floor, the record is the newest of the slot's other replicas.
+    /// Stores a record if the write rules allow it. `floor` is `None` for a slot transfer, whose
+    /// records are the newest that the other replicas have.
     fn write(
         &mut self,
         slot: Slot,
@@ -67,7 +68,8 @@ impl MapRows {
         record: &Record,
         floor: Option<Floor>,
     ) -> ReplicaReply {
-        let (row, damaged) = (self.records.get(key), self.damaged.contains(key));
+        let row = self.records.get(key);
+        let damaged = self.damaged.contains(key);
         if damaged
             && floor.is_some()
             && !replica::may_replace_damaged(row.map(|r| r.version), record)
@@ -75,8 +77,9 @@ impl MapRows {
             self.rejecting.insert(slot);
             return ReplicaReply::Refused(Refusal::Damaged);
         }
-        let stored = row.filter(|_| !damaged);
-        let floor = floor.filter(|_| !damaged).unwrap_or_default();
+
+        let stored = if damaged { None } else { row };
+        let floor = if damaged { Floor::default() } else { floor.unwrap_or_default() };
         let seen = stored.map(|r| RecordSummary::of(r, Hlc::ZERO));
         match (replica::write(stored, &floor, record), seen) {
             (WriteRule::BelowFloor, _) => ReplicaReply::BelowFloor { floor },
@@ -93,14 +96,22 @@ impl MapRows {
     }
 
     fn hint(&mut self, hint: Hint) -> ReplicaReply {
-        let at = (hint.target, hint.slot, hint.key.clone());
-        let kept = self.hints.get(&at);
-        let used = || self.hints.values().map(bytes_of).sum::<u64>() - kept.map_or(0, bytes_of);
+        let hint_id = (hint.target, hint.slot, hint.key.clone());
+        let kept = self.hints.get(&hint_id);
+        let used = || self.hints.values().map(hint_bytes).sum::<u64>() - kept.map_or(0, hint_bytes);
         let space_left = self.hint_bytes_max.map_or(u64::MAX, |max| max - used());
-        let kept = kept.map(|h| (h.record.version, h.counted));
-        match replica::hint(kept, hint.record.version, hint.counted, bytes_of(&hint), space_left) {
-            HintRule::Keep { counted } => drop(self.hints.insert(at, Hint { counted, ..hint })),
-            HintRule::Promote => drop(self.hints.get_mut(&at).map(|h| h.counted = true)),
+
+        let kept = kept.map(|hint| (hint.record.version, hint.counted));
+        match replica::hint(kept, hint.record.version, hint.counted, hint_bytes(&hint), space_left)
+        {
+            HintRule::Keep { counted } => {
+                self.hints.insert(hint_id, Hint { counted, ..hint });
+            }
+            HintRule::Promote => {
+                if let Some(existing) = self.hints.get_mut(&hint_id) {
+                    existing.counted = true;
+                }
+            }
             HintRule::Kept => {}
             HintRule::Full => return ReplicaReply::Refused(Refusal::HintsFull),
         }
@@ -117,16 +128,17 @@ impl Rows for MapRows {
                 *best = &hint.record;
             }
         }
-        let here =
+
+        let in_slots =
             newest.into_iter().filter(|(key, _)| scan.slots.contains(key.token(seed).slot()));
         let info = |key, record| {
             (!self.damaged.contains(key)).then(|| RecordInfo::of(record, scan.values))
         };
-        tell_all(here.map(|(key, record)| (key.clone(), info(key, record))), scan)
+        tell_all(in_slots.map(|(key, record)| (key.clone(), info(key, record))), scan)
     }
 
     fn apply(&mut self, wall_ms: u64, batch: &[(Token, ReplicaRequest)]) -> Vec<ReplicaReply> {
-        let mut one = |(token, request): &(Token, ReplicaRequest)| match request {
+        let mut apply_request = |(token, request): &(Token, ReplicaRequest)| match request {
             ReplicaRequest::Write { key, record } => {
                 self.write(token.slot(), key, record, Some(self.kept(token.slot()).floor))
             }
@@ -153,17 +165,20 @@ impl Rows for MapRows {
                 self.read(token.slot(), key, *part, *hints)
             }
         };
-        batch.iter().map(&mut one).collect()
+        batch.iter().map(&mut apply_request).collect()
     }
 
     fn read(&self, slot: Slot, key: &Key, part: ReadPart, hints: bool) -> ReplicaReply {
         if self.damaged.contains(key) {
             return ReplicaReply::Refused(Refusal::Damaged);
         }
-        let kept = self.hints.values().filter(|h| hints && h.key == *key).map(|h| &h.record);
+
+        let kept =
+            self.hints.values().filter(|hint| hints && hint.key == *key).map(|hint| &hint.record);
         let copies = self.records.get(key).into_iter().chain(kept);
         let newest = copies.max_by_key(|record| record.order());
         let floor = self.kept(slot).floor;
+
         match part {
             ReadPart::Record => ReplicaReply::Record { record: newest.cloned(), floor },
             ReadPart::Version | ReadPart::Confirmation(_) => ReplicaReply::Version {
@@ -174,24 +189,24 @@ impl Rows for MapRows {
     }
 
     fn hints(&self, target: NodeNum, after: Option<&(Slot, Key)>, limit: usize) -> Vec<Hint> {
-        let of_target = self.hints.values().filter(|h| h.target == target);
-        let fresh =
-            of_target.filter(|h| after.is_none_or(|(slot, key)| (h.slot, &h.key) > (*slot, key)));
-        fresh.take(limit).cloned().collect()
+        let of_target = self.hints.values().filter(|hint| hint.target == target);
+        let remaining = of_target
+            .filter(|hint| after.is_none_or(|(slot, key)| (hint.slot, &hint.key) > (*slot, key)));
+        remaining.take(limit).cloned().collect()
     }
 
     fn forget_hints(&mut self, delivered: Vec<(NodeNum, Slot, Key, Version)>) {
         for (target, slot, key, version) in delivered {
-            let at = (target, slot, key);
-            if self.hints.get(&at).is_some_and(|h| h.record.version == version) {
-                self.hints.remove(&at);
+            let hint_id = (target, slot, key);
+            if self.hints.get(&hint_id).is_some_and(|hint| hint.record.version == version) {
+                self.hints.remove(&hint_id);
             }
         }
     }
 
     fn drop_hints_before(&mut self, kept_before_ms: u64) -> u64 {
         let before = self.hints.len();
-        self.hints.retain(|_, h| h.counted || h.kept_at_ms >= kept_before_ms);
+        self.hints.retain(|_, hint| hint.counted || hint.kept_at_ms >= kept_before_ms);
         (before - self.hints.len()) as u64
     }
 
@@ -202,7 +217,7 @@ impl Rows for MapRows {
                 .entry(hint.target)
                 .or_insert(HintTotals { oldest_ms: u64::MAX, ..Default::default() });
             of_target.count += 1;
-            of_target.bytes += bytes_of(hint);
+            of_target.bytes += hint_bytes(hint);
             of_target.oldest_ms = of_target.oldest_ms.min(hint.kept_at_ms);
         }
         totals.into_iter().collect()
@@ -218,7 +233,10 @@ impl Rows for MapRows {
 
     fn slot_sums(&self, seed: TokenSeed) -> Vec<Option<HashSum>> {
         let mut sums = vec![HashSum::default(); Slot::COUNT];
-        self.sums(seed).for_each(|(token, sum)| sums[token.slot().index()].add(sum));
+        for (token, sum) in self.sums(seed) {
+            sums[token.slot().index()].add(sum);
+        }
+
         Slot::all()
             .zip(sums)
             .map(|(slot, sum)| (!self.uncounted.contains(slot)).then_some(sum))
@@ -226,24 +244,26 @@ impl Rows for MapRows {
     }
 
     fn leaf_contents(&self, seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> LeafContents {
-        let mut held = LeafContents::default();
+        let mut contents = LeafContents::default();
         for (key, record) in &self.records {
             let token = key.token(seed);
             if token.slot() != slot || !leaves.contains(&Leaf::of(token)) {
                 continue;
             }
-            match self.damaged.contains(key) {
-                true => held.damaged.push(key.clone()),
-                false => held.add(token, key.clone(), record),
+            if self.damaged.contains(key) {
+                contents.damaged.push(key.clone());
+            } else {
+                contents.add(token, key.clone(), record);
             }
         }
-        held.intact.sort_unstable();
-        self.listed.set(self.listed.get() + held.intact.len() as u64);
+        contents.intact.sort_unstable();
+        self.listed.set(self.listed.get() + contents.intact.len() as u64);
+
         let lost = self.lost.iter().filter(|key| key.token(seed).slot() == slot);
-        held.lost = lost.map(|key| key.as_bytes().to_vec()).collect();
+        contents.lost = lost.map(|key| key.as_bytes().to_vec()).collect();
         let strays = self.strays.iter().filter(|(of, _)| *of == slot);
-        held.strays = strays.map(|(_, name)| (slot.0.into(), name.clone())).collect();
-        held
+        contents.strays = strays.map(|(_, name)| (slot.0.into(), name.clone())).collect();
+        contents
     }
 
     fn slot(&self, seed: TokenSeed, slot: Slot) -> Vec<SlotEntry> {
@@ -260,6 +280,7 @@ impl Rows for MapRows {
             if let Some(record) = record {
                 self.write(token.slot(), key, record, None);
             }
+
             if let Some(theirs) = register {
                 let own = self.registers.entry(key.clone()).or_default();
                 let ballot = |r: &Register| r.accepted.as_ref().map(|a| a.ballot);
@@ -274,11 +295,16 @@ impl Rows for MapRows {
     }
 
     fn drop_covered(&mut self, floor: &Floor, keys: &[(Token, Key)]) -> u64 {
-        let covered = |key: &&Key| {
-            self.records.get(*key).is_some_and(|r| floor.covers(&r.version, r.written))
-        };
-        let covered: Vec<Key> = keys.iter().map(|(_, key)| key).filter(covered).cloned().collect();
-        covered.iter().filter(|key| self.records.remove(*key).is_some()).count() as u64
+        let mut dropped = 0;
+        for (_, key) in keys {
+            if let Some(record) = self.records.get(key)
+                && floor.covers(&record.version, record.written)
+            {
+                self.records.remove(key);
+                dropped += 1;
+            }
+        }
+        dropped
     }
 
     fn drop_slot(&mut self, seed: TokenSeed, slot: Slot) -> u64 {
@@ -303,17 +329,20 @@ impl Rows for MapRows {
             .map(|(key, record)| (record.expires_at_ms(), key.token(seed).0 as i64, key.clone()))
             .collect();
         due.sort_unstable();
-        let ended = due.into_iter().take(limit).filter_map(|(.., key)| {
-            let end = self.records.get(&key)?.expiry_tombstone(&key)?;
-            self.records.insert(key.clone(), end.clone());
+
+        let mut expired = Vec::new();
+        for (.., key) in due.into_iter().take(limit) {
+            let Some(tombstone) = self.records[&key].expiry_tombstone(&key) else { continue };
+            self.records.insert(key.clone(), tombstone.clone());
             self.release_copy(&key);
-            Some((key, end))
-        });
-        ended.collect()
+            expired.push((key, tombstone));
+        }
+        expired
     }
 
     fn records(&self, keys: &[(Slot, Key)]) -> RecordPage {
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         for (read, (_, key)) in keys.iter().enumerate() {
             if bytes >= PAGE_BYTES {
                 return (found, read);
@@ -344,11 +373,11 @@ impl Rows for MapRows {
     }
 
     fn delete_damaged(&mut self, slot: Slot, rows: Vec<Vec<u8>>) -> u64 {
-        let (before, named) = (self.records.len() + self.strays.len(), |key: &Key| {
-            rows.iter().any(|row| row == key.as_bytes())
-        });
-        self.records.retain(|key, _| !(self.damaged.contains(key) && named(key)));
-        self.damaged.retain(|key| !named(key));
+        let before = self.records.len() + self.strays.len();
+        let is_requested = |key: &Key| rows.iter().any(|row| row == key.as_bytes());
+
+        self.records.retain(|key, _| !(self.damaged.contains(key) && is_requested(key)));
+        self.damaged.retain(|key| !is_requested(key));
         self.strays.retain(|(of, _)| *of != slot);
         (before - self.records.len() - self.strays.len()) as u64
     }
@@ -395,6 +424,7 @@ impl Rows for MapRows {
             entries.iter().filter_map(|(_, r, register)| Some((r, register.as_ref()?.promised.hlc)))
         };
         let orphans = || registers().filter(|(record, _)| record.is_none());
+
         SlotSurvey {
             slot,
             floor: self.kept(slot).floor,
@@ -432,6 +462,7 @@ impl Rows for MapRows {
         let open = entries.filter(|(_, record, register)| {
             register.as_ref().is_some_and(|r| open(r, record.as_ref()))
         });
+
         let damaged = self.lost.iter().any(|key| key.token(seed).slot() == slot);
         SealResult {
             unsettled: open.map(|(key, ..)| key).collect(),
@@ -441,15 +472,18 @@ impl Rows for MapRows {
     }
 
     fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult {
-        let (floor, mut dropped) = (self.kept(drop.slot).floor, DropResult::default());
+        let floor = self.kept(drop.slot).floor;
+        let mut dropped = DropResult::default();
         if floor.merge(&drop.floor) != floor {
             return dropped;
         }
+
         for (key, record, register) in self.slot(seed, drop.slot) {
             let keeps =
                 |r: &Register| age.keeps(r.promised, r.accepted.as_ref().map(|a| &a.recent));
             let keeps_register = register.as_ref().is_some_and(keeps);
             let promised = register.map(|r| r.promised);
+
             match &record {
                 Some(r) if r.is_tombstone() => {
                     match purge::may_drop(&floor, drop.up_to, (&r.version, r.written), promised) {
@@ -465,9 +499,11 @@ impl Rows for MapRows {
                 }
                 _ => continue,
             }
+
             self.records.remove(&key);
-            dropped.registers +=
-                u64::from(!keeps_register && self.registers.remove(&key).is_some());
+            if !keeps_register && self.registers.remove(&key).is_some() {
+                dropped.registers += 1;
+            }
         }
         dropped
     }

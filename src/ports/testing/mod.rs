@@ -1,7 +1,8 @@
-//! The store of all tests: a model of a node's disk under the rules of `a3_protocol`.
+//! An in-memory store for tests, which models a node's disk using the rules in `a3_protocol`.
 //!
-//! [`Rows`] is what the disk has, [`DiskState`] adds what it has once, and [`ModelStore`] is the
-//! `Store` over it. A test gives the store its [`DiskAccess`]: delays, failures and crashes.
+//! [`Rows`] holds the per-key data, [`DiskState`] adds node-wide state such as the topology, and
+//! [`ModelStore`] implements `Store` on top. Each test supplies a [`DiskAccess`], through which it
+//! can inject delays, failures and crashes.
 
 mod map_rows;
 mod registers;
@@ -51,8 +52,7 @@ impl<R: Rows + ?Sized> DiskState<R> {
         }
     }
 
-    /// Returns the seed of tokens, or `None` before there is a cluster. A disk has no records
-    /// before that.
+    /// Returns the token seed, or `None` if the node has no cluster yet, and therefore no records.
     pub fn seed(&self) -> Option<TokenSeed> {
         self.identity.cluster.map(TokenSeed::of)
     }
@@ -78,7 +78,7 @@ impl<R: Rows + ?Sized> DiskState<R> {
     }
 }
 
-/// How a store reaches its disk. The other methods tell a test what the store did.
+/// Controls how a store accesses its disk, and provides hooks that let a test observe the store.
 pub trait DiskAccess: Send + Sync + 'static {
     type Rows: Rows + ?Sized;
 
@@ -88,7 +88,7 @@ pub trait DiskAccess: Send + Sync + 'static {
 
     fn submit(&self, batch: Submissions);
 
-    /// Applies a change. It is on disk when the future returns.
+    /// Applies a change, which is durable once the future completes.
     fn change<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut DiskState<Self::Rows>) -> T + Send + 'static,
@@ -102,7 +102,7 @@ pub trait DiskAccess: Send + Sync + 'static {
         self.change(change)
     }
 
-    /// Returns what was read from the disk.
+    /// Delivers the result of a read. Override this to delay or fail reads.
     fn reply<T: Send + 'static>(&self, read: T) -> StoreFuture<T> {
         async { Ok(read) }.boxed()
     }
@@ -115,7 +115,7 @@ pub trait DiskAccess: Send + Sync + 'static {
 
     fn set_aside(&self) {}
 
-    /// A record was stored without a request: another replica had it, or it is an expiry tombstone.
+    /// Called when a record is stored by a slot transfer or an expiry, rather than by a request.
     fn stored(&self, _: &Key, _: &Record) {}
 
     fn purged(&self, _: &SlotEntry) {}

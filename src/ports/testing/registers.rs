@@ -1,4 +1,4 @@
-//! The registers of the model: promises and accepted states.
+//! The model store's Paxos acceptor.
 
 use std::convert::Infallible;
 
@@ -23,7 +23,9 @@ impl MapRows {
         if let Err(promised) = register::prepare(promised, last, kept.refused_up_to(), ballot) {
             return ReplicaReply::Preempted { promised };
         }
-        let (record, floor) = (self.records.get(key).cloned(), kept.reported_floor());
+
+        let record = self.records.get(key).cloned();
+        let floor = kept.reported_floor();
         let mut accepted = self.registers.get(key).and_then(|register| register.accepted.clone());
         if let Some(accepted) = &mut accepted {
             stub::fill(key, accepted, record.as_ref());
@@ -53,6 +55,7 @@ impl MapRows {
         {
             return ReplicaReply::Preempted { promised };
         }
+
         let promised = accepted.ballot.max(next);
         let register = Register { promised, accepted: Some(accepted.clone()) };
         self.registers.insert(key.clone(), register);
@@ -60,7 +63,7 @@ impl MapRows {
         ReplicaReply::Accepted
     }
 
-    /// Drops the register's copy of a value if the row makes it needless.
+    /// Drops the register's copy of a value if the stored record makes it redundant.
     pub(super) fn release_copy(&mut self, key: &Key) {
         if let Some(row) = self.records.get(key).map(|row| (row.version, row.checksum))
             && let Some(Register { accepted: Some(accepted), .. }) = self.registers.get_mut(key)

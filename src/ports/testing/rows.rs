@@ -1,6 +1,6 @@
-//! The records, registers and hints of a disk. There are two implementations: `MapRows`, ordered
-//! maps under the rules of `a3_protocol`, and `SqlRows`, the real engine. A property test of
-//! `a3_storage` compares them.
+//! The records, registers and hints on a disk. There are two implementations: the in-memory
+//! `MapRows`, and `SqlRows`, which uses the real engine. A property test in `a3_storage` checks
+//! that they agree.
 
 use a3_protocol::repair::purge::RegisterAge;
 use a3_types::{
@@ -18,39 +18,38 @@ pub trait Rows: Send {
     /// Applies a batch in order, as one transaction, and returns a reply to each request.
     fn apply(&mut self, wall_ms: u64, batch: &[(Token, ReplicaRequest)]) -> Vec<ReplicaReply>;
 
-    /// Returns the record of a key, or with `hints` the newest of the record and all hints.
+    /// Returns a key's record. If `hints` is set, a newer hint takes precedence.
     fn read(&self, slot: Slot, key: &Key, part: ReadPart, hints: bool) -> ReplicaReply;
 
-    /// Returns hints in the order of slot and key, after the given one.
+    /// Returns the hints for `target` that follow `after`, sorted by slot and key.
     fn hints(&self, target: NodeNum, after: Option<&(Slot, Key)>, limit: usize) -> Vec<Hint>;
 
     fn forget_hints(&mut self, delivered: Vec<(NodeNum, Slot, Key, Version)>);
 
-    /// Drops uncounted hints that were stored before this time, and returns their number.
+    /// Drops uncounted hints that were stored before this time, and returns how many it dropped.
     fn drop_hints_before(&mut self, kept_before_ms: u64) -> u64;
 
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)>;
 
-    /// Returns the hash sums of a slot's leaves, in order. `seed` is the cluster's seed of tokens,
-    /// here and below.
+    /// Returns the hash sums of a slot's leaves, in order.
     fn leaf_sums(&self, seed: TokenSeed, slot: Slot) -> Option<Vec<HashSum>>;
 
     /// Returns the hash sum of each slot, in order.
     fn slot_sums(&self, seed: TokenSeed) -> Vec<Option<HashSum>>;
 
-    /// Returns the contents of these leaves, in the order of tokens.
+    /// Returns the contents of these leaves, sorted by token.
     fn leaf_contents(&self, seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> LeafContents;
 
     /// Returns all records and registers of a slot.
     fn slot(&self, seed: TokenSeed, slot: Slot) -> Vec<SlotEntry>;
 
-    /// Merges records and registers of another replica.
+    /// Merges in records and registers from another replica.
     fn merge_entries(&mut self, entries: &[(Token, SlotEntry)]);
 
-    /// Drops the records of these keys that the floor covers, and returns their number.
+    /// Drops each key's record if the floor covers it, and returns how many it dropped.
     fn drop_covered(&mut self, floor: &Floor, keys: &[(Token, Key)]) -> u64;
 
-    /// Drops everything of a slot, and returns the number of records and registers.
+    /// Drops a slot's data, and returns how many records and registers it contained.
     fn drop_slot(&mut self, seed: TokenSeed, slot: Slot) -> u64;
 
     /// Returns the floor and the seal of a slot.
@@ -75,10 +74,10 @@ pub trait Rows: Send {
 
     fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>);
 
-    /// Whether the time of any stored result has passed.
+    /// Whether any stored result has expired.
     fn any_result_due(&self, now: Hlc) -> bool;
 
-    /// Deletes the stored results whose time has passed, and returns their number.
+    /// Deletes expired results, and returns how many there were.
     fn expire_results(&mut self, now: Hlc) -> u64;
 
     /// Whether any value has expired.
@@ -90,7 +89,7 @@ pub trait Rows: Send {
     /// Returns the records of these keys that fit into one reply, and how many keys were read.
     fn records(&self, keys: &[(Slot, Key)]) -> RecordPage;
 
-    /// Returns the keys of some slots in order, each with the newest of its record and hints.
+    /// Lists the keys in the requested slots in order, each with its newest record or hint.
     fn scan(&self, seed: TokenSeed, scan: &ScanRequest) -> ScanPage;
 
     fn totals(&self) -> StoreTotals {
@@ -99,7 +98,7 @@ pub trait Rows: Send {
 
     fn recount(&mut self, _: Slot) {}
 
-    /// Deletes the damaged rows of this slot with these keys, and returns their number.
+    /// Deletes the given damaged rows from a slot, and returns how many it deleted.
     fn delete_damaged(&mut self, _: Slot, _: Vec<Vec<u8>>) -> u64 {
         0
     }

@@ -1,4 +1,4 @@
-//! The `Store` over a model of a disk.
+//! Implements `Store` on top of a modeled disk.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -39,7 +39,8 @@ impl<A: DiskAccess> ModelStore<A> {
         self.reply(read)
     }
 
-    /// Reads rows by their tokens. Before there is a cluster, there are none.
+    /// Runs a read that needs the token seed. Returns an empty result if the node has no cluster
+    /// yet.
     fn read_rows<T: Default + Send + 'static>(
         &self,
         read: impl FnOnce(&A::Rows, TokenSeed) -> T,
@@ -84,6 +85,7 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
         let due_seed =
             |disk: &DiskState<A::Rows>| disk.seed().filter(|seed| disk.rows.any_due(*seed, now));
         let Some(seed) = due_seed(&self.disk().lock()) else { return self.reply(Vec::new()) };
+
         let access = self.0.clone();
         self.change(move |disk| {
             let expired = disk.rows.expire_due(seed, now, limit);
@@ -132,16 +134,18 @@ impl<A: DiskAccess> HintStore for ModelStore<A> {
 impl<A: DiskAccess> HashTreeStore for ModelStore<A> {
     fn slot_sums(&self) -> Vec<Option<HashSum>> {
         let disk = self.disk().lock();
-        disk.seed().map_or_else(
-            || vec![Some(HashSum::default()); Slot::COUNT],
-            |seed| disk.rows.slot_sums(seed),
-        )
+        match disk.seed() {
+            Some(seed) => disk.rows.slot_sums(seed),
+            None => vec![Some(HashSum::default()); Slot::COUNT],
+        }
     }
 
     fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>> {
         let disk = self.disk().lock();
-        let none = || Some(vec![HashSum::default(); Leaf::IN_SLOT]);
-        disk.seed().map_or_else(none, |seed| disk.rows.leaf_sums(seed, slot))
+        match disk.seed() {
+            Some(seed) => disk.rows.leaf_sums(seed, slot),
+            None => Some(vec![HashSum::default(); Leaf::IN_SLOT]),
+        }
     }
 
     fn recount(&self, slot: Slot) {
@@ -179,7 +183,9 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
         let access = self.0.clone();
         self.change(move |disk| {
             for (_, (key, record, register)) in &entries {
-                record.iter().for_each(|record| access.stored(key, record));
+                if let Some(record) = record {
+                    access.stored(key, record);
+                }
                 access.change_log().add(record.iter().map(|record| KeyChange::of(key, record)));
                 let version = record.as_ref().map(|r| r.version);
                 access.trace(format_args!("absorbs {key:?}: {version:?}, {register:?}"));
@@ -212,27 +218,36 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
     fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64> {
         let access = self.0.clone();
         async move {
-            let (slots, mut all): (Vec<Slot>, u64) = (slots.iter().collect(), 0);
-            // A crash may fall between the halves.
+            let slots: Vec<Slot> = slots.iter().collect();
+            let mut total = 0;
+
+            // Use two transactions, so that a test can crash the node between them.
             for half in slots.chunks(slots.len().div_ceil(2).max(1)) {
-                let (half, tracer) = (half.to_vec(), access.clone());
-                let drop_half = move |disk: &mut DiskState<A::Rows>| {
-                    let Some(seed) = disk.seed() else { return 0 };
-                    let drop_slot = |slot| {
-                        let dropped = disk.rows.drop_slot(seed, slot);
-                        if dropped > 0 {
-                            tracer.trace(format_args!("drops {dropped} of slot {slot}"));
-                        }
-                        dropped
-                    };
-                    half.into_iter().map(drop_slot).sum::<u64>()
-                };
-                all += access.change_in_order(drop_half).await?;
+                let half = half.to_vec();
+                let tracer = access.clone();
+                total += access
+                    .change_in_order(move |disk| drop_and_trace(&*tracer, disk, &half))
+                    .await?;
             }
-            Ok(all)
+            Ok(total)
         }
         .boxed()
     }
+}
+
+/// Drops the slots, and returns how many records and registers they contained.
+fn drop_and_trace<A: DiskAccess>(access: &A, disk: &mut DiskState<A::Rows>, slots: &[Slot]) -> u64 {
+    let Some(seed) = disk.seed() else { return 0 };
+
+    let mut total = 0;
+    for &slot in slots {
+        let dropped = disk.rows.drop_slot(seed, slot);
+        if dropped > 0 {
+            access.trace(format_args!("drops {dropped} of slot {slot}"));
+        }
+        total += dropped;
+    }
+    total
 }
 
 impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
@@ -284,7 +299,9 @@ impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
     fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()> {
         self.change(|disk| {
             let list = Arc::make_mut(&mut disk.access);
-            changes.into_iter().for_each(|(id, listed)| list.set(id, listed));
+            for (id, token) in changes {
+                list.set(id, token);
+            }
         })
     }
 
@@ -323,6 +340,7 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
         self.change_in_order(move |disk| {
             let seal = |slot| (slot, SlotFloor { sealed: up_to, ..SlotFloor::default() });
             disk.rows.raise(&slots.iter().map(seal).collect::<Vec<_>>());
+
             let Some(seed) = disk.seed() else { return Vec::new() };
             let sealed: Vec<SealResult> =
                 slots.iter().map(|slot| disk.rows.unsettled(seed, slot)).collect();
@@ -336,7 +354,10 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
     fn raise_floors(&self, floors: Vec<(Slot, Floor)>) -> StoreFuture<()> {
         let access = self.0.clone();
         self.change_in_order(move |disk| {
-            floors.iter().for_each(|(slot, floor)| access.floor_raised(*slot, floor));
+            for (slot, floor) in &floors {
+                access.floor_raised(*slot, floor);
+            }
+
             let kept = |(slot, floor)| (slot, SlotFloor { floor, ..SlotFloor::default() });
             disk.rows.raise(&floors.into_iter().map(kept).collect::<Vec<_>>());
         })
@@ -350,13 +371,15 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
         let access = self.0.clone();
         self.change_in_order(move |disk| {
             let Some(seed) = disk.seed() else { return DropResult::default() };
+
             let mut dropped = DropResult::default();
             for drop in drops {
                 let before = disk.rows.slot(seed, drop.slot);
                 dropped += disk.rows.purge(seed, &drop, age);
                 let after = disk.rows.slot(seed, drop.slot);
-                let changed = before.iter().filter(|entry| !after.contains(entry));
-                changed.for_each(|entry| access.purged(entry));
+                for entry in before.iter().filter(|entry| !after.contains(entry)) {
+                    access.purged(entry);
+                }
             }
             dropped
         })

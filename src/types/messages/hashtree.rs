@@ -344,6 +344,7 @@ mod tests {
             Span::ALL.parts().collect::<Vec<_>>(),
             (0..16).map(Span::chunk).collect::<Vec<_>>()
         );
+
         let slot = Span::of_slot(Slot(0x3f));
         assert_eq!(slot.to_string(), "3f*");
         let leaves: Vec<Leaf> = slot.parts().flat_map(Span::leaves).collect();
@@ -352,6 +353,7 @@ mod tests {
         assert!(leaves.iter().all(
             |leaf| leaf.slot() == Slot(0x3f) && Span::of_leaf(*leaf).slot() == Some(Slot(0x3f))
         ));
+
         assert_eq!(Span::of_leaf(leaves[0]).parts().count(), 0);
         assert_eq!((Span::ALL.slot(), Span::chunk(3).slot()), (None, None));
         assert_eq!((Span::new(5, 0), Span::new(1, 16)), (None, None));
@@ -364,6 +366,7 @@ mod tests {
             Slot::all().collect::<SlotSet>().iter().collect::<Vec<_>>(),
             Slot::all().collect::<Vec<_>>()
         );
+
         let some = [0, 1, 63, 64, 127, 200, 255].map(Slot);
         let set: SlotSet = some.into_iter().rev().collect();
         assert_eq!((set.iter().collect::<Vec<_>>(), set.count()), (some.to_vec(), some.len()));
@@ -379,12 +382,12 @@ mod tests {
     fn leaf_set_stores_positions_within_a_slot() {
         let set = LeafSet::of([0x34, 0xff]);
         assert_eq!(set.of_slot(Slot(0x12)).collect::<Vec<_>>(), [Leaf(0x1234), Leaf(0x12ff)]);
+
         let token = |bits: u64| Token(bits << 48);
-        assert!(
-            set.contains(token(0x1234))
-                && set.contains(token(0x9934))
-                && !set.contains(token(0x1235))
-        );
+        assert!(set.contains(token(0x1234)));
+        assert!(set.contains(token(0x9934)));
+        assert!(!set.contains(token(0x1235)));
+
         assert_eq!(
             (LeafSet::ALL.count(), LeafSet::ALL.and(&set), LeafSet::NONE.and(&set)),
             (256, set, LeafSet::NONE)

@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_result_has_its_own_parts() {
+    fn every_result_kind_round_trips_through_its_parts() {
         let all = (0..=u8::MAX).flat_map(|kind| [(kind, 0), (kind, 7)]);
         let results = all.filter_map(|(kind, number)| {
             Some((IdempotentResult::from_parts(kind, number)?.into_parts(), (kind, number)))

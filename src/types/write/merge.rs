@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_the_order_of_members_stay() {
+    fn merge_preserves_numbers_and_field_order() {
         let value = r#"{"z":123456789012345678901234567890, "y":{"b":1.10,"a":1}, "x":1e999}"#;
         assert_eq!(
             merged(value, r#" {"y":{"a":null,"c":0.1000000000000000000001}}"#).unwrap(),
@@ -238,6 +238,7 @@ mod tests {
         for value in ["", "{", "{} x", "nul", "{'a':1}"] {
             assert_eq!((merged(value, "{}"), merged(value, "1")), (None, None), "{value}");
         }
+
         let deep = "[".repeat(100_000) + &"]".repeat(100_000);
         let value = format!(r#"{{"a":{deep},"b":{deep}}}"#);
         assert_eq!(merged(&value, r#"{"a":{}}"#), Some(format!(r#"{{"a":{{}},"b":{deep}}}"#)));
@@ -247,6 +248,7 @@ mod tests {
     fn patch_must_be_json_of_limited_depth() {
         let new = |text: String| MergePatch::new(text.into()).map(drop);
         let nested = |depth| r#"{"[\"{":"#.repeat(depth) + "1" + &"}".repeat(depth);
+
         assert_eq!(new(nested(PATCH_DEPTH_MAX)), Ok(()));
         assert_eq!(new(nested(PATCH_DEPTH_MAX + 1)), Err(MergePatchError::TooDeep));
         assert_eq!(new("[".repeat(1_000_000)), Err(MergePatchError::TooDeep));
@@ -254,13 +256,13 @@ mod tests {
     }
 
     /// The algorithm of RFC 7396, section 2.
-    fn by_the_rfc(value: Value, patch: Value) -> Value {
+    fn reference_merge(value: Value, patch: Value) -> Value {
         let Value::Object(patch) = patch else { return patch };
         let mut object =
             if let Value::Object(object) = value { object } else { Default::default() };
         for (name, patch) in patch {
             let old = object.remove(&name).unwrap_or_default();
-            object.extend((!patch.is_null()).then(|| (name, by_the_rfc(old, patch))));
+            object.extend((!patch.is_null()).then(|| (name, reference_merge(old, patch))));
         }
         object.into()
     }
@@ -283,9 +285,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn result_is_that_of_the_rfc(value in json(), patch in json()) {
+        fn merge_matches_the_rfc_algorithm(value in json(), patch in json()) {
             let result = merged(&format!("{value:#}"), &format!("{patch:#}")).unwrap();
-            prop_assert_eq!(result.parse::<Value>().unwrap(), by_the_rfc(value, patch));
+            prop_assert_eq!(result.parse::<Value>().unwrap(), reference_merge(value, patch));
         }
     }
 }

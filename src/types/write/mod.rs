@@ -186,6 +186,7 @@ mod tests {
             content_type: content_type.clone(),
             expires_at_ms,
         };
+
         assert_eq!(touched(90, Some(old.clone())), with(Some(100)));
         assert_eq!(touched(0, Some(old)), with(None));
         assert_eq!(touched(90, None), Content::Tombstone);
@@ -204,6 +205,7 @@ mod tests {
             };
             edit.apply(live.map(record).as_ref(), Hlc::from_ms(10)).unwrap()
         };
+
         assert_eq!(add_to(None), value("2", "text/plain", Some(100)));
         for end in [None, Some(50)] {
             assert_eq!(add_to(Some(value("5", "a/b", end))), value("7", "a/b", end));

@@ -119,6 +119,7 @@ mod tests {
             Addition { amount, min, max }.apply(Some(value.as_bytes()))
         };
         let beyond = |counter| Err(UpdateError::OutOfRange { counter });
+
         assert_eq!(Addition::of(-3).apply(None), Ok(-3));
         assert_eq!([add("9\n", 1, 0, 10), add("10", 1, 0, 10)], [Ok(10), beyond(10)]);
         assert_eq!([add("1", -1, 0, 10), add("0", -1, 0, 10)], [Ok(0), beyond(0)]);
@@ -129,13 +130,14 @@ mod tests {
     }
 
     #[test]
-    fn merge_has_a_limit_before_and_after() {
+    fn merge_size_limit_applies_to_input_and_result() {
         let merge = |value: &'static str, patch: &'static str| {
             let patch = MergePatch::new(patch.into()).unwrap();
             let merged = Update::Merge { patch, bytes_max: 8 }.apply(Some((&value.into(), &None)));
             merged.map(|(bytes, _)| bytes)
         };
         let too_large = Err(UpdateError::TooLarge { bytes_max: 8 });
+
         assert_eq!(merge("{}", r#"{"a":12}"#), Ok(r#"{"a":12}"#.into()));
         assert_eq!(merge("{}", r#"{"a":123}"#), too_large);
         assert_eq!(merge(r#"{"a":123}"#, r#"{"a":null}"#), too_large);
