@@ -196,7 +196,8 @@ mod tests {
         #[test]
         fn requests_fit_computed_size(id: u64, call in call()) {
             let size = of_call(&call);
-            prop_assert!(replica::request(id, call).encoded_len() + LIST_ITEM_OVERHEAD <= size.bytes);
+            let request = replica::request(id, call);
+            prop_assert!(request.encoded_len() + LIST_ITEM_OVERHEAD <= size.bytes);
         }
 
         #[test]

@@ -50,7 +50,8 @@ message!(
 );
 
 calls! {
-    PurgeRequest { epoch, step } = PeerRequest::Purge { epoch, step }, step = check_slot_order(step);
+    PurgeRequest { epoch, step } = PeerRequest::Purge { epoch, step },
+        step = check_slot_order(step);
     PurgeReply { said } = PeerReply::Purge(said);
 }
 
