@@ -145,7 +145,7 @@ impl Inbox for ReplyQueues {
         let target = &mut state.lanes[lane.index()];
         if target.attached {
             target.queue.push(bytes, (tag, result));
-            wakers[0] = target.waker.take();
+            wakers[lane.index()] = target.waker.take();
         }
 
         // Also wake streams that may be able to resume reading, or that were only waiting for the
@@ -211,6 +211,21 @@ mod tests {
         assert_eq!(batch(&replies, Lane::Small), [3]);
         assert_eq!(batch(&replies, Lane::Large), [2]);
         assert!(matches!(next(&replies, Lane::Small), Outgoing::Empty { idle: true }));
+    }
+
+    #[test]
+    fn large_reply_wakes_both_streams_of_a_full_link() {
+        let replies = ReplyQueues::new(BOUNDS);
+        replies.add_in_flight(BOUNDS.in_flight_max);
+        for lane in Lane::BOTH {
+            replies.attach(lane);
+            assert!(matches!(next(&replies, lane), Outgoing::Full));
+        }
+
+        replies.deliver(1, value(SMALL_VALUE_BYTES_MAX + 1));
+
+        let is_asleep = replies.state.lock().lanes.each_ref().map(|lane| lane.waker.is_some());
+        assert_eq!(is_asleep, [false, false]);
     }
 
     #[test]
