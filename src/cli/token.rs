@@ -204,7 +204,7 @@ fn resolve_token_id(text: &str, known: &TokensBody) -> Result<String, CliError> 
     }
 
     // Anything too long to be a name may be a mangled token, which must stay secret.
-    let printable = if text.len() > 64 { "that you gave" } else { text };
+    let printable = if text.len() > 64 { "that you specified" } else { text };
     Err(CliError::NotFound(format!("no token has the name or id {printable}")))
 }
 

@@ -58,7 +58,7 @@ fn panel(api: &ApiState, request: &Request) -> Result<Arc<dyn DevPanel>, Problem
         return Err(Problem::new(Code::UnknownHost, detail));
     }
     if !is_allowed(request, &[]) {
-        return Err(Problem::new(Code::CrossSite, "only the node's own pages may use /dev"));
+        return Err(Problem::new(Code::CrossSite, "only pages served by this node may use /dev"));
     }
 
     api.dev.clone().ok_or_else(|| Problem::of(Code::NoSuchPage))

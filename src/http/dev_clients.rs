@@ -108,7 +108,7 @@ impl DevClients {
         }
 
         if request.is_applied_write(response) && self.panel.take_drop().await {
-            tracing::info!("a3 dev drop: a write was applied, and its response is lost");
+            tracing::info!("a3 dev drop: a write was applied, but its response was dropped");
             response.extensions_mut().insert(LostResponse);
             self.record_drop(&request.uri, response);
         }
@@ -150,7 +150,7 @@ impl DevClients {
             "If it is a file, serve it over HTTP, and add that origin to CORS_ORIGINS".to_owned()
         } else {
             let all = [&self.origins[..], &[origin.to_owned()]].concat().join(",");
-            format!("If the page is yours, start again with: CORS_ORIGINS={all} a3 dev")
+            format!("If the page is yours, restart with: CORS_ORIGINS={all} a3 dev")
         };
         tracing::warn!(
             target: DEV_LOG_TARGET,

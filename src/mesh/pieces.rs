@@ -183,7 +183,7 @@ fn restore_values(message: &mut impl Divisible, values: Vec<(u32, Vec<u8>)>) -> 
 }
 
 fn invalid_pieces() -> Status {
-    Status::invalid_argument("the pieces of a value do not fit together")
+    Status::invalid_argument("the pieces of a value cannot be reassembled")
 }
 
 #[cfg(test)]

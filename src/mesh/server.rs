@@ -145,8 +145,8 @@ impl MeshService {
         // A reply of the wrong kind is a bug in this node. The caller must assume that the request
         // may have been executed.
         let reply = M::write(reply).map_err(|error| {
-            tracing::error!(%error, "this node created a reply of the wrong kind");
-            Status::internal("the node created a reply of the wrong kind")
+            tracing::error!(%error, "this node produced a reply of the wrong type");
+            Status::internal("the node produced a reply of the wrong type")
         })?;
         let recipient = Some(from.instance);
         Ok((wire::header(&self.handler.header(recipient), recipient), reply))

@@ -18,7 +18,7 @@ pub struct Backup {
 /// Why a backup failed. It leaves no file behind, and the store is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    #[error("another backup of this node is being taken or sent")]
+    #[error("another backup of this node is in progress")]
     Busy,
     #[error("{0}")]
     NotReady(String),

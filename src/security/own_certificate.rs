@@ -32,7 +32,8 @@ pub enum CertificateError {
     )]
     NoCertificate,
     #[error(
-        "the certificate in TLS_CERT has no subjectAltName, which clients need: create it with one"
+        "the certificate in TLS_CERT has no subjectAltName, which clients require; reissue the \
+         certificate with one"
     )]
     NoNames,
     #[error("TLS_KEY contains no private key in PEM format; encrypted keys are not supported")]

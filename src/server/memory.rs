@@ -47,7 +47,7 @@ pub(super) fn plan(config: &Config) -> MemoryPlan {
     tracing::info!(
         memory = show_bytes(memory),
         connections = plan.connections,
-        "set the memory budget"
+        "configured the memory budget"
     );
 
     if required_bytes > memory {

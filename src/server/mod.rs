@@ -200,7 +200,10 @@ impl RunningNode<'_> {
             tokio::select! {
                 biased;
                 error = &mut store_failure => {
-                    tracing::error!(%error, "the store has stopped writing; shutting down");
+                    tracing::error!(
+                        %error,
+                        "the store has stopped accepting writes; shutting down"
+                    );
                     return Err(error.into());
                 }
                 error = &mut removal => {
@@ -267,7 +270,7 @@ impl StopRequests {
         self.graceful.cancel();
 
         signals.next().await;
-        tracing::warn!("second stop request: canceling the requests in progress");
+        tracing::warn!("received a second shutdown signal; canceling in-flight requests");
         self.forced.cancel();
 
         tokio::select! {

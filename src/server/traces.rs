@@ -64,7 +64,7 @@ impl Traces {
 impl Drop for Traces {
     fn drop(&mut self) {
         if let Err(error) = self.provider.shutdown() {
-            tracing::warn!(target: LOG_TARGET, %error, "cannot send the last traces");
+            tracing::warn!(target: LOG_TARGET, %error, "cannot flush the remaining traces");
         }
     }
 }

@@ -216,7 +216,7 @@ impl StoreStatus {
         self.metrics.writable.set(f64::from(self.writable() && !self.is_full()));
         match (was_full, self.is_full()) {
             (false, true) => {
-                log::error!("the disk is full; values are rejected until there is space")
+                log::error!("the disk is full; new values are rejected until space is freed")
             }
             (true, false) => log::info!("the disk has space again; writes are accepted"),
             _ => {}

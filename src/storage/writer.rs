@@ -324,7 +324,10 @@ impl WriterThread {
         if !self.status.writable() {
             connection::keep_log_on_close(&self.engine.conn);
         } else if let Err(error) = self.engine.save_sums() {
-            log::warn!(%error, "cannot save the hash sums; records will be recounted at startup");
+            log::warn!(
+                %error,
+                "cannot save the Merkle tree hashes; records will be recounted at startup"
+            );
         }
     }
 
@@ -431,8 +434,8 @@ impl WriterThread {
             }
             BatchError::Busy => {
                 log::warn!(
-                    "another program has locked the database; writes are rejected until it \
-                     releases the lock"
+                    "another process has locked the database; writes are rejected until the lock \
+                     is released"
                 );
                 reject_all(receivers, Refusal::Overloaded, &StoreError::Busy);
             }

@@ -137,7 +137,7 @@ impl AccessToken {
         }
 
         if *grants == Grants::default() {
-            return Err("the token permits nothing: add read, write, metrics or admin".into());
+            return Err("the token has no permissions: add read, write, metrics or admin".into());
         }
         Ok(())
     }

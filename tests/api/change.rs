@@ -48,7 +48,7 @@ async fn plan_reports_the_moves_and_changes_nothing() {
     let warnings = names(&joined["warnings"]);
     assert_eq!(
         warnings,
-        ["n1, n2, n3 have no zone, but other members do: each counts as a zone of its own"]
+        ["n1, n2, n3 have no zone, but other members do: each is treated as a separate zone"]
     );
 
     let left = final_plan(node, json!({"change": "leave", "node": "n2"})).await;
@@ -81,7 +81,7 @@ async fn invalid_changes_are_rejected_with_the_reason() {
     let few = refused(json!({"change": "leave", "node": "n1"}), 409, "change-unfit").await;
     assert_eq!(
         few,
-        "2 copies of each key need 2 members that can have slots, but there would be 1"
+        "2 copies of each key need 2 members that can hold slots, but there would be 1"
     );
     refused(json!({"change": "join", "node": "n2"}), 409, "change-unfit").await;
     refused(json!({"change": "weight", "node": "n1", "weight": 1}), 409, "change-unfit").await;
@@ -185,11 +185,11 @@ async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
     let second = plan(&node, json!({"change": "leave", "node": "n1"}))
         .await
         .problem(409, "change-under-way");
-    assert!(second["detail"].as_str().unwrap().contains("n3 gets another weight"), "{second}");
+    assert!(second["detail"].as_str().unwrap().contains("n3 changes weight"), "{second}");
 
     let ring = node.get("/cluster/ring").await.json();
     let (moving, slots) = (&ring["moving"], ring["slots"].as_array().unwrap());
-    assert_eq!((&moving["since"], &moving["text"]), (since, &"n3 gets another weight".into()));
+    assert_eq!((&moving["since"], &moving["text"]), (since, &"n3 changes weight".into()));
     let moves: Vec<&Value> = slots.iter().filter(|slot| slot.get("before").is_some()).collect();
     assert_eq!(moving["slots"], moves.len());
     assert!(
@@ -234,7 +234,7 @@ async fn recovery_is_rejected_while_a_member_may_be_alive() {
     cluster.stop(2).await;
     let found = eventually("n2 is down", async || {
         let found = node.get("/cluster/recovery").await.json();
-        found["refused"].as_str()?.contains("it counts as lost after 60 s").then_some(found)
+        found["refused"].as_str()?.contains("is considered lost after 60 s").then_some(found)
     })
     .await;
     assert_eq!(

@@ -196,7 +196,7 @@ async fn unknown_cursor_returns_410() {
     ] {
         let answer = cluster.at(1).ask("GET", &format!("/watch{query}"), &headers, "").await;
         let problem = answer.problem(410, "watch-gone");
-        assert!(problem["detail"].as_str().unwrap().contains("no longer remember"), "{problem}");
+        assert!(problem["detail"].as_str().unwrap().contains("no longer retain"), "{problem}");
     }
     let other = Cluster::single().await;
     let problem =

@@ -160,7 +160,8 @@ fn export_that_fails_at_once_leaves_no_file() {
     let (code, _, stderr) = run(&["export", "--host", &host]);
     assert_eq!(code, 1);
     assert!(
-        stderr.contains("2 keys could not be exported") && stderr.contains("fallbacks answered for"),
+        stderr.contains("2 keys could not be exported")
+            && stderr.contains("fallbacks answered for"),
         "{stderr}"
     );
 }

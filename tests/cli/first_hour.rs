@@ -153,7 +153,7 @@ fn nodes_that_started_alone_say_how_to_form_a_cluster() {
     for node in [1, 2] {
         let mut alone = start(node, "");
         let said = alone.until("ready at");
-        assert!(said.starts_with(&format!("n{node} starts alone")), "{said}");
+        assert!(said.starts_with(&format!("n{node} is starting as a single-node")), "{said}");
         assert!(said.contains("CLUSTER_SIZE=3 SEEDS="), "{said}");
         alone.press_ctrl_c();
         assert_eq!(alone.exit().0, 0);

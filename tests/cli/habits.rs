@@ -137,7 +137,7 @@ fn habits_work_or_name_the_right_command() {
 fn path_that_leads_to_no_node_is_refused_before_a_write() {
     let node = FakeNode::start(&[("PUT /kv/kv/k", 201, "{}")]);
     let (code, _, stderr) = run(&["put", "k", "v", "--host", &format!("{}/kv/", node.address)]);
-    assert!(code == 2 && stderr.contains("serves no a3 node at /kv"), "{stderr}");
+    assert!(code == 2 && stderr.contains("no a3 node found at /kv"), "{stderr}");
     assert_eq!(node.requests(), ["GET /kv/livez"]);
 }
 

@@ -240,7 +240,7 @@ async fn second_stop_signal_does_not_wait_for_clients() {
         assert_eq!(waited, then.is_empty(), "{first:?} {then:?}: {}", node.log_text());
     }
     let log_text = node.log_text();
-    assert_eq!(log_text.matches("second stop request").count(), 2, "{log_text}");
+    assert_eq!(log_text.matches("second shutdown signal").count(), 2, "{log_text}");
     assert_eq!(
         log_text.matches("were saved at the last stop").count(),
         2,

@@ -83,7 +83,7 @@ impl Client {
         // Any failure other than a 404 will be reported by the actual request.
         if !path.is_empty() && self.probe(address, Probe::Live, limit).await == Ok(404) {
             return Err(CliError::Usage(format!(
-                "{server} serves no a3 node at {path}; --host needs a path only behind a proxy"
+                "{server}: no a3 node found at {path}; --host needs a path only behind a proxy"
             )));
         }
         Ok(())

@@ -72,8 +72,8 @@ fn prefix_hint(key: &[u8]) -> Option<String> {
     let prefix = if is_shell_safe { String::from_utf8_lossy(prefix) } else { "PREFIX".into() };
 
     Some(format!(
-        "this deleted only the key with exactly this name; to delete all keys with a prefix: \
-         a3 delete --prefix {prefix}"
+        "only this exact key was deleted; to delete all keys with a prefix: a3 delete --prefix \
+         {prefix}"
     ))
 }
 

@@ -400,7 +400,7 @@ mod tests {
 
         let part = fs::metadata(&part).unwrap();
         assert_eq!((part.permissions().mode() & 0o777, part.len()), (0o600, 0));
-        assert!(open().err().unwrap().to_string().contains("another a3 is writing"));
+        assert!(open().err().unwrap().to_string().contains("another a3 process is writing"));
     }
 
     #[test]

@@ -151,8 +151,8 @@ impl Import {
         let purged = result.left_out.as_ref().map(|keys| &keys.purged);
         if let Some(keys) = purged.filter(|keys| keys.count > 0) {
             output::note(&format!(
-                "left out {} that may have been deleted since: {}\n\
-                 To store all missing keys, add --if-absent",
+                "skipped {} that may have been deleted since: {}\nTo store all missing keys, add \
+                 --if-absent",
                 counted(keys.count, "key"),
                 keys.names()
             ));

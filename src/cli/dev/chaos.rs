@@ -116,7 +116,7 @@ async fn inject_and_heal(dir: &Path, schedule: &mut ChaosSchedule) -> Result<(),
     sleep(Duration::from_secs(seconds)).await;
 
     while let Err(error) = apply(dir, &heal).await {
-        output::note(&format!("a3: chaos: the fault is not healed yet: {error}"));
+        output::note(&format!("a3: chaos: cannot heal the fault yet: {error}"));
         sleep(FAULT_INTERVAL).await;
     }
     Ok(())

@@ -147,7 +147,7 @@ impl ControlListener {
                 Ok(Err(e)) => e.to_string(),
                 Err(_) => continue,
             };
-            send_reply(stream, &ControlReply::Refused(format!("not a request: {reason}"))).await;
+            send_reply(stream, &ControlReply::Refused(format!("invalid request: {reason}"))).await;
         }
     }
 }
@@ -343,7 +343,7 @@ mod tests {
             let invalid =
                 ["hello\n", "{\"do\":\"stop\"}\n", "{\"do\":\"fly\"}\n", extra_field, &long];
             for text in invalid {
-                assert!(send_raw(dir.path(), text).await.contains("not a request"), "{text}");
+                assert!(send_raw(dir.path(), text).await.contains("invalid request"), "{text}");
             }
             ask(dir.path(), &ControlRequest::Ls).await
         };

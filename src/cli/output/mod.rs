@@ -63,8 +63,8 @@ impl Output {
     pub(super) fn warn_unconfirmed(self, action: &str) {
         if !self.is_json() {
             note(&format!(
-                "a3: warning: {action} without confirmation, as there is no terminal to ask on; \
-                 --yes hides this warning"
+                "a3: warning: {action} without confirmation because there is no terminal; --yes \
+                 hides this warning"
             ));
         }
     }

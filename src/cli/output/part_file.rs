@@ -87,7 +87,7 @@ impl Drop for PartFile {
 
 /// Opens or creates a file, and locks it. Fails if another process holds the lock.
 fn open_locked(path: &Path) -> Result<File, CliError> {
-    let in_use = || CliError::of_file(path, "another a3 is writing to it");
+    let in_use = || CliError::of_file(path, "another a3 process is writing to it");
 
     let file = OpenOptions::new()
         .write(true)
@@ -133,7 +133,7 @@ mod tests {
 
         let mut first = begin().unwrap();
         let refused = error(begin());
-        assert!(refused.contains("n.db.part: another a3 is writing to it"), "{refused}");
+        assert!(refused.contains("n.db.part: another a3 process is writing to it"), "{refused}");
         assert!(part_path.exists());
 
         drop(first);

@@ -66,8 +66,8 @@ impl Replace {
         let startup_message = format!(
             "a new instance of {node} is asking {seeds} to let it replace the old one. Once the \
              old instance has been down for 60 s, a majority of the members will admit the new \
-             one, which starts serving after it has fetched its slots. /readyz?verbose shows \
-             what it is waiting for"
+             one, which starts serving after it has fetched its slots. /readyz?verbose shows the \
+             progress"
         );
         self.serve.serve(config, Some(startup_message))
     }

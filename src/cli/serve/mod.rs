@@ -117,7 +117,7 @@ fn starts_alone(config: &Config) -> bool {
 /// Explains how to form a cluster, for users who expect nodes to discover each other.
 fn single_node_advice(config: &Config) -> String {
     format!(
-        "{} starts alone, as a cluster of one node, because SEEDS is not set.\n\
+        "{} is starting as a single-node cluster because SEEDS is not set.\n\
          To form a cluster of three on this machine, run a3 dev. Or do it by hand:\n  \
          1. Stop the nodes, and move their data directories aside, such as {}\n  \
          2. Start them with NODE_NUM=1, 2 and 3, and each with:\n     \

@@ -113,8 +113,8 @@ impl EtcdRecord {
     fn fields(self) -> Result<LineFields, LineError> {
         if self.lease.is_some() {
             let key = BASE64.read(self.key.as_bytes()).ok();
-            let detail = "lease: the key expires with a lease, and the file does not say when; \
-                write it with a ttl";
+            let detail = "lease: the file does not say when this key's lease expires; write the \
+                 key with a ttl";
             return Err(LineError {
                 key: key.map(|key| String::from_utf8_lossy(&key).into_owned()),
                 ..LineError::bad(detail)

@@ -253,7 +253,8 @@ impl<'a> TerraformState<'a> {
     async fn check_lock_unchanged(&self) -> Result<(), Problem> {
         let lock = self.read(&self.lock_key).await?;
         if holder(&lock).and_then(parse_lock_id) != self.id {
-            let detail = "the lock changed during the write, so another run may overwrite it";
+            let detail =
+                "the lock changed during the write, so another run may overwrite the state";
             return Err(Problem::new(Code::LockLost, detail));
         }
         Ok(())

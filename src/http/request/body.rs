@@ -295,7 +295,7 @@ fn body_error(error: &(dyn Error + 'static)) -> Problem {
 }
 
 fn no_memory() -> Problem {
-    let detail = "other requests are using all the memory for request bodies; try again later";
+    let detail = "the memory budget for request bodies is exhausted; try again later";
     Problem::new(Code::Overloaded, detail)
 }
 

@@ -104,8 +104,8 @@ impl ResponseBudget {
 }
 
 fn no_memory() -> Problem {
-    let detail = "the memory for responses is used up because other clients are reading slowly; \
-        try again later";
+    let detail = "the memory budget for responses is exhausted because other clients are reading \
+         slowly; try again later";
     Problem::new(Code::Overloaded, detail)
 }
 

@@ -16,8 +16,8 @@ const PREFIX_FULL_ADVICE: &str = "Disk usage has reached the PREFIX_DISK_MAX lim
     Delete keys or raise the limit. To see what is using the space, run: a3 du";
 
 /// Explains how a write's outcome can be unknown even though no replica has failed.
-const CONCURRENT_WRITE_DETAIL: &str = "another node wrote this key at the same moment, so it is \
-    unknown whether this write was applied. A write with an Idempotency-Key can be retried safely";
+const CONCURRENT_WRITE_DETAIL: &str = "another node wrote this key concurrently, so it is unknown \
+     whether this write was applied. A write with an Idempotency-Key can be retried safely";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum FailedOperation {
@@ -101,7 +101,7 @@ fn describe_shortage(failure: &Failure) -> String {
     };
     let Some(Shortfall { set_index, available, total }) = find_shortfall(failure, placement) else {
         return format!(
-            "{subject} needs {required} replicas in each of its steps, and one had fewer"
+            "{subject} needs {required} replicas in every phase, but one phase reached fewer"
         );
     };
 
@@ -314,7 +314,7 @@ mod tests {
         );
         assert_eq!(
             of_three(TimedOut, Level::Linearizable, ["", "", &silent]),
-            "this request needs 2 replicas in each of its steps, and one had fewer"
+            "this request needs 2 replicas in every phase, but one phase reached fewer"
         );
 
         // While a slot moves, the total would hide that one write set lacks replicas.

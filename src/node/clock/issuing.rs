@@ -172,7 +172,7 @@ impl NodeClock {
                 log::warn!(
                     off_ms,
                     "this node is rejecting writes because its wall clock differs too much from \
-                     those of the other members"
+                     the other members' clocks"
                 )
             }
             (true, false) => {

@@ -151,7 +151,7 @@ pub enum FailureKind {
     /// The deadline passed while this write was queued behind other conditional writes, or kept
     /// being preempted by them.
     #[error(
-        "other conditional writes of this key kept winning until the timeout; read the key and \
+        "timed out due to contention with other conditional writes to this key; read the key and \
          try again"
     )]
     Conflict,
@@ -161,14 +161,14 @@ pub enum FailureKind {
     #[error("{error}")]
     Unfit { error: UpdateError, expires_at_ms: Option<u64> },
     #[error(
-        "additions, merges and ttl=keep need all members to be upgraded; a3 status -o wide lists \
-         their versions"
+        "increments, merges and ttl=keep require all members to be upgraded; a3 status -o wide \
+         lists their versions"
     )]
     NotUpgraded,
     /// The counter of conditional writes in the key's version has reached its maximum.
     #[error(
-        "the key has had too many conditional writes since its last plain one; PUT it once \
-         without a condition"
+        "the key has had too many conditional writes since its last unconditional write; PUT the \
+         key once without a condition"
     )]
     Exhausted,
 }

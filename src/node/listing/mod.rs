@@ -219,7 +219,7 @@ impl Lister {
                 ScanEvent::Reply(ScanReply { number, result, .. }) => {
                     let reply = match result {
                         Ok(PeerReply::Scanned(page)) => Ok(page),
-                        Ok(_) => Err("sent a reply of the wrong kind".to_owned()),
+                        Ok(_) => Err("sent an unexpected reply".to_owned()),
                         Err(error) => Err(error.to_string()),
                     };
                     machine.on_answer(number, reply, &reachability)

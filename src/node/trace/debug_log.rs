@@ -144,7 +144,7 @@ impl fmt::Display for RejectReason<'_> {
             Ok(ReplicaReply::WrongEpoch { topology }) => {
                 write!(f, "it uses epoch {}", topology.epoch)
             }
-            Ok(_) => f.write_str("it sent a reply of the wrong kind"),
+            Ok(_) => f.write_str("it sent an unexpected reply"),
             Err(error) => error.fmt(f),
         }
     }

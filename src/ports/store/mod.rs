@@ -26,7 +26,7 @@ pub enum StoreError {
     DiskFull,
     /// A write or sync failed, and the store accepts no more writes. Acknowledged changes are on
     /// disk; the state of others is unknown.
-    #[error("the store has stopped writing: {0}")]
+    #[error("the store has stopped accepting writes: {0}")]
     Failed(String),
     /// The data that was read is damaged. Nothing was written.
     #[error("damaged: {0}")]
@@ -36,7 +36,7 @@ pub enum StoreError {
     #[error("cannot open a connection to the database: {0}")]
     NoConnection(String),
     /// Nothing was written. A later write may succeed.
-    #[error("another program has locked the database")]
+    #[error("another process has locked the database")]
     Busy,
     /// The store is closing. Nothing was written.
     #[error("the store is closing")]

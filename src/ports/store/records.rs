@@ -73,7 +73,7 @@ pub trait RecordStore: Send + Sync {
 
     /// Takes a snapshot of the store and verifies each row. Only one backup can run at a time.
     fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {
-        Box::pin(async { Err(BackupError::Failed("this store has no file".into())) })
+        Box::pin(async { Err(BackupError::Failed("this store is not backed by a file".into())) })
     }
 
     /// Resolves with the reason when the store has permanently stopped writing.

@@ -95,7 +95,7 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
             for (key, tombstone) in &expired {
                 access.stored(key, tombstone);
                 access.trace(format_args!(
-                    "stores {key:?} {:?}, as its time is up",
+                    "stores {key:?} {:?} because the value expired",
                     tombstone.version
                 ));
             }
@@ -188,7 +188,7 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
                 }
                 access.change_log().add(record.iter().map(|record| KeyChange::of(key, record)));
                 let version = record.as_ref().map(|r| r.version);
-                access.trace(format_args!("absorbs {key:?}: {version:?}, {register:?}"));
+                access.trace(format_args!("merges {key:?}: {version:?}, {register:?}"));
             }
             disk.rows.merge_entries(&entries);
         })
@@ -210,7 +210,7 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
     fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
         let access = self.0.clone();
         self.change(move |disk| {
-            access.trace(format_args!("drops what {floor:?} covers of {keys:?}"));
+            access.trace(format_args!("drops the rows of {keys:?} covered by {floor:?}"));
             disk.rows.drop_covered(&floor, &keys)
         })
     }
@@ -243,7 +243,7 @@ fn drop_and_trace<A: DiskAccess>(access: &A, disk: &mut DiskState<A::Rows>, slot
     for &slot in slots {
         let dropped = disk.rows.drop_slot(seed, slot);
         if dropped > 0 {
-            access.trace(format_args!("drops {dropped} of slot {slot}"));
+            access.trace(format_args!("drops {dropped} rows in slot {slot}"));
         }
         total += dropped;
     }
@@ -346,7 +346,7 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
                 slots.iter().map(|slot| disk.rows.unsettled(seed, slot)).collect();
             let open: Vec<&SealResult> =
                 sealed.iter().filter(|s| !s.unsettled.is_empty()).collect();
-            access.trace(format_args!("seals up to {up_to:?}: to be settled {open:?}"));
+            access.trace(format_args!("seals up to {up_to:?}; unsettled: {open:?}"));
             sealed
         })
     }

@@ -65,7 +65,7 @@ pub enum BootstrapConflict {
     Foreign { mine: ClusterId, theirs: ClusterId, there: String },
     #[error(
         "this data directory belongs to cluster {cluster}, but its database is missing; put the \
-         database back, because a replica without its records must not serve"
+         database back before starting the node"
     )]
     DatabaseLost { cluster: ClusterId },
     #[error(

@@ -40,7 +40,7 @@ pub enum InvalidChange {
     #[error("another topology change is in progress: {0}")]
     UnderWay(String),
     #[error(
-        "{rf} copies of each key need {rf} members that can have slots, but there would be {left}"
+        "{rf} copies of each key need {rf} members that can hold slots, but there would be {left}"
     )]
     TooFew { rf: u8, left: usize },
     #[error(
@@ -49,8 +49,8 @@ pub enum InvalidChange {
     )]
     TooFewWithout { rf: u8, node: NodeNum, command: String },
     #[error(
-        "{0} is down and has the only copy of some slots: start it again, or replace it without \
-         its data (a3 replace {0}) and then let it leave"
+        "{0} is down and has the only copy of some slots. Restart the node. If its data is lost, \
+         run a3 replace {0} before removing it"
     )]
     OnlyCopy(NodeNum),
     #[error(
@@ -72,7 +72,7 @@ pub enum InvalidChange {
     OutOfRange { what: &'static str, low: u64, high: u64 },
     #[error("the cluster already has {MEMBERS_MAX} members, which is the maximum")]
     TooMany,
-    #[error("the cluster has no writer numbers left")]
+    #[error("the cluster has run out of writer numbers")]
     Exhausted,
     #[error("a recovery cannot be aborted; it finishes once all copies have been restored")]
     Recovery,

@@ -150,13 +150,13 @@ fn zone_warnings(
         let members = zoneless.join(", ");
         let verb = if zoneless.len() == 1 { "has" } else { "have" };
         warnings.push(format!(
-            "{members} {verb} no zone, but other members do: each counts as a zone of its own"
+            "{members} {verb} no zone, but other members do: each is treated as a separate zone"
         ));
     }
 
     match zones.len() {
         1 if copies > 1 => warnings.push(format!(
-            "all copies are in zone {}: if this zone is lost, all of them are lost",
+            "all copies are in zone {}, so losing that zone would lose all data",
             names[0]
         )),
         n if n < copies => {
@@ -257,12 +257,12 @@ mod tests {
         );
         assert_eq!(
             warnings("a a a", 2),
-            ["all copies are in zone a: if this zone is lost, all of them are lost"]
+            ["all copies are in zone a, so losing that zone would lose all data"]
         );
         assert_eq!(warnings("a a a", 1), Vec::<String>::new());
         assert_eq!(
             warnings("a - b", 3),
-            ["n2 has no zone, but other members do: each counts as a zone of its own"]
+            ["n2 has no zone, but other members do: each is treated as a separate zone"]
         );
     }
 
@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(spread.narrow, 0, "no other zone is left");
         assert_eq!(
             spread.warnings,
-            ["all copies are in zone a: if this zone is lost, all of them are lost"]
+            ["all copies are in zone a, so losing that zone would lose all data"]
         );
     }
 }

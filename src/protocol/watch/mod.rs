@@ -79,7 +79,7 @@ pub const IN_FLIGHT_MS: u64 = 5_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchGone {
     /// The replicas of this slot have dropped changes that the watch has not seen.
-    #[error("the replicas no longer remember all changes since the cursor (slot {0})")]
+    #[error("the replicas no longer retain all changes since the cursor (slot {0})")]
     Forgotten(Slot),
     /// The watched slots may now belong to different members or instances.
     #[error("the topology changed from epoch {from} to {to} since the cursor")]

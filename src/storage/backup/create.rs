@@ -119,7 +119,7 @@ impl Backups {
 
         async move {
             let _waiter = waiter;
-            receiver.await.unwrap_or_else(|_| Err(backup_error("the backup was cancelled")))
+            receiver.await.unwrap_or_else(|_| Err(backup_error("the backup was canceled")))
         }
         .boxed()
     }
@@ -424,7 +424,7 @@ impl BackupJob {
                 break;
             }
             if self.cancellation.is_cancelled() {
-                return Err(backup_error("the backup was cancelled"));
+                return Err(backup_error("the backup was canceled"));
             }
             sha256.update(&buffer[..read]);
             bytes += read as u64;
@@ -484,7 +484,7 @@ fn store_error(error: StoreError) -> BackupError {
 
 fn sqlite_error(error: rusqlite::Error) -> BackupError {
     match error.sqlite_error_code() {
-        Some(ErrorCode::OperationInterrupted) => backup_error("the backup was cancelled"),
+        Some(ErrorCode::OperationInterrupted) => backup_error("the backup was canceled"),
         Some(ErrorCode::DiskFull) => {
             BackupError::DiskFull("the disk became full during the backup".into())
         }

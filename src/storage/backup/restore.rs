@@ -97,7 +97,10 @@ pub struct Restored {
 pub enum RestoreError {
     #[error(transparent)]
     Open(#[from] OpenError),
-    #[error("{}: this directory has data ({found}); restore into an empty one", path.display())]
+    #[error(
+        "{}: this directory already has data ({found}); restore into an empty one",
+        path.display()
+    )]
     NotEmpty { path: PathBuf, found: String },
     #[error(
         "{}: this is a backup of {found}, but this node is {wanted}; check NODE_NUM",
@@ -114,7 +117,7 @@ pub enum RestoreError {
     #[error("{}: this is not a file", path.display())]
     NotAFile { path: PathBuf },
     #[error(
-        "{}: the backup is in the directory into which it would be restored; move it elsewhere",
+        "{}: the backup is in the destination directory; move it elsewhere",
         path.display()
     )]
     Inside { path: PathBuf },

@@ -50,7 +50,7 @@ impl StoppedDatabase {
             None
         };
         if let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
-            return Err(io::Error::other("its node is running; stop it, or leave out --backup"));
+            return Err(io::Error::other("its node is running; stop the node, or omit --backup"));
         }
 
         let mut log = path.clone().into_os_string();

@@ -15,7 +15,7 @@ pub enum BatchError {
     #[error("the disk is full; the batch may still be applied after a crash")]
     FullInCommit,
     /// The batch was rolled back and changed nothing: another program has locked the database.
-    #[error("another program has locked the database")]
+    #[error("another process has locked the database")]
     Busy,
     /// A write or a sync failed. It is unknown whether the batch is on disk.
     #[error("{0}")]

@@ -13,7 +13,7 @@ use crate::database::batch_error::is_damage_or_bad_schema;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
-        "{}: another process ({holder}) uses this data directory; stop it, or choose another \
+        "{}: another process ({holder}) is using this data directory; stop it, or choose another \
          DATA_DIR", path.display()
     )]
     Locked {

@@ -69,14 +69,17 @@ pub(crate) fn restore(
 
     match loaded {
         Ok((saved, total_checksum)) if expected_checksum == Some(total_checksum) => {
-            log::info!(slots = saved.len(), "using the sums that were saved at the last stop");
+            log::info!(
+                slots = saved.len(),
+                "loaded the Merkle tree hashes that were saved at the last stop"
+            );
             for SavedSlot { slot, count, leaves } in &saved {
                 counters.restore(*slot, *count, leaves);
             }
         }
-        Ok(_) => log::warn!("the saved sums are damaged; recounting the records"),
+        Ok(_) => log::warn!("the saved Merkle tree hashes are damaged; recounting the records"),
         Err(error) if is_damage(&error) => {
-            log::warn!(%error, "the saved sums are damaged; recounting the records")
+            log::warn!(%error, "the saved Merkle tree hashes are damaged; recounting the records")
         }
         Err(error) => return Err(error),
     }

@@ -138,7 +138,7 @@ fn open_checked(
         log::error!(
             database = %path.display(),
             "the disk cannot read a page of the database, and no other member has its records. \
-             Stop the node, and save the readable ones with a3 export --backup"
+             Stop the node, and save the readable records with a3 export --backup"
         );
         Role::UnmappedReader
     };
@@ -155,7 +155,7 @@ fn open_checked(
             if last_run.schema.is_some_and(|written| written != found) =>
         {
             return Err(damaged(format!(
-                "it has schema {found}, but was last opened with a different one"
+                "it has schema {found}, but was last opened with a different schema"
             )));
         }
         result => result?,

@@ -60,7 +60,7 @@ pub(super) fn renewed_identity(identity: Identity, entropy: &dyn Entropy) -> Ide
             let new = identity.successor(InstanceId(entropy.uuid()));
             log::warn!(
                 was = %identity.instance, instance = %new.instance,
-                "{} starts as a new instance and keeps its records", new.node
+                "{} starts as a new instance with its existing records", new.node
             );
             new
         }

@@ -57,7 +57,9 @@ impl Degradation {
     /// Returns what an operator can do.
     pub fn advice(self, node: NodeNum) -> String {
         match self {
-            Self::DiskFrozen => format!("check the disk of {node}. The node resumes automatically"),
+            Self::DiskFrozen => {
+                format!("check the disk of {node}. The node will resume automatically")
+            }
             Self::DiskFull => format!("delete keys, or give {node} a larger disk"),
             Self::Unreached => {
                 format!("check the firewall of {node}, its ADVERTISE_ADDR and its GRPC_PORT")

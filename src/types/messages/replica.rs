@@ -230,7 +230,7 @@ pub enum ReplyError {
     Preempted,
     #[error("uses the newer epoch {0}")]
     WrongEpoch(Epoch),
-    #[error("sent a reply of the wrong kind")]
+    #[error("sent an unexpected reply")]
     WrongKind,
     #[error(transparent)]
     Refused(Refusal),

@@ -106,9 +106,9 @@ impl fmt::Display for TopologyChange {
         match self {
             TopologyChange::Join { node } => write!(f, "{node} joins"),
             TopologyChange::Leave { node } => write!(f, "{node} leaves"),
-            TopologyChange::Weight { node, .. } => write!(f, "{node} gets another weight"),
-            TopologyChange::Zone { node, .. } => write!(f, "{node} gets another zone"),
-            TopologyChange::ReplicationFactor => f.write_str("another replication factor"),
+            TopologyChange::Weight { node, .. } => write!(f, "{node} changes weight"),
+            TopologyChange::Zone { node, .. } => write!(f, "{node} changes zone"),
+            TopologyChange::ReplicationFactor => f.write_str("the replication factor changes"),
         }
     }
 }
@@ -171,7 +171,7 @@ impl Topology {
     pub fn change_text(&self) -> Option<String> {
         let moving = self.moving.as_ref()?;
         Some(if self.is_recovery() {
-            "copies are made again after a recovery".into()
+            "copies are being restored after a recovery".into()
         } else {
             moving.change.to_string()
         })
@@ -279,9 +279,7 @@ impl Topology {
         }
         if self.features > Features::SUPPORTED {
             let level = self.features;
-            return invalid(format!(
-                "the cluster uses features of level {level}; upgrade this node"
-            ));
+            return invalid(format!("the cluster uses feature level {level}; upgrade this node"));
         }
 
         self.check_members()?;
@@ -309,7 +307,7 @@ impl Topology {
                 || zone.as_ref().is_some_and(|zone| zone.len() > ZONE_BYTES_MAX)
                 || *weight > WEIGHT_MAX;
             if exceeds_limit {
-                return invalid(format!("{node}: an address, zone or weight is over its limit"));
+                return invalid(format!("{node}: an address, zone or weight exceeds its limit"));
             }
         }
         Ok(())

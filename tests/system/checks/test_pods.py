@@ -133,7 +133,7 @@ def test_first_pod() -> None:
     """SEEDS is pod 0, and CLUSTER_SIZE is 1: pod 0 bootstraps no second cluster after the loss of its volume."""
     pods = Pods(SEEDS="a3-0.a3:50051", ADVERTISE_ADDR="$POD.a3")
     pods.start(0, 1, 2)
-    pods.wait("pod 0 says why it waits", lambda: pods.says(0, "its own only seed"))
+    pods.wait("pod 0 says why it waits", lambda: pods.says(0, "no seed other than itself"))
     pods.wait("it bootstraps a cluster, and the others join", pods.are_one_cluster, 100)
     check(pods.lock(0) == 201, "a lock is granted")
     pods.stop(0, wipe=True)

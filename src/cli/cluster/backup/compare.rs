@@ -277,7 +277,7 @@ impl<'a> Comparison<'a> {
         // A page from too few replicas may still show values that have been deleted.
         if !page.covered.unwrap_or(page.strict) {
             let reason = "too many replicas are down to compare the keys; start the members that \
-                          a3 status lists";
+                 a3 status shows as down";
             return Err(CliError::Unavailable(reason.into()));
         }
         Ok(page)

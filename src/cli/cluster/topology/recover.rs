@@ -87,7 +87,7 @@ fn confirm_recovery(recovery: &RecoveryBody) -> Result<(), CliError> {
         Some(true) => Ok(()),
         Some(false) => Err(CliError::Failed("nothing was changed".into())),
         None => Err(CliError::Usage(
-            "nothing was changed: a3 recover needs --yes if there is no terminal".into(),
+            "nothing was changed: a3 recover needs --yes when run without a terminal".into(),
         )),
     }
 }
@@ -107,7 +107,7 @@ async fn fetch_recovery(client: &Client, host: &Host) -> Result<RecoveryBody, Cl
 
         if unclear != last_announced {
             output::note(&format!(
-                "waiting for {unclear}: a member that does not respond counts as lost after 60 s"
+                "waiting for {unclear}: an unresponsive member is considered lost after 60 s"
             ));
             last_announced = unclear;
         }

@@ -139,7 +139,7 @@ impl<'a> Dialog<'a> {
             match exit {
                 LessonExit::Failed(error) if io::stdin().is_terminal() => {
                     output::line(&format!("\nThe lesson cannot begin: {error}"))?;
-                    self.wait_for_enter("Type a command, or Enter to try again").await?;
+                    self.wait_for_enter("Type a command, or press Enter to try again").await?;
                 }
                 exit => return Err(exit),
             }
@@ -196,7 +196,7 @@ impl<'a> Dialog<'a> {
 
         let mut hints = (1..).zip(&challenge.hints).cycle();
         loop {
-            let line = self.prompt("Type a command or \"hint\", or Enter to check").await?;
+            let line = self.prompt("Type a command or \"hint\", or press Enter to check").await?;
             if line == "hint" {
                 let count = challenge.hints.len();
                 let hint = hints.next().map(|(n, hint)| format!("*Hint {n} of {count}:* {hint}"));

@@ -171,7 +171,7 @@ fn to_http(
         headers.insert(IF_NONE_MATCH, HeaderValue::from_static("*"));
     }
     if !headers.is_empty() && matches!(level, Level::One | Level::All) {
-        return Err("a write with a condition is always linearizable".into());
+        return Err("a conditional write is always linearizable".into());
     }
 
     Ok((method, path, headers))

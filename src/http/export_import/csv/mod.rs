@@ -278,7 +278,9 @@ impl CsvRows {
         // A row that keeps its version must be provably complete.
         if fields.version.is_some() {
             if self.is_finished && fields.checksum.is_none() {
-                return Err(LineError::bad("the last row has no newline, so it may be truncated"));
+                return Err(LineError::bad(
+                    "the last row does not end with a newline; the file may be truncated",
+                ));
             }
             if row.cells < columns.len() {
                 return Err(self.cell_count_error(row));

@@ -51,7 +51,7 @@ fn rows_do_not_depend_on_chunk_boundaries() {
         (8, Err("the header has 3 columns, but the row has 4".to_owned())),
         (9, Err("the header has 3 columns, but the row has 2".to_owned())),
         (10, cells(["f", "6", "5"])),
-        (11, Err("the last row has no newline, so it may be truncated".to_owned())),
+        (11, Err("the last row does not end with a newline; the file may be truncated".to_owned())),
     ];
 
     for chunk in [1, 2, 3, 7, 1000] {

@@ -66,7 +66,7 @@ impl<'a> ResultBody<'a> {
             (Err(NotExecuted::Late), verb) => {
                 let problem = Problem::new(
                     Code::TimedOut,
-                    "the batch reached its timeout before this operation started",
+                    "the batch timed out before this operation started",
                 );
                 Self::from_problem(
                     if verb.writes() { problem.with_outcome(Outcome::NotApplied) } else { problem },

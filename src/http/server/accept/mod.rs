@@ -337,7 +337,7 @@ impl<H: Handler> Server<H> {
         if tokio::time::timeout(grace, self.tasks.tracker.wait()).await.is_err() {
             tracing::warn!(
                 connections = self.tasks.tracker.len(),
-                "closed the remaining client connections while stopping"
+                "closed the remaining client connections during shutdown"
             );
             self.tasks.abort.cancel();
             self.tasks.tracker.wait().await;

@@ -153,9 +153,7 @@ impl ConditionalWrites {
 
         match reply {
             Ok(PeerReply::Proposed { verdict, .. }) => ForwardResult::Verdict(*verdict),
-            Ok(_) => {
-                ForwardResult::Lost(PeerError::Protocol("sent a reply of the wrong kind".into()))
-            }
+            Ok(_) => ForwardResult::Lost(PeerError::Protocol("sent an unexpected reply".into())),
             Err(error) if error.may_have_executed() => ForwardResult::Lost(error),
             Err(error) => {
                 log::debug!(%to, %error, "a replica rejected a proposal");

@@ -71,9 +71,9 @@ impl ConditionalWrites {
         let mut verdicts =
             self.propose_sequence(proposals, deadline).await.into_iter().map(without_large_value);
 
-        let first = verdicts
-            .next()
-            .ok_or_else(|| PeerError::Refused("the node cannot propose now".into()))?;
+        let first = verdicts.next().ok_or_else(|| {
+            PeerError::Refused("the node cannot act as proposer right now".into())
+        })?;
         Ok(PeerReply::Proposed {
             verdict: Box::new(first),
             steps: Vec::new(),

@@ -358,7 +358,7 @@ impl Gossip {
             }
             Liveness::Suspect => {
                 tracing::debug!(target: "a3::events", %node, "member suspected");
-                "did not reply to a probe: it may be down".to_owned()
+                "did not reply to a probe and may be down".to_owned()
             }
             Liveness::Down if leaving => {
                 tracing::debug!(target: "a3::events", %node, "member left");
@@ -461,7 +461,7 @@ impl Gossip {
             let is_waiting = since.elapsed() < limit;
             if !is_waiting {
                 self.parts.health.gossip(*node, Liveness::Down);
-                tracing::debug!(target: "a3::events", %node, "member never seen");
+                tracing::debug!(target: "a3::events", %node, "member not seen since startup");
                 self.parts.events.note(
                     *node,
                     EventKind::Membership,

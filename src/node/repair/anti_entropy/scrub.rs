@@ -257,7 +257,7 @@ impl AntiEntropy {
                 log::warn!(
                     %peer,
                     "a register is damaged; the database cannot be replaced until every other \
-                     member is in sync with it"
+                     member is in sync with this node"
                 );
                 return;
             }
@@ -267,7 +267,7 @@ impl AntiEntropy {
             let text = "is setting its database aside because a register is damaged, and will \
                         rejoin as a new instance";
             self.parts.events.note(self.parts.me, EventKind::Damage, text);
-            self.parts.store.set_aside("a damaged register has lost its promise");
+            self.parts.store.set_aside("the promised ballot in a damaged register was lost");
         }
     }
 

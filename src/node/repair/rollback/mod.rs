@@ -138,14 +138,15 @@ impl Rollback {
 
         match rollback {
             Some(rollback) => Some(format!(
-                "{node} lost acknowledged data: its disk was rolled back to an older state than {} \
-                 has seen; it will reject all requests until enough replicas are up to restore \
-                 the data",
+                "{node} lost acknowledged data: its disk was rolled back to an older state than \
+                 {} has seen. This node will reject all requests until enough replicas are up to \
+                 restore the data",
                 rollback.member
             )),
             None if self.awaits_member() => Some(format!(
-                "{node} lost acknowledged data, according to another member; it will reject all \
-                 requests until a member replies; if the members have moved, list them in SEEDS"
+                "{node} lost acknowledged data, according to another member. This node will \
+                 reject all requests until a member replies. If the members' addresses have \
+                 changed, list them in SEEDS"
             )),
             None => None,
         }

@@ -115,14 +115,14 @@ impl Bootstrap {
     pub(super) fn discovery_status(&self, state: &BootstrapState) -> String {
         match (state.mode, state.discovery.alone_after(&self.parts.options.seeds)) {
             (JoinMode::Later, _) => format!(
-                "is waiting for a seed that already belongs to a cluster: a former member never \
-                 bootstraps one, and with NODE_NUM=hostname only the first {} nodes (CLUSTER_SIZE) \
-                 do",
+                "is waiting for a seed that already belongs to a cluster. Former members cannot \
+                 bootstrap a cluster. With NODE_NUM=hostname, only the first {} nodes \
+                 (CLUSTER_SIZE) can",
                 self.me.cluster_size
             ),
             (JoinMode::Any, Some(after)) => format!(
-                "is its own only seed, and will bootstrap a new cluster unless an existing one \
-                 contacts it within {} s; unset SEEDS to skip this wait",
+                "has no seed other than itself and will bootstrap a new cluster unless an \
+                 existing one contacts it within {} s; unset SEEDS to skip this wait",
                 after.as_secs()
             ),
             _ => state.discovery.waiting(),

@@ -156,9 +156,9 @@ impl Bootstrap {
                 JoinReply::Undecided(reason) => {
                     let node = self.me.node;
                     let status = format!(
-                        "waits for the place of another instance of {node}: once that instance has \
-                         been down for 60 s, this one will replace it and fetch its slots from the \
-                         other members; {reason}"
+                        "waits for the place of another instance of {node}. Once the old instance \
+                         has been down for 60 s, this node will take over and fetch its slots from \
+                         the other members; {reason}"
                     );
                     self.state.lock().join_status = Some(status);
                 }
@@ -273,8 +273,10 @@ impl Bootstrap {
                     return Ok(JoinReply::Admitted(topology));
                 }
                 Ok(_) => {
-                    rejections.retry_reason =
-                        Some(format!("{address} has not decided yet, or the topology changed"));
+                    rejections.retry_reason = Some(format!(
+                        "{address} has not decided on the join request yet, or the topology \
+                         changed"
+                    ));
                 }
                 Err(error @ PeerError::NumberInUse(_)) => {
                     rejections.number_in_use = Some(format!("{address}: {error}"));

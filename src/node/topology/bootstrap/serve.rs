@@ -44,7 +44,7 @@ impl Bootstrap {
             && let Some(cluster) = self.parts.store.identity().cluster
         {
             return Err(PeerError::Refused(format!(
-                "it belongs to cluster {cluster} and is still looking for its topology"
+                "it belongs to cluster {cluster} and is still waiting to receive the topology"
             )));
         }
 

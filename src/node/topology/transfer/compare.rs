@@ -172,7 +172,11 @@ impl SlotTransfer {
 
         self.metrics.dropped.increment(dropped);
         if dropped > 0 {
-            log::debug!(%slot, gone = dropped, "dropped old records that no source has");
+            log::debug!(
+                %slot,
+                gone = dropped,
+                "dropped old records that no longer exist on any source replica"
+            );
         }
         Ok(())
     }

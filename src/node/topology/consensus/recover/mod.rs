@@ -149,7 +149,7 @@ impl TopologyConsensus {
         let downtime = self.downtime(member.instance);
         if downtime < DOWN_FOR {
             return Err(format!(
-                "{error}, down for {} s; it counts as lost after {} s",
+                "{error}, down for {} s; a member is considered lost after {} s",
                 downtime.as_secs(),
                 DOWN_FOR.as_secs()
             ));
