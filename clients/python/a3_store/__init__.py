@@ -1,4 +1,4 @@
-"""Client of a3.store. Begin with `connect()` or `connect_async()`. The README is the reference."""
+"""The a3.store client. Start with `connect()` or `connect_async()`, and see the README."""
 
 from . import testing
 from ._async_store import AsyncElection, AsyncStore, connect_async

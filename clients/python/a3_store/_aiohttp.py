@@ -14,8 +14,17 @@ from weakref import WeakKeyDictionary
 import aiohttp
 from yarl import URL
 
-from ._errors import closed
-from ._io import CONNECTIONS_MAX, SILENCE_MAX, Job, Signal, Steps, T, listening, reset_on_close
+from ._errors import closed_error
+from ._io import (
+    CONNECTIONS_MAX,
+    STREAM_IDLE_TIMEOUT,
+    Coro,
+    Job,
+    Signal,
+    T,
+    listening,
+    reset_on_close,
+)
 from ._requests import Request
 from ._responses import Response
 from ._settings import Address
@@ -25,18 +34,18 @@ NETWORK_ERRORS = (aiohttp.ClientError, OSError, asyncio.TimeoutError)
 PERMITS_MAX = 64
 
 
-class Events:
-    def __init__(self, reply: aiohttp.ClientResponse) -> None:
-        self.reply = reply
+class EventStream:
+    def __init__(self, response: aiohttp.ClientResponse) -> None:
+        self.response = response
 
     async def read(self) -> bytes:
         try:
-            return await asyncio.wait_for(self.reply.content.readany(), SILENCE_MAX)
+            return await asyncio.wait_for(self.response.content.readany(), STREAM_IDLE_TIMEOUT)
         except NETWORK_ERRORS:
             return b""
 
     def close(self) -> None:
-        self.reply.close()
+        self.response.close()
 
 
 class Connector(aiohttp.TCPConnector):
@@ -52,10 +61,8 @@ class Connector(aiohttp.TCPConnector):
     async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Any:
         while True:
             connection = await super().connect(req, *arguments, **options)
-            if (
-                self._generations.setdefault(connection.protocol, self.generation)
-                == self.generation
-            ):
+            generation = self._generations.setdefault(connection.protocol, self.generation)
+            if generation == self.generation:
                 self._in_use[req] = connection.transport
                 return connection
             connection.close()
@@ -85,10 +92,10 @@ class AsyncIo:
     is_blocking = False
 
     def __init__(self) -> None:
-        # By process and loop. Streams have their own session, so that they cannot use up the
-        # connections of requests.
+        # Keyed by process, event loop and `is_stream`. Streams get a separate session so that they
+        # cannot use up the connections that ordinary requests need.
         self.sessions: dict[tuple[int, asyncio.AbstractEventLoop, bool], aiohttp.ClientSession] = {}
-        # A loop has only weak references to its tasks.
+        # Keeps tasks alive, because the event loop only holds weak references to them.
         self.tasks: set[asyncio.Task[Any]] = set()
         self.permits: dict[asyncio.AbstractEventLoop, asyncio.Semaphore] = {}
 
@@ -106,20 +113,25 @@ class AsyncIo:
                 session.connector.generation += 1
 
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
-        # Otherwise the keys `.` and `..` would be folded.
+        # `encoded` stops yarl from normalizing away the keys `.` and `..`.
         url = URL(address.url + request.target, encoded=True)
-        headers, tls = address.headers | request.headers, address.tls or True
+        headers = address.headers | request.headers
+        tls = address.tls or True
         session = await self.session(request.is_stream)
+
         try:
             if request.is_stream:
-                reply = await asyncio.wait_for(
+                response = await asyncio.wait_for(
                     session.get(url, headers=headers, ssl=tls, allow_redirects=False), timeout
                 )
-                if reply.content_type == "text/event-stream":
-                    return Response(reply.status, reply.headers, b"", Events(reply))
+                if response.content_type == "text/event-stream":
+                    return Response(response.status, response.headers, b"", EventStream(response))
                 return Response(
-                    reply.status, reply.headers, await asyncio.wait_for(reply.read(), timeout)
+                    response.status,
+                    response.headers,
+                    await asyncio.wait_for(response.read(), timeout),
                 )
+
             async with session.request(
                 request.method,
                 url,
@@ -129,8 +141,8 @@ class AsyncIo:
                 allow_redirects=False,
                 skip_auto_headers=("Content-Type",) if request.method == "PATCH" else None,
                 timeout=aiohttp.ClientTimeout(timeout, ceil_threshold=math.inf),
-            ) as reply:
-                return Response(reply.status, reply.headers, await reply.read())
+            ) as response:
+                return Response(response.status, response.headers, await response.read())
         except aiohttp.ClientConnectorError as error:
             raise address.error(error.__cause__ or error, was_sent=False) from error
         except NETWORK_ERRORS as error:
@@ -140,6 +152,7 @@ class AsyncIo:
         owner = (os.getpid(), asyncio.get_running_loop(), is_stream)
         if owner not in self.sessions:
             await self.close_sessions(None)
+
         if owner not in self.sessions:
             connector = Connector(0 if is_stream else CONNECTIONS_MAX)
             self.sessions[owner] = aiohttp.ClientSession(
@@ -152,11 +165,11 @@ class AsyncIo:
 
     async def wait(self, *signals: Signal, timeout: float = math.inf) -> None:
         loop = asyncio.get_running_loop()
-        woken = loop.create_future()
+        wakeup = loop.create_future()
 
         def wake() -> None:
             with contextlib.suppress(RuntimeError):  # The loop is closed.
-                loop.call_soon_threadsafe(woken.cancel)
+                loop.call_soon_threadsafe(wakeup.cancel)
 
         with listening(signals, wake), contextlib.ExitStack() as cleanup:
             # A test that freezes `time.monotonic` also stops the timers of the event loop.
@@ -166,22 +179,22 @@ class AsyncIo:
                 timer.start()
                 cleanup.callback(timer.cancel)
 
-            await asyncio.wait([woken], timeout=None if timeout == math.inf else timeout)
+            await asyncio.wait([wakeup], timeout=None if timeout == math.inf else timeout)
 
-    def spawn(self, steps: Steps[T], stop: Signal) -> Job[T]:
+    def spawn(self, coroutine: Coro[T], stop: Signal) -> Job[T]:
         job: Job[T] = Job()
 
-        def end(task: asyncio.Task[T]) -> None:
+        def on_done(task: asyncio.Task[T]) -> None:
             self.tasks.discard(task)
-            stop.forget(task.cancel)
-            job.error = closed() if task.cancelled() else task.exception()
+            stop.unlisten(task.cancel)
+            job.error = closed_error() if task.cancelled() else task.exception()
             if not job.error:
                 job.value = task.result()
             job.set()
 
-        task = asyncio.create_task(steps, name="a3_store")
+        task = asyncio.create_task(coroutine, name="a3_store")
         self.tasks.add(task)
-        task.add_done_callback(end)
+        task.add_done_callback(on_done)
         stop.listen(task.cancel)
         return job
 
@@ -189,12 +202,10 @@ class AsyncIo:
         await self.close_sessions(asyncio.get_running_loop())
 
     async def close_sessions(self, loop: asyncio.AbstractEventLoop | None) -> None:
-        """Closes the sessions of this loop, and those of loops that have ended."""
+        """Closes the sessions that belong to `loop` or to an event loop that is already closed."""
         for owner in self.sessions.copy():
-            if (
-                owner[0] == os.getpid()
-                and (owner[1] is loop or owner[1].is_closed())
-                and (session := self.sessions.pop(owner, None))
-            ):
-                self.permits.pop(owner[1], None)
+            pid, owner_loop, _ = owner
+            should_close = pid == os.getpid() and (owner_loop is loop or owner_loop.is_closed())
+            if should_close and (session := self.sessions.pop(owner, None)):
+                self.permits.pop(owner_loop, None)
                 await session.close()

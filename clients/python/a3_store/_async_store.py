@@ -6,8 +6,8 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 
 from ._calls import Calls
-from ._io import Signal, Steps, T
-from ._locks import Campaign, Claim, Lock, Terms
+from ._io import Coro, Signal, T
+from ._locks import Campaign, Lease, Lock, LockOptions
 from ._reads import Listing
 from ._redirects import environment
 from ._requests import Consistency, Duration
@@ -18,7 +18,7 @@ from ._watches import Change, Watch
 
 
 async def _flatten(
-    next_page: Callable[[], Steps[Iterable[T] | None]], stop: Signal | None = None
+    next_page: Callable[[], Coro[Iterable[T] | None]], stop: Signal | None = None
 ) -> AsyncGenerator[T, None]:
     try:
         while (page := await next_page()) is not None:
@@ -33,7 +33,7 @@ class AsyncElection(Campaign):
     """A candidate that campaigns until it is closed, or until its event loop ends."""
 
     async def close(self) -> None:
-        """Resigns, and ends the campaign."""
+        """Resigns and stops campaigning."""
         await self._close()
 
     async def __aenter__(self) -> "AsyncElection":
@@ -44,7 +44,7 @@ class AsyncElection(Campaign):
 
 
 class AsyncStore(Calls):
-    """The result of `connect_async()`. It has the calls of `Store`. Tasks may share it."""
+    """The async counterpart of `Store`, returned by `connect_async()`. Tasks may share it."""
 
     def __repr__(self) -> str:
         return f"<AsyncStore of {self._transport}>"
@@ -60,7 +60,7 @@ class AsyncStore(Calls):
     ) -> AsyncIterator[Entry]:
         """Yields the entries whose keys begin with the prefix, in byte order.
 
-        A listing is no snapshot.
+        A listing is not a snapshot.
         """
         return _flatten(Listing(self._transport, prefix, limit, consistency).entries)
 
@@ -75,7 +75,7 @@ class AsyncStore(Calls):
     ) -> AsyncGenerator[Change, None]:
         """Yields the current keys, `synced`, and then the changes.
 
-        After a gap, it yields the differences and `synced` again.
+        If it misses events, it catches up by yielding what changed, followed by `synced` again.
         """
         watch = Watch(self._transport, prefix, consistency)
         return _flatten(watch.changes, watch.stop)
@@ -91,9 +91,9 @@ class AsyncStore(Calls):
     ) -> contextlib.AbstractAsyncContextManager[Lock]:
         """Waits for a lock, and renews it until the block ends.
 
-        Raises TimeoutError after `wait`, and `LockLost` at the end.
+        Raises `TimeoutError` after `wait`, or `LockLost` on exit if the lock was lost.
         """
-        return self._hold(Terms(key, ttl, holder, consistency, wait))
+        return self._hold(LockOptions(key, ttl, holder, consistency, wait))
 
     def elect(
         self,
@@ -108,17 +108,17 @@ class AsyncStore(Calls):
 
         A task runs `work(lock)` for each term, and is cancelled when the term ends.
         """
-        return AsyncElection(self._transport, Terms(key, ttl, holder, consistency), work)
+        return AsyncElection(self._transport, LockOptions(key, ttl, holder, consistency), work)
 
     @contextlib.asynccontextmanager
-    async def _hold(self, terms: Terms) -> AsyncIterator[Lock]:
-        claim = Claim(self._transport, terms)
+    async def _hold(self, options: LockOptions) -> AsyncIterator[Lock]:
+        lease = Lease(self._transport, options)
         try:
-            yield await claim.acquire()
+            yield await lease.acquire()
         except BaseException as error:
-            await claim.abandon(error)
+            await lease.abandon(error)
             raise
-        await claim.leave()
+        await lease.complete()
 
 
 def connect_async(
@@ -132,11 +132,11 @@ def connect_async(
     fail_fast: bool = True,
     cancel_on_close: bool = True,
 ) -> AsyncStore:
-    """Like `connect()`, for asyncio. It is no coroutine, and needs no running event loop."""
-    from ._aiohttp import AsyncIo  # A program imports only the library that it uses.
+    """Like `connect()`, but for asyncio. It is not a coroutine and needs no running event loop."""
+    from ._aiohttp import AsyncIo  # Imported lazily, so that blocking clients never load aiohttp.
 
-    found = find_addresses(
+    nodes = find_addresses(
         addresses, token, ca_file, environment() if addresses is None else os.environ
     )
-    settings = Settings(found, timeout, attempt_timeout, consistency, fail_fast, cancel_on_close)
+    settings = Settings(nodes, timeout, attempt_timeout, consistency, fail_fast, cancel_on_close)
     return AsyncStore(Transport(settings, AsyncIo(), follows_tests=addresses is None))

@@ -1,4 +1,4 @@
-"""Any number of operations by `/batch`."""
+"""Runs any number of operations by splitting them into `/batch` requests."""
 
 import base64
 import collections
@@ -11,18 +11,16 @@ from ._requests import Consistency, Request, json_bytes, key_bytes, new_id, targ
 from ._responses import Json, Response, error_of
 from ._transport import Transport
 
-# Both are below the limits of a node, so that a batch fits into one attempt.
+# These are lower than the server's limits, so that a batch can finish within one attempt.
 OPERATIONS_MAX = 500
 BYTES_MAX = 2 << 20
 
 
 def operation(name: str, key: str) -> Json:
     raw = key_bytes(key)
-    return (
-        {"op": name, "key": key}
-        if key.isascii()
-        else {"op": name, "key_base64": base64.b64encode(raw).decode()}
-    )
+    if key.isascii():
+        return {"op": name, "key": key}
+    return {"op": name, "key_base64": base64.b64encode(raw).decode()}
 
 
 async def run(
@@ -33,12 +31,13 @@ async def run(
 ) -> dict[str, Json]:
     """Returns the result for each key.
 
-    Retries failed operations. The timeout begins again whenever one succeeds.
+    Failed operations are retried. The timeout restarts whenever an operation succeeds.
     """
     is_write = any(op["op"] != "get" for op in operations.values())
     if is_write and level == "linearizable":
         operations = {key: op | {"idempotency_key": new_id()} for key, op in operations.items()}
-    # The node must report its partial results before the client leaves it.
+
+    # Give the node 70% of the attempt timeout, so that partial results arrive before we give up.
     timeout = f"{min(max(round(transport.settings.attempt_timeout * 700), 50), 60_000)}ms"
     request = Request(
         "POST",
@@ -47,40 +46,44 @@ async def run(
         {"Content-Type": "application/json"},
         is_write,
     )
-    waiting, results = collections.deque(operations), {}
+
+    pending = collections.deque(operations)
+    results = {}
     batch: list[Json] = []
     limit = OPERATIONS_MAX
 
     def fill() -> None:
-        batch[:] = _fitting(operations[key] for key in itertools.islice(waiting, limit))
+        batch[:] = _take_until_full(operations[key] for key in itertools.islice(pending, limit))
         request.body = json_bytes({"ops": batch})
-        request.keys = list(itertools.islice(waiting, len(batch))) if is_write else ()
+        request.keys = list(itertools.islice(pending, len(batch))) if is_write else ()
 
     def shrink() -> None:
-        """Large values or a slow network would let each attempt of the same size fail."""
+        """Retries with a smaller batch, in case the values are large or the network is slow."""
         nonlocal limit
         limit = max(len(batch) // 8, 1)
         fill()
 
-    while waiting:
+    while pending:
         fill()
-        outcomes, failure = (
-            await transport.request(request, _decode, stop=stop, on_slow=shrink),
-            None,
-        )
-        for key, result in zip([waiting.popleft() for _ in batch], outcomes, strict=True):
+        outcomes = await transport.request(request, _decode, stop=stop, on_slow=shrink)
+
+        failure = None
+        sent_keys = [pending.popleft() for _ in batch]
+        for key, result in zip(sent_keys, outcomes, strict=True):
             if isinstance(result, StoreError):
-                waiting.appendleft(key)
-                failure = result if result.is_transient else failure
+                pending.appendleft(key)
+                if result.is_transient:
+                    failure = result
             else:
                 results[key] = result
+
         request.may_be_applied = is_write
         if failure and request.answered_by is not None:
             transport.routes.avoid(request.answered_by, failure)
     return results
 
 
-def _fitting(operations: Iterable[Json]) -> Iterator[Json]:
+def _take_until_full(operations: Iterable[Json]) -> Iterator[Json]:
     size = 0
     for op in operations:
         yield op
@@ -88,14 +91,16 @@ def _fitting(operations: Iterable[Json]) -> Iterator[Json]:
             return
 
 
+def _decode_result(result: Json) -> Json | StoreError:
+    if result["status"] in (200, 201, 404) or result["problem"]["code"] == "batch-answer-full":
+        return result
+    return error_of(result["status"], result["problem"])
+
+
 def _decode(response: Response) -> list[Json | StoreError]:
-    """Raises if no operation has succeeded."""
-    results = [
-        result
-        if result["status"] in (200, 201, 404) or result["problem"]["code"] == "batch-answer-full"
-        else error_of(result["status"], result["problem"])
-        for result in response.json_with("results")["results"]
-    ]
+    """Returns each operation's result or error. Raises if all of them failed."""
+    results = [_decode_result(result) for result in response.json_with("results")["results"]]
+
     errors = [result for result in results if isinstance(result, StoreError)]
     if len(errors) == len(results):
         error = min(errors, key=lambda error: error.is_transient)

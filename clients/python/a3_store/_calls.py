@@ -1,4 +1,4 @@
-"""The calls with one result. `AsyncStore` inherits them, and `Store` runs them to their end."""
+"""The non-streaming calls. `AsyncStore` inherits them, and `Store` runs them synchronously."""
 
 from __future__ import annotations
 
@@ -33,39 +33,40 @@ if TYPE_CHECKING:
 
 class Calls:
     def __init__(self, transport: Transport) -> None:
-        self._transport, self._usual = transport, transport.settings.consistency
+        self._transport = transport
+        self._default_level = transport.settings.consistency
 
     async def close(self) -> None:
-        """Ends watches, mirrors, waits and elections, releases locks, and closes the connections.
+        """Stops watches, mirrors, lock waits and elections, and releases locks and connections.
 
-        Later calls work again.
+        The client remains usable: a later call reconnects.
         """
-        claims = _locks.claims_of(self._transport)
+        leases = _locks.leases_of(self._transport)
         self._transport.closing.set()
         try:
-            await _locks.release_soon(claims)
+            await _locks.release_all(leases)
         finally:
-            for claim in claims:
-                claim.is_overdue = True  # A later release closes the connections that it opens.
+            for lease in leases:
+                # A late release must close any connections that it reopens.
+                lease.is_client_closed = True
             await self._transport.io.close()
 
     async def get(
         self, key: str, *, consistency: Consistency | None = None, on_trace: Callback = None
     ) -> Entry | None:
         """Returns None if the key has no value."""
-        return (await read(self._transport, key, self._level(consistency), on_trace))[0]
+        entry, _ = await read(self._transport, key, self._level(consistency), on_trace)
+        return entry
 
     async def exists(
         self, key: str, *, consistency: Consistency | None = None, on_trace: Callback = None
     ) -> bool:
         """Returns whether the key has a value, without receiving the value."""
-        # Unlike a HEAD, this GET has the node's advice if it fails.
+        # Use a conditional GET, because a failed HEAD has no body to explain the error.
         path = requests.target(requests.key_path(key), consistency=self._level(consistency))
-        return (
-            await self._transport.of_key(
-                Request("GET", path, None, {"If-None-Match": "*"}), on_trace
-            )
-        ).status != 404
+        request = Request("GET", path, None, {"If-None-Match": "*"})
+        response = await self._transport.request_key(request, on_trace)
+        return response.status != 404
 
     async def put(
         self,
@@ -81,21 +82,25 @@ class Calls:
         if (value is None) == (json is ...):
             raise TypeError("put needs either a value or json=")
         if value is None:
-            value, content_type = requests.json_bytes(json), content_type or "application/json"
+            value = requests.json_bytes(json)
+            content_type = content_type or "application/json"
+
         request = requests.write(
             "PUT",
             key,
             options,
             requests.value_bytes(value),
             content_type,
-            usual=self._usual,
+            default_level=self._default_level,
             ttl=ttl,
         )
         return (await self._write(request, options)).version
 
     async def delete(self, key: str, **options: Unpack[WriteOptions]) -> None:
         """Deletes the value, if there is one."""
-        await self._write(requests.write("DELETE", key, options, usual=self._usual), options)
+        await self._write(
+            requests.write("DELETE", key, options, default_level=self._default_level), options
+        )
 
     async def touch(self, key: str, ttl: Ttl, **options: Unpack[WriteOptions]) -> str | None:
         """Changes the expiry time, or removes it with "none".
@@ -117,13 +122,14 @@ class Calls:
         ttl: Duration | None = None,
         **options: Unpack[WriteOptions],
     ) -> int:
-        """Adds to a counter once, and returns the sum.
+        """Adds to a counter exactly once and returns the new value.
 
-        Raises `OutOfRange`. The `ttl` counts only if this creates the key.
+        Raises `OutOfRange` if the result would be below `min` or above `max`. The `ttl` applies
+        only if this call creates the key.
         """
-        low, high = (
-            None if limit is None else requests.integer("min or max", limit) for limit in (min, max)
-        )
+        low = None if min is None else requests.integer("min or max", min)
+        high = None if max is None else requests.integer("min or max", max)
+
         request = requests.write(
             "PATCH",
             key,
@@ -133,7 +139,7 @@ class Calls:
             min=low,
             max=high,
         )
-        return int((await self._compute(request, options))["value"])
+        return int((await self._apply_update(request, options))["value"])
 
     async def merge(
         self,
@@ -147,9 +153,9 @@ class Calls:
 
         After a retry, the JSON may include later changes.
 
-        It creates a key that has no value, unless `if_exists` is set. The `ttl` counts only then.
+        A missing key is created unless `if_exists` is set. The `ttl` applies only to a new key.
         """
-        requests.expect("the patch", patch, Mapping)
+        requests.check_type("the patch", patch, Mapping)
         request = requests.write(
             "PATCH",
             key,
@@ -158,10 +164,13 @@ class Calls:
             "application/merge-patch+json",
             ttl=ttl,
         )
-        receipt = await self._compute(request, options)
+
+        receipt = await self._apply_update(request, options)
         if "value" in receipt:
             return receipt["value"]
-        try:  # The receipt of a repeat or of a large value has no JSON.
+
+        # The receipt omits the value after a retry or if the value is large, so read it back.
+        try:
             entry = await self.get(key, consistency="linearizable")
         except StoreError as error:
             error.may_be_applied = True
@@ -178,23 +187,29 @@ class Calls:
         content_type: str | None = None,
         **options: Unpack[SwapOptions],
     ) -> str | None:
-        """Writes only if the key has this version, or with the version None, if it has no value.
+        """Writes only if the key's current version is `version`.
 
-        The value None deletes.
-
-        Returns the new version, or None if the condition is false.
+        Pass `version=None` to require that the key is absent, and `value=None` to delete it.
+        Returns the new version, or None if the condition failed.
         """
         requests.check_options(options, SwapOptions.__optional_keys__)
-        guarded: WriteOptions = {
+        conditional_options: WriteOptions = {
             **options,
             "if_match": version,
             "if_absent": version is None,
             "if_exists": False,
         }
+
         try:
             if value is None:
-                return (await self._write(requests.write("DELETE", key, guarded), guarded)).version
-            return await self.put(key, value, ttl=ttl, content_type=content_type, **guarded)
+                return (
+                    await self._write(
+                        requests.write("DELETE", key, conditional_options), conditional_options
+                    )
+                ).version
+            return await self.put(
+                key, value, ttl=ttl, content_type=content_type, **conditional_options
+            )
         except ConditionFailed:
             return None
 
@@ -213,21 +228,26 @@ class Calls:
         """
         requests.check_options(options, UpdateOptions.__optional_keys__)
         requests.check_callback("change", change)
-        requests.level_of(options.get("consistency"), requests.CONDITIONAL)
+        requests.check_level(options.get("consistency"), requests.CONDITIONAL_LEVELS)
         requests.ttl_text(ttl)
-        deadline, attempt = monotonic() + self._transport.settings.timeout, 0
+
+        deadline = monotonic() + self._transport.settings.timeout
+        attempt = 0
         while True:
             entry = await self.get(key, consistency="linearizable")
             if if_exists and not entry:
-                raise _no_value()
-            old, version, content_type = (
-                (entry.value, entry.version, entry.content_type) if entry else (None, None, None)
-            )
-            value = requests.value_bytes(change(old))
+                raise _no_value_error()
+
+            version = entry.version if entry else None
+            content_type = entry.content_type if entry else None
+            value = requests.value_bytes(change(entry.value if entry else None))
             if await self.swap(key, version, value, ttl=ttl, content_type=content_type, **options):
                 return value
+
             if monotonic() >= deadline:
-                raise StoreError(f"other clients always wrote {key!r} first", 409, "conflict")
+                raise StoreError(
+                    f"timed out updating {key!r}: other clients kept changing it", 409, "conflict"
+                )
             await self._transport.io.wait(timeout=backoff(attempt))
             attempt += 1
 
@@ -236,7 +256,7 @@ class Calls:
     ) -> dict[str, Entry]:
         """Returns the entries of the keys that have a value, in the order of the keys.
 
-        This is no snapshot.
+        The result is not a snapshot.
         """
         if isinstance(keys, str):
             raise TypeError("get_many needs a list of keys, not a str")
@@ -256,27 +276,32 @@ class Calls:
 
         This is not atomic: after an error, some of the values may be stored.
         """
-        requests.expect("the values", values, Mapping)
+        requests.check_type("the values", values, Mapping)
         requests.check_callback("on_receipt", on_receipt)
         level = self._level(consistency)
         if ttl == "keep":
-            requests.level_of(consistency, requests.CONDITIONAL)
+            requests.check_level(consistency, requests.CONDITIONAL_LEVELS)
             level = "linearizable"
-        shared = {} if ttl is None else {"ttl": requests.ttl_text(ttl)}
+
+        common_fields = {} if ttl is None else {"ttl": requests.ttl_text(ttl)}
         if content_type:
-            shared["content_type"] = requests.header("content_type", content_type)
-        operations, large = {}, {}
+            common_fields["content_type"] = requests.header("content_type", content_type)
+
+        operations = {}
+        large_values = {}
         for key, value in values.items():
-            operation, raw = _batches.operation("put", key), requests.value_bytes(value)
+            operation = _batches.operation("put", key)
+            raw = requests.value_bytes(value)
             if len(raw) > _batches.BYTES_MAX:
-                large[key] = raw
+                large_values[key] = raw
             else:
                 operations[key] = (
-                    operation | shared | {"value_base64": base64.b64encode(raw).decode()}
+                    operation | common_fields | {"value_base64": base64.b64encode(raw).decode()}
                 )
+
         versions: dict[str, str] = {}
         try:
-            for key, raw in large.items():
+            for key, raw in large_values.items():
                 versions[key] = await self.put(
                     key,
                     raw,
@@ -294,14 +319,17 @@ class Calls:
     async def delete_prefix(
         self, prefix: str, *, consistency: Consistency | None = None, on_receipt: Callback = None
     ) -> int:
-        """Deletes the keys that begin with the prefix, and returns their number.
+        """Deletes the keys that begin with the prefix, and returns how many there were.
 
         This is not atomic.
         """
-        listing, level, count = Listing(self._transport, prefix), self._level(consistency), 0
+        listing = Listing(self._transport, prefix)
+        level = self._level(consistency)
         requests.check_callback("on_receipt", on_receipt)
         if not prefix:
             raise ValueError("delete_prefix needs a prefix: an empty one would delete all keys")
+
+        count = 0
         try:
             while (keys := await listing.keys()) is not None:
                 await self._delete_many(keys, level, on_receipt)
@@ -318,31 +346,31 @@ class Calls:
         consistency: Consistency | None = None,
         on_change: Callable[[Change], object] | None = None,
     ) -> Mirror:
-        """Returns a filled map of the keys with the prefix, which follows the store until it is
-        closed.
-        """
+        """Loads the keys under the prefix into a map that stays up to date until it is closed."""
         requests.check_callback("on_change", on_change)
         if inspect.iscoroutinefunction(on_change):
             raise TypeError("on_change must not be async. To await changes, use watch()")
+
         watch = Watch(self._transport, prefix, consistency)
         return Mirror(watch, await watch.current(), on_change)
 
     def _level(self, consistency: Consistency | None) -> Consistency | None:
-        return requests.level_of(consistency) or self._usual
+        return requests.check_level(consistency) or self._default_level
 
     async def _write(self, request: Request, options: WriteOptions) -> Response:
-        response = await self._transport.of_key(request, options.get("on_trace"))
+        response = await self._transport.request_key(request, options.get("on_trace"))
         if response.status == 412:
             raise response.error()
         if response.status == 404 and "If-Match" in request.headers:
-            raise _no_value()
+            raise _no_value_error()
+
         if response.status < 300 and (on_receipt := options.get("on_receipt")):
             on_receipt(response.json())
         return response
 
-    async def _compute(self, request: Request, options: WriteOptions) -> Json:
+    async def _apply_update(self, request: Request, options: WriteOptions) -> Json:
         receipt = (await self._write(request, options)).json()
-        self._transport.warn_of_two_copies(receipt)
+        self._transport.warn_if_two_copies(receipt)
         return receipt
 
     async def _delete_many(
@@ -361,7 +389,7 @@ class Calls:
         return {key: result["receipt"]["version"] for key, result in results.items()}
 
 
-def _no_value() -> ConditionFailed:
+def _no_value_error() -> ConditionFailed:
     return ConditionFailed(
         "412 precondition-failed: the key has no value", 412, "precondition-failed"
     )

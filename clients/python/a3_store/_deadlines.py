@@ -1,8 +1,8 @@
 """Keeps an abandoned attempt from undoing a later write.
 
 The network may deliver an attempt long after the client has retried elsewhere. So each attempt
-carries a deadline after which nodes reject it, and the program's next write of the same key waits
-until that deadline has passed (see `_held_writes`).
+carries a deadline after which nodes reject it, and the application's next write to the same key
+waits until that deadline has passed (see `_held_writes`).
 """
 
 import time
@@ -11,7 +11,7 @@ from ._clock import monotonic
 from ._responses import Response
 
 # Seconds allowed for differences between clocks, and for a write to reach its replicas.
-MARGIN = 0.25
+DEADLINE_MARGIN = 0.25
 
 
 class ClusterClock:
@@ -27,13 +27,14 @@ class ClusterClock:
         if (text := response.headers.get("A3-Time", "")).isdecimal():
             self._offset = int(text) / 1000 - monotonic()
 
-    def window(self, seconds: float, is_corrected: bool) -> dict[str, str]:
-        """Returns the headers of an attempt.
+    def deadline_headers(self, seconds: float, is_corrected: bool) -> dict[str, str]:
+        """Returns the headers that tell a node when an attempt is valid.
 
-        Unless a node has just corrected the estimate, it must also check that.
+        `A3-Not-Before` lets the node detect an estimate that runs ahead. That check is skipped if a
+        node has just corrected the estimate.
         """
         now = monotonic() + self._offset
-        not_before = 0 if is_corrected else max(now - MARGIN, 0)
+        not_before = 0 if is_corrected else max(now - DEADLINE_MARGIN, 0)
         return {
             "A3-Not-Before": f"{1000 * not_before:.0f}",
             "A3-Deadline": f"{1000 * (now + seconds):.0f}",

@@ -1,4 +1,4 @@
-"""The errors and the log of the package."""
+"""The package's exceptions and logger."""
 
 import logging
 
@@ -8,13 +8,14 @@ log = logging.getLogger("a3_store")
 class StoreError(Exception):
     """A failed request.
 
-    `code` is the code of the node's problem, or `unreachable`, `untrusted` or `closed` with the
-    status 0.
+    `code` is the error code that the node returned. If there was no response, `status` is 0 and
+    `code` is `unreachable`, `untrusted` or `closed_error`.
     """
 
     def __init__(self, message: str, status: int = 0, code: str = "unreachable") -> None:
         super().__init__(message)
-        self.status, self.code = status, code
+        self.status = status
+        self.code = code
         self.may_be_applied = False
         """Whether the write may have happened in spite of the error."""
 
@@ -28,14 +29,14 @@ class StoreError(Exception):
 
 
 class OutOfRange(StoreError):
-    """An addition that would pass `min` or `max`. Nothing was written."""
+    """The counter would have gone below `min` or above `max`. Nothing was written."""
 
     expires_at: float | None = None
     """The expiry time of the counter, like `time.time()`."""
 
 
 class ConditionFailed(StoreError):
-    """The condition of a write is false. Nothing was written."""
+    """The write's condition was not met. Nothing was written."""
 
     version: str | None = None
     """The current version, if the key has a value."""
@@ -48,15 +49,15 @@ class LockLost(StoreError):
 class WrongAddress(StoreError):
     """The scheme, the path or the certificate of an address is wrong.
 
-    Only another address can help.
+    Retrying at the same address will not help.
     """
 
 
 class TooFewCopies(StoreError):
-    """The request needs both of two copies, and one fails."""
+    """The request needs both of the key's two replicas, but one is unavailable."""
 
     down_for = 0.0
-    """For how many seconds that replica is known to have been down."""
+    """How long that replica is known to have been down, in seconds."""
 
 
 class BadValue(StoreError, ValueError):
@@ -64,8 +65,8 @@ class BadValue(StoreError, ValueError):
 
 
 class NotJson(TypeError, ValueError):
-    """Data that JSON cannot represent. The module `json` raises either of the two bases."""
+    """Data that JSON cannot represent. It subclasses both exceptions that `json` may raise."""
 
 
-def closed() -> StoreError:
+def closed_error() -> StoreError:
     return StoreError("the client was closed", code="closed")

@@ -9,8 +9,8 @@ import threading
 from collections.abc import Sequence
 
 from ._clock import monotonic
-from ._deadlines import MARGIN
-from ._errors import StoreError, closed
+from ._deadlines import DEADLINE_MARGIN
+from ._errors import StoreError, closed_error
 from ._io import Io, Signal
 from ._settings import Address
 
@@ -23,12 +23,15 @@ _mutexes: dict[int, threading.RLock] = {}
 
 
 def _mutex() -> threading.RLock:
-    """It is reentrant for signal handlers, and per process because a fork may copy it locked."""
+    """Returns the lock that guards all held writes.
+
+    It is reentrant because of signal handlers, and per process because a fork may copy it locked.
+    """
     return _mutexes.setdefault(os.getpid(), threading.RLock())
 
 
 class Ticket:
-    """A write's place in the queues of its keys."""
+    """A write's position in the queue of each key that it writes."""
 
     def __init__(self, keys: Sequence[str], ahead: set["Ticket"]) -> None:
         self.keys = keys
@@ -43,7 +46,7 @@ class HeldWrites:
 
     def __init__(self) -> None:
         self._held_until: dict[str, float] = {}
-        """Until when an abandoned write of each key may still be applied."""
+        """For each key, the latest time at which an abandoned write may still be applied."""
         self._queues: dict[str, frozenset[Ticket]] = {}
         self._progress_at = 0.0
 
@@ -61,9 +64,11 @@ class HeldWrites:
         """Holds the keys until the deadline of an abandoned attempt has passed."""
         with _mutex():
             now = monotonic()
-            held = {key: until for key, until in self._held_until.items() if until > now}
+            held = {
+                key: release_at for key, release_at in self._held_until.items() if release_at > now
+            }
             for key in keys:
-                held[key] = max(deadline + MARGIN, held.get(key, 0))
+                held[key] = max(deadline + DEADLINE_MARGIN, held.get(key, 0))
             self._held_until = held
 
     def enter(self, keys: Sequence[str]) -> Ticket | None:
@@ -93,15 +98,15 @@ class HeldWrites:
         while ticket.ahead:
             earlier = ticket.ahead.pop()
             while not earlier.done.is_set:
-                left = max(first_release, self._progress_at) + timeout - monotonic()
-                if left <= 0:
+                remaining = max(first_release, self._progress_at) + timeout - monotonic()
+                if remaining <= 0:
                     raise StoreError(
                         "timed out: an earlier write of this key may still be in transit, "
                         "so this one was not sent"
                     )
-                await io.wait(stop, earlier.done, timeout=left)
+                await io.wait(stop, earlier.done, timeout=remaining)
                 if stop.is_set:
-                    raise closed()
+                    raise closed_error()
 
         # The writes ahead may have abandoned attempts of their own.
         if (delay := self._release_time(ticket.keys) - monotonic()) > 0:
@@ -114,8 +119,8 @@ class HeldWrites:
             ticket.done.set()
 
             for key in ticket.keys:
-                if rest := self._queues.get(key, frozenset()) - {ticket}:
-                    self._queues[key] = rest
+                if others := self._queues.get(key, frozenset()) - {ticket}:
+                    self._queues[key] = others
                 else:
                     self._queues.pop(key, None)
 

@@ -1,7 +1,7 @@
-"""All that the shared code needs of the outside: requests, waits and background jobs.
+"""The I/O interface behind both clients: requests, waiting and background jobs.
 
 The shared code consists of coroutines that await only an `Io`. The `Io` of the blocking client
-blocks and never suspends, so `finish` runs the same coroutines without an event loop.
+blocks and never suspends, so `run_sync` runs the same coroutines without an event loop.
 """
 
 import contextlib
@@ -18,26 +18,28 @@ from ._responses import Response
 from ._settings import Address
 
 T = TypeVar("T")
-Steps = Coroutine[Any, Any, T]
+Coro = Coroutine[Any, Any, T]
 
-# A node sends an event every 3 to 4 s. One of version 0.3.0 takes 10 s, and the watch then
-# continues from its cursor.
-SILENCE_MAX = 7
-# The size of the pool of each node.
+# Nodes send an event every 3 to 4 s. Version 0.3.0 only does so every 10 s, in which case an idle
+# watch reconnects and resumes from its cursor.
+STREAM_IDLE_TIMEOUT = 7
+# The size of the connection pool for each node.
 CONNECTIONS_MAX = 256
 
 
 class Signal:
-    """A flag that is set once, at the latest with its parent.
+    """A one-shot flag. Setting it also sets all of its children.
 
-    It takes no lock, so a signal handler may set it.
+    It is lock-free, so an OS signal handler may set it.
 
-    After a fork, the child sees it as set, and calls no listener. So a child neither continues nor
-    ends the work of its parent.
+    A forked process sees inherited flags as set but does not call their listeners, so it neither
+    continues nor cancels the parent process's work.
     """
 
     def __init__(self, parent: "Signal | None" = None) -> None:
-        self._pid, self._is_set, self._parent = os.getpid(), False, parent
+        self._pid = os.getpid()
+        self._is_set = False
+        self._parent = parent
         self._listeners: dict[Callable[[], object], bool] = {}
         if parent:
             parent.listen(self.set)
@@ -53,24 +55,25 @@ class Signal:
     def set(self) -> None:
         if self.is_inherited:
             return
+
         self._is_set = True
         if self._parent:
-            self._parent.forget(self.set)
+            self._parent.unlisten(self.set)
         for listener in self._listeners.copy():
-            if self.forget(listener):
+            if self.unlisten(listener):
                 listener()
 
     def listen(self, listener: Callable[[], object]) -> None:
         self._listeners[listener] = True
-        if self.is_set and self.forget(listener):
+        if self.is_set and self.unlisten(listener):
             listener()
 
-    def forget(self, listener: Callable[[], object]) -> bool:
+    def unlisten(self, listener: Callable[[], object]) -> bool:
         return self._listeners.pop(listener, False)
 
 
 class Job(Signal, Generic[T]):
-    """Work in a thread or a task. The signal is set when the work has ended."""
+    """Work that runs in a thread or task. The signal is set when it finishes."""
 
     value: T
     error: BaseException | None = None
@@ -85,7 +88,7 @@ class Io(Protocol):
     is_blocking: bool
 
     async def acquire_permit(self) -> Callable[[], None] | None:
-        """Waits while too many calls make their first attempt. Returns the release function."""
+        """Limits concurrent first attempts. Returns a function that releases the permit."""
 
     def drop_idle_connections(self) -> None:
         """Makes the next request to each node open a new connection."""
@@ -96,8 +99,8 @@ class Io(Protocol):
     async def wait(self, *signals: Signal, timeout: float = math.inf) -> None:
         """Waits for the first of the signals, or for the timeout."""
 
-    def spawn(self, steps: Steps[T], stop: Signal) -> Job[T]:
-        """Starts a job. `stop` cancels a task. A thread has to look at the signal itself."""
+    def spawn(self, coroutine: Coro[T], stop: Signal) -> Job[T]:
+        """Starts a job. `stop` cancels a task, but a thread must check the signal itself."""
 
     async def close(self) -> None:
         """Closes the connections. A later request opens new ones."""
@@ -111,27 +114,27 @@ def listening(signals: Iterable[Signal], listener: Callable[[], object]) -> Iter
         yield
     finally:
         for signal in signals:
-            signal.forget(listener)
+            signal.unlisten(listener)
 
 
 def block(*signals: Signal, timeout: float) -> None:
     """`Io.wait` for a thread."""
-    woken: queue.SimpleQueue[None] = queue.SimpleQueue()
-    with listening(signals, lambda: woken.put(None)), contextlib.suppress(queue.Empty):
-        woken.get(timeout=None if timeout == math.inf else max(timeout, 0))
+    wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+    with listening(signals, lambda: wakeups.put(None)), contextlib.suppress(queue.Empty):
+        wakeups.get(timeout=None if timeout == math.inf else max(timeout, 0))
 
 
 def reset_on_close(connection: socket.socket | None) -> None:
-    """After an ordinary close, the kernel would keep retransmitting an abandoned request."""
+    """Makes closing send a TCP reset, so the kernel stops retransmitting an abandoned request."""
     if connection:
         with contextlib.suppress(OSError):
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
-def finish(steps: Steps[T]) -> T:
+def run_sync(coroutine: Coro[T]) -> T:
     """Runs a coroutine that never suspends."""
     try:
-        steps.send(None)
+        coroutine.send(None)
     except StopIteration as end:
         return cast(T, end.value)
     raise TypeError("the blocking client cannot await. Use connect_async()")

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from . import _requests as requests
 from ._clock import monotonic
-from ._errors import LockLost, StoreError, closed, log
+from ._errors import LockLost, StoreError, closed_error, log
 from ._io import Signal, block
 from ._requests import Consistency, Duration, Request
 from ._responses import sortable
@@ -18,19 +18,19 @@ from ._retries import backoff
 from ._routes import Routes
 from ._transport import Transport
 
-# In seconds: how long `close()` waits at most for work to stop and its lock to be released.
+# The longest that `close()` waits for work to stop and its lock to be released, in seconds.
 CLOSE_TIMEOUT = 1.5
-# Timers stop while the machine sleeps, so a holder looks at the clocks this often.
-CLOCK_CHECK = 0.25
-# The pause before a candidate campaigns again, in which another one can win.
-CAMPAIGN_PAUSE = 1
+# Timers stop while the machine is suspended, so a lock holder also polls the clocks.
+CLOCK_CHECK_INTERVAL = 0.25
+# How long a candidate waits before campaigning again, which gives others a chance to win.
+CAMPAIGN_DELAY = 1
 
-# The claims of all clients, from their first request to their release.
-_claims: set["Claim"] = set()
+# Every lease in this process, tracked from its first request until it is released.
+_leases: set["Lease"] = set()
 
 
 class Expiry(NamedTuple):
-    """A moment on two clocks: the monotonic one stops during sleep, and the other can go back."""
+    """A deadline on two clocks, since monotonic time stops on suspend and wall time can jump."""
 
     monotonic: float
     wall: float
@@ -40,7 +40,7 @@ class Expiry(NamedTuple):
         return cls(monotonic() + seconds, time.time() + seconds)
 
     @property
-    def left(self) -> float:
+    def remaining(self) -> float:
         return min(self.monotonic - monotonic(), self.wall - time.time())
 
 
@@ -50,45 +50,45 @@ EXPIRED = Expiry(-math.inf, -math.inf)
 class Lock:
     """An acquired lock."""
 
-    def __init__(self, claim: "Claim") -> None:
-        self.fence = sortable(claim.version)
-        """The fencing token. The token of a later holder is greater, as text."""
-        self._claim = claim
+    def __init__(self, lease: "Lease") -> None:
+        self.fence = sortable(lease.version)
+        """The fencing token. A later holder's token compares greater as a string."""
+        self._lease = lease
 
     @property
     def held(self) -> bool:
-        return self._claim.left > 0
+        return self._lease.remaining > 0
 
     def sleep(self, seconds: Duration) -> bool:
         """Blocks the thread for this long, or until the lock is lost.
 
-        Returns `held`. A task uses `asyncio.sleep` instead.
+        Returns `held`. In async code, use `asyncio.sleep` instead.
         """
-        end = monotonic() + requests.seconds("seconds", seconds)
-        while (left := min(end - monotonic(), self._claim.left)) > 0:
-            block(self._claim.ended, timeout=min(left, CLOCK_CHECK))
+        deadline = monotonic() + requests.seconds("seconds", seconds)
+        while (remaining := min(deadline - monotonic(), self._lease.remaining)) > 0:
+            block(self._lease.ended, timeout=min(remaining, CLOCK_CHECK_INTERVAL))
         return self.held
 
     def __repr__(self) -> str:
-        return f"<Lock {self._claim.terms.key!r} held={self.held} fence={self.fence!r}>"
+        return f"<Lock {self._lease.options.key!r} held={self.held} fence={self.fence!r}>"
 
     def __reduce__(self) -> tuple[object, ...]:
-        return LockCopy, (self.fence, Expiry.after(self._claim.left))
+        return LockCopy, (self.fence, Expiry.after(self._lease.remaining))
 
 
 class LockCopy(NamedTuple):
-    """A lock as a worker of a process pool receives it. It learns of no renewal."""
+    """A pickled lock, as passed to a process pool worker. It does not see later renewals."""
 
     fence: str
     expiry: Expiry
 
     @property
     def held(self) -> bool:
-        return self.expiry.left > 0
+        return self.expiry.remaining > 0
 
 
-class Terms:
-    """The checked arguments of a lock."""
+class LockOptions:
+    """The validated arguments of `lock()` or `elect()`."""
 
     def __init__(
         self,
@@ -100,209 +100,240 @@ class Terms:
     ) -> None:
         requests.key_bytes(key)
         requests.ttl_text(ttl)
-        requests.level_of(level, requests.CONDITIONAL)
-        self.key, self.holder = key, requests.value_bytes(holder)
-        self.ttl, self.wait = requests.seconds("ttl", ttl), requests.seconds("wait", wait)
+        requests.check_level(level, requests.CONDITIONAL_LEVELS)
+
+        self.key = key
+        self.holder = requests.value_bytes(holder)
+        self.ttl = requests.seconds("ttl", ttl)
+        self.wait = requests.seconds("wait", wait)
 
 
-class Claim:
-    """One wait for a lock, its renewals, and its release."""
+class Lease:
+    """The life cycle of one lock: acquiring, renewing and releasing it."""
 
-    def __init__(self, transport: Transport, terms: Terms, campaign: Signal | None = None) -> None:
-        self.transport, self.io, self.terms = transport, transport.io, terms
+    def __init__(
+        self, transport: Transport, options: LockOptions, campaign: Signal | None = None
+    ) -> None:
+        self.transport = transport
+        self.io = transport.io
+        self.options = options
         self._routes = transport.routes
         self._stop = campaign or transport.closing
-        self._outlasts_close = not (campaign or transport.settings.cancel_on_close)
-        self.ended, self.released = Signal(self._stop), Signal()
-        self.version, self.expiry, self.was_taken = "", EXPIRED, False
+        self._survives_close = not (campaign or transport.settings.cancel_on_close)
+
+        self.ended = Signal(self._stop)
+        self.released = Signal()
         self.work_done = Signal()
+
+        self.version = ""
+        self.expiry = EXPIRED
+        self.was_lost = False
         self._was_acquired = False
         self.thread: threading.Thread | None = None
-        """The thread of a blocking `with`."""
-        self.is_overdue = False
+        """The thread that runs the `with` block, if the client is blocking."""
+        self.is_client_closed = False
         """Whether the client was closed before the work had stopped."""
-        # The write whose result is unknown, and the expiry that it would give. Only a retry shows
-        # the version of the lock.
+        # A write with an unknown outcome, and the lock's expiry if it was applied. Retrying that
+        # write is the only way to learn the lock's version.
         self._pending: tuple[Request, Expiry] | None = None
-        self._first_release = threading.Lock()
+        self._release_once = threading.Lock()
 
     @property
-    def left(self) -> float:
-        """For how many seconds the lock is certain to be held."""
-        is_void = self.ended.is_set or self._routes is not self.transport.routes
-        return 0 if is_void else self.expiry.left
+    def remaining(self) -> float:
+        """How many more seconds the lock is guaranteed to be held."""
+        is_invalid = self.ended.is_set or self._routes is not self.transport.routes
+        return 0 if is_invalid else self.expiry.remaining
 
     @property
     def is_working(self) -> bool:
         return self._was_acquired and not self.work_done.is_set
 
-    async def acquire(self, *, outlasts_outage: bool = False) -> Lock:
-        """The first request may fail like any call.
+    async def acquire(self, *, survives_outage: bool = False) -> Lock:
+        """Waits for the lock, and starts renewing it.
 
-        After a response, the wait outlasts an outage.
+        Unless `survives_outage` is set, the first request can fail like any other call. Once the
+        cluster has responded, transient errors no longer interrupt the wait.
         """
-        _claims.add(self)
-        terms, timeout = self.terms, self.transport.settings.timeout
-        deadline, attempt = monotonic() + terms.wait, 0
+        _leases.add(self)
+        options = self.options
+        timeout = self.transport.settings.timeout
+        deadline = monotonic() + options.wait
+        attempt = 0
         failure: StoreError | None = None
+
         while True:
             try:
                 await self._write(
                     min(timeout, max(deadline - monotonic(), 1)) if attempt else timeout
                 )
-                outlasts_outage, failure = True, None
-                # Retries have used up much of the ttl.
-                if self.version and self.left < terms.ttl * 2 / 3:
+                survives_outage = True
+                failure = None
+
+                # Renew right away if retries have used up much of the TTL.
+                if self.version and self.remaining < options.ttl * 2 / 3:
                     await self._write(timeout)
+
                 # Set before the check, so that a concurrent `close()` cannot miss the work.
-                self._was_acquired = self.expiry.left > 0
-                if self.left > 0:
-                    if self._outlasts_close:
-                        self._stop.forget(self.ended.set)
-                        _claims.discard(self)
-                    lock = Lock(self)
-                    self.io.spawn(self._renew(), self.ended)
-                    return lock
+                self._was_acquired = self.expiry.remaining > 0
+                if self.remaining > 0:
+                    return self._start_holding()
             except StoreError as error:
-                if not (outlasts_outage and error.is_transient):
+                if not (survives_outage and error.is_transient):
                     raise
                 if not failure:
                     log.warning(
-                        "the wait for the lock %r continues after an error: %s", terms.key, error
+                        "still waiting for the lock %r after an error: %s", options.key, error
                     )
                 failure = error
+
             if monotonic() >= deadline:
-                raise TimeoutError(f"another client has the lock {terms.key!r}") from failure
+                raise TimeoutError(f"another client has the lock {options.key!r}") from failure
             await self.io.wait(self.ended, timeout=backoff(attempt))
             attempt += 1
 
-    async def leave(self) -> None:
-        """Releases the lock after work that has succeeded. Raises `LockLost`."""
-        was_held = self.left > 0
+    def _start_holding(self) -> Lock:
+        if self._survives_close:
+            self._stop.unlisten(self.ended.set)
+            _leases.discard(self)
+
+        lock = Lock(self)
+        self.io.spawn(self._renew(), self.ended)
+        return lock
+
+    async def complete(self) -> None:
+        """Releases the lock after successful work. Raises `LockLost` if it was lost meanwhile."""
+        was_held = self.remaining > 0
         self.work_done.set()
         await self.release(math.inf if was_held else CLOSE_TIMEOUT)
-        if (self.was_taken or not was_held) and not self.ended.is_inherited:
+
+        if (self.was_lost or not was_held) and not self.ended.is_inherited:
             raise LockLost(
-                f"the lock {self.terms.key!r} was lost before the work was done", code="lock-lost"
+                f"the lock {self.options.key!r} was lost before the work was done", code="lock-lost"
             )
 
     async def abandon(self, error: BaseException) -> None:
         """Releases the lock after an error.
 
-        Ctrl-C, a cancellation and a failed wait must not take long.
+        After Ctrl-C, cancellation or a failed acquisition, this only waits briefly.
         """
         self.work_done.set()
         await self.release(
-            math.inf if self.left > 0 and isinstance(error, Exception) else CLOSE_TIMEOUT / 2
+            math.inf if self.remaining > 0 and isinstance(error, Exception) else CLOSE_TIMEOUT / 2
         )
 
     async def release(self, timeout: float) -> None:
-        """Releases the lock once the work has stopped. That continues after the timeout."""
+        """Releases the lock once the work stops, in the background if that exceeds `timeout`."""
         self.ended.set()
-        if not self.released.is_set and self._first_release.acquire(blocking=False):
-            self.released.listen(lambda: _claims.discard(self))
+        if not self.released.is_set and self._release_once.acquire(blocking=False):
+            self.released.listen(lambda: _leases.discard(self))
             self.io.spawn(self._delete(), self.released).listen(self.released.set)
         await self.io.wait(self.released, timeout=timeout)
 
     async def _write(self, timeout: float) -> None:
         """Tries to acquire the lock, or renews it."""
-        key, ttl = self.terms.key, self.terms.ttl
+        key = self.options.key
+        ttl = self.options.ttl
         if self.ended.is_set or self._routes is not self.transport.routes:
-            raise closed()
+            raise closed_error()
+
         if self.version:
             request = requests.write("PATCH", key, {"if_match": self.version}, ttl=ttl)
             request.is_renewal = True
         else:
-            request = requests.write("PUT", key, {"if_absent": True}, self.terms.holder, ttl=ttl)
+            request = requests.write("PUT", key, {"if_absent": True}, self.options.holder, ttl=ttl)
         request, expiry = self._pending = self._pending or (request, Expiry.after(ttl))
+
         try:
-            response = await self.transport.urgent(request, self.ended, timeout)
+            response = await self.transport.send_hedged(request, self.ended, timeout)
         except StoreError:
             if not (request.may_be_applied or self.ended.is_set):
                 self._pending = None
             raise
+
         self.version, self.expiry = (
             (response.version, expiry) if response.status < 300 else ("", EXPIRED)
         )
         self._pending = None
-        self.transport.warn_of_two_copies(response.json())
+        self.transport.warn_if_two_copies(response.json())
 
     async def _renew(self) -> None:
         try:
-            while (left := self.left) > 0:
-                if (pause := left - self.terms.ttl * 2 / 3) > 0:
-                    await self.io.wait(self.ended, timeout=min(pause, CLOCK_CHECK))
+            while (remaining := self.remaining) > 0:
+                if (delay := remaining - self.options.ttl * 2 / 3) > 0:
+                    await self.io.wait(self.ended, timeout=min(delay, CLOCK_CHECK_INTERVAL))
                     continue
+
                 expiry = self.expiry
-                await self._write(left)
-                if expiry.left <= 0:  # The holder may have seen that `held` is false.
+                await self._write(remaining)
+                if (
+                    expiry.remaining <= 0
+                ):  # Too late: the holder may already have seen `held` as false.
                     break
         except StoreError as error:
             if not self.ended.is_set:
-                log.warning("the lock %r was not renewed: %s", self.terms.key, error)
+                log.warning("the lock %r was not renewed: %s", self.options.key, error)
         finally:
             self.ended.set()
 
     async def _delete(self) -> None:
         if self.is_working:
-            await self.io.wait(self.work_done, timeout=max(self.expiry.left, 0))
+            await self.io.wait(self.work_done, timeout=max(self.expiry.remaining, 0))
         if self.is_working or self._routes is not self.transport.routes:
             return  # The lock expires by itself.
-        pending, version, timeout = (
-            self._pending,
-            self.version,
-            min(self.terms.ttl, self.transport.settings.timeout),
-        )
-        with contextlib.suppress(StoreError):  # The lock then expires.
+
+        pending = self._pending
+        version = self.version
+        timeout = min(self.options.ttl, self.transport.settings.timeout)
+        with contextlib.suppress(StoreError):  # If the delete fails, the lock simply expires.
             if pending:
-                response = await self.transport.urgent(pending[0], self.released, timeout)
+                response = await self.transport.send_hedged(pending[0], self.released, timeout)
                 version = response.version if response.status < 300 else ""
-            request = requests.write("DELETE", self.terms.key, {"if_match": version})
-            self.was_taken = (
+            request = requests.write("DELETE", self.options.key, {"if_match": version})
+            self.was_lost = (
                 not version
-                or (await self.transport.urgent(request, self.released, timeout)).status == 412
+                or (await self.transport.send_hedged(request, self.released, timeout)).status == 412
             )
 
-        if self.is_overdue:
+        if self.is_client_closed:
             await self.io.close()
 
 
-def claims_of(transport: Transport) -> list[Claim]:
-    return [claim for claim in _claims.copy() if claim.transport is transport]
+def leases_of(transport: Transport) -> list[Lease]:
+    return [lease for lease in _leases.copy() if lease.transport is transport]
 
 
-async def release_soon(claims: Sequence[Claim]) -> None:
-    """Releases the locks side by side. Those that take too long are left to expire."""
+async def release_all(leases: Sequence[Lease]) -> None:
+    """Releases the locks concurrently. Any that take too long are left to expire."""
     deadline = monotonic() + CLOSE_TIMEOUT
-    for claim in claims:
-        await claim.release(0)
-    for claim in claims:
+    for lease in leases:
+        await lease.release(0)
+
+    for lease in leases:
         # A signal handler cannot wait for the block that it has interrupted.
-        if claim.thread is not threading.current_thread():
-            await claim.release(deadline - monotonic())
-        if not claim.is_working:
-            claim.released.set()
+        if lease.thread is not threading.current_thread():
+            await lease.release(deadline - monotonic())
+        if not lease.is_working:
+            lease.released.set()
 
 
 class Campaign:
     """The part of an election that both clients share."""
 
     def __init__(
-        self, transport: Transport, terms: Terms, work: Callable[[Lock], object] | None
+        self, transport: Transport, options: LockOptions, work: Callable[[Lock], object] | None
     ) -> None:
         requests.check_callback("work", work)
-        self._transport, self._terms, self._work, self._stop = (
-            transport,
-            terms,
-            work,
-            Signal(transport.closing),
-        )
-        self._claim = Claim(transport, terms, self._stop)
+        self._transport = transport
+        self._options = options
+        self._work = work
+        self._stop = Signal(transport.closing)
+
+        self._lease = Lease(transport, options, self._stop)
         self._lock: Lock | None = None
         transport.io.spawn(self._run(transport.routes), self._stop)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._terms.key!r} is_leader={self.is_leader}>"
+        return f"<{type(self).__name__} {self._options.key!r} is_leader={self.is_leader}>"
 
     @property
     def is_leader(self) -> bool:
@@ -310,43 +341,45 @@ class Campaign:
 
     @property
     def fence(self) -> str | None:
-        """The fencing token of the current term, or None if this candidate does not lead."""
+        """The current term's fencing token, or None if this candidate is not the leader."""
         lock = self._lock
         return lock.fence if lock and lock.held else None
 
     async def _close(self) -> None:
         self._stop.set()
-        await release_soon([self._claim])
+        await release_all([self._lease])
 
     async def _run(self, first_routes: Routes) -> None:
-        io, last_code = self._transport.io, None
+        io = self._transport.io
+        last_code = None
         while not self._stop.is_set:
-            claim = self._claim
+            lease = self._lease
             work = None
             try:
-                self._lock, last_code = await claim.acquire(outlasts_outage=True), None
-                work = io.spawn(self._lead(self._lock), claim.ended)
-                work.listen(claim.work_done.set)
-                while claim.left > 0:
-                    await io.wait(claim.ended, timeout=min(claim.left, CLOCK_CHECK))
+                self._lock = await lease.acquire(survives_outage=True)
+                last_code = None
+
+                work = io.spawn(self._lead(self._lock), lease.ended)
+                work.listen(lease.work_done.set)
+                while lease.remaining > 0:
+                    await io.wait(lease.ended, timeout=min(lease.remaining, CLOCK_CHECK_INTERVAL))
             except StoreError as error:
                 if error.code not in ("closed", last_code):
                     log.error(
-                        "the campaign for %r has failed, and begins again: %s",
-                        self._terms.key,
-                        error,
+                        "the campaign for %r failed and will restart: %s", self._options.key, error
                     )
                 last_code = error.code
             finally:
                 if not work:
-                    claim.work_done.set()
-                await claim.release(CLOSE_TIMEOUT)
-            await io.wait(claim.work_done, self._stop)  # The work of two terms must not overlap.
-            await io.wait(self._stop, timeout=CAMPAIGN_PAUSE)
+                    lease.work_done.set()
+                await lease.release(CLOSE_TIMEOUT)
+
+            await io.wait(lease.work_done, self._stop)  # The work of two terms must not overlap.
+            await io.wait(self._stop, timeout=CAMPAIGN_DELAY)
             if self._transport.has_left_test(first_routes):
                 self._stop.set()
             if not self._stop.is_set:
-                self._claim = Claim(self._transport, self._terms, self._stop)
+                self._lease = Lease(self._transport, self._options, self._stop)
 
     async def _lead(self, lock: Lock) -> None:
         try:
@@ -355,6 +388,6 @@ class Campaign:
         except Exception as error:  # noqa: BLE001 (It is logged.)
             if not (isinstance(error, StoreError) and error.code == "closed"):
                 log.exception(
-                    "the work of the leader of %r has failed, so it resigns", self._terms.key
+                    "resigning as leader of %r because its work failed", self._options.key
                 )
-            lock._claim.ended.set()
+            lock._lease.ended.set()

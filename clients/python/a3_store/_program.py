@@ -1,4 +1,4 @@
-"""Finds and runs the program `a3`. The wheel of a platform has it, and the pure wheel does not."""
+"""Finds and runs the `a3` binary, which ships in platform wheels but not in the pure wheel."""
 
 import contextlib
 import importlib.metadata
@@ -9,11 +9,9 @@ import sys
 import sysconfig
 
 
-def find_program() -> str | None:
-    """Prefers the program of this package, which is not on the PATH unless its environment is
-    activated.
-    """
-    # Only the installer's record knows the place after `pip install --user` or `uv run --with`.
+def find_binary() -> str | None:
+    """Prefers the bundled binary, which is only on the PATH if its environment is activated."""
+    # After `pip install --user` or `uv run --with`, only the package metadata knows the path.
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         for file in importlib.metadata.files("a3-store") or ():
             if file.name == "a3" and (found := shutil.which(str(file.locate()))):
@@ -22,20 +20,22 @@ def find_program() -> str | None:
 
 
 def main() -> None:
-    """The command `a3-store`. uvx and pipx look for a command with the name of the package."""
-    program = find_program()
-    if not program:
+    """Runs the `a3-store` command. uvx and pipx look for a command named after the package."""
+    binary = find_binary()
+    if not binary:
         print(
             "a3-store: this package has only the client. "
             "Install the wheel for this platform, or put a3 on the PATH",
             file=sys.stderr,
         )
         sys.exit(127)
-    # Python ignores these signals, and the program would inherit that.
-    for ignored in (signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(ignored, signal.SIG_DFL)
+
+    # Python ignores these signals, and the binary would inherit that setting.
+    for signum in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(signum, signal.SIG_DFL)
+
     try:
-        os.execv(program, [program, *sys.argv[1:]])
+        os.execv(binary, [binary, *sys.argv[1:]])
     except OSError as error:
-        print(f"a3-store: cannot run {program}: {error.strerror}", file=sys.stderr)
+        print(f"a3-store: cannot run {binary}: {error.strerror}", file=sys.stderr)
         sys.exit(126)

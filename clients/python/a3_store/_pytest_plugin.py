@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from ._program import find_program
+from ._program import find_binary
 from .testing import VARIABLES, Cluster
 
-# pytest loads this module in every project that uses the client. So it needs nothing that old
-# releases of pytest lack.
-_running: dict[str, Cluster] = {}
+# pytest loads this module in every project that uses the client, so it must also work with old
+# versions of pytest.
+_clusters_by_test: dict[str, Cluster] = {}
 
 
 def pytest_configure(config: "pytest.Config") -> None:
@@ -24,13 +24,13 @@ def pytest_configure(config: "pytest.Config") -> None:
 
 @pytest.fixture
 def a3_cluster(request: "pytest.FixtureRequest", monkeypatch: "pytest.MonkeyPatch") -> Cluster:
-    """A new cluster of a3.store.
+    """A fresh a3.store cluster.
 
     During the test, child processes and all clients without explicit addresses use it.
     """
     marker = request.node.get_closest_marker("a3_cluster")
     cluster = Cluster(*marker.args, **marker.kwargs) if marker else Cluster()
-    _running[request.node.nodeid] = cluster
+    _clusters_by_test[request.node.nodeid] = cluster
     for name in VARIABLES:
         monkeypatch.delenv(name, raising=False)
     for name, value in cluster.env.items():
@@ -41,22 +41,20 @@ def a3_cluster(request: "pytest.FixtureRequest", monkeypatch: "pytest.MonkeyPatc
 @pytest.fixture(autouse=True)
 def _a3_cluster_first(request: "pytest.FixtureRequest") -> None:
     """Starts the cluster before the test's other fixtures, unless one must first set A3_BINARY."""
-    if "a3_cluster" in request.fixturenames and (os.environ.get("A3_BINARY") or find_program()):
+    if "a3_cluster" in request.fixturenames and (os.environ.get("A3_BINARY") or find_binary()):
         request.getfixturevalue("a3_cluster")
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: "pytest.Item") -> Generator[None, Any, None]:
     report = (yield).get_result()
-    if report.failed and (cluster := _running.get(item.nodeid)):
+    if report.failed and (cluster := _clusters_by_test.get(item.nodeid)):
         report.sections.append(("a3 cluster", cluster.report()))
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_teardown(item: "pytest.Item") -> Generator[None, Any, None]:
-    """Stops the cluster after all fixtures that end with the test, so that none cleans up real
-    data.
-    """
+    """Stops the cluster last, so that no fixture's cleanup can run against real data."""
     yield
-    if cluster := _running.pop(item.nodeid, None):
+    if cluster := _clusters_by_test.pop(item.nodeid, None):
         cluster.close()

@@ -1,4 +1,4 @@
-"""Reads of one key, of many keys and of a prefix, which calls and watches share."""
+"""Single-key reads, batch reads and listings, shared by calls and watches."""
 
 import math
 from collections.abc import Iterable
@@ -6,17 +6,17 @@ from collections.abc import Iterable
 from . import _batches
 from ._io import Signal
 from ._requests import (
-    LISTED,
+    LISTING_LEVELS,
     Callback,
     Consistency,
     Request,
-    expect,
+    check_level,
+    check_type,
     integer,
     key_path,
-    level_of,
     target,
 )
-from ._responses import Entry, Found, Json, entry_of, key_of
+from ._responses import Entry, Json, ReadResult, entry_of, key_of
 from ._transport import Transport
 
 
@@ -26,37 +26,37 @@ async def read(
     level: Consistency | None,
     on_trace: Callback = None,
     stop: Signal | None = None,
-) -> Found:
-    response = await transport.of_key(
-        Request("GET", target(key_path(key), consistency=level)), on_trace, stop
-    )
+) -> ReadResult:
+    request = Request("GET", target(key_path(key), consistency=level))
+    response = await transport.request_key(request, on_trace, stop)
     version = response.version
     if response.status == 404:
         return None, version
-    return Entry(
-        key, response.body, version, response.headers.get("Content-Type", ""), response.expires_at
-    ), version
+
+    content_type = response.headers.get("Content-Type", "")
+    return Entry(key, response.body, version, content_type, response.expires_at), version
 
 
 async def read_many(
     transport: Transport, keys: Iterable[str], level: Consistency | None, stop: Signal | None = None
-) -> dict[str, Found]:
+) -> dict[str, ReadResult]:
     operations = {key: _batches.operation("get", key) for key in keys}
     results = await _batches.run(transport, operations, level, stop)
-    found: dict[str, Found] = {}
+
+    found: dict[str, ReadResult] = {}
     for key in operations:
         result = results[key]
         if record := result.get("record"):
             found[key] = entry_of(record), record["version"]
         elif result["status"] == 404:
             found[key] = None, result.get("version", "")
-        else:  # The response was full, so the values are too large to gain from a batch.
+        else:  # The response hit its size limit. Values this large gain nothing from batching.
             found[key] = await read(transport, key, level, stop=stop)
     return found
 
 
 class Listing:
-    """The pages of a prefix.
+    """Pages through the keys under a prefix.
 
     Each call returns the next page, which may be empty, or None after the last one.
     """
@@ -69,25 +69,30 @@ class Listing:
         level: Consistency | None = None,
         stop: Signal | None = None,
     ) -> None:
-        expect("the prefix", prefix, str)
-        level_of(level, LISTED)
-        self.transport, self.prefix, self.stop, self.cursor = transport, prefix, stop, None
-        self.left = math.inf if limit is None else integer("limit", limit)
-        if self.left < 0:
+        check_type("the prefix", prefix, str)
+        check_level(level, LISTING_LEVELS)
+
+        self.transport = transport
+        self.prefix = prefix
+        self.stop = stop
+        self.cursor = None
+        self.remaining = math.inf if limit is None else integer("limit", limit)
+        if self.remaining < 0:
             raise ValueError(f"limit must not be negative, got {limit}")
 
     async def keys(self) -> list[str] | None:
-        return [key_of(item) for item in await self._page(None)] if self.left else None
+        return [key_of(item) for item in await self._page(None)] if self.remaining else None
 
     async def entries(self) -> list[Entry] | None:
-        if not self.left:
+        if not self.remaining:
             return None
+
         entries = []
         for item in await self._page("true"):
             if "value" in item or "value_base64" in item:
                 entries.append(entry_of(item))
             elif entry := (await read(self.transport, key_of(item), "quorum", stop=self.stop))[0]:
-                # The listing has met a damaged copy.
+                # The listing omits the value of a corrupt copy, so it was read separately.
                 entries.append(entry)
         return entries
 
@@ -98,13 +103,14 @@ class Listing:
                 "/kv",
                 prefix=self.prefix or None,
                 values=values,
-                limit=min(self.left, 1000),
+                limit=min(self.remaining, 1000),
                 cursor=self.cursor,
             ),
         )
         page = await self.transport.request(
             request, lambda response: response.json_with("items"), stop=self.stop
         )
+
         self.cursor = page["next"]
-        self.left = self.left - len(page["items"]) if self.cursor else 0
+        self.remaining = self.remaining - len(page["items"]) if self.cursor else 0
         return list(page["items"])

@@ -1,4 +1,4 @@
-"""Sends clients without explicit addresses to a test's cluster, and so away from real data."""
+"""Redirects clients without explicit addresses to the test cluster, to protect real data."""
 
 import os
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Checks of arguments, and encoding of requests."""
+"""Argument validation and request encoding."""
 
 import json
 import math
@@ -19,9 +19,9 @@ Ttl = Duration | Literal["keep", "none"] | None
 Callback = Callable[[Json], object] | None
 
 LEVELS: tuple[Consistency, ...] = get_args(Consistency)
-# The levels that are true of a conditional write, and of a listing or a watch.
-CONDITIONAL: tuple[Consistency, ...] = ("quorum", "linearizable")
-LISTED: tuple[Consistency, ...] = ("quorum",)
+# The consistency levels accepted by conditional writes, and by listings and watches.
+CONDITIONAL_LEVELS: tuple[Consistency, ...] = ("quorum", "linearizable")
+LISTING_LEVELS: tuple[Consistency, ...] = ("quorum",)
 KEY_BYTES_MAX = 1024
 TTL_MAX = 9999 * 86400
 
@@ -44,7 +44,7 @@ class WriteOptions(SwapOptions, total=False):
 
 @dataclass(slots=True)
 class Request:
-    """A request, and what its attempts have shown so far."""
+    """A request, along with the state that carries over between its attempts."""
 
     method: str
     target: str
@@ -53,7 +53,7 @@ class Request:
     is_write: bool = False
     is_stream: bool = False
     is_renewal: bool = False
-    """The renewal of a lock is retried for as long as the lock lasts."""
+    """Whether this renews a lock, in which case it is retried until the lock expires."""
     may_be_applied: bool = False
     answered_by: int | None = None
     keys: Sequence[str] = ()
@@ -81,20 +81,23 @@ def write(
     body: bytes | None = None,
     content_type: str | None = None,
     *,
-    usual: Consistency | None = None,
+    default_level: Consistency | None = None,
     ttl: Ttl = None,
     **query: object,
 ) -> Request:
-    """Returns a write of one key. `usual` is the level of a plain write whose options have none."""
+    """Builds a single-key write. `default_level` applies to plain writes that specify no level."""
     check_options(options, WriteOptions.__optional_keys__)
-    headers, level = conditions(options), options.get("consistency")
-    if (name := options.get("idempotency_key")) is not None:
-        headers["Idempotency-Key"] = header("idempotency_key", name)
-    if headers or method == "PATCH" or ttl == "keep" or (level or usual) == "linearizable":
-        level_of(level, CONDITIONAL)
+    headers = condition_headers(options)
+    level = options.get("consistency")
+    if (idempotency_key := options.get("idempotency_key")) is not None:
+        headers["Idempotency-Key"] = header("idempotency_key", idempotency_key)
+
+    if headers or method == "PATCH" or ttl == "keep" or (level or default_level) == "linearizable":
+        check_level(level, CONDITIONAL_LEVELS)
         headers.setdefault("Idempotency-Key", new_id())
     else:
-        query["consistency"] = level_of(level) or usual
+        query["consistency"] = check_level(level) or default_level
+
     if content_type:
         headers["Content-Type"] = header("content_type", content_type)
     return Request(
@@ -107,26 +110,29 @@ def write(
     )
 
 
-def conditions(options: WriteOptions) -> dict[str, str]:
-    version, if_absent, if_exists = (
-        options.get("if_match"),
-        options.get("if_absent", False),
-        options.get("if_exists", False),
-    )
-    expect("if_absent", if_absent, bool)
-    expect("if_exists", if_exists, bool)
+def condition_headers(options: WriteOptions) -> dict[str, str]:
+    version = options.get("if_match")
+    if_absent = options.get("if_absent", False)
+    if_exists = options.get("if_exists", False)
+    check_type("if_absent", if_absent, bool)
+    check_type("if_exists", if_exists, bool)
     if if_absent and (if_exists or version is not None):
-        raise TypeError("if_absent contradicts if_exists and if_match")
+        raise TypeError("if_absent cannot be combined with if_exists or if_match")
+
     if version is not None:
         return {"If-Match": f'"{header("the version", version)}"'}
-    return {"If-None-Match": "*"} if if_absent else {"If-Match": "*"} if if_exists else {}
+    if if_absent:
+        return {"If-None-Match": "*"}
+    if if_exists:
+        return {"If-Match": "*"}
+    return {}
 
 
 def new_id() -> str:
     return os.urandom(16).hex()
 
 
-def expect(name: str, value: object, kind: type) -> None:
+def check_type(name: str, value: object, kind: type) -> None:
     if not isinstance(value, kind):
         raise TypeError(f"{name} must be a {kind.__name__}, not {type(value).__name__}")
 
@@ -144,30 +150,28 @@ def check_callback(name: str, function: object) -> None:
         raise TypeError(f"{name} must be a function, not {type(function).__name__}")
 
 
-def level_of(
-    level: Consistency | None, possible: tuple[Consistency, ...] = LEVELS
+def check_level(
+    level: Consistency | None, allowed: tuple[Consistency, ...] = LEVELS
 ) -> Consistency | None:
-    if level is not None and level not in possible:
-        raise ValueError(
-            f"consistency must be {' or '.join(possible)} for this call, not {level!r}"
-        )
+    if level is not None and level not in allowed:
+        raise ValueError(f"consistency must be {' or '.join(allowed)} for this call, not {level!r}")
     return level
 
 
 def header(name: str, text: str) -> str:
-    expect(name, text, str)
+    check_type(name, text, str)
     if not (text.isascii() and text.isprintable()):
         raise BadValue(f"{name} must be visible ASCII", 400, "bad-request")
     return text
 
 
 def key_bytes(key: str) -> bytes:
-    expect("the key", key, str)
+    check_type("the key", key, str)
     raw = key.encode(errors="surrogateescape")
     if not 0 < len(raw) <= KEY_BYTES_MAX:
+        status, code = (414, "key-too-long") if raw else (400, "bad-key")
         raise BadValue(
-            f"a key has 1 to {KEY_BYTES_MAX} bytes, not {len(raw)}",
-            *((414, "key-too-long") if raw else (400, "bad-key")),
+            f"a key must be 1 to {KEY_BYTES_MAX} bytes long, not {len(raw)}", status, code
         )
     return raw
 
@@ -190,7 +194,7 @@ def json_bytes(data: object) -> bytes:
 
 
 def integer(name: str, number: int | str) -> int:
-    # Programs for version 0.3.0 may pass a limit as they read it from the environment.
+    # Code written for version 0.3.0 may pass a string, such as an environment variable.
     if isinstance(number, str):
         return int(number)
     if isinstance(number, bool) or not hasattr(number, "__index__"):

@@ -1,4 +1,4 @@
-"""Decoding of responses."""
+"""Response decoding."""
 
 import base64
 import json
@@ -18,7 +18,7 @@ TWO_COPIES_TEXT = re.compile(" of 2 (old |new )?replicas .*, this request needs 
 
 @dataclass(frozen=True)
 class Entry:
-    """A key with its value. `expires_at` is a time like `time.time()`."""
+    """A key and its value. `expires_at` is a Unix timestamp, like `time.time()`."""
 
     key: str
     value: bytes
@@ -33,13 +33,13 @@ class Entry:
         return json.loads(self.value)
 
 
-# The result of a read. Without an entry, the version is that of the tombstone, or empty.
-Found = tuple[Entry | None, str]
+# An entry and its version. For a missing key, the version is the tombstone's, or else empty.
+ReadResult = tuple[Entry | None, str]
 
 
 class Stream(Protocol):
     async def read(self) -> bytes:
-        """Returns the next bytes. Returns none if the stream has ended, broken or fallen silent."""
+        """Returns the next chunk, which is empty if the stream ended, failed or timed out."""
 
     def close(self) -> None: ...
 
@@ -61,7 +61,7 @@ class Response:
         return datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() if text else None
 
     def json(self) -> Json:
-        """Returns an empty object for any other body, such as the error page of a proxy."""
+        """Parses the body. Returns `{}` if it is not a JSON object, like a proxy's error page."""
         try:
             return dict(json.loads(self.body))
         except (ValueError, TypeError):
@@ -75,10 +75,10 @@ class Response:
             error.version = self.version or None
         return error
 
-    def of_key(self) -> "Response":
+    def require_key_result(self) -> "Response":
         """Raises unless this is a node's result for a key.
 
-        The 200 or 404 of a wrong address says nothing about the key.
+        A 200 or 404 from some other server says nothing about the key.
         """
         if self.status == 404:
             is_result = "A3-Strict" in self.headers or self.json().get("code") == "no-such-key"
@@ -90,8 +90,8 @@ class Response:
             raise self.error()
         return self
 
-    def json_with(self, member: str) -> Json:
-        if self.status != 200 or member not in (document := self.json()):
+    def json_with(self, field: str) -> Json:
+        if self.status != 200 or field not in (document := self.json()):
             raise self.error()
         return document
 
@@ -102,19 +102,22 @@ class Response:
 
 
 def error_of(status: int, problem: Json) -> StoreError:
-    code, kind = problem.get("code", "unknown"), StoreError
+    code = problem.get("code", "unknown")
     message = f"{status} {code}: {problem.get('detail', '')}"
-    if len(problem.get("parameters", [])) > 1:  # The detail then only counts them.
+    if len(problem.get("parameters", [])) > 1:  # With several, `detail` only gives their count.
         message += f" {json.dumps(problem['parameters'])}"
+
+    error_class = StoreError
     if status == 412:
-        kind = ConditionFailed
+        error_class = ConditionFailed
     elif code == "out-of-range":
-        kind = OutOfRange
+        error_class = OutOfRange
     elif status < 400 or status in (404, 405, 421):
-        kind = WrongAddress
+        error_class = WrongAddress
     elif problem.get("needs_third_copy") or (status >= 503 and TWO_COPIES_TEXT.search(message)):
-        kind = TooFewCopies
-    error = kind(message, status, code)
+        error_class = TooFewCopies
+
+    error = error_class(message, status, code)
     if isinstance(error, TooFewCopies):
         error.down_for = problem.get("down_for_ms", 0) / 1000
     error.may_be_applied = status >= 500 and problem.get("outcome") != "not_applied"
@@ -122,15 +125,13 @@ def error_of(status: int, problem: Json) -> StoreError:
 
 
 def key_of(item: Json) -> str:
-    return (
-        base64.b64decode(item["key_base64"]).decode(errors="surrogateescape")
-        if "key_base64" in item
-        else str(item["key"])
-    )
+    if "key_base64" in item:
+        return base64.b64decode(item["key_base64"]).decode(errors="surrogateescape")
+    return str(item["key"])
 
 
 def entry_of(item: Json) -> Entry:
-    """Decodes an item of a listing, or a record of a batch."""
+    """Decodes a listing item or a batch record."""
     value = (
         base64.b64decode(item["value_base64"]) if "value_base64" in item else item["value"].encode()
     )
@@ -145,8 +146,9 @@ def sortable(version: str) -> str:
 def split_events(received: bytes) -> tuple[list[dict[str, str]], bytes]:
     """Returns the fields of each complete Server-Sent Event, and the remaining bytes."""
     *blocks, rest = received.replace(b"\r\n", b"\n").split(b"\n\n")
-    events = (
-        (line.partition(":") for line in block.decode(errors="replace").split("\n"))
-        for block in blocks
-    )
-    return [{name: text.strip() for name, _, text in fields} for fields in events], rest
+    return [_parse_event(block) for block in blocks], rest
+
+
+def _parse_event(block: bytes) -> dict[str, str]:
+    fields = (line.partition(":") for line in block.decode(errors="replace").split("\n"))
+    return {name: text.strip() for name, _, text in fields}

@@ -17,14 +17,14 @@ def _how_to_start() -> str:
 
 
 def backoff(attempt: int) -> float:
-    """The pause grows with each attempt, and is random, so that clients do not retry together."""
+    """Returns an exponential delay with jitter, so that clients do not retry in lockstep."""
     return random.uniform(0.5, 1) * min(0.01 * 2.0 ** min(attempt, 10), 0.3)
 
 
-def _weight(error: StoreError) -> int:
-    """How much an error explains.
+def _helpfulness(error: StoreError) -> int:
+    """Ranks errors so that the most helpful one is reported.
 
-    A node's advice is worth more than the refused connection of its neighbor.
+    For example, one node's error response says more than another node's refused connection.
     """
     if isinstance(error, TooFewCopies):
         return 3
@@ -46,57 +46,70 @@ class Attempts:
         self._settings = settings
         self._deadline = deadline
         self._fail_fast = fail_fast
-        self._is_routed = node != routes.usual
+        self._is_routed = node != routes.default_node
         self._errors: dict[int, StoreError] = {}
 
     def limit(self) -> float:
-        """Returns the seconds that the next attempt may take."""
+        """Returns the timeout for the next attempt, in seconds."""
         return max(min(self._settings.attempt_timeout, self._deadline - monotonic()), 0.05)
 
-    def failed(self, error: StoreError) -> float:
-        """Chooses the next node and returns the pause before it, or raises the request's error."""
+    def on_failure(self, error: StoreError) -> float:
+        """Picks the next node and returns the retry delay, or raises if it is time to give up."""
         if error.code == "mistimed" and not self.is_clock_corrected:
             self.is_clock_corrected = True
             return 0
-        routes, node, errors = self.routes, self.node, self._errors
-        # Any error but those about the data may be the fault of the route's address.
-        is_misled = not self.count and self._is_routed and error.status not in (409, 410, 413, 422)
+
+        routes = self.routes
+        node = self.node
+        errors = self._errors
+
+        # A cached route may point to a bad address, which could explain any error that is not about
+        # the data itself.
+        may_be_misrouted = (
+            not self.count and self._is_routed and error.status not in (409, 410, 413, 422)
+        )
         if isinstance(error, WrongAddress):
             error.args = (f"check the address {routes.addresses[node].url}: {error}",)
-        elif not (error.is_transient or is_misled):
+        elif not (error.is_transient or may_be_misrouted):
             raise error
+
         routes.avoid(node, error)
         if error.is_transient or isinstance(error, WrongAddress):
-            errors[node] = max(error, errors.get(node, error), key=_weight)
-        best = max(errors.values(), key=_weight, default=error)
-        left = self._deadline - monotonic()
-        if left <= 0 or self._is_hopeless(best):
-            raise self._explained(best)
-        self.node = routes.usual if is_misled else routes.after(node)
-        self.count += 1
-        return min(backoff(self.count - 1), left) if self.node in errors else 0
+            errors[node] = max(error, errors.get(node, error), key=_helpfulness)
 
-    def _is_hopeless(self, best: StoreError) -> bool:
-        count, errors = len(self.routes.addresses), self._errors
-        if isinstance(best, WrongAddress):
+        best_error = max(errors.values(), key=_helpfulness, default=error)
+        remaining = self._deadline - monotonic()
+        if remaining <= 0 or self._should_give_up(best_error):
+            raise self._with_advice(best_error)
+
+        self.node = routes.default_node if may_be_misrouted else routes.after(node)
+        self.count += 1
+        return min(backoff(self.count - 1), remaining) if self.node in errors else 0
+
+    def _should_give_up(self, best_error: StoreError) -> bool:
+        count = len(self.routes.addresses)
+        errors = self._errors
+        if isinstance(best_error, WrongAddress):
             return all(node in errors or self.routes.is_down(node) for node in range(count))
         if not self._fail_fast:
             return False
-        refused = sum(str(error).endswith("connection refused") for error in errors.values())
-        if refused == count:
+
+        refusals = sum(str(error).endswith("connection refused") for error in errors.values())
+        if refusals == count:
             return not self.routes.has_connected
+
         # A replica that has been down for longer than we would wait is not just restarting. One
         # report is not enough, because its node may be the one that is cut off.
         reports = sum(
             isinstance(error, TooFewCopies) and error.down_for >= self._settings.timeout
             for error in errors.values()
         )
-        return 2 * reports > count - refused
+        return 2 * reports > count - refusals
 
-    def _explained(self, best: StoreError) -> StoreError:
-        if self._errors and not _weight(best):
+    def _with_advice(self, best_error: StoreError) -> StoreError:
+        if self._errors and not _helpfulness(best_error):
             message = f"no node responds ({'; '.join(map(str, self._errors.values()))})"
             if not self.routes.has_connected:
                 message += f". {_how_to_start()}, or check the addresses (A3_HOST)"
-            best.args = (message,)
-        return best
+            best_error.args = (message,)
+        return best_error

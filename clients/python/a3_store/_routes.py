@@ -1,4 +1,4 @@
-"""The choice of the node."""
+"""Chooses which node receives a request."""
 
 from ._clock import monotonic
 from ._deadlines import ClusterClock
@@ -7,46 +7,48 @@ from ._held_writes import HeldWrites
 from ._responses import Response
 from ._settings import Address
 
-# How many routes a client remembers, and for how many seconds it routes nothing to a node that has
-# failed.
+# How many routes a client caches.
 ROUTES_MAX = 20_000
-ROUTE_PAUSE = 300
-# For how many seconds retries pass over a node that has not responded.
-RETRY_PAUSE = 2
+# How long cached routes to a node are ignored after it fails, in seconds.
+ROUTE_COOLDOWN = 300
+# How long retries skip an unresponsive node, in seconds.
+UNRESPONSIVE_COOLDOWN = 2
 
 
 class Routes:
-    """What a client knows about one cluster. Nodes are indexes of addresses.
+    """What a client knows about one cluster. A node is identified by the index of its address.
 
-    It remembers the home replicas that nodes have named, because a request there saves a hop.
+    It caches the home replicas that responses report, because going there directly saves a hop.
     """
 
     def __init__(self, addresses: list[Address]) -> None:
-        nodes = len(addresses)
-        if nodes > 1:
+        node_count = len(addresses)
+        if node_count > 1:
             for address in addresses:
                 address.headers["A3-Route"] = "true"
+
         self.addresses = addresses
         self.clock = ClusterClock()
         self.held_writes = HeldWrites.of(addresses)
         self.has_connected = False
-        self.usual = 0
+        self.default_node = 0
         """The node for requests without a route, until it fails."""
         self.homes: dict[str, str] = {}
-        self.names: list[str | None] = [None] * nodes
-        self.paused_until, self.down_until = [0.0] * nodes, [0.0] * nodes
+        self.names: list[str | None] = [None] * node_count
+        self.paused_until = [0.0] * node_count
+        self.down_until = [0.0] * node_count
 
     def choose(self, route: str) -> int:
-        """Returns the home replica.
+        """Returns the route's home replica if possible, and otherwise the default node.
 
-        If no address is known to be that node, returns one that is not known at all.
+        If the replica's address is not known yet, tries an address that has not been identified.
         """
         if home := self.homes.get(route):
-            wanted = home if home in self.names else None
+            target_name = home if home in self.names else None
             for node, name in enumerate(self.names):
-                if name == wanted and monotonic() >= self.paused_until[node]:
+                if name == target_name and monotonic() >= self.paused_until[node]:
                     return node
-        return self.usual
+        return self.default_node
 
     def is_down(self, node: int) -> bool:
         return monotonic() < self.down_until[node]
@@ -64,8 +66,8 @@ class Routes:
 
     def avoid(self, node: int, error: StoreError) -> None:
         if error.status != 409:
-            self.paused_until[node] = monotonic() + ROUTE_PAUSE
+            self.paused_until[node] = monotonic() + ROUTE_COOLDOWN
         if error.status == 0 or isinstance(error, WrongAddress):
-            self.down_until[node] = monotonic() + RETRY_PAUSE
-        if self.usual == node:  # Otherwise another request has chosen the next node.
-            self.usual = self.after(node)
+            self.down_until[node] = monotonic() + UNRESPONSIVE_COOLDOWN
+        if self.default_node == node:  # Otherwise another request has chosen the next node.
+            self.default_node = self.after(node)

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from urllib.parse import urlsplit
 
 from ._errors import StoreError, WrongAddress
-from ._requests import Consistency, Duration, expect, header, level_of, seconds
+from ._requests import Consistency, Duration, check_level, check_type, header, seconds
 
 # A node keeps the result of an Idempotency-Key for ten minutes. A later retry could be applied
 # again.
@@ -17,7 +17,7 @@ DEV_NODES = "127.0.0.1:8001,127.0.0.1:8002,127.0.0.1:8003"
 
 
 class Address:
-    """The way to one node."""
+    """A node's URL, with the TLS context and credentials needed to reach it."""
 
     def __init__(self, url: str, token: str | None, tls: ssl.SSLContext | None) -> None:
         parts = urlsplit(url)
@@ -30,12 +30,11 @@ class Address:
             raise ValueError(
                 f"expected an address such as host:8001 or https://host:8001, got {url!r}"
             )
+
         self.tls = tls if parts.scheme == "https" else None
-        self.host, self.port, self.path = (
-            parts.hostname,
-            parts.port or (443 if self.tls else 80),
-            parts.path.rstrip("/"),
-        )
+        self.host = parts.hostname
+        self.port = parts.port or (443 if self.tls else 80)
+        self.path = parts.path.rstrip("/")
         self.url = f"{parts.scheme}://{parts.netloc}{self.path}"
         self.headers = (
             {"Authorization": f"Bearer {header('token', token.strip())}"} if token else {}
@@ -45,6 +44,7 @@ class Address:
         """Returns the error for an attempt without a response."""
         if isinstance(cause, ssl.SSLCertVerificationError):
             return WrongAddress(str(cause), code="untrusted")
+
         if isinstance(cause, ssl.SSLError) and re.search(
             "WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE|record layer failure", str(cause)
         ):
@@ -61,36 +61,39 @@ class Address:
 
 
 def find_addresses(
-    given: str | Sequence[str] | None,
+    hosts: str | Sequence[str] | None,
     token: str | None,
     ca_file: str | None,
     variables: Mapping[str, str],
 ) -> list[Address]:
-    """Completes the arguments of a client from these environment variables."""
-    if given is None:
-        given = [_expand(address) for address in _split(variables.get("A3_HOST") or DEV_NODES)]
-    expect("token", token or "", str)
+    """Resolves the nodes' addresses, filling in missing arguments from `variables`."""
+    if hosts is None:
+        hosts = [_expand(address) for address in _split(variables.get("A3_HOST") or DEV_NODES)]
+    check_type("token", token or "", str)
     ca_file = ca_file or variables.get("A3_CA_FILE") or variables.get("CLUSTER_CA") or None
-    found_token = variables.get("A3_TOKEN") if token is None else None
+    env_token = variables.get("A3_TOKEN") if token is None else None
+
     addresses = []
     tls = None
-    for url in _split(given):
+    for url in _split(hosts):
         if "://" not in url:
-            is_secured = token or ca_file or (found_token and not _is_local("//" + url))
+            is_secured = token or ca_file or (env_token and not _is_local("//" + url))
             url = f"{'https' if is_secured else 'http'}://{url}"
         if has_tls := urlsplit(url).scheme == "https":
             tls = tls or ssl.create_default_context(cafile=ca_file)
+
         # Like the CLI, a client never lets A3_TOKEN leave this machine without TLS.
         addresses.append(
-            Address(url, token or (found_token if has_tls or _is_local(url) else None), tls)
+            Address(url, token or (env_token if has_tls or _is_local(url) else None), tls)
         )
+
     if not addresses:
         raise ValueError("expected addresses such as host:8001 or https://host:8001, got none")
     return addresses
 
 
 class Settings:
-    """The checked options of a client."""
+    """A client's validated options."""
 
     def __init__(
         self,
@@ -103,23 +106,24 @@ class Settings:
     ) -> None:
         self.addresses = addresses
         self.timeout = seconds("timeout", timeout)
-        if attempt_timeout is None:  # A silent node must leave time for the others.
+        if attempt_timeout is None:  # Leave time to try other nodes if one does not respond.
             attempt_timeout = min(3, 0.4 * self.timeout) if len(addresses) > 1 else 3
         self.attempt_timeout = min(seconds("attempt_timeout", attempt_timeout), self.timeout)
         if not 0 < self.timeout <= TIMEOUT_MAX or self.attempt_timeout <= 0:
             raise ValueError(f"timeouts must be positive, and timeout at most {TIMEOUT_MAX} s")
-        self.consistency = level_of(consistency)
-        expect("fail_fast", fail_fast, bool)
-        expect("cancel_on_close", cancel_on_close, bool)
+
+        self.consistency = check_level(consistency)
+        check_type("fail_fast", fail_fast, bool)
+        check_type("cancel_on_close", cancel_on_close, bool)
         self.fail_fast = fail_fast
         self.cancel_on_close = cancel_on_close
 
 
 def _split(addresses: str | Sequence[str]) -> list[str]:
-    listed = addresses.split(",") if isinstance(addresses, str) else list(addresses)
-    for address in listed:
-        expect("an address", address, str)
-    return [address.strip() for address in listed if address.strip()]
+    items = addresses.split(",") if isinstance(addresses, str) else list(addresses)
+    for address in items:
+        check_type("an address", address, str)
+    return [address.strip() for address in items if address.strip()]
 
 
 def _expand(address: str) -> str:
@@ -127,7 +131,7 @@ def _expand(address: str) -> str:
     if node := re.fullmatch(r"n?([1-5]?\d)", address):
         if os.environ.get("A3_DEV_DIR"):
             raise ValueError(
-                f"A3_HOST has {address!r}, whose port depends on A3_DEV_DIR. "
+                f"A3_HOST contains {address!r}, whose port depends on A3_DEV_DIR. "
                 "Use the address that `a3 dev ls` prints"
             )
         return f"127.0.0.1:{8000 + int(node[1])}"

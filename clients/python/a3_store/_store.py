@@ -11,8 +11,8 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Concatenate, ParamSpec
 
 from ._calls import Calls
-from ._io import Signal, Steps, T, finish
-from ._locks import Campaign, Claim, Lock, Terms
+from ._io import Coro, Signal, T, run_sync
+from ._locks import Campaign, Lease, Lock, LockOptions
 from ._reads import Listing
 from ._redirects import environment
 from ._requests import Consistency, Duration
@@ -25,7 +25,7 @@ P = ParamSpec("P")
 
 
 class _CallsWithOwnSwap(Calls):
-    """Lets `update` write with the `swap` of its store, which a subclass may replace."""
+    """Routes `update` through `Store.swap`, which a subclass may override."""
 
     def __init__(self, store: "Store") -> None:
         super().__init__(store._transport)
@@ -36,25 +36,25 @@ class _CallsWithOwnSwap(Calls):
 
 
 def _blocking(
-    call: Callable[Concatenate[Calls, P], Steps[T]],
+    call: Callable[Concatenate[Calls, P], Coro[T]],
     calls_of: Callable[["Store"], Calls] = lambda store: store._calls,
 ) -> Callable[Concatenate["Store", P], T]:
     @functools.wraps(call)
     def method(self: "Store", /, *arguments: P.args, **options: P.kwargs) -> T:
-        return finish(call(calls_of(self), *arguments, **options))
+        return run_sync(call(calls_of(self), *arguments, **options))
 
-    # `unittest.mock` would follow `__wrapped__`, and take the method for an async one.
+    # `unittest.mock` would follow `__wrapped__` and mistake the method for a coroutine.
     vars(method)["__signature__"] = inspect.signature(vars(method).pop("__wrapped__"))
-    # Python puts this name into the TypeError of a wrong argument.
+    # Python shows this name in the TypeError for a bad argument.
     call.__qualname__ = call.__name__
     return method
 
 
 def _flatten(
-    next_page: Callable[[], Steps[Iterable[T] | None]], stop: Signal | None = None
+    next_page: Callable[[], Coro[Iterable[T] | None]], stop: Signal | None = None
 ) -> Generator[T, None, None]:
     try:
-        while (page := finish(next_page())) is not None:
+        while (page := run_sync(next_page())) is not None:
             yield from page
     finally:
         if stop:
@@ -65,17 +65,17 @@ class Election(Campaign):
     """A candidate that campaigns until it is closed, or until the program exits."""
 
     def __init__(
-        self, transport: Transport, terms: Terms, work: Callable[[Lock], object] | None
+        self, transport: Transport, options: LockOptions, work: Callable[[Lock], object] | None
     ) -> None:
         if inspect.iscoroutinefunction(work):
             raise TypeError("async work needs connect_async()")
-        super().__init__(transport, terms, work)
+        super().__init__(transport, options, work)
         atexit.register(self.close)
         self._stop.listen(lambda: atexit.unregister(self.close))
 
     def close(self) -> None:
-        """Resigns, and ends the campaign."""
-        finish(self._close())
+        """Resigns and stops campaigning."""
+        run_sync(self._close())
 
     def __enter__(self) -> "Election":
         return self
@@ -85,9 +85,9 @@ class Election(Campaign):
 
 
 class Store:
-    """A client of one cluster. Threads may share it. Durations are seconds, or a `timedelta`.
+    """A thread-safe client for one cluster. Durations are in seconds, or a `timedelta`.
 
-    Get one from `connect()`. This constructor has other defaults, and ignores the environment.
+    Prefer `connect()`. This constructor has different defaults and ignores the environment.
     """
 
     def __init__(
@@ -103,14 +103,14 @@ class Store:
         cancel_on_close: bool = False,
     ) -> None:
         if addresses is None:
-            raise TypeError("Store needs addresses. connect() finds them by itself")
-        found = find_addresses(addresses, token, ca_file, {})
+            raise TypeError("Store needs addresses. Use connect() to find them automatically")
+        nodes = find_addresses(addresses, token, ca_file, {})
         self._open(
-            Settings(found, timeout, attempt_timeout, consistency, fail_fast, cancel_on_close)
+            Settings(nodes, timeout, attempt_timeout, consistency, fail_fast, cancel_on_close)
         )
 
     def _open(self, settings: Settings, *, follows_tests: bool = False) -> None:
-        from ._urllib3 import BlockingIo  # A program imports only the library that it uses.
+        from ._urllib3 import BlockingIo  # Imported lazily, so async clients never load urllib3.
 
         self._transport = Transport(settings, BlockingIo(), follows_tests=follows_tests)
         self._calls: Calls = Calls(self._transport)
@@ -144,7 +144,7 @@ class Store:
     ) -> Iterator[Entry]:
         """Yields the entries whose keys begin with the prefix, in byte order.
 
-        A listing is no snapshot.
+        A listing is not a snapshot.
         """
         return _flatten(Listing(self._transport, prefix, limit, consistency).entries)
 
@@ -159,7 +159,7 @@ class Store:
     ) -> Generator[Change, None, None]:
         """Yields the current keys, `synced`, and then the changes.
 
-        After a gap, it yields the differences and `synced` again.
+        If it misses events, it catches up by yielding what changed, followed by `synced` again.
         """
         watch = Watch(self._transport, prefix, consistency)
         return _flatten(watch.changes, watch.stop)
@@ -175,9 +175,9 @@ class Store:
     ) -> "contextlib._GeneratorContextManager[Lock]":
         """Waits for a lock, and renews it until the block ends.
 
-        Raises TimeoutError after `wait`, and `LockLost` at the end.
+        Raises `TimeoutError` after `wait`, or `LockLost` on exit if the lock was lost.
         """
-        return self._hold(Terms(key, ttl, holder, consistency, wait))
+        return self._hold(LockOptions(key, ttl, holder, consistency, wait))
 
     def elect(
         self,
@@ -192,19 +192,19 @@ class Store:
 
         A thread runs `work(lock)` for each term. It must return once `lock.held` is false.
         """
-        return Election(self._transport, Terms(key, ttl, holder, consistency), work)
+        return Election(self._transport, LockOptions(key, ttl, holder, consistency), work)
 
     @contextlib.contextmanager
-    def _hold(self, terms: Terms) -> Iterator[Lock]:
-        claim = Claim(self._transport, terms)
+    def _hold(self, options: LockOptions) -> Iterator[Lock]:
+        lease = Lease(self._transport, options)
         try:
-            lock = finish(claim.acquire())
-            claim.thread = threading.current_thread()
+            lock = run_sync(lease.acquire())
+            lease.thread = threading.current_thread()
             yield lock
         except BaseException as error:
-            finish(claim.abandon(error))
+            run_sync(lease.abandon(error))
             raise
-        finish(claim.leave())
+        run_sync(lease.complete())
 
 
 def connect(
@@ -218,14 +218,15 @@ def connect(
     fail_fast: bool = True,
     cancel_on_close: bool = True,
 ) -> Store:
-    """Returns a client of the nodes in `A3_HOST`, or else of `a3 dev`.
+    """Returns a client for the nodes in `A3_HOST`, or for `a3 dev` if that is not set.
 
-    It uses the nodes' default level, and sends nothing yet.
+    The client uses the nodes' default consistency level, and connects on first use.
     """
-    found = find_addresses(
+    nodes = find_addresses(
         addresses, token, ca_file, environment() if addresses is None else os.environ
     )
-    settings = Settings(found, timeout, attempt_timeout, consistency, fail_fast, cancel_on_close)
+    settings = Settings(nodes, timeout, attempt_timeout, consistency, fail_fast, cancel_on_close)
+
     store = Store.__new__(Store)
     store._open(settings, follows_tests=addresses is None)
     return store

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from . import _redirects
 from ._clock import monotonic
-from ._errors import StoreError, closed, log
+from ._errors import StoreError, closed_error, log
 from ._io import Io, Job, Signal, T
 from ._requests import Callback, Request, check_callback, new_id, target
 from ._responses import Json, Response
@@ -15,20 +15,19 @@ from ._retries import Attempts
 from ._routes import Routes
 from ._settings import Settings, find_addresses
 
-# An urgent request without a response is sent again after this many seconds, and this often at
-# most.
+# A hedged request is resent at this interval until a node responds, up to `HEDGES_MAX` copies.
 HEDGE_DELAY = 0.15
 HEDGES_MAX = 9
 TRACE_TIMEOUT = 2
-LOG_PAUSE = 10
-# From this many bytes on, a body may be the reason why an attempt times out.
-LARGE_BODY = 16 * 1024
+WARNING_INTERVAL = 10
+# A body of at least this many bytes may be too large to upload within one attempt.
+LARGE_BODY_BYTES = 16 * 1024
 
 
 def _explain_slow_upload(error: StoreError, request: Request) -> None:
     """Every retry starts the upload again, so a longer `timeout` alone would not help."""
     is_timeout = error.code == "unreachable" or error.status == 408
-    if is_timeout and len(request.body or b"") >= LARGE_BODY:
+    if is_timeout and len(request.body or b"") >= LARGE_BODY_BYTES:
         advice = "If the upload is too slow for one attempt, raise attempt_timeout and timeout"
         error.args = (f"{error}. {advice}",)
 
@@ -42,7 +41,7 @@ class Transport:
         self._earlier_redirects = _redirects.active
         self._redirected: tuple[_redirects.Redirect, Routes] | None = None
         self.final_errors: tuple[type[StoreError], ...] = ()
-        """The transient errors that are not retried, because the caller has another way."""
+        """Transient errors that are not retried because the caller has a fallback."""
         self._closing = Signal()
         self._has_warned = False
         self._logged_at = self._succeeded_at = -math.inf
@@ -53,10 +52,11 @@ class Transport:
 
     @property
     def routes(self) -> Routes:
-        """The cluster to use: the client's own, or that of a test that has started since."""
+        """The cluster to use: the client's own, unless a test cluster was started after it."""
         active = _redirects.active
         if not (active and self._follows_tests) or active[-1] in self._earlier_redirects:
             return self._own_routes
+
         if not self._redirected or self._redirected[0] is not active[-1]:
             addresses = find_addresses(None, None, None, active[-1].variables)
             self._redirected = active[-1], Routes(addresses)
@@ -64,14 +64,12 @@ class Transport:
         return self._redirected[1]
 
     def has_left_test(self, routes: Routes) -> bool:
-        """Whether work that began on a test's cluster, with these routes, would now reach real
-        data.
-        """
+        """Whether `routes` belongs to a test cluster and the client is now back on real data."""
         return routes is not self._own_routes and self.routes is self._own_routes
 
     @property
     def closing(self) -> Signal:
-        """The signal that the next `close()` of this process sets."""
+        """The signal that the next `close()` in this process will set."""
         if self._closing.is_set:
             self._closing = Signal()
         return self._closing
@@ -86,19 +84,20 @@ class Transport:
         node: int | None = None,
         on_slow: Callable[[], None] | None = None,
     ) -> T:
-        """Retries until `decode` accepts a response, the error is permanent, or the time is over.
+        """Retries until `decode` accepts a response, an error is permanent, or time runs out.
 
-        `node` is the first to ask. `on_slow` may change the request after an attempt that took long
-        to fail.
+        The first attempt goes to `node`. After an attempt that was slow to fail, `on_slow` is
+        called and may modify the request.
         """
-        settings, routes = self.settings, self.routes
-        # Locks and watches bring their own signal, and nothing may hold them up.
+        settings = self.settings
+        routes = self.routes
+        # Locks and watches pass their own signal, and never queue behind other requests.
         is_call = stop is None
         stop = stop or (self.closing if settings.cancel_on_close else Signal())
         timeout = settings.timeout if timeout is None else timeout
         keys = request.keys  # `on_slow` may drop some.
 
-        release = None
+        release_permit = None
         has_succeeded = False
         was_slow = False
         ticket = routes.held_writes.enter(keys) if is_call and keys else None
@@ -108,8 +107,8 @@ class Transport:
                 await routes.held_writes.wait(ticket, self.io, stop, timeout)
 
             called_at = monotonic()
-            release = await self.io.acquire_permit() if is_call else None
-            # The wait for a permit counts only since the last success.
+            release_permit = await self.io.acquire_permit() if is_call else None
+            # Waiting for a permit does not use up the timeout while other calls are succeeding.
             deadline = max(called_at, self._succeeded_at) + timeout
             route = self._route(request)
             first = routes.choose(route) if node is None else node % len(routes.addresses)
@@ -117,16 +116,18 @@ class Transport:
             attempts = Attempts(settings, routes, first, deadline, fail_fast=fail_fast)
 
             while not stop.is_set:
-                begin, limit = monotonic(), attempts.limit()
+                started_at = monotonic()
+                limit = attempts.limit()
                 try:
                     response = await self._attempt(request, attempts, limit)
-                    result, self._succeeded_at = decode(response), monotonic()
+                    result = decode(response)
+                    self._succeeded_at = monotonic()
                 except StoreError as error:
-                    was_slow = monotonic() - begin > limit / 2
+                    was_slow = monotonic() - started_at > limit / 2
                     request.may_be_applied |= request.is_write and error.may_be_applied
                     if isinstance(error, self.final_errors) or routes is not self.routes:
                         raise
-                    pause = attempts.failed(error)
+                    delay = attempts.on_failure(error)
                     self._log_retry(error)
                 else:
                     if route:
@@ -135,22 +136,23 @@ class Transport:
                         request.abandoned_until = None  # A late attempt only repeats this result.
                     has_succeeded = True
                     return result
-                if release:  # Calls that keep failing must not block the others.
-                    release()
-                    release = None
+
+                if release_permit:  # Calls that keep failing must not block the others.
+                    release_permit()
+                    release_permit = None
                 if on_slow and was_slow:
                     on_slow()
-                if pause:
-                    await self.io.wait(stop, timeout=pause)
-            raise closed()
+                if delay:
+                    await self.io.wait(stop, timeout=delay)
+            raise closed_error()
         except StoreError as error:
             error.may_be_applied = request.may_be_applied
             if was_slow:
                 _explain_slow_upload(error, request)
             raise
         finally:
-            if release:
-                release()
+            if release_permit:
+                release_permit()
             if is_call and request.abandoned_until:
                 routes.held_writes.hold(keys, request.abandoned_until)
                 request.abandoned_until = None
@@ -160,44 +162,46 @@ class Transport:
     async def _attempt(self, request: Request, attempts: Attempts, limit: float) -> Response:
         routes = attempts.routes
         if request.is_write:
-            request.headers = request.headers | routes.clock.window(
+            request.headers = request.headers | routes.clock.deadline_headers(
                 limit, attempts.is_clock_corrected
             )
+
         deadline = monotonic() + limit
-        may_arrive_late = True  # Also if the call is cancelled.
+        may_arrive_late = True  # Stays true if the call is canceled.
         try:
             response = await self.io.send(routes.addresses[attempts.node], request, limit)
             # A proxy that reports an error may still deliver the request.
             may_arrive_late = response.status >= 500 and "code" not in response.json()
         except StoreError as error:
             if may_arrive_late := error.may_be_applied:
-                # What broke this connection may have broken all, and each would cost an attempt.
+                # The idle connections may be broken too, and each one would waste an attempt.
                 self.io.drop_idle_connections()
             raise
         finally:
             if may_arrive_late and request.is_write:
                 request.abandoned_until = deadline
+
         if request.is_write:
             routes.clock.learn(response)
-        request.answered_by, routes.has_connected = attempts.node, True
+        request.answered_by = attempts.node
+        routes.has_connected = True
         return response
 
-    async def urgent(self, request: Request, stop: Signal, timeout: float) -> Response:
-        """Sends a write with an Idempotency-Key to further nodes while the first is silent.
+    async def send_hedged(self, request: Request, stop: Signal, timeout: float) -> Response:
+        """Sends a write to more and more nodes until one responds.
 
-        Returns at once if `stop` is set.
+        The write must have an idempotency key. Setting `stop` interrupts the call immediately.
         """
-        done, deadline, count = (
-            Signal(stop),
-            monotonic() + timeout,
-            len(self.routes.addresses),
-        )
+        done = Signal(stop)
+        deadline = monotonic() + timeout
+        count = len(self.routes.addresses)
         first = self.routes.choose(self._route(request))
-        # A node may forward the write to the silent one. It then avoids that node, so a second
-        # request there succeeds.
+        # A node may forward the write to the unresponsive one, but avoids it afterward. That makes
+        # it worth trying the same node twice.
         others = itertools.cycle([node for node in range(count) if node != first] or [first])
         jobs: list[Job[Response]] = []
         request.answered_by = None
+
         try:
             while not stop.is_set:
                 running = [job for job in jobs if not job.is_set]
@@ -206,45 +210,47 @@ class Transport:
                         return job.value
                 if jobs and not running:
                     return jobs[0].result()
+
                 if not jobs or (len(jobs) < HEDGES_MAX and request.answered_by is None):
-                    node, left = next(others) if jobs else first, deadline - monotonic()
-                    jobs.append(
-                        self.io.spawn(
-                            self.request(
-                                request, Response.of_key, stop=done, timeout=left, node=node
-                            ),
-                            done,
-                        )
+                    node = next(others) if jobs else first
+                    remaining = deadline - monotonic()
+                    hedge = self.request(
+                        request,
+                        Response.require_key_result,
+                        stop=done,
+                        timeout=remaining,
+                        node=node,
                     )
+                    jobs.append(self.io.spawn(hedge, done))
                     running.append(jobs[-1])
                 await self.io.wait(stop, *running, timeout=HEDGE_DELAY)
-            raise closed()
+            raise closed_error()
         finally:
             done.set()
 
-    async def of_key(
+    async def request_key(
         self, request: Request, on_trace: Callback = None, stop: Signal | None = None
     ) -> Response:
         """Sends a request for one key.
 
-        `on_trace` also gets the trace of a request that a node has rejected.
+        `on_trace` is called even if a node rejects the request.
         """
         if on_trace is None:
-            return await self.request(request, Response.of_key, stop=stop)
+            return await self.request(request, Response.require_key_result, stop=stop)
+
         check_callback("on_trace", on_trace)
-        request.target, request.headers["X-Request-Id"] = (
-            target(request.target, trace="true"),
-            new_id(),
-        )
+        request.target = target(request.target, trace="true")
+        request.headers["X-Request-Id"] = new_id()
+
         try:
-            response = await self.request(request, Response.of_key, stop=stop)
+            response = await self.request(request, Response.require_key_result, stop=stop)
         except StoreError:
             await self._report_trace(request, on_trace)
             raise
         await self._report_trace(request, on_trace)
         return response
 
-    def warn_of_two_copies(self, receipt: Json) -> None:
+    def warn_if_two_copies(self, receipt: Json) -> None:
         if not self._has_warned and len(receipt.get("replicas", ())) == 2:
             self._has_warned = True
             log.warning(
@@ -254,8 +260,8 @@ class Transport:
             )
 
     def _route(self, request: Request) -> str:
-        # A route may lead to a silent node. At the level `one`, a client reads its own writes only
-        # at one node.
+        # A route may lead to an unresponsive node, so there must be time left to retry. At level
+        # `one`, a client must stick to one node in order to read its own writes.
         path, _, query = request.target.partition("?")
         may_route = (
             self.settings.timeout > 2 * self.settings.attempt_timeout
@@ -264,7 +270,7 @@ class Transport:
         return request.method + path if may_route and path.startswith("/kv/") else ""
 
     def _log_hold(self) -> None:
-        if monotonic() >= self._hold_logged_at + LOG_PAUSE:
+        if monotonic() >= self._hold_logged_at + WARNING_INTERVAL:
             self._hold_logged_at = monotonic()
             log.warning(
                 "a write to a3.store is waiting, because an earlier write of its key may still be "
@@ -273,12 +279,12 @@ class Transport:
 
     def _log_retry(self, error: StoreError) -> None:
         is_routine = error.status == 409 or error.code == "mistimed"
-        if not is_routine and monotonic() >= self._logged_at + LOG_PAUSE:
+        if not is_routine and monotonic() >= self._logged_at + WARNING_INTERVAL:
             self._logged_at = monotonic()
             level = logging.INFO if self.settings.fail_fast else logging.WARNING
             log.log(
                 level,
-                "a request to a3.store failed, and is retried for up to %g s: %s",
+                "a request to a3.store failed; retrying for up to %g s: %s",
                 self.settings.timeout,
                 error,
             )
@@ -286,17 +292,20 @@ class Transport:
     async def _report_trace(self, request: Request, on_trace: Callable[[Json], object]) -> None:
         if request.answered_by is None:
             return
-        address, deadline = (
-            self.routes.addresses[request.answered_by],
-            monotonic() + TRACE_TIMEOUT,
-        )
-        question = Request("GET", "/traces/" + request.headers["X-Request-Id"])
+
+        address = self.routes.addresses[request.answered_by]
+        deadline = monotonic() + TRACE_TIMEOUT
+        trace_request = Request("GET", "/traces/" + request.headers["X-Request-Id"])
+
         while True:
             try:
-                trace = (await self.io.send(address, question, TRACE_TIMEOUT)).json_with("complete")
+                trace = (await self.io.send(address, trace_request, TRACE_TIMEOUT)).json_with(
+                    "complete"
+                )
             except StoreError as error:  # The result of the call is more important than its trace.
-                log.warning("%s has not returned the trace: %s", address.url, error)
+                log.warning("could not fetch the trace from %s: %s", address.url, error)
                 return
+
             if trace["complete"] or monotonic() >= deadline:
                 on_trace(trace)
                 return

@@ -13,7 +13,17 @@ import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import ConnectTimeoutError, HTTPError
 
-from ._io import CONNECTIONS_MAX, SILENCE_MAX, Job, Signal, Steps, T, block, finish, reset_on_close
+from ._io import (
+    CONNECTIONS_MAX,
+    STREAM_IDLE_TIMEOUT,
+    Coro,
+    Job,
+    Signal,
+    T,
+    block,
+    reset_on_close,
+    run_sync,
+)
 from ._requests import Request
 from ._responses import Response
 from ._settings import Address
@@ -49,13 +59,12 @@ class TlsConnection(Connection, HTTPSConnection):
     def connect(self) -> None:
         try:
             super().connect()
-        except (
-            OSError
-        ) as cause:  # urllib3 reports a failed handshake like a failure after the request was sent.
+        except OSError as cause:
+            # urllib3 would report a failed handshake as if the request had already been sent.
             raise ConnectTimeoutError from cause
 
     def request(self, *arguments: Any, **options: Any) -> None:
-        # A node may reject a large body and close the connection. Its response has the reason.
+        # A node may reject a large body and hang up. Go on to read the response, which says why.
         with contextlib.suppress(ssl.SSLEOFError):
             super().request(*arguments, **options)
 
@@ -64,53 +73,54 @@ class TlsPool(urllib3.HTTPSConnectionPool):
     ConnectionCls = TlsConnection
 
 
-class Events:
+class EventStream:
     """A stream on a connection of its own, which another thread can close during a read."""
 
     def __init__(self, connection: HTTPConnection) -> None:
-        self.connection, self.socket = connection, connection.sock
-        self.reply = connection.getresponse()
+        self.connection = connection
+        self.socket = connection.sock
+        self.response = connection.getresponse()
 
     async def read(self) -> bytes:
         try:
-            self.socket.settimeout(SILENCE_MAX)
-            return self.reply.read1(1 << 16)
+            self.socket.settimeout(STREAM_IDLE_TIMEOUT)
+            return self.response.read1(1 << 16)
         except NETWORK_ERRORS:
             return b""
 
     def close(self) -> None:
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
-        # http.client raises the last two if the reading thread closes the response at the same
-        # time.
+        # http.client raises AttributeError or ValueError if the reading thread closes the response
+        # concurrently.
         with (
             contextlib.suppress(OSError, AttributeError, ValueError),
             contextlib.closing(self.connection),
         ):
-            self.reply.close()
+            self.response.close()
 
 
 class BlockingIo:
     is_blocking = True
 
     def __init__(self) -> None:
-        # By process, as a forked process must not use the sockets of its parent.
+        # Keyed by process ID, because a forked process must not use its parent's sockets.
         self.pools: dict[tuple[int, Address], urllib3.HTTPConnectionPool] = {}
 
     async def acquire_permit(self) -> None:
-        """The number of threads is the limit."""
+        """Needs no permit, because the number of threads already limits concurrency."""
 
     async def send(self, address: Address, request: Request, timeout: float) -> Response:
-        path, headers, owner = (
-            address.path + request.target,
-            address.headers | request.headers,
-            (os.getpid(), address),
-        )
+        path = address.path + request.target
+        headers = address.headers | request.headers
+        owner = (os.getpid(), address)
+
         try:
             if request.is_stream:
                 return _open_stream(address, path, headers, timeout)
+
             pool = self.pools.get(owner) or self.pools.setdefault(owner, _new_pool(address))
-            reply = pool.urlopen(
+            response = pool.urlopen(
                 request.method,
                 path,
                 request.body,
@@ -120,7 +130,7 @@ class BlockingIo:
                 assert_same_host=False,
                 timeout=timeout,
             )
-            return Response(reply.status, reply.headers, reply.data)
+            return Response(response.status, response.headers, response.data)
         except NETWORK_ERRORS as error:
             raise address.error(
                 error.__cause__ or error, was_sent=not isinstance(error, ConnectTimeoutError)
@@ -129,13 +139,13 @@ class BlockingIo:
     async def wait(self, *signals: Signal, timeout: float = math.inf) -> None:
         block(*signals, timeout=timeout)
 
-    def spawn(self, steps: Steps[T], stop: Signal) -> Job[T]:
+    def spawn(self, coroutine: Coro[T], stop: Signal) -> Job[T]:
         job: Job[T] = Job()
 
         def run() -> None:
             try:
-                job.value = finish(steps)
-            except BaseException as error:  # noqa: BLE001 (The owner of the job gets it.)
+                job.value = run_sync(coroutine)
+            except BaseException as error:  # noqa: BLE001 (`Job.result` re-raises it.)
                 job.error = error
             job.set()
 
@@ -144,15 +154,15 @@ class BlockingIo:
         except RuntimeError:
             if threading.main_thread().is_alive():
                 raise
-            run()  # Python 3.12 starts no thread while it exits.
+            run()  # Python 3.12 cannot start threads during interpreter shutdown.
         return job
 
     async def close(self) -> None:
         self.drop_idle_connections()
 
     def drop_idle_connections(self) -> None:
-        # urllib3 closes a pool with its last reference, so requests in progress can finish. The
-        # pools of a parent stay: one of its threads may have held their lock at the fork.
+        # urllib3 closes a pool when its last reference is dropped, so requests in flight can
+        # finish. Keep inherited pools, because they may have been locked during the fork.
         self.pools = {
             owner: pool for owner, pool in self.pools.copy().items() if owner[0] != os.getpid()
         }
@@ -171,12 +181,14 @@ def _open_stream(address: Address, path: str, headers: dict[str, str], timeout: 
         if tls
         else HTTPConnection(host, port, timeout=timeout)
     )
+
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(connection.close)
         connection.request("GET", path, headers=headers, preload_content=False)
-        events = Events(connection)
-        reply = events.reply
-        if not reply.headers.get("Content-Type", "").startswith("text/event-stream"):
-            return Response(reply.status, reply.headers, reply.read())
+        events = EventStream(connection)
+        response = events.response
+        if not response.headers.get("Content-Type", "").startswith("text/event-stream"):
+            return Response(response.status, response.headers, response.read())
+
         cleanup.pop_all()
-        return Response(reply.status, reply.headers, b"", events)
+        return Response(response.status, response.headers, b"", events)

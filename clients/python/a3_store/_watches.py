@@ -1,4 +1,4 @@
-"""Watches, and the maps that follow them."""
+"""Watches, and the mirrors built on them."""
 
 import json
 import math
@@ -10,20 +10,20 @@ from typing import Literal
 
 from . import _redirects
 from ._clock import monotonic
-from ._errors import StoreError, closed, log
-from ._io import SILENCE_MAX, Job, Signal
+from ._errors import StoreError, closed_error, log
+from ._io import STREAM_IDLE_TIMEOUT, Job, Signal
 from ._reads import Listing, read, read_many
-from ._requests import LISTED, Consistency, Request, expect, level_of, target
-from ._responses import Entry, Found, Response, Stream, key_of, sortable, split_events
+from ._requests import LISTING_LEVELS, Consistency, Request, check_level, check_type, target
+from ._responses import Entry, ReadResult, Response, Stream, key_of, sortable, split_events
 from ._retries import backoff
 from ._transport import Transport
 
-# An event may come before a majority has its write. If the write fails, no read ever returns it.
-# Reads end after these seconds.
-ANNOUNCED_TIMEOUT = 10
+# An event can arrive before its write reaches a majority. If that write fails, no read will ever
+# return it, so we stop trying after this many seconds.
+PENDING_EVENT_TIMEOUT = 10
 # How many seconds a watch may take to reconnect before it counts as stale.
-RECONNECT_TIME = 2
-# More keys than these are read in a batch.
+RECONNECT_TIMEOUT = 2
+# Above this many keys, one batch replaces the individual reads.
 SINGLE_READS_MAX = 8
 
 
@@ -44,7 +44,7 @@ Updates = list[tuple[Change, Entry | None]]
 
 
 @dataclass
-class Announced:
+class PendingEvent:
     """An event whose version no read has returned yet."""
 
     version: str
@@ -55,29 +55,31 @@ class Announced:
 
 class Watch:
     def __init__(self, transport: Transport, prefix: str, level: Consistency | None = None) -> None:
-        expect("the prefix", prefix, str)
-        level_of(level, LISTED)
-        self.transport, self.io, self.prefix, self.stop = (
-            transport,
-            transport.io,
-            prefix,
-            Signal(transport.closing),
-        )
+        check_type("the prefix", prefix, str)
+        check_level(level, LISTING_LEVELS)
+
+        self.transport = transport
+        self.io = transport.io
+        self.prefix = prefix
+        self.stop = Signal(transport.closing)
         self.fresh_until = -math.inf
         self.routes = self._first_routes = transport.routes
         """The cluster that is being watched."""
         self.known: dict[str, tuple[str, int]] = {}
-        """The version of each reported key, and the hash of its value: after a restore, a version
-        can repeat.
-        """
-        self._announced: dict[str, Announced] = {}
+        """The version and value hash of each reported key. A restore can reuse a version."""
+        self._pending_events: dict[str, PendingEvent] = {}
         self._cursor: str | None = None
-        self._has_begun, self._failures, self._node = False, 0, transport.routes.usual
-        # The connection.
+        self._has_synced = False
+
+        # The current connection.
+        self._node = transport.routes.default_node
+        self._failures = 0
         self._stream: Stream | None = None
-        self._reading: Job[bytes] | None = None
-        self._hang_up, self._received = Signal(), b""
-        # The listing in progress, and the known keys that it has not had.
+        self._read_job: Job[bytes] | None = None
+        self._stop_stream = Signal()
+        self._buffer = b""
+
+        # The listing in progress, and the known keys that it has not returned yet.
         self._listing: Listing | None = None
         self._missing: set[str] = set()
 
@@ -86,17 +88,18 @@ class Watch:
         updates = await self.updates()
         if self.transport.has_left_test(self._first_routes):
             self.stop.set()
-        return (
-            None if updates is None else (change for change, _ in updates if not self.stop.is_set)
-        )
+
+        if updates is None:
+            return None
+        return (change for change, _ in updates if not self.stop.is_set)
 
     async def current(self) -> dict[str, Entry]:
         """Returns the entries up to the first `synced`."""
         entries: dict[str, Entry] = {}
         try:
-            while not self._has_begun:
+            while not self._has_synced:
                 if (updates := await self.updates()) is None:
-                    raise closed()
+                    raise closed_error()
                 _apply(updates, entries)
         except BaseException:
             self.stop.set()
@@ -104,7 +107,7 @@ class Watch:
         return entries
 
     async def updates(self) -> Updates | None:
-        # A job, so that a silent node cannot delay the stop.
+        # Run this as a job, so that an unresponsive node cannot delay stopping the watch.
         job = self.io.spawn(self._advance(), self.stop)
         await self.io.wait(job, self.stop)
         return None if self.stop.is_set else job.result()
@@ -115,13 +118,16 @@ class Watch:
             redirected = _redirects.next_change()
             if self.routes is not self.transport.routes:
                 self._disconnect()
-                self.routes, self._cursor, self._failures = self.transport.routes, None, 0
+                self.routes = self.transport.routes
+                self._cursor = None
+                self._failures = 0
+
             try:
                 if not self._stream:
                     await self._connect()
                 elif self._listing:
                     updates = await self._list(self._listing)
-                elif not (updates := await self._read_announced()):
+                elif not (updates := await self._read_pending()):
                     await self._receive(self._stream, redirected)
             except StoreError as error:
                 self.fresh_until = -math.inf
@@ -129,7 +135,7 @@ class Watch:
                 if error.status == 410:
                     self._cursor = None
                 elif self.routes is self.transport.routes and not (
-                    error.is_transient and self._has_begun
+                    error.is_transient and self._has_synced
                 ):
                     raise
         return updates
@@ -137,6 +143,7 @@ class Watch:
     async def _connect(self) -> None:
         if self._failures:
             await self.io.wait(self.stop, timeout=backoff(self._failures))
+
         path = target("/watch", prefix=self.prefix or None, cursor=self._cursor)
         request = Request(
             "GET",
@@ -145,101 +152,120 @@ class Watch:
             {"Accept": "text/event-stream", "Accept-Encoding": "identity"},
             is_stream=True,
         )
+
         self._stream = await self.transport.request(
             request, Response.events, stop=self.stop, node=self._node
         )
-        self._hang_up, self._node = Signal(self.stop), request.answered_by or 0
-        self._hang_up.listen(self._stream.close)
-        if self._cursor is None:  # The watch has begun, so it reports all that the listing misses.
-            self._listing, self._missing, self._announced = (
-                Listing(self.transport, self.prefix, stop=self.stop),
-                set(self.known),
-                {},
-            )
+        self._stop_stream = Signal(self.stop)
+        self._node = request.answered_by or 0
+        self._stop_stream.listen(self._stream.close)
+
+        # List only once the stream is open, so that it reports any change the listing misses.
+        if self._cursor is None:
+            self._listing = Listing(self.transport, self.prefix, stop=self.stop)
+            self._missing = set(self.known)
+            self._pending_events = {}
 
     def _disconnect(self) -> None:
-        self._hang_up.set()
-        self._stream, self._reading, self._received = None, None, b""
-        self._node, self._failures = self.transport.routes.after(self._node), self._failures + 1
-        self.fresh_until = min(self.fresh_until, monotonic() + RECONNECT_TIME)
+        self._stop_stream.set()
+        self._stream = None
+        self._read_job = None
+        self._buffer = b""
+
+        self._node = self.transport.routes.after(self._node)
+        self._failures += 1
+        self.fresh_until = min(self.fresh_until, monotonic() + RECONNECT_TIMEOUT)
 
     async def _list(self, listing: Listing) -> Updates:
-        """Believes the listing even if its versions are older than the known ones: the cluster may
-        be restored, or new.
+        """Processes the next page of the listing.
+
+        Even older versions are accepted, because the cluster may have been restored or replaced.
         """
         if (entries := await listing.entries()) is not None:
             self._missing.difference_update(entry.key for entry in entries)
             return self._record({entry.key: (entry, entry.version) for entry in entries})
+
         updates = self._record(await self._read(sorted(self._missing)))
-        self._listing, self._has_begun, self.fresh_until = (
-            None,
-            True,
-            monotonic() + SILENCE_MAX,
-        )
+        self._listing = None
+        self._has_synced = True
+        self.fresh_until = monotonic() + STREAM_IDLE_TIMEOUT
         return [*updates, (Change("synced"), None)]
 
     async def _receive(self, stream: Stream, redirected: Signal) -> None:
         """Waits for events, but only until the next read is due."""
-        reading = self._reading = self._reading or self.io.spawn(stream.read(), self._hang_up)
-        due = min((event.read_at for event in self._announced.values()), default=math.inf)
-        await self.io.wait(reading, self.stop, redirected, timeout=due - monotonic())
-        if not reading.is_set:
+        read_job = self._read_job = self._read_job or self.io.spawn(
+            stream.read(), self._stop_stream
+        )
+        next_read_at = min(
+            (event.read_at for event in self._pending_events.values()), default=math.inf
+        )
+        await self.io.wait(read_job, self.stop, redirected, timeout=next_read_at - monotonic())
+        if not read_job.is_set:
             return
-        if reading.error or not reading.value:
+        if read_job.error or not read_job.value:
             self._disconnect()
             return
-        events, self._received = split_events(self._received + reading.value)
+
+        events, self._buffer = split_events(self._buffer + read_job.value)
         for event in events:
             if event.get("event") == "gone":
                 raise StoreError("the watch cannot continue", 410, "watch-gone")
             if event.get("event") in ("put", "delete", "expire"):
-                data = json.loads(event["data"])
-                key, version = key_of(data), sortable(data["version"])
-                if self._is_news(key, version):
-                    new = Announced(version, event["event"] == "put", monotonic())
-                    newest = self._announced[key] = max(
-                        new, self._announced.get(key, new), key=lambda event: event.version
-                    )
-                    newest.received_at, newest.read_at = new.received_at, 0
+                self._schedule_read(event)
             self._cursor = event.get("id") or self._cursor
-        self._reading, self._failures, self.fresh_until = (
-            None,
-            0,
-            monotonic() + SILENCE_MAX + RECONNECT_TIME,
-        )
 
-    async def _read_announced(self) -> Updates:
+        self._read_job = None
+        self._failures = 0
+        self.fresh_until = monotonic() + STREAM_IDLE_TIMEOUT + RECONNECT_TIMEOUT
+
+    def _schedule_read(self, event: dict[str, str]) -> None:
+        data = json.loads(event["data"])
+        key = key_of(data)
+        version = sortable(data["version"])
+        if not self._is_new(key, version):
+            return
+
+        incoming = PendingEvent(version, event["event"] == "put", monotonic())
+        previous = self._pending_events.get(key, incoming)
+        newest = previous if previous.version > version else incoming
+        newest.received_at = incoming.received_at
+        newest.read_at = 0
+        self._pending_events[key] = newest
+
+    async def _read_pending(self) -> Updates:
         now = monotonic()
         found = await self._read(
-            [key for key, event in self._announced.items() if event.read_at <= now]
+            [key for key, event in self._pending_events.items() if event.read_at <= now]
         )
+
         for key, (entry, version) in found.items():
-            event = self._announced[key]
+            event = self._pending_events[key]
             age = now - event.received_at
             if (
                 sortable(version) >= event.version
                 or not (event.is_put or entry)
-                or age > ANNOUNCED_TIMEOUT
+                or age > PENDING_EVENT_TIMEOUT
             ):
-                del self._announced[key]
+                del self._pending_events[key]
             event.read_at = monotonic() + min(0.005 + age / 2, 1)
+
         return self._record(
             {
-                key: result
-                for key, result in found.items()
-                if not result[1] or self._is_news(key, sortable(result[1]))
+                key: (entry, version)
+                for key, (entry, version) in found.items()
+                if not version or self._is_new(key, sortable(version))
             }
         )
 
-    async def _read(self, keys: list[str]) -> dict[str, Found]:
+    async def _read(self, keys: list[str]) -> dict[str, ReadResult]:
         if len(keys) > SINGLE_READS_MAX:
             return await read_many(self.transport, keys, "quorum", self.stop)
         return {key: await read(self.transport, key, "quorum", stop=self.stop) for key in keys}
 
-    def _is_news(self, key: str, version: str) -> bool:
+    def _is_new(self, key: str, version: str) -> bool:
         return key not in self.known or version > self.known[key][0]
 
-    def _record(self, found: dict[str, Found]) -> Updates:
+    def _record(self, found: dict[str, ReadResult]) -> Updates:
         """Returns the differences from the known state, and records them."""
         updates: Updates = []
         for key, (entry, version) in found.items():
@@ -265,7 +291,7 @@ def _apply(updates: Updates, entries: dict[str, Entry]) -> None:
 
 
 class Done:
-    """The result of a call that has nothing to wait for. Async code may await it nevertheless."""
+    """An already completed result, which async code may await but does not have to."""
 
     def __repr__(self) -> str:
         return "<done>"
@@ -275,17 +301,18 @@ class Done:
 
 
 class Mirror(Mapping[str, Entry]):
-    """A read-only map of whole keys to entries, which follows a prefix. A read sends no request."""
+    """A live, read-only map of the entries under a prefix, by full key. Reads are local."""
 
     def __init__(
         self, watch: Watch, entries: dict[str, Entry], on_change: Callable[[Change], object] | None
     ) -> None:
-        self._entries, self._is_closed = entries, False
+        self._entries = entries
+        self._is_closed = False
         self._on_change = on_change
         self._unreported: list[Change] = []
-        # The cluster and the process of the last complete listing.
+        # The cluster and process in which the last listing completed.
         self._routes, self._pid = watch.routes, os.getpid()
-        # Until when the reads of a forked process wait for its first listing.
+        # By process ID, when reads in a forked process stop waiting for its first listing.
         self._fork_deadlines: dict[int, float] = {}
         self._start(watch)
 
@@ -296,7 +323,7 @@ class Mirror(Mapping[str, Entry]):
     def stale(self) -> bool:
         """Whether the map is closed or has lost contact with the cluster.
 
-        It then keeps its last entries.
+        A stale map keeps its last known entries.
         """
         is_hidden = self._current() is not self._entries
         return is_hidden or self._is_closed or monotonic() >= self._watch.fresh_until
@@ -318,7 +345,7 @@ class Mirror(Mapping[str, Entry]):
     def __len__(self) -> int:
         return len(self._current())
 
-    # Loops get a copy, as the map changes in the background.
+    # Iterate over a copy, because the map changes in the background.
     def __iter__(self) -> Iterator[str]:
         return iter(self._current().copy())
 
@@ -337,13 +364,16 @@ class Mirror(Mapping[str, Entry]):
         return self._entries if self._routes is self._watch.transport.routes else {}
 
     def _catch_up_after_fork(self) -> None:
-        """A server may fork its workers long before they first read the mirror."""
-        old, pid = self._watch, os.getpid()
-        # Of a worker's threads, only one gets True from `forget`.
-        if old.stop.is_inherited and old.stop.forget(self._end):
+        """Restarts the watch in a forked worker, whose inherited entries may be long outdated."""
+        old = self._watch
+        pid = os.getpid()
+
+        # `unlisten` returns True only once, so only one thread restarts the watch.
+        if old.stop.is_inherited and old.stop.unlisten(self._mark_closed):
             watch = Watch(old.transport, old.prefix)
             watch.known = {key: _state_of(entry) for key, entry in self._entries.items()}
             self._start(watch)
+
         timeout = old.transport.settings.timeout if old.io.is_blocking else 0
         deadline = self._fork_deadlines.setdefault(pid, monotonic() + timeout)
         while self._pid != pid and monotonic() < deadline:
@@ -351,10 +381,10 @@ class Mirror(Mapping[str, Entry]):
 
     def _start(self, watch: Watch) -> None:
         self._watch = watch
-        watch.stop.listen(self._end)
+        watch.stop.listen(self._mark_closed)
         watch.io.spawn(self._follow(watch), watch.stop).listen(watch.stop.set)
 
-    def _end(self) -> None:
+    def _mark_closed(self) -> None:
         self._is_closed = True
 
     async def _follow(self, watch: Watch) -> None:
@@ -365,7 +395,7 @@ class Mirror(Mapping[str, Entry]):
                 last_code = None
             except StoreError as error:
                 if error.code != last_code:
-                    log.error("the mirror of %r is stale, and tries again: %s", watch.prefix, error)
+                    log.error("the mirror of %r is stale; retrying: %s", watch.prefix, error)
                 last_code = error.code
                 await watch.io.wait(watch.stop, timeout=1)
 
@@ -376,6 +406,7 @@ class Mirror(Mapping[str, Entry]):
                 self._routes, self._pid = watch.routes, os.getpid()
             elif self._on_change:
                 self._unreported.append(change)
+
         # The callback may read the map, so it runs only once the map is readable.
         if self._on_change and (self._routes, self._pid) == (watch.routes, os.getpid()):
             changes, self._unreported = self._unreported, []
@@ -383,4 +414,4 @@ class Mirror(Mapping[str, Entry]):
                 try:
                     self._on_change(change)
                 except Exception:  # noqa: BLE001 (It is logged.)
-                    log.exception("on_change of the mirror of %r has failed", watch.prefix)
+                    log.exception("on_change failed for the mirror of %r", watch.prefix)

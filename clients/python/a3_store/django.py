@@ -10,7 +10,7 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from ._errors import ConditionFailed, StoreError, TooFewCopies, log
-from ._io import finish
+from ._io import run_sync
 from ._requests import KEY_BYTES_MAX, TTL_MAX, Consistency
 from ._store import Store, connect
 
@@ -20,9 +20,9 @@ DATABASE_SESSION_PREFIX = "django.contrib.sessions.cached_db"
 
 @functools.cache
 def _shared_store(addresses: str | None, **options: Any) -> Store:
-    """Django makes a cache for each thread or task.
+    """Returns one client for all the cache objects that Django creates per thread or task.
 
-    All share the connections, and the knowledge of dead nodes.
+    That way they share connections and agree on which nodes are down.
     """
     store = connect(addresses, **options)
     store._transport.final_errors = (TooFewCopies,)
@@ -38,7 +38,7 @@ def _write(write: Callable[[Consistency], object]) -> None:
 
 
 def _skip_if_too_large(key: object, error: StoreError) -> None:
-    """A cache may drop a value, but not a session that is stored nowhere else. Raises otherwise."""
+    """Ignores a "too large" error, unless it would lose a session. Re-raises all others."""
     is_only_copy = str(key).startswith(SESSION_PREFIX) and not str(key).startswith(
         DATABASE_SESSION_PREFIX
     )
@@ -57,11 +57,10 @@ def _decode(value: bytes) -> Any:
 
 
 class Cache(BaseCache):
-    """`LOCATION` has the addresses, and `OPTIONS` has `prefix` and the options of `connect()`.
+    """A Django cache backed by a3.store.
 
-    Both are optional.
-
-    `close()` does nothing, as Django calls it after each request.
+    `LOCATION` lists the addresses, and `OPTIONS` accepts `prefix` and the options of `connect()`.
+    Both are optional. `close()` does nothing, because Django calls it after every request.
     """
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
@@ -92,7 +91,8 @@ class Cache(BaseCache):
             self._put(key, value, ttl, version)
 
     def _put(self, key: Any, value: Any, ttl: float | None, version: int | None) -> bool:
-        name, encoded = self._key(key, version), _encode(value)
+        name = self._key(key, version)
+        encoded = _encode(value)
         try:
             _write(lambda level: self._store.put(name, encoded, ttl=ttl, consistency=level))
         except StoreError as error:
@@ -104,9 +104,11 @@ class Cache(BaseCache):
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        name, ttl = self._key(key, version), self._ttl(timeout)
+        name = self._key(key, version)
+        ttl = self._ttl(timeout)
         if ttl == 0:
             return not self._store.exists(name)
+
         try:
             return self._store.swap(name, None, _encode(value), ttl=ttl) is not None
         except TooFewCopies:
@@ -117,6 +119,7 @@ class Cache(BaseCache):
         except StoreError as error:
             _skip_if_too_large(key, error)
             return False
+
         if is_new := not self._store.exists(name):
             self._store.put(name, _encode(value), ttl=ttl, consistency="quorum")
         return is_new
@@ -126,6 +129,7 @@ class Cache(BaseCache):
     ) -> Any:
         if entry := self._store.get(self._key(key, version)):
             return _decode(entry.value)
+
         value = default() if callable(default) else default
         try:
             return (
@@ -169,26 +173,26 @@ class Cache(BaseCache):
     ) -> list[Any]:
         if (ttl := self._ttl(timeout)) == 0:
             self.delete_many(data, version)
-        else:
-            values = {self._key(key, version): _encode(value) for key, value in data.items()}
-            try:
-                _write(lambda level: self._store.put_many(values, ttl=ttl, consistency=level))
-            except StoreError as error:
-                if error.status != 413:
-                    raise
-                return [
-                    key for key, value in data.items() if not self._put(key, value, ttl, version)
-                ]
+            return []
+
+        values = {self._key(key, version): _encode(value) for key, value in data.items()}
+        try:
+            _write(lambda level: self._store.put_many(values, ttl=ttl, consistency=level))
+        except StoreError as error:
+            if error.status != 413:
+                raise
+            # Some value is too large. Write them one by one and return the keys that failed.
+            return [key for key, value in data.items() if not self._put(key, value, ttl, version)]
         return []
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         names = [self._key(key, version) for key in keys]
-        _write(lambda level: finish(self._store._calls._delete_many(names, level)))
+        _write(lambda level: run_sync(self._store._calls._delete_many(names, level)))
 
     def clear(self) -> None:
         _write(lambda level: self._store.delete_prefix(self._prefix, consistency=level))
 
-    # Django builds the following from single reads and writes, so `aincr` would lose additions.
+    # Django's defaults use separate reads and writes, so `aincr` would lose increments.
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         return await sync_to_async(self.incr)(key, delta, version)
 
@@ -214,6 +218,6 @@ class Cache(BaseCache):
         return name if len(raw) <= KEY_BYTES_MAX else self._prefix + hashlib.sha256(raw).hexdigest()
 
     def _ttl(self, timeout: Any) -> float | None:
-        """None means that the value never expires, and 0 that it expires at once."""
+        """Returns the TTL in seconds: None to never expire, or 0 to expire immediately."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if seconds is None else min(max(float(seconds), 0), TTL_MAX)

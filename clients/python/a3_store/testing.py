@@ -1,4 +1,4 @@
-"""A real cluster for tests, which breaks on command. With pytest, use the fixture `a3_cluster`."""
+"""A real cluster for tests, with fault injection. With pytest, use the `a3_cluster` fixture."""
 
 import contextlib
 import json
@@ -16,17 +16,19 @@ from pathlib import Path
 from typing import Any
 
 import a3_store
-from a3_store._program import find_program
+from a3_store._program import find_binary
 from a3_store._redirects import Redirect
 
 __all__ = ["Cluster", "ClusterError", "Fault", "Timeline"]
 
 VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE")
-# The cluster lives as long as this command. Its input ends if the tests are killed, so no node
+# The cluster runs until this script exits. Its stdin closes if the tests are killed, so no node
 # outlives them.
-_KEEPER = "printf '%s\\n' " + " ".join(f'"${name}"' for name in VARIABLES) + "; read -r line; true"
-_COMMAND_SECONDS = 120
-_REPORTED_KEYS = 5
+_KEEPALIVE_SCRIPT = (
+    "printf '%s\\n' " + " ".join(f'"${name}"' for name in VARIABLES) + "; read -r line; true"
+)
+_COMMAND_TIMEOUT = 120
+_REPORTED_KEYS_MAX = 5
 
 
 class ClusterError(Exception):
@@ -42,17 +44,17 @@ class _Output(str):
 
 @dataclass(frozen=True)
 class Fault:
-    """A fault that is in effect. It ends with `heal()`, or at the end of a `with`."""
+    """An active fault. Clear it with `heal()`, or by leaving its `with` block."""
 
     _cluster: "Cluster"
-    _cause: tuple[object, ...]
-    _cure: tuple[object, ...]
+    _inject_args: tuple[object, ...]
+    _heal_args: tuple[object, ...]
 
     def __repr__(self) -> str:
-        return f"<Fault: {' '.join(map(str, self._cause))}>"
+        return f"<Fault: {' '.join(map(str, self._inject_args))}>"
 
     def heal(self) -> None:
-        self._cluster.run("dev", "heal", *self._cure)
+        self._cluster.run("dev", "heal", *self._heal_args)
 
     def __enter__(self) -> "Fault":
         return self
@@ -63,7 +65,7 @@ class Fault:
 
 @dataclass(frozen=True)
 class Timeline:
-    """What has happened to a key. It prints as sentences, and a notebook draws it."""
+    """The history of a key. It prints as text, and renders as a diagram in a notebook."""
 
     events: list[dict[str, Any]]
     """In causal order, as in `a3 dev timeline KEY -o json`."""
@@ -75,7 +77,7 @@ class Timeline:
         return [event["text"] for event in self.events]
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Writes the picture to an SVG file."""
+        """Writes the diagram to an SVG file."""
         Path(path).write_text(self.svg, encoding="utf-8")
 
     def __str__(self) -> str:
@@ -91,7 +93,7 @@ class Timeline:
 class Cluster:
     """Starts an empty cluster on free ports.
 
-    Nodes count from 1, and each gets the `settings`, such as `DEFAULT_TTL`.
+    Nodes are numbered from 1. The `settings`, such as `DEFAULT_TTL`, apply to every node.
     """
 
     def __init__(
@@ -102,8 +104,8 @@ class Cluster:
         secure: bool = False,
         settings: Mapping[str, str] | None = None,
     ) -> None:
-        self._program = _find_program()
-        self._inherited = {
+        self._binary = _require_binary()
+        self._base_env = {
             name: value for name, value in os.environ.items() if name not in VARIABLES
         }
         options = [
@@ -111,28 +113,30 @@ class Cluster:
             f"--rf={min(copies, nodes)}",
             *(["--secure"] if secure else []),
         ]
+
         with tempfile.TemporaryFile() as errors:
-            # In a session of its own, the cluster still serves the cleanup that follows a Ctrl-C.
+            # A separate session shields the cluster from Ctrl-C, so cleanup code can still use it.
             self._process = subprocess.Popen(
-                [self._program, "dev", *options, "--", "/bin/sh", "-c", _KEEPER],
+                [self._binary, "dev", *options, "--", "/bin/sh", "-c", _KEEPALIVE_SCRIPT],
                 text=True,
-                env={**self._inherited, **(settings or {})},
+                env={**self._base_env, **(settings or {})},
                 start_new_session=True,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
             )
+
             lines = (line.rstrip("\n") for line in self._process.stdout or ())
             self.env = {name: value for name, value in zip(VARIABLES, lines, strict=False) if value}
-            """The variables that lead another process to this cluster."""
+            """The environment variables that point another process at this cluster."""
             if "A3_HOST" not in self.env:
                 self._process.communicate()
                 errors.seek(0)
-                raise ClusterError(
-                    f"{self._program} started no cluster:\n{errors.read().decode(errors='replace')}"
-                )
+                output = errors.read().decode(errors="replace")
+                raise ClusterError(f"{self._binary} failed to start a cluster:\n{output}")
+
         self.addresses = self.env["A3_HOST"].split(",")
-        self._started = time.monotonic()
+        self._started_at = time.monotonic()
         self._commands: list[str] = []
         self._stores: list[a3_store.Store] = []
         self._redirect = Redirect(self.env)
@@ -152,18 +156,18 @@ class Cluster:
             self.close()
 
     def close(self) -> None:
-        """Closes the clients of `connect`, stops the nodes and deletes their data."""
+        """Closes the clients created by `connect`, stops the nodes and deletes their data."""
         with contextlib.ExitStack() as stack:
             if self._process.returncode is None:
-                stack.callback(self._process.communicate, "\n", _COMMAND_SECONDS)
+                stack.callback(self._process.communicate, "\n", _COMMAND_TIMEOUT)
             stack.callback(self._redirect.end)
             while self._stores:
                 stack.callback(self._stores.pop().close)
 
     def connect(self, *nodes: int, **options: Any) -> "a3_store.Store":
-        """Returns a client of these nodes, or of all.
+        """Returns a client for the given nodes, or for all nodes by default.
 
-        The options are those of `a3_store.connect`.
+        Accepts the same options as `a3_store.connect`.
         """
         store = a3_store.connect(self._addresses_of(nodes), **self._with_credentials(options))
         self._stores.append(store)
@@ -181,11 +185,11 @@ class Cluster:
         return self._fault("kill", node)
 
     def stop(self, node: int) -> Fault:
-        """Stops the process in good order."""
+        """Shuts the node down gracefully."""
         return self._fault("stop", node)
 
     def pause(self, node: int) -> Fault:
-        """Pauses the process. Clients can connect, and get no response."""
+        """Pauses the process. Clients can connect but get no response."""
         return self._fault("pause", node)
 
     def cut(self, node: int, *others: int) -> Fault:
@@ -201,15 +205,15 @@ class Cluster:
         return self._fault("slow", node, f"{_milliseconds(seconds)}ms")
 
     def clock(self, node: int, seconds: float | timedelta) -> Fault:
-        """Sets the clock ahead, or back with a negative time."""
+        """Moves the node's clock forward, or backward if `seconds` is negative."""
         return self._fault("clock", node, f"{_milliseconds(seconds):+}ms")
 
     def fill(self, node: int) -> Fault:
-        """Fills the disk. The node rejects values, and takes deletes."""
+        """Fills the disk. The node rejects new values but still accepts deletes."""
         return self._fault("fill", node)
 
     def freeze(self, node: int) -> Fault:
-        """Freezes the disk. The node responds, but none of its writes ends."""
+        """Freezes the disk. The node keeps responding, but its writes hang."""
         return self._fault("freeze", node)
 
     def drop(self, node: int | None = None) -> Fault:
@@ -217,24 +221,23 @@ class Cluster:
         return self._fault("drop") if node is None else self._fault("drop", node)
 
     def heal(self, node: int | None = None) -> None:
-        """Ends the faults of this node, or all faults."""
+        """Clears the faults on this node, or on all nodes by default."""
         self.run("dev", "heal", *([] if node is None else [node]))
 
     def run(self, *arguments: object) -> str:
-        """Runs a command of `a3` against this cluster, such as `run("status")`, and returns its
-        output.
-        """
+        """Runs an `a3` command on this cluster, as in `run("status")`, and returns its output."""
         self._commands.append(
-            f"{time.monotonic() - self._started:5.1f} s  a3 {' '.join(map(str, arguments))}"
+            f"{time.monotonic() - self._started_at:5.1f} s  a3 {' '.join(map(str, arguments))}"
         )
-        done = self._a3(*arguments)
-        if done.returncode:
-            raise ClusterError((done.stdout + done.stderr).strip())
+        result = self._a3(*arguments)
+        if result.returncode:
+            raise ClusterError((result.stdout + result.stderr).strip())
+
         # The CLI draws a trace on stderr, so that it stays out of a pipe.
         if "--trace" in arguments:
-            return _Output(done.stderr + done.stdout)
-        sys.stderr.write(done.stderr)
-        return _Output(done.stdout)
+            return _Output(result.stderr + result.stdout)
+        sys.stderr.write(result.stderr)
+        return _Output(result.stdout)
 
     def timeline(self, key: str) -> Timeline:
         """Returns the requests, messages and disk writes of this key so far, from any client."""
@@ -252,50 +255,50 @@ class Cluster:
                 "Faults and commands:",
                 *(self._commands or ["  none"]),
                 "Last lines of the nodes:",
-                _or_reason(self._output, "dev", "logs", "--no-follow"),
+                _report_section(self._output, "dev", "logs", "--no-follow"),
                 "Timelines of the most recently used keys:",
-                _or_reason(self._save_timelines),
+                _report_section(self._save_timelines),
             ]
         )
 
     def _save_timelines(self) -> str:
-        recent = json.loads(self._timeline("json"))[:_REPORTED_KEYS]
+        recent = json.loads(self._timeline("json"))[:_REPORTED_KEYS_MAX]
         if not recent:
             return "  none"
         directory = tempfile.mkdtemp(prefix="a3-timelines-")
 
         def save(number: int, key: str) -> str:
-            # The number keeps keys apart that differ only in what a file name cannot contain.
+            # The number keeps file names unique when two keys sanitize to the same text.
             path = Path(directory, f"{number}-{re.sub('[^A-Za-z0-9]+', '-', key)[:60]}.svg")
             path.write_text(self._timeline("svg", key), encoding="utf-8")
             return f"  {path}"
 
-        return "\n".join(_or_reason(save, n, used["key"]) for n, used in enumerate(recent, 1))
+        return "\n".join(_report_section(save, n, item["key"]) for n, item in enumerate(recent, 1))
 
     def _timeline(self, output: str, *key: str) -> str:
         return self._output("dev", "timeline", "-o", output, "--", *key)
 
     def _output(self, *arguments: str) -> str:
-        done = self._a3(*arguments)
-        if done.returncode:
-            raise ClusterError(done.stderr.strip())
-        return done.stdout
+        result = self._a3(*arguments)
+        if result.returncode:
+            raise ClusterError(result.stderr.strip())
+        return result.stdout
 
     def _a3(self, *arguments: object) -> "subprocess.CompletedProcess[str]":
         return subprocess.run(
-            [self._program, *map(str, arguments)],
-            env={**self._inherited, **self.env},
+            [self._binary, *map(str, arguments)],
+            env={**self._base_env, **self.env},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             encoding="utf-8",
             errors="replace",
-            timeout=_COMMAND_SECONDS,
+            timeout=_COMMAND_TIMEOUT,
             check=False,
         )
 
-    def _fault(self, kind: str, *node_and_size: object) -> Fault:
-        self.run("dev", kind, *node_and_size)
-        return Fault(self, (kind, *node_and_size), (*node_and_size[:1], "--only", kind))
+    def _fault(self, kind: str, *arguments: object) -> Fault:
+        self.run("dev", kind, *arguments)
+        return Fault(self, (kind, *arguments), (*arguments[:1], "--only", kind))
 
     def _addresses_of(self, nodes: tuple[int, ...]) -> list[str]:
         if any(node not in range(1, len(self.addresses) + 1) for node in nodes):
@@ -306,28 +309,25 @@ class Cluster:
         return {"token": self.env.get("A3_TOKEN"), "ca_file": self.env.get("A3_CA_FILE"), **options}
 
 
-def _or_reason(part: Callable[..., str], *arguments: object) -> str:
-    """Returns a part of a report. An error in it must not hide the failure of the test."""
+def _report_section(build: Callable[..., str], *arguments: object) -> str:
+    """Builds one section of a report, catching errors so they cannot mask the test failure."""
     try:
-        return part(*arguments)
+        return build(*arguments)
     except Exception as error:  # noqa: BLE001
         return "  not available: " + str(error).partition("\n")[0]
 
 
 def _milliseconds(duration: float | timedelta) -> int:
-    return round(
-        (
-            duration if isinstance(duration, timedelta) else timedelta(seconds=duration)
-        ).total_seconds()
-        * 1000
-    )
+    if not isinstance(duration, timedelta):
+        duration = timedelta(seconds=duration)
+    return round(duration.total_seconds() * 1000)
 
 
-def _find_program() -> str:
+def _require_binary() -> str:
     name = os.environ.get("A3_BINARY")
-    if found := shutil.which(name) if name else find_program():
+    if found := shutil.which(name) if name else find_binary():
         return os.path.abspath(found)
     raise ClusterError(
-        f"the program {name or 'a3'} was not found. Install the wheel for this platform, "
+        f"the binary {name or 'a3'} was not found. Install the wheel for this platform, "
         "put a3 on the PATH, or set A3_BINARY to its path"
     )
