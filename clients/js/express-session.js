@@ -1,12 +1,12 @@
 // A store for express-session.
 //
-// A request that began before a logout may save its session after it. A condition would prevent
-// that, but fails with two copies while a node is down. So a logout leaves a mark under a second
-// key, and a session with a mark does not count.
+// A request that started before a logout may save its session afterward. A conditional write would
+// prevent that, but with two replicas it fails while a node is down. So a logout writes a marker
+// under a second key, and any session that has a marker is ignored.
 "use strict";
 
 const session = require("express-session");
-const { fittingName, fittingTtl } = require("./lib/adapters.js");
+const { hashIfTooLong, clampTtl } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
 const { isTransient } = require("./lib/errors.js");
 const { connect } = require("./lib/store.js");
@@ -23,9 +23,10 @@ const { now } = require("./lib/time.js");
  */
 
 const DAY = 86_400;
-// The seconds that a response waits for a touch, and that no touch is tried after one has failed.
-const TOUCH_TIMEOUT = 0.8,
-  TOUCH_PAUSE = 30;
+// How long a response waits for a touch, in seconds.
+const TOUCH_TIMEOUT = 0.8;
+// How long touches are skipped after one fails, in seconds.
+const TOUCH_COOLDOWN = 30;
 
 /**
  * Reports to the callback if there is one, and otherwise through the promise.
@@ -41,6 +42,7 @@ function reply(callback, work) {
       (value) => void callback(null, value),
       (error) => void callback(error),
     );
+
   // `request.session.destroy()` ignores the promise, and a failure must not end the process.
   result.catch(() => {});
   return result;
@@ -50,7 +52,7 @@ class SessionStore extends session.Store {
   #store;
   #prefix;
   #ttl;
-  #touchFrom = 0;
+  #skipTouchUntil = 0;
   /** The saves and logouts in progress, by session ID. @type {Map<string, Promise<unknown>>} */
   #writes = new Map();
 
@@ -78,11 +80,13 @@ class SessionStore extends session.Store {
    */
   get(id, callback) {
     return reply(callback, async () => {
-      // express-session sends the headers before it saves, and a browser follows a redirect at
-      // once.
+      // express-session sends the headers before it saves, so a browser that follows a redirect can
+      // be back before the save has finished.
       await this.#writes.get(id);
-      const found = await this.#store.getMany([this.#key(id), this.#mark(id)]);
-      return found.has(this.#mark(id)) ? null : (found.get(this.#key(id))?.json() ?? null);
+      const found = await this.#store.getMany([this.#key(id), this.#logoutMarkerKey(id)]);
+      return found.has(this.#logoutMarkerKey(id))
+        ? null
+        : (found.get(this.#key(id))?.json() ?? null);
     });
   }
 
@@ -108,17 +112,18 @@ class SessionStore extends session.Store {
    */
   touch(id, data, callback) {
     return reply(callback, async () => {
-      const key = this.#key(id),
-        ttl = this.#ttlOf(data);
+      const key = this.#key(id);
+      const ttl = this.#ttlOf(data);
       try {
-        if (now() >= this.#touchFrom)
+        if (now() >= this.#skipTouchUntil)
           return void (await this.#store.touch(key, ttl, { timeout: TOUCH_TIMEOUT }));
       } catch (error) {
         if (!isTransient(error)) throw error;
-        this.#touchFrom = now() + TOUCH_PAUSE;
+        this.#skipTouchUntil = now() + TOUCH_COOLDOWN;
       }
-      // A touch needs a majority of the copies. A plain write may replace that of a parallel
-      // request, so it is done rarely.
+
+      // A touch needs a majority of the replicas, so fall back to a plain write. That could
+      // overwrite a concurrent request's save, so wait until 10% of the TTL has passed.
       const entry = await this.#store.get(key);
       if (entry && Number(entry.expiresAt) - Date.now() < 1000 * ttl * 0.9)
         await this.#save(id, entry.value, ttl);
@@ -132,7 +137,7 @@ class SessionStore extends session.Store {
    * @returns {Reply<void, Expected>}
    */
   destroy(id, callback) {
-    return reply(callback, async () => this.#track(id, this.#end(id)));
+    return reply(callback, async () => this.#track(id, this.#logOut(id)));
   }
 
   /**
@@ -160,7 +165,7 @@ class SessionStore extends session.Store {
    */
   clear(callback) {
     return reply(callback, async () => {
-      for (const [id] of await this.#sessions()) await this.#end(id);
+      for (const [id] of await this.#sessions()) await this.#logOut(id);
     });
   }
 
@@ -178,17 +183,17 @@ class SessionStore extends session.Store {
 
   /** @param {string} id */
   #key(id) {
-    return this.#prefix + fittingName(encodeURIComponent(check.key(id)), `${this.#prefix}/ended`);
+    return this.#prefix + hashIfTooLong(encodeURIComponent(check.key(id)), `${this.#prefix}/ended`);
   }
 
   /** @param {string} id */
-  #mark(id) {
+  #logoutMarkerKey(id) {
     return `${this.#key(id)}/ended`;
   }
 
   /** @param {SessionData} data */
   #ttlOf({ cookie }) {
-    return fittingTtl(
+    return clampTtl(
       cookie?.expires ? (Number(new Date(cookie.expires)) - Date.now()) / 1000 : this.#ttl,
     );
   }
@@ -200,15 +205,16 @@ class SessionStore extends session.Store {
    */
   async #save(id, json, ttl) {
     await this.#store.put(this.#key(id), json, { ttl, contentType: "application/json" });
-    if (await this.#store.exists(this.#mark(id))) await this.#store.delete(this.#key(id));
+    if (await this.#store.exists(this.#logoutMarkerKey(id)))
+      await this.#store.delete(this.#key(id));
   }
 
   /** @param {string} id */
-  async #end(id) {
-    // The mark outlasts the session of a process that dies between the two steps of `#save`.
+  async #logOut(id) {
+    // The marker must outlive the session, in case a process dies halfway through `#save`.
     const maxAge = (await this.#store.get(this.#key(id)))?.json().cookie?.originalMaxAge;
-    await this.#store.put(this.#mark(id), "", {
-      ttl: fittingTtl((maxAge > 0 ? maxAge / 1000 : this.#ttl) + DAY),
+    await this.#store.put(this.#logoutMarkerKey(id), "", {
+      ttl: clampTtl((maxAge > 0 ? maxAge / 1000 : this.#ttl) + DAY),
     });
     await this.#store.delete(this.#key(id));
   }
@@ -218,6 +224,7 @@ class SessionStore extends session.Store {
     const found = new Map();
     for await (const entry of this.#store.list(this.#prefix))
       found.set(entry.key.slice(this.#prefix.length), entry);
+
     return [...found]
       .filter(([id]) => !id.includes("/") && !found.has(`${id}/ended`))
       .map(([id, entry]) => [decodeURIComponent(id), entry.json()]);

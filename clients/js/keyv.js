@@ -2,7 +2,7 @@
 "use strict";
 
 const { EventEmitter } = require("node:events");
-const { fittingName, fittingTtl } = require("./lib/adapters.js");
+const { hashIfTooLong, clampTtl } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
 const { StoreError } = require("./lib/errors.js");
 const { connect } = require("./lib/store.js");
@@ -10,10 +10,11 @@ const { transports } = require("./lib/transport.js");
 
 // The value of a hashed key is `[key, value]` with this type, so that `iterator` can return the
 // key.
-const PAIR = "application/vnd.a3.keyv-pair+json";
+const PAIR_CONTENT_TYPE = "application/vnd.a3.keyv-pair+json";
 
 /** @param {import("./index.js").Entry | undefined} entry */
-const valueOf = (entry) => (entry?.contentType === PAIR ? entry.json()[1] : entry?.text());
+const valueOf = (entry) =>
+  entry?.contentType === PAIR_CONTENT_TYPE ? entry.json()[1] : entry?.text();
 
 /**
  * Keyv 6 passes its namespace only to an adapter with these methods. Keyv 5 must not see them,
@@ -35,7 +36,7 @@ const Adapter = /** @type {new () => EventEmitter & Record<"namespace", string |
 );
 
 class KeyvStore extends Adapter {
-  /** Keyv offers `iterator()` only for the dialects on a list of its own. */
+  /** Keyv only offers `iterator()` for a hard-coded list of dialects. */
   opts = { dialect: "sqlite", url: "" };
   /** @type {string | undefined} */
   #namespace;
@@ -76,7 +77,7 @@ class KeyvStore extends Adapter {
   }
 
   /** With `useKeyPrefix: false`, Keyv leaves it to the adapter to keep namespaces apart. */
-  get #folder() {
+  get #namespacePrefix() {
     return `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}/`;
   }
 
@@ -93,9 +94,9 @@ class KeyvStore extends Adapter {
    * @returns {Promise<any[]>}
    */
   async getMany(keys) {
-    const whole = keys.map((key) => this.#key(key)),
-      found = await this.#store.getMany(whole);
-    return whole.map((key) => valueOf(found.get(key)));
+    const fullKeys = keys.map((key) => this.#key(key));
+    const found = await this.#store.getMany(fullKeys);
+    return fullKeys.map((key) => valueOf(found.get(key)));
   }
 
   /** @param {string} key */
@@ -111,10 +112,15 @@ class KeyvStore extends Adapter {
    */
   async set(key, value, ttl) {
     const name = this.#key(key);
-    const options = { ttl: ttl && ttl < Infinity ? fittingTtl(ttl / 1000) : undefined };
+    const options = { ttl: ttl && ttl < Infinity ? clampTtl(ttl / 1000) : undefined };
+
     try {
-      if (name === this.#folder + key) await this.#store.put(name, value, options);
-      else await this.#store.putJson(name, [key, String(value)], { ...options, contentType: PAIR });
+      if (name === this.#namespacePrefix + key) await this.#store.put(name, value, options);
+      else
+        await this.#store.putJson(name, [key, String(value)], {
+          ...options,
+          contentType: PAIR_CONTENT_TYPE,
+        });
       return true;
     } catch (error) {
       if (!(error instanceof StoreError && error.status === 413)) throw error;
@@ -125,8 +131,7 @@ class KeyvStore extends Adapter {
   }
 
   /**
-   * A condition would tell in one request whether the key had a value, but needs a majority of the
-   * copies.
+   * A conditional delete would save a request, but it needs a majority of the replicas.
    * @param {string} key
    */
   async delete(key) {
@@ -137,16 +142,16 @@ class KeyvStore extends Adapter {
 
   async clear() {
     this.#refuseIfShared();
-    await this.#store.deletePrefix(this.#folder);
+    await this.#store.deletePrefix(this.#namespacePrefix);
   }
 
   /** @returns {AsyncGenerator<string[], void>} */
   async *iterator() {
-    const folder = this.#folder;
-    for await (const entry of this.#store.list(folder))
-      yield entry.contentType === PAIR
+    const prefix = this.#namespacePrefix;
+    for await (const entry of this.#store.list(prefix))
+      yield entry.contentType === PAIR_CONTENT_TYPE
         ? entry.json()
-        : [entry.key.slice(folder.length), entry.text()];
+        : [entry.key.slice(prefix.length), entry.text()];
   }
 
   async disconnect() {
@@ -157,12 +162,16 @@ class KeyvStore extends Adapter {
   #key(key) {
     if (![...this.#namespaces].some((name) => String(key).startsWith(`${name}:`)))
       this.#refuseIfShared();
-    return this.#folder + fittingName(String(key), this.#folder);
+    return this.#namespacePrefix + hashIfTooLong(String(key), this.#namespacePrefix);
   }
 
-  /** Each Keyv listens for errors, so a second listener tells sharing from a renamed namespace. */
+  /**
+   * Throws if several Keyv instances share this adapter. Each one adds an error listener, which
+   * distinguishes sharing from a single Keyv that changed its namespace.
+   */
   #refuseIfShared() {
     if (this.#namespaces.size < 2 || this.listenerCount("error") < 2) return;
+
     const message = "this call would reach another namespace: give each Keyv its own KeyvStore";
     this.#warn(message); // Keyv swallows errors by default.
     throw new Error(message);

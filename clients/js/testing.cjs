@@ -1,4 +1,4 @@
-// A real cluster for tests, which breaks on command.
+// A real cluster for tests, with fault injection.
 "use strict";
 
 const { execFile, spawn } = require("node:child_process");
@@ -8,17 +8,17 @@ const { tmpdir } = require("node:os");
 const { join } = require("node:path");
 const { createInterface } = require("node:readline");
 const { connect } = require("./index.js");
-const { findProgram } = require("./lib/program.js");
+const { findBinary } = require("./lib/program.js");
 const redirects = require("./lib/redirects.js");
 const { onAbort } = require("./lib/time.js");
 
 const VARIABLES = ["A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE"];
-// The cluster lives as long as this command. Its input ends if the tests are killed, so no node
+// The cluster runs until this script exits. Its stdin closes if the tests are killed, so no node
 // outlives them.
-const QUOTED = VARIABLES.map((name) => `"$${name}"`).join(" ");
-const KEEPER = `printf '%s\\n' ${QUOTED}; read -r line; true`;
+const QUOTED_VARIABLES = VARIABLES.map((name) => `"$${name}"`).join(" ");
+const KEEPALIVE_SCRIPT = `printf '%s\\n' ${QUOTED_VARIABLES}; read -r line; true`;
 const COMMAND_LIMITS = { timeout: 120_000, maxBuffer: 256 * 2 ** 20 };
-const REPORTED_KEYS = 5;
+const REPORTED_KEYS_MAX = 5;
 
 /**
  * @typedef {object} ClusterOptions
@@ -45,12 +45,12 @@ const REPORTED_KEYS = 5;
  *   }} VitestContext
  */
 
-const program = () => process.env.A3_BINARY || findProgram();
-const inherited = () =>
+const binary = () => process.env.A3_BINARY || findBinary();
+const baseEnv = () =>
   Object.fromEntries(Object.entries(process.env).filter(([name]) => !VARIABLES.includes(name)));
 
-/** Stands in for a part of a report, whose error must not hide the failure of the test. */
-const reason = (/** @type {Error & { stderr?: string }} */ error) =>
+/** Replaces a report section that failed, so that its error cannot mask the test failure. */
+const unavailableSection = (/** @type {Error & { stderr?: string }} */ error) =>
   `  not available: ${(error.stderr || error.message).split("\n")[0]}`;
 
 /**
@@ -58,7 +58,7 @@ const reason = (/** @type {Error & { stderr?: string }} */ error) =>
  *   version?: string, cause?: string, anomaly?: string, [field: string]: unknown }} TimelineEvent
  */
 
-/** What has happened to a key. */
+/** The history of a key. */
 class Timeline {
   /**
    * @param {TimelineEvent[]} events
@@ -72,7 +72,7 @@ class Timeline {
     this.svg = svg;
   }
 
-  /** Writes the picture to an SVG file. */
+  /** Writes the diagram to an SVG file. */
   save(/** @type {string} */ path) {
     return writeFile(path, this.svg);
   }
@@ -82,11 +82,11 @@ class Timeline {
   }
 }
 
-/** Nodes count from 1, and durations are seconds. */
+/** A test cluster. Nodes are numbered from 1, and durations are in seconds. */
 class Cluster {
   #stop;
   #endRedirect;
-  #started = performance.now();
+  #startedAt = performance.now();
   /** @type {string[]} */
   #commands = [];
   /** @type {Store[]} */
@@ -101,36 +101,42 @@ class Cluster {
       throw new TypeError(
         `expected nodes, copies, secure or settings, got ${Object.keys(unknown)}`,
       );
+
     const options = [
       `--nodes=${nodes}`,
       `--rf=${Math.min(copies, nodes)}`,
       ...(secure ? ["--secure"] : []),
     ];
-    // Detached, the cluster still serves the cleanup that follows a Ctrl-C.
-    const child = spawn(program(), ["dev", ...options, "--", "/bin/sh", "-c", KEEPER], {
-      env: { ...inherited(), ...settings },
+    // Detaching shields the cluster from Ctrl-C, so cleanup code can still use it.
+    const child = spawn(binary(), ["dev", ...options, "--", "/bin/sh", "-c", KEEPALIVE_SCRIPT], {
+      env: { ...baseEnv(), ...settings },
       detached: true,
     });
     await once(child, "spawn").catch((cause) => {
       throw new Error(
-        `the program ${program()} did not start. Put a3 on the PATH, or set A3_BINARY to its path`,
+        `could not run ${binary()}. Put a3 on the PATH, or set A3_BINARY to its path`,
         { cause },
       );
     });
+
     let errors = "";
     child.stderr.on("data", (text) => (errors = (errors + text).slice(-10_000)));
     const closed = once(child, "close");
+
     /** @type {[string, string][]} */
     const variables = [];
     for await (const line of createInterface(child.stdout)) {
-      if (variables.push([VARIABLES[variables.length], line]) < VARIABLES.length) continue;
+      variables.push([VARIABLES[variables.length], line]);
+      if (variables.length < VARIABLES.length) continue;
+
       return new Cluster(Object.fromEntries(variables.filter(([, value]) => value)), () => {
         child.stdin.destroy();
         return closed;
       });
     }
+
     await closed;
-    throw new Error(`${program()} started no cluster:\n${errors}`);
+    throw new Error(`${binary()} failed to start a cluster:\n${errors}`);
   }
 
   /**
@@ -140,32 +146,33 @@ class Cluster {
    */
   constructor(env, stop) {
     if (!stop) throw new TypeError("use `await Cluster.start()`");
-    /** The variables that lead another process to this cluster. */
+    /** The environment variables that point another process at this cluster. */
     this.env = env;
     this.addresses = env.A3_HOST.split(",");
     this.#endRedirect = redirects.begin(env);
     this.#stop = stop;
   }
 
-  /** Closes the clients of `connect`, stops the nodes and deletes their data. */
+  /** Closes the clients created by `connect`, stops the nodes and deletes their data. */
   async close() {
     this.#endRedirect();
     await Promise.all(this.#stores.splice(0).map((store) => store.close())).finally(this.#stop);
   }
 
   /**
-   * Returns a client of these `nodes`, or of all. The other options are those of the package's
-   * `connect`.
+   * Returns a client for the given `nodes`, or for all nodes by default. Other options are passed
+   * to the package's `connect`.
    * @param {import("./index.js").Options & { nodes?: number[] }} [options]
    */
   connect(options = {}) {
     if (typeof options !== "object") throw new TypeError("expected options such as { nodes: [1] }");
-    const { nodes, ...rest } = options,
-      addresses = nodes?.map((node) => this.addresses[node - 1]) ?? this.addresses;
+    const { nodes, ...rest } = options;
+    const addresses = nodes?.map((node) => this.addresses[node - 1]) ?? this.addresses;
     if (!addresses.every(Boolean))
       throw new RangeError(
         `the nodes are numbered from 1 to ${this.addresses.length}, got ${nodes}`,
       );
+
     const store = connect(addresses, {
       token: this.env.A3_TOKEN,
       caFile: this.env.A3_CA_FILE,
@@ -180,12 +187,12 @@ class Cluster {
     return this.#fault("kill", [node]);
   }
 
-  /** Stops the process in good order. */
+  /** Shuts the node down gracefully. */
   stop(/** @type {number} */ node) {
     return this.#fault("stop", [node]);
   }
 
-  /** Pauses the process. Clients can connect, and get no response. */
+  /** Pauses the process. Clients can connect but get no response. */
   pause(/** @type {number} */ node) {
     return this.#fault("pause", [node]);
   }
@@ -201,7 +208,7 @@ class Cluster {
     return this.#fault("slow", [node, `${Math.round(seconds * 1000)}ms`]);
   }
 
-  /** Sets the clock ahead, or back with a negative time. */
+  /** Moves the node's clock forward, or backward if `seconds` is negative. */
   clock(/** @type {number} */ node, /** @type {number} */ seconds) {
     return this.#fault("clock", [
       node,
@@ -209,12 +216,12 @@ class Cluster {
     ]);
   }
 
-  /** Fills the disk. The node rejects values, and takes deletes. */
+  /** Fills the disk. The node rejects new values but still accepts deletes. */
   fill(/** @type {number} */ node) {
     return this.#fault("fill", [node]);
   }
 
-  /** Freezes the disk. The node responds, but none of its writes ends. */
+  /** Freezes the disk. The node keeps responding, but its writes hang. */
   freeze(/** @type {number} */ node) {
     return this.#fault("freeze", [node]);
   }
@@ -228,20 +235,18 @@ class Cluster {
   }
 
   /**
-   * Ends the faults of this node, or all faults.
+   * Clears the faults on this node, or on all nodes by default.
    * @param {number} [node]
    */
   async heal(node) {
     await this.run("dev", "heal", ...(typeof node === "number" ? [node] : []));
   }
 
-  /**
-   * Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output.
-   */
-  run(/** @type {(string | number)[]} */ ...words) {
-    const seconds = (performance.now() - this.#started) / 1000;
-    this.#commands.push(`${seconds.toFixed(1).padStart(5)} s  a3 ${words.join(" ")}`);
-    return this.#a3(words.map(String));
+  /** Runs an `a3` command on this cluster, as in `run("status")`, and returns its output. */
+  run(/** @type {(string | number)[]} */ ...args) {
+    const seconds = (performance.now() - this.#startedAt) / 1000;
+    this.#commands.push(`${seconds.toFixed(1).padStart(5)} s  a3 ${args.join(" ")}`);
+    return this.#a3(args.map(String));
   }
 
   /** Returns the requests, messages and disk writes of this key so far, from any client. */
@@ -255,30 +260,31 @@ class Cluster {
    * of the most recently used keys in a new temporary directory, and lists their paths.
    */
   async report() {
-    const logs = await this.#a3(["dev", "logs", "--no-follow"]).catch(reason);
+    const logs = await this.#a3(["dev", "logs", "--no-follow"]).catch(unavailableSection);
     return [
       "Faults and commands:",
       this.#commands.join("\n") || "  none",
       "Last lines of the nodes:",
       logs,
       "Timelines of the most recently used keys:",
-      await this.#saveTimelines().catch(reason),
+      await this.#saveTimelines().catch(unavailableSection),
     ].join("\n");
   }
 
   async #saveTimelines() {
     /** @type {{ key: string }[]} */
-    const recent = JSON.parse(await this.#timeline("json")).slice(0, REPORTED_KEYS);
+    const recent = JSON.parse(await this.#timeline("json")).slice(0, REPORTED_KEYS_MAX);
     if (!recent.length) return "  none";
+
     const directory = await mkdtemp(join(tmpdir(), "a3-timelines-"));
     const saving = recent.map(async ({ key }, index) => {
-      // The number keeps keys apart that differ only in what a file name cannot contain.
+      // The number keeps file names unique when two keys sanitize to the same text.
       const name = `${index + 1}-${key.replace(/[^A-Za-z0-9]+/g, "-").slice(0, 60)}.svg`;
       const path = join(directory, name);
       await writeFile(path, await this.#timeline("svg", key));
       return `  ${path}`;
     });
-    return (await Promise.all(saving.map((line) => line.catch(reason)))).join("\n");
+    return (await Promise.all(saving.map((line) => line.catch(unavailableSection)))).join("\n");
   }
 
   #timeline(/** @type {string} */ output, /** @type {string[]} */ ...key) {
@@ -286,16 +292,16 @@ class Cluster {
   }
 
   /**
-   * @param {string[]} words
+   * @param {string[]} args
    * @returns {Promise<string>}
    */
-  #a3(words) {
+  #a3(args) {
     return new Promise((resolve, reject) => {
-      const options = { env: { ...inherited(), ...this.env }, ...COMMAND_LIMITS };
-      execFile(program(), words, options, (error, stdout, stderr) => {
+      const options = { env: { ...baseEnv(), ...this.env }, ...COMMAND_LIMITS };
+      execFile(binary(), args, options, (error, stdout, stderr) => {
         if (error) return reject(Object.assign(error, { message: error.message + stdout, stderr }));
         // The CLI draws a trace on stderr, so that it stays out of a pipe.
-        if (words.includes("--trace")) return resolve(stderr + stdout);
+        if (args.includes("--trace")) return resolve(stderr + stdout);
         process.stderr.write(stderr);
         resolve(stdout);
       }).stdin?.destroy();
@@ -304,38 +310,40 @@ class Cluster {
 
   /**
    * @param {string} kind
-   * @param {(string | number)[]} words
+   * @param {(string | number)[]} args
    * @returns {Fault}
    */
-  #fault(kind, words, cure = [...words.slice(0, 1), "--only", kind]) {
-    const heal = async () => void (await this.run("dev", "heal", ...cure));
-    const begun = this.run("dev", kind, ...words).then(() => ({ heal }));
+  #fault(kind, args, healArgs = [...args.slice(0, 1), "--only", kind]) {
+    const heal = async () => void (await this.run("dev", "heal", ...healArgs));
+    const injection = this.run("dev", kind, ...args).then(() => ({ heal }));
+
     /** @type {Fault["during"]} */
     const during = async (work) => {
-      await begun;
+      await injection;
       try {
         return await work();
       } finally {
         await heal();
       }
     };
-    return Object.assign(begun, { during });
+    return Object.assign(injection, { during });
   }
 }
 
 /**
- * Starts a cluster that ends with this test of `node:test` or Vitest. If the test fails, it prints
- * the cluster's report.
- * @param {NodeContext | VitestContext} context The argument of the test's function.
+ * Starts a cluster that lasts for one `node:test` or Vitest test, and prints the cluster's report
+ * if the test fails.
+ * @param {NodeContext | VitestContext} context The argument passed to the test function.
  * @param {ClusterOptions} [options]
  */
 async function testCluster(context, options) {
   if (!["after", "onTestFinished"].some((hook) => hook in Object(context))) {
     throw new TypeError(
-      "expected the argument of a test of node:test or Vitest. " +
+      "expected a test context from node:test or Vitest. " +
         "With other runners, use Cluster.start()",
     );
   }
+
   const starting = Cluster.start(options);
   const finish = async (
     /** @type {boolean} */ hasFailed,
@@ -347,6 +355,7 @@ async function testCluster(context, options) {
     if ("passed" in context && context.signal) onAbort(context.signal, () => void cluster?.close());
     else await cluster?.close();
   };
+
   // Before version 20.12, Node.js does not tell whether the test has passed.
   if ("after" in context)
     context.after(() =>

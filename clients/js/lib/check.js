@@ -1,5 +1,5 @@
-// Checks of arguments, before anything is sent. They avoid `instanceof`, as Jest gives tests their
-// own built-in classes.
+// Validates arguments before anything is sent. The checks avoid `instanceof`, because Jest gives
+// each test its own copies of the built-in classes.
 "use strict";
 
 // A node keeps the result of an Idempotency-Key for ten minutes. A later retry could be applied
@@ -11,13 +11,11 @@ const KEY_BYTES_MAX = 1024;
 const kindOf = (value) => Object.prototype.toString.call(value).slice(8, -1);
 
 /**
- * Errors are logged, so this shows no text, which may be a secret.
+ * Describes a value for an error message. Strings are never shown, because they may be secrets.
  * @param {unknown} value
  */
 const describe = (value) =>
-  value == null || typeof value === "number"
-    ? String(value)
-    : `a value of the type ${kindOf(value)}`;
+  value == null || typeof value === "number" ? String(value) : `a value of type ${kindOf(value)}`;
 
 /** @typedef {[expected: string, kinds: string[], isInRange?: (value: any) => boolean]} Rule */
 /** @type {Rule} */
@@ -33,9 +31,9 @@ const VERSION = ["the version of an entry", ["String"], (text) => /^[!#-~]+$/.te
 /** @param {string} text */
 const isUnicode = (text) => !/\p{Surrogate}/u.test(text);
 
-/** The rule for each name of an argument or option. @type {Record<string, Rule>} */
+/** The rule for each argument and option, by name. @type {Record<string, Rule>} */
 const RULES = {
-  key: ["text that is not empty", ["String"], (text) => text !== "" && isUnicode(text)],
+  key: ["a non-empty string", ["String"], (text) => text !== "" && isUnicode(text)],
   prefix: ["text", ["String"], isUnicode],
   patch: ["an object", ["Object"]],
   options: ["an object such as { ttl: 60 }", ["Object"]],
@@ -105,122 +103,127 @@ function argument(name, value) {
 
 /**
  * @template {object} T
- * @param {T} given
+ * @param {T} input
  * @param {string[]} names
  */
-function options(given, names) {
-  for (const [name, value] of Object.entries(argument("options", given))) {
+function options(input, names) {
+  for (const [name, value] of Object.entries(argument("options", input))) {
     if (!names.includes(name))
       throw new TypeError(`unknown option "${name}"; the options are ${names.join(", ")}`);
     if (value !== undefined) argument(name, value);
   }
-  return given;
+  return input;
 }
 
 /**
  * @template {{prefix?: string}} T
- * @param {T} given
+ * @param {T} input
  * @param {string[]} names
  */
-function adapterOptions(given, ...names) {
-  if ("getMany" in options(given, ["store", "prefix", ...names]))
+function adapterOptions(input, ...names) {
+  if ("getMany" in options(input, ["store", "prefix", ...names]))
     throw new TypeError("pass the client as an option: { store }");
-  if (given.prefix === "") throw new RangeError("prefix must not be empty");
-  return given;
+  if (input.prefix === "") throw new RangeError("prefix must not be empty");
+  return input;
 }
 
 /**
- * Programs for version 0.3.0 may pass an ID as a number.
- * @param {string} given
+ * Code written for version 0.3.0 may pass a numeric ID as the key.
+ * @param {string} input
  */
-const key = (given) =>
-  Number.isFinite(given) || typeof given === "bigint" ? String(given) : argument("key", given);
+const key = (input) =>
+  Number.isFinite(input) || typeof input === "bigint" ? String(input) : argument("key", input);
 
 /**
- * A node would reject a long key, and still write the others of its batch.
- * @param {string} given
+ * Also checks the length, because a node would reject a long key but write the rest of the batch.
+ * @param {string} input
  */
-function batchKey(given) {
-  const text = key(given);
+function batchKey(input) {
+  const text = key(input);
   if (text.length * 3 <= KEY_BYTES_MAX || new TextEncoder().encode(text).length <= KEY_BYTES_MAX)
     return text;
-  throw new RangeError(`key must have at most ${KEY_BYTES_MAX} bytes`);
+  throw new RangeError(`key must be at most ${KEY_BYTES_MAX} bytes long`);
 }
 
 /**
  * @template T
  * @param {string} name
- * @param {Iterable<T>} given
+ * @param {Iterable<T>} input
  */
-function list(name, given) {
-  if (typeof given !== "object" || !given?.[Symbol.iterator])
-    throw new TypeError(`${name} must be an array, got ${describe(given)}`);
-  return [...given];
+function list(name, input) {
+  if (typeof input !== "object" || !input?.[Symbol.iterator])
+    throw new TypeError(`${name} must be an array, got ${describe(input)}`);
+  return [...input];
 }
 
 /**
  * @template T
- * @param {Iterable<readonly [string, T]> | Record<string, T>} given
+ * @param {Iterable<readonly [string, T]> | Record<string, T>} input
  * @returns {[string, T][]}
  */
-function pairs(given) {
-  if (kindOf(given) === "Object" && !(Symbol.iterator in given)) return Object.entries(given);
-  return [...new Map(list("entries", /** @type {Iterable<[string, T]>} */ (given)))];
+function pairs(input) {
+  if (kindOf(input) === "Object" && !(Symbol.iterator in input)) return Object.entries(input);
+  return [...new Map(list("entries", /** @type {Iterable<[string, T]>} */ (input)))];
 }
 
 /**
- * Returns JSON text. Rejects what `JSON.stringify` would silently turn into `null`, `{}` or
- * nothing, but for undefined members.
+ * Whether `JSON.stringify` would silently turn this property into `null` or `{}`, or drop it.
+ * @param {any} parent
+ * @param {string} name
+ * @param {unknown} value The property's value after `toJSON`.
+ */
+function isLostInJson(parent, name, value) {
+  if (typeof value === "number") return !Number.isFinite(value);
+  if (value === null) return kindOf(parent[name]) === "Date";
+  if (value === undefined) return Array.isArray(parent);
+  return !["String", "Boolean", "Array", "Object"].includes(kindOf(value));
+}
+
+/**
+ * Serializes to JSON, and throws instead of losing data. Undefined object fields are allowed.
  * @param {unknown} data
  */
 function json(data) {
   if (data === undefined) throw new TypeError("JSON cannot hold undefined");
   return JSON.stringify(data, function (name, value) {
-    const isLost =
-      typeof value === "number"
-        ? !Number.isFinite(value)
-        : value === null
-          ? kindOf(this[name]) === "Date"
-          : value === undefined
-            ? Array.isArray(this)
-            : !["String", "Boolean", "Array", "Object"].includes(kindOf(value));
-    if (isLost)
+    if (isLostInJson(this, name, value))
       throw new TypeError(`JSON cannot hold ${describe(this[name])}${name && ` (at "${name}")`}`);
     return value;
   });
 }
 
 /**
- * For calls whose level REST does not let a client choose.
- * @param {string} what
- * @param {string | undefined} given
+ * Validates the consistency option for calls whose level is fixed by the REST API.
+ * @param {string} callName
+ * @param {string | undefined} input
  * @param {string[]} levels
  */
-function level(what, given, ...levels) {
-  if (given && !levels.includes(given))
-    throw new RangeError(`${what} is always ${levels[0]}, so consistency cannot be "${given}"`);
+function level(callName, input, ...levels) {
+  if (input && !levels.includes(input))
+    throw new RangeError(`${callName} is always ${levels[0]}, so consistency cannot be "${input}"`);
 }
 
 /**
  * Returns the URLs of the nodes.
- * @param {string | string[]} given
+ * @param {string | string[]} input
  * @param {boolean} isSecured
  */
-function addresses(given, isSecured) {
+function addresses(input, isSecured) {
   const texts =
-    typeof given === "string"
-      ? given.split(",").filter((text) => text.trim())
-      : list("addresses", given);
-  const wrong = new RangeError(
+    typeof input === "string"
+      ? input.split(",").filter((text) => text.trim())
+      : list("addresses", input);
+  const invalidAddresses = new RangeError(
     `expected addresses such as host:8001 or https://host:8001, got [${texts}]`,
   );
-  if (!texts.length) throw wrong;
+  if (!texts.length) throw invalidAddresses;
+
   return texts.map((text) => {
     const address = text.trim().replace(/^:?(\d+)$/, "127.0.0.1:$1");
     const url = new URL(
       address.includes("://") ? address : `${isSecured ? "https" : "http"}://${address}`,
     );
-    if (!["http:", "https:"].includes(url.protocol)) throw wrong;
+    if (!["http:", "https:"].includes(url.protocol)) throw invalidAddresses;
     return url;
   });
 }

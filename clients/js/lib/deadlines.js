@@ -1,14 +1,14 @@
 // Keeps an abandoned attempt from undoing a later write.
 //
 // The network may deliver an attempt long after the client has retried elsewhere. So each attempt
-// carries a deadline after which nodes reject it, and the program's next write of the same key
+// carries a deadline after which nodes reject it, and the application's next write to the same key
 // waits until that deadline has passed (see held-writes.js).
 "use strict";
 
 const { now } = require("./time.js");
 
 // Seconds allowed for differences between clocks, and for a write to reach its replicas.
-const MARGIN = 0.25;
+const DEADLINE_MARGIN = 0.25;
 
 /**
  * An estimate of the cluster's time. It lags by the response time, so deadlines are never too late.
@@ -23,14 +23,14 @@ class ClusterClock {
   }
 
   /**
-   * Returns the headers of an attempt. Unless a node has just corrected the estimate, it must also
-   * check that.
+   * Returns the headers that tell a node when an attempt is valid. `A3-Not-Before` lets the node
+   * detect an estimate that runs ahead, unless a node has just corrected the estimate.
    * @param {number} seconds
    * @param {boolean} isCorrected
    */
-  window(seconds, isCorrected) {
+  deadlineHeaders(seconds, isCorrected) {
     const time = now() + this.#offset;
-    const notBefore = isCorrected ? 0 : Math.max(time - MARGIN, 0);
+    const notBefore = isCorrected ? 0 : Math.max(time - DEADLINE_MARGIN, 0);
     return {
       "A3-Not-Before": String(Math.floor(1000 * notBefore)),
       "A3-Deadline": String(Math.floor(1000 * (time + seconds))),
@@ -38,4 +38,4 @@ class ClusterClock {
   }
 }
 
-module.exports = { ClusterClock, MARGIN };
+module.exports = { ClusterClock, DEADLINE_MARGIN };

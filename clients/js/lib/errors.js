@@ -1,11 +1,11 @@
 "use strict";
 
-/** A failed request. `code` is that of the node's problem. Without a response, the status is 0. */
+/** A failed request. `code` is the node's error code. `status` is 0 if there was no response. */
 class StoreError extends Error {
   /** Whether the write may have happened in spite of the error. */
   mayBeApplied = false;
   /**
-   * If the request needs both of two replicas, for how many seconds one has been down.
+   * If the request needs both of a key's two replicas, how long one has been down, in seconds.
    * @type {number | undefined}
    */
   downFor;
@@ -27,13 +27,13 @@ class StoreError extends Error {
   }
 }
 
-/** An addition that would pass `min` or `max`. Nothing was written. */
+/** The counter would have gone below `min` or above `max`. Nothing was written. */
 class OutOfRange extends StoreError {
   /** The expiry time of the counter. @type {Date | undefined} */
   expiresAt;
 }
 
-/** The condition of a write is false. Nothing was written. */
+/** The write's condition was not met. Nothing was written. */
 class ConditionFailed extends StoreError {
   /** The current version, if the key has a value. @type {string | undefined} */
   version;

@@ -2,12 +2,12 @@
 "use strict";
 
 /**
- * Safari cannot iterate over a stream.
+ * Yields the body in chunks. It uses a reader because Safari cannot iterate over a stream.
  * @param {Response} response
  */
-async function* parts(response) {
+async function* chunks(response) {
   const reader = response.body?.getReader();
-  for (let part; (part = (await reader?.read())?.value);) yield part;
+  for (let chunk; (chunk = (await reader?.read())?.value);) yield chunk;
 }
 
 class FetchConnections {
@@ -35,12 +35,13 @@ class FetchConnections {
       throw new RangeError(
         'fetch removes the keys "." and ".." from a URL: use getMany or putMany',
       );
+
     const response = await this.#fetch(this.#origin + path, /** @type {RequestInit} */ (request));
     const bytes = async () => this.#toBytes(await response.arrayBuffer());
     return {
       statusCode: response.status,
       headers: Object.fromEntries(response.headers),
-      body: parts(response),
+      body: chunks(response),
       bytes,
     };
   }

@@ -4,17 +4,17 @@
 // overwrite a newer one. For the same reason, a new write queues behind those that are still held.
 "use strict";
 
-const { MARGIN } = require("./deadlines.js");
+const { DEADLINE_MARGIN } = require("./deadlines.js");
 const { StoreError, closedError } = require("./errors.js");
 const { now, sleep } = require("./time.js");
 
 // The queue of a busy key would never drain. So writes beyond this position wait for the queue
 // without joining it, and then run concurrently again.
 const POSITION_MAX = 256;
-// The seconds between two checks for a closed client.
+// How often a waiting write checks whether the client was closed, in seconds.
 const POLL_INTERVAL = 0.02;
 
-/** A write's place in the queues of its keys. */
+/** A write's position in the queue of each key that it writes. */
 class Ticket {
   isDone = false;
   resolve = () => {};
@@ -38,7 +38,10 @@ class HeldWrites {
   /** @type {Map<string, HeldWrites>} */
   static #byAddress = new Map();
 
-  /** Until when an abandoned write of each key may still be applied. @type {Map<string, number>} */
+  /**
+   * For each key, the latest time at which an abandoned write may still be applied.
+   * @type {Map<string, number>}
+   */
   #heldUntil = new Map();
   /** @type {Map<string, Set<Ticket>>} */
   #queues = new Map();
@@ -61,10 +64,11 @@ class HeldWrites {
    */
   hold(keys, deadline) {
     const time = now();
-    for (const [key, until] of this.#heldUntil) if (until < time) this.#heldUntil.delete(key);
+    for (const [key, releaseAt] of this.#heldUntil)
+      if (releaseAt < time) this.#heldUntil.delete(key);
 
     for (const key of keys)
-      this.#heldUntil.set(key, Math.max(deadline + MARGIN, this.#heldUntil.get(key) ?? 0));
+      this.#heldUntil.set(key, Math.max(deadline + DEADLINE_MARGIN, this.#heldUntil.get(key) ?? 0));
   }
 
   /**
@@ -92,12 +96,12 @@ class HeldWrites {
   async wait({ keys, ahead }, { timeout, waitMax = Infinity, isClosed }) {
     const deadline = now() + waitMax;
     const firstRelease = this.#releaseTime(keys);
-    if (firstRelease > deadline) throw timedOut();
+    if (firstRelease > deadline) throw timeoutError();
 
     for (let earlier; (earlier = ahead.pop());) {
       while (!earlier.isDone) {
         const stalledAt = Math.max(firstRelease, this.#progressAt) + timeout;
-        if (now() > Math.min(stalledAt, deadline)) throw timedOut();
+        if (now() > Math.min(stalledAt, deadline)) throw timeoutError();
         await Promise.race([earlier.done, sleep(POLL_INTERVAL)]);
         if (isClosed()) throw closedError();
       }
@@ -105,7 +109,7 @@ class HeldWrites {
 
     // The writes ahead may have abandoned attempts of their own.
     const release = this.#releaseTime(keys);
-    if (release > deadline) throw timedOut();
+    if (release > deadline) throw timeoutError();
     while (now() < release) {
       await sleep(POLL_INTERVAL);
       if (isClosed()) throw closedError();
@@ -137,7 +141,7 @@ class HeldWrites {
   }
 }
 
-const timedOut = () =>
+const timeoutError = () =>
   new StoreError(
     "timed out: an earlier write of this key may still be in transit, so this one was not sent",
   );

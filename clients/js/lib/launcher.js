@@ -1,49 +1,52 @@
 #!/usr/bin/env node
-// The command `a3-store`: runs the program, passes signals on, and ends as the program does.
+// The `a3-store` command. It runs the binary, forwards signals to it, and mirrors its exit status.
 "use strict";
 
 const { spawn } = require("node:child_process");
 const { constants } = require("node:os");
-const { findProgram } = require("./program.js");
+const { findBinary } = require("./program.js");
 
 const SIGNALS = /** @type {const} */ (["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT"]);
-const PARENT_POLL_MILLISECONDS = 100;
+const PARENT_POLL_INTERVAL_MS = 100;
 
-const parent = process.ppid,
-  program = findProgram();
-// npx passes SIGTERM only to the shell between it and this process. Debian's shell then ends
-// without passing it on.
+const parentPid = process.ppid;
+const binary = findBinary();
+
+// npx only sends SIGTERM to the shell that started this process, and Debian's shell exits without
+// forwarding it. So treat losing the parent process as a SIGTERM.
 const parentWatch =
   process.env.npm_lifecycle_event === "npx"
     ? setInterval(
-        () => process.ppid === parent || pass("SIGTERM"),
-        PARENT_POLL_MILLISECONDS,
+        () => process.ppid === parentPid || forwardSignal("SIGTERM"),
+        PARENT_POLL_INTERVAL_MS,
       ).unref()
     : undefined;
 
-/** Ctrl-C also reaches the program directly. It counts signals that come together as one. */
-function pass(/** @type {NodeJS.Signals} */ signal) {
-  // A later signal would cut the orderly stop short. `a3 learn` may go on after Ctrl-C.
-  if (signal !== "SIGINT" || process.ppid !== parent) clearInterval(parentWatch);
+/** Ctrl-C also reaches the binary directly, but it treats near-simultaneous signals as one. */
+function forwardSignal(/** @type {NodeJS.Signals} */ signal) {
+  // A second signal would cut the graceful shutdown short, so stop watching the parent. Ctrl-C is
+  // an exception, because `a3 learn` may keep running after it.
+  if (signal !== "SIGINT" || process.ppid !== parentPid) clearInterval(parentWatch);
   child.kill(signal);
 }
 
-for (const signal of SIGNALS) process.on(signal, pass);
-const child = spawn(program, process.argv.slice(2), { stdio: "inherit" });
+for (const signal of SIGNALS) process.on(signal, forwardSignal);
+const child = spawn(binary, process.argv.slice(2), { stdio: "inherit" });
 
 child.on("error", (error) => {
-  const isMissing = program === "a3";
+  const isMissing = binary === "a3";
   console.error(
     isMissing
       ? "a3-store: this package has only the client. " +
           "Install both files of `packaging/build npm`, or put a3 on the PATH"
-      : `a3-store: cannot run the program: ${error.message}`,
+      : `a3-store: cannot run the binary: ${error.message}`,
   );
   process.exitCode = isMissing ? 127 : 126;
 });
 
 child.on("exit", (code, signal) => {
   process.exitCode = signal ? 128 + constants.signals[signal] : (code ?? 1);
-  // A shell ends a loop at Ctrl-C only if its command has died of the signal.
-  if (signal && process.listenerCount(signal)) process.off(signal, pass).kill(process.pid, signal);
+  // Re-raise the signal: a shell only leaves a loop on Ctrl-C if the command died from it.
+  if (signal && process.listenerCount(signal))
+    process.off(signal, forwardSignal).kill(process.pid, signal);
 });

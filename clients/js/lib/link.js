@@ -10,8 +10,8 @@ const { Nodes } = require("./retries.js");
 /** @import { Request } from "./rest.js" */
 /** @typedef {{token?: string, caFile?: string}} Credentials */
 /**
- * @typedef {{link: Link, node: number, abort: AbortController, window?: Record<string, string>}}
- *   Attempt
+ * @typedef {{link: Link, node: number, abort: AbortController,
+ *   deadlineHeaders?: Record<string, string>}} Attempt
  */
 
 /** The connections to one cluster, and what the client knows about it. */
@@ -28,6 +28,7 @@ class Link {
     this.addresses = check.addresses(addresses, Boolean(token || caFile));
     this.heldWrites = HeldWrites.of(this.addresses);
     this.nodes = new Nodes(this.addresses.length);
+
     this.#connections = this.addresses.map(({ origin }) => connectionsTo(origin, caFile));
     this.#headers = {
       ...(token && { Authorization: `Bearer ${token.trim()}` }),
@@ -39,26 +40,27 @@ class Link {
    * @param {Request} request
    * @param {Attempt} attempt
    */
-  send({ method, path, headers, body }, { node, abort, window }) {
+  send({ method, path, headers, body }, { node, abort, deadlineHeaders }) {
     const base = this.addresses[node].pathname.replace(/\/$/, "");
     return this.#connections[node].send({
       method,
       path: base + path,
-      headers: { ...this.#headers, ...headers, ...window },
+      headers: { ...this.#headers, ...headers, ...deadlineHeaders },
       body,
       signal: abort.signal,
     });
   }
 
   /**
-   * Returns the error of an attempt without a response.
+   * Handles an attempt that got no response, and returns the error to report.
    * @param {number} node
    * @param {unknown} cause
    */
-  failed(node, cause) {
+  onFailure(node, cause) {
     const error = rest.errorOfNetwork(this.addresses[node], cause);
-    // What broke this connection may have broken all, and each would cost an attempt.
+    // The idle connections may be broken too, and each one would waste an attempt.
     if (error.mayBeApplied) this.dropIdleConnections();
+
     if (rest.isRefusal(cause) && !this.nodes.hasResponded) {
       error.message +=
         ". Start a cluster with `a3 dev`, or check the addresses (A3_HOST): " +

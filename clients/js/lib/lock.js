@@ -4,32 +4,32 @@
 const { TIMEOUT_MAX } = require("./check.js");
 const { LockLost, StoreError, closedError, isTransient } = require("./errors.js");
 const rest = require("./rest.js");
-const { countdown, now, onAbort, pause, sleep } = require("./time.js");
+const { countdown, now, onAbort, backoff, sleep } = require("./time.js");
 
 /** @import { Election, Lock } from "./shapes.js" */
 /** @import { Transport } from "./transport.js" */
 
-// The seconds that `close()` waits for the work to stop, and then for the release.
+// How long `close()` waits for the work to stop, and then for the release, in seconds.
 const WORK_TIMEOUT = 0.7;
 const RELEASE_TIMEOUT = 1.2;
-// Timers stop while the machine sleeps, so a holder looks at the clocks this often.
-const CLOCK_CHECK = 0.25;
+// Timers stop while the machine is suspended, so a lock holder also polls the clocks.
+const CLOCK_CHECK_INTERVAL = 0.25;
 
-/** One wait for a lock, and the time in which it is held. */
+/** The life cycle of one lock: acquiring, renewing and releasing it. */
 class Lease {
   #transport;
-  /** The lock is void once the client has switched to the cluster of a test, or back. */
+  /** The lock's cluster. Switching to or from a test cluster invalidates the lock. */
   #link;
   #key;
   #ttl;
   #holder;
   /** The version of the key, if it may still be ours. @type {string | undefined} */
   #version;
-  /** For how many seconds the lock is certain to be held. */
-  #left = () => 0;
+  /** How many more seconds the lock is guaranteed to be held. */
+  #remaining = () => 0;
   /**
-   * A write without a result. Only a retry can tell whether it was applied.
-   * @type {{request: rest.Request, left: () => number} | undefined}
+   * A write with an unknown outcome. Only a retry can tell whether it was applied.
+   * @type {{request: rest.Request, remaining: () => number} | undefined}
    */
   #pending;
   /** Aborts the wait and the renewals. */
@@ -58,22 +58,24 @@ class Lease {
   /**
    * @template T
    * @param {(lock: Lock) => T | Promise<T>} work
-   * @param {{wait: number, outlastsOutage?: boolean}} options
+   * @param {{wait: number, survivesOutage?: boolean}} options
    */
-  async run(work, { wait, outlastsOutage = false }) {
-    const isHeld = () => this.#isHeld();
-    let result, wasHeld;
+  async run(work, { wait, survivesOutage = false }) {
     try {
-      await this.#acquire(now() + wait, outlastsOutage);
+      await this.#acquire(now() + wait, survivesOutage);
       if (this.#ended.signal.aborted) throw closedError();
     } catch (error) {
       await this.close();
       throw error;
     }
+
+    const isHeld = () => this.#isHeld();
+    let result;
+    let wasHeld;
     try {
       this.#working = new AbortController();
-      void this.#keep();
-      void this.#guard();
+      void this.#keepRenewing();
+      void this.#watchExpiry();
       result = await work({
         fence: rest.sortable(this.#version ?? ""),
         signal: this.#lost.signal,
@@ -86,20 +88,22 @@ class Lease {
       wasHeld = isHeld();
       if (!(await (this.#released ??= this.#release()))) wasHeld = false;
     }
-    if (!wasHeld) throw this.#loss();
+
+    if (!wasHeld) throw this.#lostError();
     return result;
   }
 
   async close() {
     this.#closed.abort();
-    this.#lose();
+    this.#markLost();
     if (this.#working) await sleep(WORK_TIMEOUT, this.#working.signal);
+
     // The next holder must not overlap with running work. `run` releases the lock when it stops.
     if (this.#working && !this.#working.signal.aborted) return;
     await (this.#released ??= this.#release());
   }
 
-  #loss() {
+  #lostError() {
     return new LockLost(
       `the lock "${this.#key}" was lost before the work was done`,
       0,
@@ -107,20 +111,21 @@ class Lease {
     );
   }
 
-  #lose() {
+  #markLost() {
     this.#ended.abort();
-    this.#lost.abort(this.#loss());
+    this.#lost.abort(this.#lostError());
   }
 
   /**
-   * Sends the pending write again, or else this one.
+   * Sends the request, unless an earlier write is still pending, in which case that is retried.
    * @param {rest.Request} request
    * @param {number} timeout
    */
   async #write(request, timeout) {
     if (this.#link !== this.#transport.link) throw closedError();
-    const isRepeat = Boolean(this.#pending),
-      pending = (this.#pending ??= { request, left: countdown(this.#ttl) });
+
+    const isRetry = Boolean(this.#pending);
+    const pending = (this.#pending ??= { request, remaining: countdown(this.#ttl) });
     try {
       const response = await this.#transport.request(pending.request, {
         timeout,
@@ -128,18 +133,17 @@ class Lease {
         // A renewal is retried for as long as the lock lasts.
         ...(this.#version && { failFast: false }),
       });
-      this.#settle(response);
-      this.#left = this.#version ? pending.left : () => 0;
-      this.#transport.checkCopies(rest.jsonOf(response));
+      this.#recordOutcome(response);
+      this.#remaining = this.#version ? pending.remaining : () => 0;
+      this.#transport.warnIfTwoCopies(rest.jsonOf(response));
     } catch (error) {
-      if (!isRepeat && error instanceof StoreError && !error.mayBeApplied)
-        this.#pending = undefined;
+      if (!isRetry && error instanceof StoreError && !error.mayBeApplied) this.#pending = undefined;
       throw error;
     }
   }
 
   /** @param {rest.Response} response */
-  #settle({ status, headers }) {
+  #recordOutcome({ status, headers }) {
     this.#pending = undefined;
     this.#version = status < 300 ? headers["a3-version"] : undefined;
   }
@@ -153,98 +157,109 @@ class Lease {
   }
 
   /**
-   * Without `outlastsOutage`, the first request fails like any call. A client that waits for a
-   * holder outlasts failures.
+   * Unless `survivesOutage` is set, the first request can fail like any other call. After that,
+   * transient errors no longer interrupt the wait.
    * @param {number} deadline
-   * @param {boolean} outlastsOutage
+   * @param {boolean} survivesOutage
    */
-  async #acquire(deadline, outlastsOutage) {
-    const ttl = this.#ttl,
-      usual = this.#transport.timeout;
-    for (let attempt = 0; ; await pause(attempt++, this.#ended.signal)) {
+  async #acquire(deadline, survivesOutage) {
+    const ttl = this.#ttl;
+    const defaultTimeout = this.#transport.timeout;
+
+    for (let attempt = 0; ; await backoff(attempt++, this.#ended.signal)) {
       if (this.#ended.signal.aborted) throw closedError();
       const timeout = attempt
-        ? Math.min(usual, Math.max(deadline - now(), 2 * this.#transport.attemptTimeout))
-        : usual;
+        ? Math.min(defaultTimeout, Math.max(deadline - now(), 2 * this.#transport.attemptTimeout))
+        : defaultTimeout;
+
       try {
         if (!this.#version)
           await this.#write(
             rest.write("PUT", this.#key, { ifAbsent: true, ttl, value: this.#holder }),
             timeout,
           );
-        // Retries have used up much of the ttl.
-        if (this.#version && this.#left() < (ttl * 2) / 3) await this.#renew(timeout);
-        if (this.#left() > 0) return;
+        // Renew right away if retries have used up much of the TTL.
+        if (this.#version && this.#remaining() < (ttl * 2) / 3) await this.#renew(timeout);
+        if (this.#remaining() > 0) return;
       } catch (error) {
-        if (!isTransient(error) || !(attempt || outlastsOutage) || now() >= deadline) throw error;
+        if (!isTransient(error) || !(attempt || survivesOutage) || now() >= deadline) throw error;
         this.#transport.warn(
           "lock",
-          `the wait for the lock "${this.#key}" continues after an error: ${error.message}`,
+          `still waiting for the lock "${this.#key}" after an error: ${error.message}`,
         );
       }
+
       if (now() >= deadline)
         throw new DOMException(`another client has the lock "${this.#key}"`, "TimeoutError");
     }
   }
 
-  /** Renews after each third of the ttl, and retries for as long as the lock lasts. */
-  async #keep() {
+  /** Renews whenever a third of the TTL has passed, retrying until the lock expires. */
+  async #keepRenewing() {
     const { signal } = this.#ended;
     while (!signal.aborted) {
-      const left = this.#left();
-      const pause = left - (this.#ttl * 2) / 3;
-      if (left <= 0) return this.#lose();
-      if (pause > 0) await sleep(Math.min(pause, CLOCK_CHECK), signal);
-      else
-        await this.#renew(Math.min(left, TIMEOUT_MAX)).catch(
-          (error) => isTransient(error) || signal.aborted || this.#lose(),
-        );
+      const remaining = this.#remaining();
+      if (remaining <= 0) return this.#markLost();
+
+      const delay = remaining - (this.#ttl * 2) / 3;
+      if (delay > 0) {
+        await sleep(Math.min(delay, CLOCK_CHECK_INTERVAL), signal);
+      } else {
+        await this.#renew(Math.min(remaining, TIMEOUT_MAX)).catch((error) => {
+          if (!isTransient(error) && !signal.aborted) this.#markLost();
+        });
+      }
     }
   }
 
-  /** Reports the loss on time, even while a renewal is in progress. */
-  async #guard() {
+  /** Detects expiry promptly, even while a renewal is in flight. */
+  async #watchExpiry() {
     const { signal } = this.#ended;
-    while (this.#isHeld()) await sleep(Math.min(this.#left(), CLOCK_CHECK), signal);
+    while (this.#isHeld()) await sleep(Math.min(this.#remaining(), CLOCK_CHECK_INTERVAL), signal);
   }
 
   #isHeld() {
-    if (!this.#ended.signal.aborted && (this.#left() <= 0 || this.#link !== this.#transport.link))
-      this.#lose();
+    if (
+      !this.#ended.signal.aborted &&
+      (this.#remaining() <= 0 || this.#link !== this.#transport.link)
+    )
+      this.#markLost();
     return !this.#ended.signal.aborted;
   }
 
   /** Returns false if the lock was not ours any more. */
   async #release() {
-    let closeBy = 0;
     this.#ended.abort();
-    const transport = this.#transport,
-      { signal } = this.#closed,
-      timeout = Math.min(this.#ttl, transport.timeout);
+
+    const transport = this.#transport;
+    const { signal } = this.#closed;
+    const timeout = Math.min(this.#ttl, transport.timeout);
+    let closeDeadline = 0;
     /** @param {rest.Request} request */
     const send = (request) =>
-      transport
-        .request(request, { timeout, signal })
-        .catch((error) =>
-          signal.aborted
-            ? transport.hurry(request, (closeBy ||= now() + RELEASE_TIMEOUT))
-            : Promise.reject(error),
-        );
+      transport.request(request, { timeout, signal }).catch((error) => {
+        if (!signal.aborted) throw error;
+
+        // The client is closing, so there is no time to try the nodes one by one.
+        closeDeadline ||= now() + RELEASE_TIMEOUT;
+        return transport.sendHedged(request, closeDeadline);
+      });
+
     try {
       if (this.#link !== transport.link) return false;
-      if (this.#pending) this.#settle(await send(this.#pending.request));
-      return (
-        Boolean(this.#version) &&
-        (await send(rest.write("DELETE", this.#key, { ifMatch: this.#version }))).status !== 412
-      );
+      if (this.#pending) this.#recordOutcome(await send(this.#pending.request));
+      if (!this.#version) return false;
+
+      const response = await send(rest.write("DELETE", this.#key, { ifMatch: this.#version }));
+      return response.status !== 412;
     } catch {
-      return true; // The lock expires.
+      return true; // The lock will simply expire.
     }
   }
 }
 
 /**
- * Campaigns until it is closed. A term begins only after the work of the one before has ended.
+ * Campaigns until it is closed. A new term starts only after the previous term's work finishes.
  * @param {() => Lease} newLease
  * @param {((lock: Lock) => unknown) | undefined} work
  * @param {(error: unknown) => void} onError
@@ -270,11 +285,11 @@ function elect(newLease, work, onError, onClosed) {
   }
 
   async function campaign() {
-    // The pause gives other candidates their turn.
+    // The delay between campaigns gives other candidates a chance to win.
     for (; !stop.signal.aborted; await sleep(1, stop.signal)) {
       lease = newLease();
       await lease
-        .run(lead, { wait: Infinity, outlastsOutage: true })
+        .run(lead, { wait: Infinity, survivesOutage: true })
         .catch((error) => stop.signal.aborted || onError(error));
     }
   }

@@ -5,35 +5,37 @@ const { StoreError } = require("./errors.js");
 const rest = require("./rest.js");
 
 /** @import { Consistency, Entry } from "./shapes.js" */
-/** @import { Manner, Transport } from "./transport.js" */
+/** @import { SendOptions, Transport } from "./transport.js" */
 
-// A node takes 16 MiB in a batch, but a smaller one fits into the time of an attempt.
-const KEYS_MAX = 1000,
-  LENGTH_MAX = 2 * 2 ** 20;
+const KEYS_MAX = 1000;
+// A node accepts batches of 16 MiB, but a smaller one can finish within a single attempt.
+const LENGTH_MAX = 2 * 2 ** 20;
 
 /** @param {any} result */
 const isDone = (result) => !result.problem || result.problem.code === "no-such-key";
 
 /**
- * Returns the result of each operation, and repeats those that fail. The timeout counts from the
- * last progress.
+ * Returns each operation's result. Failed operations are retried, and the timeout restarts whenever
+ * an operation succeeds.
  * @param {Transport} transport
  * @param {{op: string, key?: string}[]} operations
- * @param {Manner} [manner]
+ * @param {SendOptions} [sendOptions]
  * @returns {Promise<any[]>}
  */
-async function batch(transport, operations, manner) {
-  const texts = operations.map((operation) => JSON.stringify(operation)),
-    isWrite = operations[0]?.op !== "get";
-  // The node must report its progress before the attempt ends.
-  const seconds = (Math.min(transport.attemptTimeout, transport.timeout / 2, 60) * 2) / 3;
-  const path = rest.target("/batch", { timeout: rest.duration(Math.max(seconds, 0.05)) });
+async function batch(transport, operations, sendOptions) {
+  const encoded = operations.map((operation) => JSON.stringify(operation));
+  const isWrite = operations[0]?.op !== "get";
+
+  // Give the node a shorter timeout, so that partial results arrive before we give up.
+  const nodeTimeout = (Math.min(transport.attemptTimeout, transport.timeout / 2, 60) * 2) / 3;
+  const path = rest.target("/batch", { timeout: rest.duration(Math.max(nodeTimeout, 0.05)) });
+
   /** @type {any[]} */
   const results = [];
-  // The indexes of the operations without a result. The first `sent` of them are in the request.
-  const open = [...texts.keys()];
-  let sent = 0,
-    most = KEYS_MAX;
+  // The indexes of the unfinished operations. The request contains the first `batchSize`.
+  const pending = [...encoded.keys()];
+  let batchSize = 0;
+  let batchSizeMax = KEYS_MAX;
   /** @type {rest.Request} */
   const request = {
     method: "POST",
@@ -43,22 +45,23 @@ async function batch(transport, operations, manner) {
   };
 
   function fill() {
-    let length = texts[open[0]].length;
-    for (
-      sent = 1;
-      sent < Math.min(most, open.length) && (length += texts[open[sent]].length) <= LENGTH_MAX;
-    )
-      sent++;
-    if (isWrite)
-      request.writtenKeys = open.slice(0, sent).flatMap((index) => operations[index].key ?? []);
-    request.body = `{"ops":[${open.slice(0, sent).map((index) => texts[index])}]}`;
+    let length = encoded[pending[0]].length;
+    for (batchSize = 1; batchSize < Math.min(batchSizeMax, pending.length); batchSize++) {
+      length += encoded[pending[batchSize]].length;
+      if (length > LENGTH_MAX) break;
+    }
+
+    const indexes = pending.slice(0, batchSize);
+    if (isWrite) request.writtenKeys = indexes.flatMap((index) => operations[index].key ?? []);
+    request.body = `{"ops":[${indexes.map((index) => encoded[index])}]}`;
   }
 
   /** @param {rest.Response} response */
   function inspect(response) {
     const replies = /** @type {any[]} */ (rest.jsonOf(response).results);
-    replies.forEach((reply, at) => (results[open[at]] = reply));
+    replies.forEach((reply, index) => (results[pending[index]] = reply));
     if (replies.some(isDone)) return;
+
     const errors = replies.map(({ status, problem }) => rest.errorOfProblem(status, problem));
     throw Object.assign(errors.find((error) => !error.isTransient) ?? errors[0], {
       mayBeApplied: errors.some((error) => error.mayBeApplied),
@@ -67,18 +70,21 @@ async function batch(transport, operations, manner) {
 
   /**
    * A busy cluster or a slow link may still finish a smaller batch.
-   * @param {number} spent
+   * @param {number} elapsed
    */
-  function onRetry(spent) {
-    if (spent > seconds / 2) most = Math.ceil(sent / 4);
+  function onRetry(elapsed) {
+    if (elapsed > nodeTimeout / 2) batchSizeMax = Math.ceil(batchSize / 4);
     fill();
   }
 
   try {
-    for (; open.length; most = Math.min(2 * most, KEYS_MAX)) {
+    while (pending.length) {
       fill();
-      await transport.request(request, { ...manner, onRetry });
-      open.unshift(...open.splice(0, sent).filter((index) => !isDone(results[index])));
+      await transport.request(request, { ...sendOptions, onRetry });
+
+      const unfinished = pending.splice(0, batchSize).filter((index) => !isDone(results[index]));
+      pending.unshift(...unfinished);
+      batchSizeMax = Math.min(2 * batchSizeMax, KEYS_MAX);
     }
   } catch (error) {
     if (error instanceof StoreError) error.mayBeApplied ||= isWrite && results.some(isDone);
@@ -91,35 +97,42 @@ async function batch(transport, operations, manner) {
  * @param {Transport} transport
  * @param {string[]} keys
  * @param {Consistency | undefined} consistency
- * @param {Manner} [manner]
- * @returns {Promise<rest.Found[]>}
+ * @param {SendOptions} [sendOptions]
+ * @returns {Promise<rest.ReadResult[]>}
  */
-async function readMany(transport, keys, consistency, manner) {
+async function readMany(transport, keys, consistency, sendOptions) {
   const results = await batch(
     transport,
     keys.map((key) => ({ op: "get", key, consistency })),
-    manner,
+    sendOptions,
   );
-  return results.map(({ record, version }, at) => ({
-    key: keys[at],
+  return results.map(({ record, version }, index) => ({
+    key: keys[index],
     version: record?.version ?? version ?? "",
     entry: record && rest.entryOfItem(record),
   }));
 }
 
 /**
- * Yields the items of each page, without keys that are not UTF-8, unless `hasAll` is set.
+ * Yields each page's items. Keys that are not UTF-8 are skipped unless `includeBinaryKeys` is set.
  * @param {Transport} transport
  * @param {string} prefix
- * @param {{limit?: number, values?: "true", hasAll?: boolean}} options
- * @param {Manner} [manner]
+ * @param {{limit?: number, values?: "true", includeBinaryKeys?: boolean}} options
+ * @param {SendOptions} [sendOptions]
  * @returns {AsyncGenerator<{key: string, key_base64?: string}[]>}
  */
-async function* pages(transport, prefix, { limit = Infinity, values, hasAll }, manner) {
+async function* pages(
+  transport,
+  prefix,
+  { limit = Infinity, values, includeBinaryKeys },
+  sendOptions,
+) {
   for (let cursor = ""; cursor !== null && limit > 0;) {
     const path = rest.target("/kv", { prefix, values, limit: Math.min(limit, KEYS_MAX), cursor });
-    const page = rest.jsonOf(await transport.request({ method: "GET", path }, manner));
-    const items = /** @type {any[]} */ (page.items).filter((item) => hasAll || !item.key_base64);
+    const page = rest.jsonOf(await transport.request({ method: "GET", path }, sendOptions));
+    const items = /** @type {any[]} */ (page.items).filter(
+      (item) => includeBinaryKeys || !item.key_base64,
+    );
     yield items;
     limit -= items.length;
     cursor = page.next ?? null;
@@ -130,15 +143,15 @@ async function* pages(transport, prefix, { limit = Infinity, values, hasAll }, m
  * @param {Transport} transport
  * @param {string} prefix
  * @param {number} [limit]
- * @param {Manner} [manner]
+ * @param {SendOptions} [sendOptions]
  * @returns {AsyncGenerator<Entry>}
  */
-async function* entries(transport, prefix, limit, manner) {
-  for await (const items of pages(transport, prefix, { limit, values: "true" }, manner)) {
+async function* entries(transport, prefix, limit, sendOptions) {
+  for await (const items of pages(transport, prefix, { limit, values: "true" }, sendOptions)) {
     for (const item of items) {
       const entry =
         rest.entryOfItem(item) ??
-        (await readMany(transport, [item.key], "quorum", manner))[0].entry;
+        (await readMany(transport, [item.key], "quorum", sendOptions))[0].entry;
       if (entry) yield entry;
     }
   }

@@ -1,4 +1,4 @@
-// Connections and bytes in a browser: the equal of platform.js.
+// The browser counterpart of platform.js.
 "use strict";
 
 const { FetchConnections } = require("./fetch.js");
@@ -37,10 +37,10 @@ const toText = (bytes) => new TextDecoder("utf-8", { ignoreBOM: true }).decode(b
 /** @param {Uint8Array} bytes */
 const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
 /** @param {string} text */
-const fromBase64 = (text) => Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0));
+const fromBase64 = (text) => Uint8Array.from(atob(text), (char) => char.charCodeAt(0));
 // A page without HTTPS has no `randomUUID`.
 const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
-const variable = () => undefined;
+const getEnv = () => undefined;
 
 module.exports = {
   TIMED_OUT,
@@ -51,5 +51,5 @@ module.exports = {
   toBase64,
   toBytes,
   toText,
-  variable,
+  getEnv,
 };

@@ -1,5 +1,4 @@
-// Connections and bytes in Node.js and Bun. For a browser, bundlers take platform-browser.js
-// instead.
+// Platform support for Node.js and Bun. Browser bundles use platform-browser.js instead.
 "use strict";
 
 const { randomUUID } = require("node:crypto");
@@ -56,7 +55,7 @@ const fromBase64 = (text) => Buffer.from(text, "base64");
 /** @returns {string} */
 const randomId = () => randomUUID();
 /** @param {string} name */
-const variable = (name) => process.env[name] || undefined;
+const getEnv = (name) => process.env[name] || undefined;
 
 module.exports = {
   TIMED_OUT,
@@ -67,5 +66,5 @@ module.exports = {
   toBase64,
   toBytes,
   toText,
-  variable,
+  getEnv,
 };

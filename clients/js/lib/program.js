@@ -1,11 +1,11 @@
-// Finds the program `a3`. It comes in an optional dependency for each platform, which
+// Finds the `a3` binary. It ships in a platform-specific optional dependency, which
 // `packaging/build` adds.
 "use strict";
 
 const PACKAGE = `@a3-store/${process.platform}-${process.arch}`;
 
-/** Returns the path of the packaged program, or else its name for a search of the PATH. */
-function findProgram() {
+/** Returns the path of the bundled binary, or just its name so that the PATH is searched. */
+function findBinary() {
   try {
     return require.resolve(`${PACKAGE}/bin/a3`);
   } catch {
@@ -13,4 +13,4 @@ function findProgram() {
   }
 }
 
-module.exports = { findProgram };
+module.exports = { findBinary };

@@ -1,11 +1,11 @@
-// Sends clients without explicit addresses to a test's cluster, and so away from real data.
+// Redirects clients without explicit addresses to the test cluster, to protect real data.
 //
 // Workers and child processes find the cluster in the environment. A client that already exists has
 // read the environment, so it follows the list of running clusters instead.
 "use strict";
 
 const { StoreError } = require("./errors.js");
-const { variable } = require("./platform.js");
+const { getEnv } = require("./platform.js");
 
 /** @typedef {{variables: Record<string, string>}} Redirect */
 /**
@@ -45,9 +45,9 @@ function exportedVariables() {
  * @returns {Record<string, string> | undefined}
  */
 function testVariables() {
-  const variables = JSON.parse(variable("A3_TEST_CLUSTER") ?? "{}");
-  if (variables.A3_HOST !== variable("A3_HOST")) return undefined;
-  if (variables.A3_CA_FILE && variables.A3_CA_FILE === variable("A3_CA_FILE")) return undefined;
+  const variables = JSON.parse(getEnv("A3_TEST_CLUSTER") ?? "{}");
+  if (variables.A3_HOST !== getEnv("A3_HOST")) return undefined;
+  if (variables.A3_CA_FILE && variables.A3_CA_FILE === getEnv("A3_CA_FILE")) return undefined;
   return variables;
 }
 
@@ -59,14 +59,14 @@ function updateEnvironment() {
 
   state.original = {};
   for (const [name, value] of Object.entries(exportedVariables())) {
-    state.original[name] = variable(name);
+    state.original[name] = getEnv(name);
     process.env[name] = value;
   }
 }
 
 /** Whether a test has set the variables itself. Restoring the original A3_HOST does not count. */
 function isOverridden() {
-  const host = variable("A3_HOST");
+  const host = getEnv("A3_HOST");
   if (!host || host === state.original.A3_HOST) return false;
   return host !== AMBIGUOUS_HOST && !testVariables();
 }
@@ -90,26 +90,26 @@ function begin(variables) {
 
 /** Finds the test cluster that one client must use. */
 class Follower {
-  #earlier = state.active;
+  #activeAtCreation = state.active;
   #ignored = isOverridden() ? state.active : [];
   /** A client that a test has created never falls back to real data. */
-  #home = this.#candidates().at(-1);
-  #hasAmbiguousHost = variable("A3_HOST") === AMBIGUOUS_HOST;
+  #initialRedirect = this.#candidates().at(-1);
+  #hasAmbiguousHost = getEnv("A3_HOST") === AMBIGUOUS_HOST;
 
   #candidates() {
     return state.active.filter((redirect) => !this.#ignored.includes(redirect));
   }
 
   get redirect() {
-    return (state.active.length ? this.#candidates().at(-1) : undefined) ?? this.#home;
+    return (state.active.length ? this.#candidates().at(-1) : undefined) ?? this.#initialRedirect;
   }
 
   /**
-   * Only then can the client's own token be meant for that cluster.
+   * If it was not, the client's own token cannot be meant for that test cluster.
    * @param {Redirect} redirect
    */
   wasCreatedDuring(redirect) {
-    return this.#earlier.includes(redirect);
+    return this.#activeAtCreation.includes(redirect);
   }
 
   /** Concurrent tests share a process, and a call does not show which of them made it. */

@@ -16,24 +16,24 @@ const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
  * @property {string} path
  * @property {Record<string, string>} [headers]
  * @property {string | Uint8Array} [body]
- * @property {string[]} [writtenKeys] Only a write has them.
+ * @property {string[]} [writtenKeys] Set only for writes.
  * @property {string} [route] Requests with the same route have the same home replica.
- * @property {(response: Response) => void} [inspect] Throws if a response with the status 200 is a
- *   failure all the same.
+ * @property {(response: Response) => void} [inspect] Throws if a 200 response actually reports a
+ *   failure.
  */
 /**
- * The state of a key. Without an entry, the version is that of a tombstone, or empty.
- * @typedef {{key: string, version: string, entry?: Entry}} Found
+ * The result of reading a key. For a missing key, the version is the tombstone's, or else empty.
+ * @typedef {{key: string, version: string, entry?: Entry}} ReadResult
  */
 
 /**
- * Returns a text that is greater for a newer version.
+ * Pads a version so that newer versions compare greater as strings.
  * @param {string} version
  */
 const sortable = (version) =>
   version
     .split("-")
-    .map((part) => part.padStart(16, "0"))
+    .map((chunk) => chunk.padStart(16, "0"))
     .join("-");
 
 /** @param {Ttl | undefined} ttl */
@@ -61,7 +61,7 @@ function target(path, query) {
  */
 function forKey(method, key, { onTrace }, query) {
   const path = `/kv/${encodeURIComponent(check.key(key))}`;
-  // At the level `one`, a client reads its own writes only at one node.
+  // At level `one`, a client must stick to one node in order to read its own writes.
   const route = query.consistency === "one" ? undefined : method + path;
   return { method, path: target(path, onTrace ? { ...query, trace: "true" } : query), route };
 }
@@ -69,27 +69,29 @@ function forKey(method, key, { onTrace }, query) {
 /**
  * @param {string} key
  * @param {ReadOptions} options
- * @param {Consistency} [usual] The client's level.
+ * @param {Consistency} [defaultLevel] The client's level.
  */
-const read = (key, options, usual) =>
-  forKey("GET", key, options, { consistency: options.consistency ?? usual });
+const read = (key, options, defaultLevel) =>
+  forKey("GET", key, options, { consistency: options.consistency ?? defaultLevel });
 
 /**
- * A write has either a level, or an idempotency key, which makes it linearizable and its retries
- * safe.
+ * A write carries either a consistency level or an idempotency key. The key makes it linearizable
+ * and safe to retry.
  * @param {PutOptions} options
- * @param {Consistency | undefined} usual
+ * @param {Consistency | undefined} defaultLevel
  */
 function levelOfWrite(
   { consistency, ttl, ifMatch, ifAbsent, ifExists, idempotencyKey },
-  usual,
+  defaultLevel,
   isUpdate = false,
 ) {
-  const isDecided = isUpdate || ttl === "keep" || ifMatch || ifAbsent || ifExists || idempotencyKey,
-    level = consistency ?? usual;
-  if (isDecided)
+  const needsConsensus =
+    isUpdate || ttl === "keep" || ifMatch || ifAbsent || ifExists || idempotencyKey;
+  if (needsConsensus)
     check.level("an update or a conditional write", consistency, "linearizable", "quorum");
-  return isDecided || level === "linearizable"
+
+  const level = consistency ?? defaultLevel;
+  return needsConsensus || level === "linearizable"
     ? { idempotency_key: idempotencyKey ?? randomId() }
     : { consistency: level };
 }
@@ -99,20 +101,22 @@ function levelOfWrite(
  * @param {string} key
  * @param {PutOptions & {value?: string | Uint8Array, add?: number, min?: number, max?: number}}
  *   options
- * @param {Consistency} [usual]
+ * @param {Consistency} [defaultLevel]
  * @returns {Request}
  */
-function write(method, key, options, usual) {
+function write(method, key, options, defaultLevel) {
   const { ttl, contentType, ifMatch, ifAbsent, ifExists, value, add, min, max } = options;
   if (ifAbsent && (ifMatch || ifExists))
-    throw new TypeError("ifAbsent excludes ifMatch and ifExists");
-  const { consistency, idempotency_key } = levelOfWrite(options, usual, method === "PATCH");
+    throw new TypeError("ifAbsent cannot be combined with ifMatch or ifExists");
+  const { consistency, idempotency_key } = levelOfWrite(options, defaultLevel, method === "PATCH");
+
   /** @type {Record<string, string>} */
   const headers = {};
   if (ifMatch || ifExists) headers["If-Match"] = ifMatch ? `"${ifMatch}"` : "*";
   if (ifAbsent) headers["If-None-Match"] = "*";
   if (contentType) headers["Content-Type"] = contentType;
   if (idempotency_key) headers["Idempotency-Key"] = idempotency_key;
+
   const request = forKey(method, key, options, { ttl: duration(ttl), consistency, add, min, max });
   return Object.assign(request, {
     headers,
@@ -122,7 +126,7 @@ function write(method, key, options, usual) {
 }
 
 /**
- * They are not enumerable, so an entry compares and prints as plain data.
+ * These methods are not enumerable, so an entry compares and prints as plain data.
  * @type {Record<string, {value(this: Entry): unknown}>}
  */
 const ENTRY_METHODS = {
@@ -172,21 +176,19 @@ const entryOfResponse = (key, { status, headers, body }) =>
       );
 
 /**
- * Decodes an item of a listing or a batch. That of a damaged copy has no value.
+ * Decodes a listing or batch item. Returns undefined for a corrupt copy, which has no value.
  * @param {any} item
  */
 function entryOfItem(item) {
-  const value =
-    "value_base64" in item
-      ? fromBase64(item.value_base64)
-      : "value" in item
-        ? toBytes(item.value)
-        : undefined;
+  let value;
+  if ("value_base64" in item) value = fromBase64(item.value_base64);
+  else if ("value" in item) value = toBytes(item.value);
+
   return value && entry(item.key, value, item.version, item.content_type, item.expires_at_ms);
 }
 
 /**
- * Returns undefined for other text, such as the page of a proxy.
+ * Parses the body. Returns undefined if it is not JSON, like a proxy's error page.
  * @param {Response} response
  * @returns {any}
  */
@@ -208,11 +210,13 @@ function errorOfProblem(
   { code = "unknown", detail, outcome, parameters, down_for_ms },
   headers = {},
 ) {
-  // The detail then only counts them.
-  const more = parameters?.length > 1 ? ` ${JSON.stringify(parameters)}` : "";
-  const Kind = status === 412 ? ConditionFailed : code === "out-of-range" ? OutOfRange : StoreError;
-  const error = new Kind(`${status} ${code}: ${detail}${more}`, status, code),
-    expiry = headers["a3-expires-at"];
+  // If several parameters are invalid, `detail` only gives their count.
+  const parameterList = parameters?.length > 1 ? ` ${JSON.stringify(parameters)}` : "";
+  const ErrorClass =
+    status === 412 ? ConditionFailed : code === "out-of-range" ? OutOfRange : StoreError;
+  const error = new ErrorClass(`${status} ${code}: ${detail}${parameterList}`, status, code);
+
+  const expiry = headers["a3-expires-at"];
   error.mayBeApplied = status >= 500 && outcome !== "not_applied";
   if (down_for_ms) error.downFor = down_for_ms / 1000;
   if (error instanceof OutOfRange && expiry) error.expiresAt = new Date(expiry);
@@ -236,18 +240,19 @@ const wrongAddress = (address, status) =>
  * @param {Response} response
  */
 function errorOfResponse(address, response) {
-  const { status, headers, body } = response,
-    problem = jsonOf(response);
-  const isStray = problem?.code
+  const { status, headers, body } = response;
+  const problem = jsonOf(response);
+
+  const isWrongEndpoint = problem?.code
     ? problem.code === "no-such-page"
     : [404, 405, 501].includes(status);
-  if (status < 400 || isStray) return wrongAddress(address, status);
+  if (status < 400 || isWrongEndpoint) return wrongAddress(address, status);
   return errorOfProblem(status, { detail: toText(body.subarray(0, 200)), ...problem }, headers);
 }
 
 /**
- * Whether the response is the store's word on the request. The 200 or 404 of another server says
- * nothing about a key.
+ * Whether this is a node's result for the request. A 200 or 404 from some other server says nothing
+ * about the key.
  * @param {Request} request
  * @param {Response} response
  */
@@ -255,6 +260,7 @@ function isResult({ path }, response) {
   const { status, headers } = response;
   if (!path.startsWith("/kv/"))
     return status === 200 && Boolean(headers["content-type"]?.startsWith("application/json"));
+
   if (status < 300 || status === 304) return "a3-version" in headers;
   return (
     status === 412 ||
@@ -272,11 +278,13 @@ const isRefusal = (cause) =>
  * @param {any} cause
  */
 function errorOfNetwork(address, cause) {
-  let code = /CERT|UNABLE_TO_VERIFY/.test(cause.code) ? "untrusted" : "unreachable",
-    reason = cause.message || cause.code;
+  let code = /CERT|UNABLE_TO_VERIFY/.test(cause.code) ? "untrusted" : "unreachable";
+  let reason = cause.message || cause.code;
   if (/SSL_(WRONG_VERSION|PACKET_LENGTH)|HPE_INVALID_CONSTANT/.test(cause.code)) {
-    [code, reason] = ["wrong-address", `this port does not speak ${address.protocol}//`];
+    code = "wrong-address";
+    reason = `this port does not speak ${address.protocol}//`;
   }
+
   const mayBeApplied = code === "unreachable" && !isRefusal(cause);
   return Object.assign(new StoreError(`${address.host}: ${reason}`, 0, code), {
     cause,
@@ -285,19 +293,19 @@ function errorOfNetwork(address, cause) {
 }
 
 /**
- * Returns a function that takes the next bytes of a watch, and returns the events that they
- * complete.
+ * Returns a parser that takes the next chunk of a watch stream and returns any complete events.
  */
 function eventReader() {
   const decoder = new TextDecoder();
-  let rest = "";
+  let buffer = "";
+
   /**
-   * @param {Uint8Array} part
+   * @param {Uint8Array} chunk
    * @returns {{name: string, data: any, id?: string}[]}
    */
-  return (part) => {
-    const blocks = (rest + decoder.decode(part, { stream: true })).split("\n\n");
-    rest = blocks.pop() ?? "";
+  return (chunk) => {
+    const blocks = (buffer + decoder.decode(chunk, { stream: true })).split("\n\n");
+    buffer = blocks.pop() ?? "";
     return blocks.flatMap((block) => {
       const { event, data, id } = Object.fromEntries(
         block.split("\n").map((line) => line.split(/: ?(.*)/s)),

@@ -6,40 +6,40 @@ const { StoreError } = require("./errors.js");
 const { isRefusal } = require("./rest.js");
 
 const ROUTES_MAX = 20_000;
-// For how many seconds a node that has failed gets no routed request, and one without a response is
-// asked last.
-const ROUTE_PAUSE = 300,
-  SILENT_PAUSE = 10;
+// How long cached routes to a node are ignored after it fails, in seconds.
+const ROUTE_COOLDOWN = 300;
+// How long an unresponsive node is tried last, in seconds.
+const UNRESPONSIVE_COOLDOWN = 10;
 
-/** What a client knows of the nodes. Requests without a route go to one node until it fails. */
+/** What a client knows about the nodes. Requests without a route stick to one until it fails. */
 class Nodes {
-  current = 0;
+  defaultNode = 0;
   hasResponded = false;
   /**
-   * The home replicas that nodes have named. A request that goes there saves a hop.
+   * The home replicas that responses have reported, by route. Going there directly saves a hop.
    * @type {Map<string, string>}
    */
   #homes = new Map();
-  /** @type {{name?: string, unroutedUntil: number, silentUntil: number}[]} */
+  /** @type {{name?: string, pausedUntil: number, downUntil: number}[]} */
   #states;
 
   /** @param {number} count */
   constructor(count) {
     this.count = count;
-    this.#states = Array.from({ length: count }, () => ({ unroutedUntil: 0, silentUntil: 0 }));
+    this.#states = Array.from({ length: count }, () => ({ pausedUntil: 0, downUntil: 0 }));
   }
 
   /**
-   * Returns the home replica. If no address is known to be that node, returns one that is not known
-   * at all.
+   * Returns the route's home replica. If its address is not known yet, tries an address that has
+   * not been identified.
    * @param {string} route
    * @param {number} now
    */
   home(route, now) {
-    const home = this.#homes.get(route),
-      wanted = this.#states.some(({ name }) => name === home) ? home : undefined;
+    const home = this.#homes.get(route);
+    const targetName = this.#states.some(({ name }) => name === home) ? home : undefined;
     const node = this.#states.findIndex(
-      ({ name, unroutedUntil }) => name === wanted && now >= unroutedUntil,
+      ({ name, pausedUntil }) => name === targetName && now >= pausedUntil,
     );
     return home && node >= 0 ? node : undefined;
   }
@@ -52,7 +52,7 @@ class Nodes {
    */
   next(last, now, failures = []) {
     const cost = (/** @type {number} */ node) =>
-      (failures[node] ?? 0) + (now < this.#states[node].silentUntil ? 2 : 0);
+      (failures[node] ?? 0) + (now < this.#states[node].downUntil ? 2 : 0);
     return this.#states
       .map((_, step) => (last + 1 + step) % this.count)
       .reduce((best, node) => (cost(node) < cost(best) ? node : best));
@@ -63,10 +63,11 @@ class Nodes {
    * @param {string | undefined} route
    * @param {Record<string, string | undefined>} headers
    */
-  succeeded(node, route, { "a3-node": name, "a3-home": home }) {
+  onSuccess(node, route, { "a3-node": name, "a3-home": home }) {
     this.hasResponded = true;
-    this.#states[node].silentUntil = 0;
+    this.#states[node].downUntil = 0;
     if (!route || !home) return;
+
     this.#states[node].name = name;
     if (this.#homes.size >= ROUTES_MAX) this.#homes.clear();
     this.#homes.set(route, home);
@@ -77,11 +78,11 @@ class Nodes {
    * @param {StoreError} error
    * @param {number} now
    */
-  failed(node, error, now) {
+  onFailure(node, error, now) {
     if (error.status === 409) return; // A conflict is not the fault of the node.
-    this.#states[node].unroutedUntil = now + ROUTE_PAUSE;
-    if (!error.status) this.#states[node].silentUntil = now + SILENT_PAUSE;
-    if (this.current === node) this.current = this.next(node, now);
+    this.#states[node].pausedUntil = now + ROUTE_COOLDOWN;
+    if (!error.status) this.#states[node].downUntil = now + UNRESPONSIVE_COOLDOWN;
+    if (this.defaultNode === node) this.defaultNode = this.next(node, now);
   }
 }
 
@@ -89,94 +90,107 @@ class Nodes {
 const isWrongAddress = (error) => ["untrusted", "wrong-address"].includes(error.code);
 
 /**
- * A node's advice says more than a wrong address or a proxy's page, and those say more than
- * silence.
+ * Ranks errors so that the most helpful one is reported. A node's error response beats a wrong
+ * address or a proxy's error page, which in turn beat no response at all.
  * @param {StoreError} error
  */
-const worth = (error) =>
-  error.code === "unreachable" ? 0 : isWrongAddress(error) || error.code === "unknown" ? 1 : 2;
+function helpfulness(error) {
+  if (error.code === "unreachable") return 0;
+  if (isWrongAddress(error) || error.code === "unknown") return 1;
+  return 2;
+}
 
 /** The attempts of one request. */
 class Attempts {
   #nodes;
   #deadline;
-  #limit;
+  #attemptTimeout;
   #failFast;
   #isRouted;
   #timeout;
   mayBeApplied = false;
   isClockCorrected = false;
   /** The nodes that have refused the connection. @type {number[]} */
-  #refusing = [];
+  #refusingNodes = [];
   /** The nodes that have reported a long outage of a replica. @type {number[]} */
-  #reporting = [];
+  #outageReporters = [];
   /** @type {number[]} */
   #failures = [];
-  /** The nodes that are not worth a wait. @type {number[]} */
-  #hopeless = [];
+  /** The nodes that are not worth retrying. @type {number[]} */
+  #unusableNodes = [];
   /** @type {StoreError | undefined} */
-  #best;
+  #bestError;
 
   /**
-   * With `failFast`, it does not wait for a cluster that it has never reached, or for a replica
-   * that has long been down.
+   * With `failFast`, the request does not wait for a cluster that was never reachable, or for a
+   * replica that has been down for a long time.
    * @param {Nodes} nodes
    * @param {number} now
-   * @param {{timeout: number, attemptTimeout: number, failFast: boolean, route?: string, first?:
-   *   number}} options
+   * @param {{timeout: number, attemptTimeout: number, failFast: boolean, route?: string,
+   *   firstNode?: number}} options
    */
-  constructor(nodes, now, { timeout, attemptTimeout, failFast, route, first }) {
+  constructor(nodes, now, { timeout, attemptTimeout, failFast, route, firstNode }) {
     this.#nodes = nodes;
     this.#timeout = timeout;
     this.#deadline = now + timeout;
-    this.#limit = Math.min(attemptTimeout, nodes.count > 1 ? timeout / 2 : timeout);
+    this.#attemptTimeout = Math.min(attemptTimeout, nodes.count > 1 ? timeout / 2 : timeout);
     this.#failFast = failFast;
-    // A route may lead to a silent node, so it needs time to spare.
+
+    // A route may lead to an unresponsive node, so use it only if there is time left to retry.
     this.node =
-      first ??
+      firstNode ??
       (route && timeout > 2 * attemptTimeout ? nodes.home(route, now) : undefined) ??
-      nodes.current;
-    this.#isRouted = first === undefined && this.node !== nodes.current;
+      nodes.defaultNode;
+    this.#isRouted = firstNode === undefined && this.node !== nodes.defaultNode;
   }
 
   /**
-   * Returns the seconds that the next attempt may take.
+   * Returns the timeout for the next attempt, in seconds.
    * @param {number} now
    */
   limit(now) {
-    return Math.max(Math.min(this.#limit, this.#deadline - now), 0.05);
+    return Math.max(Math.min(this.#attemptTimeout, this.#deadline - now), 0.05);
   }
 
   /**
-   * Chooses the next node, or throws the error of the request.
+   * Picks the next node, or throws if it is time to give up.
    * @param {StoreError} error
    * @param {number} now
    */
-  failed(error, now) {
+  onFailure(error, now) {
     if (error.code === "mistimed" && !this.isClockCorrected) {
       this.isClockCorrected = true;
       return;
     }
-    const nodes = this.#nodes,
-      { node } = this,
-      mayBeApplied = (this.mayBeApplied ||= error.mayBeApplied);
-    // The address of a route may lead to another cluster, or have a host name that its node
-    // rejects.
-    const isMisled =
+
+    const nodes = this.#nodes;
+    const { node } = this;
+    const mayBeApplied = (this.mayBeApplied ||= error.mayBeApplied);
+
+    // A cached route may point to another cluster, or use a host name that its node rejects.
+    const mayBeMisrouted =
       this.#isRouted &&
       (error.code === "unknown" ||
         ["needs-token", "needs-https", "unknown-host"].includes(error.code));
-    if (!(error.isTransient || isWrongAddress(error) || isMisled))
+    if (!(error.isTransient || isWrongAddress(error) || mayBeMisrouted))
       throw Object.assign(error, { mayBeApplied });
-    nodes.failed(node, error, now);
-    if (!this.#best || worth(error) >= worth(this.#best)) this.#best = error;
-    const isAbsent = isRefusal(error.cause) && !nodes.hasResponded && this.#failFast;
-    if ((isAbsent || isWrongAddress(error)) && !this.#hopeless.includes(node))
-      this.#hopeless.push(node);
-    if (now >= this.#deadline || this.#hopeless.length === nodes.count || this.#isLongOutage(error))
-      throw Object.assign(this.#best, { mayBeApplied });
+
+    nodes.onFailure(node, error, now);
+    if (!this.#bestError || helpfulness(error) >= helpfulness(this.#bestError))
+      this.#bestError = error;
+
+    const isNotRunning = isRefusal(error.cause) && !nodes.hasResponded && this.#failFast;
+    if ((isNotRunning || isWrongAddress(error)) && !this.#unusableNodes.includes(node))
+      this.#unusableNodes.push(node);
+    if (
+      now >= this.#deadline ||
+      this.#unusableNodes.length === nodes.count ||
+      this.#isLongOutage(error)
+    )
+      throw Object.assign(this.#bestError, { mayBeApplied });
+
     this.#failures[node] = (this.#failures[node] ?? 0) + (error.status ? 1 : 2);
-    this.node = this.#isRouted ? nodes.current : nodes.next(node, now, this.#failures);
+    this.node = this.#isRouted ? nodes.defaultNode : nodes.next(node, now, this.#failures);
     this.#isRouted = false;
   }
 
@@ -186,7 +200,8 @@ class Attempts {
    */
   checkTime(now) {
     if (now < this.#deadline) return;
-    const error = this.#best ?? new StoreError("timed out while earlier calls got no response");
+    const error =
+      this.#bestError ?? new StoreError("timed out while earlier calls got no response");
     throw Object.assign(error, { mayBeApplied: this.mayBeApplied });
   }
 
@@ -196,10 +211,11 @@ class Attempts {
    * @param {StoreError} error
    */
   #isLongOutage(error) {
-    if (isRefusal(error.cause)) this.#refusing.push(this.node);
-    if ((error.downFor ?? 0) >= this.#timeout) this.#reporting.push(this.node);
-    const listening = this.#nodes.count - new Set(this.#refusing).size;
-    return this.#failFast && 2 * new Set(this.#reporting).size > listening;
+    if (isRefusal(error.cause)) this.#refusingNodes.push(this.node);
+    if ((error.downFor ?? 0) >= this.#timeout) this.#outageReporters.push(this.node);
+
+    const listeningCount = this.#nodes.count - new Set(this.#refusingNodes).size;
+    return this.#failFast && 2 * new Set(this.#outageReporters).size > listeningCount;
   }
 }
 

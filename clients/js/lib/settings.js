@@ -1,8 +1,8 @@
-// Completes the arguments of `connect` from the variables that the commands read.
+// Fills in missing `connect` arguments from the same environment variables that the CLI reads.
 "use strict";
 
 const check = require("./check.js");
-const { variable } = require("./platform.js");
+const { getEnv } = require("./platform.js");
 const { testVariables } = require("./redirects.js");
 
 const DEV_NODES = "127.0.0.1:8001,127.0.0.1:8002,127.0.0.1:8003";
@@ -14,9 +14,9 @@ const DEV_NODES = "127.0.0.1:8001,127.0.0.1:8002,127.0.0.1:8003";
 function expand(address) {
   const [, number] = /^n?([1-5]?\d)$/.exec(address) ?? [];
   if (!number) return address;
-  if (!variable("A3_DEV_DIR")) return String(8000 + Number(number));
+  if (!getEnv("A3_DEV_DIR")) return String(8000 + Number(number));
   throw new RangeError(
-    `A3_HOST has "${address}", whose port depends on A3_DEV_DIR. ` +
+    `A3_HOST contains "${address}", whose port depends on A3_DEV_DIR. ` +
       "Use the address that `a3 dev ls` prints",
   );
 }
@@ -25,7 +25,7 @@ function expand(address) {
 const hasTls = (url) => url.protocol === "https:";
 
 /**
- * Like the commands, a client never lets A3_TOKEN leave this machine without TLS.
+ * Like the CLI, a client never lets A3_TOKEN leave this machine without TLS.
  * @param {URL} url
  */
 const isPrivate = (url) => hasTls(url) || /^(localhost|127(\.\d+){3}|\[::1\])$/.test(url.hostname);
@@ -34,12 +34,11 @@ const isPrivate = (url) => hasTls(url) || /^(localhost|127(\.\d+){3}|\[::1\])$/.
  * @param {string | string[] | undefined} addresses
  * @param {import("./shapes.js").Options} options
  */
-function withVariables(addresses, options) {
-  const nodes = addresses ?? variable("A3_HOST")?.replace(/[^,\s]+/g, expand) ?? DEV_NODES;
+function withEnvironment(addresses, options) {
+  const nodes = addresses ?? getEnv("A3_HOST")?.replace(/[^,\s]+/g, expand) ?? DEV_NODES;
   const test = addresses === undefined ? testVariables() : undefined;
-  const caFile =
-    options.caFile ?? test?.A3_CA_FILE ?? variable("A3_CA_FILE") ?? variable("CLUSTER_CA");
-  const token = options.token ?? test?.A3_TOKEN ?? variable("A3_TOKEN");
+  const caFile = options.caFile ?? test?.A3_CA_FILE ?? getEnv("A3_CA_FILE") ?? getEnv("CLUSTER_CA");
+  const token = options.token ?? test?.A3_TOKEN ?? getEnv("A3_TOKEN");
 
   const urls = check.addresses(
     nodes,
@@ -49,8 +48,8 @@ function withVariables(addresses, options) {
     ...options,
     urls: urls.map(String),
     token: urls.every(isPrivate) ? token : options.token,
-    caFile: urls.some(hasTls) ? (caFile ?? variable("SSL_CERT_FILE")) : undefined,
+    caFile: urls.some(hasTls) ? (caFile ?? getEnv("SSL_CERT_FILE")) : undefined,
   };
 }
 
-module.exports = { withVariables };
+module.exports = { withEnvironment };

@@ -15,7 +15,7 @@
  */
 /**
  * @typedef {object} Lock
- * @property {string} fence The fencing token. The token of a later holder is greater, as text.
+ * @property {string} fence The fencing token. A later holder's token compares greater as a string.
  * @property {boolean} held
  * @property {AbortSignal} signal Aborts when the lock is lost, or the client is closed.
  */
@@ -35,12 +35,12 @@
  * @typedef {object} Options
  * @property {string} [token]
  * @property {string} [caFile]
- * @property {number} [timeout] The limit of a request with its retries.
- * @property {number} [attemptTimeout] The limit of one attempt.
+ * @property {number} [timeout] The time limit for a request, including retries.
+ * @property {number} [attemptTimeout] The time limit for one attempt.
  * @property {Consistency} [consistency] The level of reads and plain writes. Below `linearizable`,
  *   a retried write may be applied twice.
- * @property {boolean} [failFast] Whether a call fails at once if no cluster is running, or if a
- *   replica that it needs has long been down.
+ * @property {boolean} [failFast] Whether a call fails immediately if no cluster is running, or if a
+ *   replica that it needs has been down for a long time.
  * @property {boolean} [cancelOnClose] Whether `close()` also stops retries and the work of `lock`.
  * @property {(message: string) => void} [onWarning] Replaces `console.warn`.
  */

@@ -1,4 +1,4 @@
-// The calls of a client.
+// The client's public API.
 "use strict";
 
 const check = require("./check.js");
@@ -8,8 +8,8 @@ const { batch, entries, pages, readMany } = require("./many.js");
 const { toBase64, toBytes } = require("./platform.js");
 const { Follower, listeners } = require("./redirects.js");
 const rest = require("./rest.js");
-const { withVariables } = require("./settings.js");
-const { now, onAbort, pause } = require("./time.js");
+const { withEnvironment } = require("./settings.js");
+const { now, onAbort, backoff } = require("./time.js");
 const { Transport, transports } = require("./transport.js");
 const { Watch, changeOf, mirror } = require("./watch.js");
 
@@ -18,8 +18,8 @@ const { Watch, changeOf, mirror } = require("./watch.js");
  *   Receipts, Ttl, WriteOptions } from "./shapes.js"
  */
 
-// The names of options.
-const CLIENT = [
+// The options that each kind of call accepts.
+const CLIENT_OPTIONS = [
   "token",
   "caFile",
   "timeout",
@@ -29,9 +29,16 @@ const CLIENT = [
   "cancelOnClose",
   "onWarning",
 ];
-const READ = ["consistency", "timeout", "onTrace"];
-const WRITE = ["ifMatch", "ifAbsent", "ifExists", "idempotencyKey", "onReceipt", ...READ];
-const PUT = ["ttl", "contentType", ...WRITE];
+const READ_OPTIONS = ["consistency", "timeout", "onTrace"];
+const WRITE_OPTIONS = [
+  "ifMatch",
+  "ifAbsent",
+  "ifExists",
+  "idempotencyKey",
+  "onReceipt",
+  ...READ_OPTIONS,
+];
+const PUT_OPTIONS = ["ttl", "contentType", ...WRITE_OPTIONS];
 
 /**
  * `keys.map(store.get, store)` passes an index as the options.
@@ -57,39 +64,35 @@ function checkListing(prefix, options, ...names) {
   return options;
 }
 
-/** A client of one cluster. All durations are seconds. */
+/** A client for one cluster. All durations are in seconds. */
 class Store {
   #transport;
   #consistency;
-  /** What `close` must end. @type {Set<{close(): unknown}>} */
-  #running = new Set();
+  /** The background tasks that `close` must stop. @type {Set<{close(): unknown}>} */
+  #tasks = new Set();
 
   /**
-   * Prefer `connect`. This constructor has other defaults, and ignores the environment.
+   * Prefer `connect`. This constructor has different defaults and ignores the environment.
    * @param {string | string[]} addresses
    * @param {Options} options
    */
   constructor(addresses, options = {}) {
-    // Programs for version 0.3.0 may pass their whole configuration.
-    check.options(
-      Object.fromEntries(
-        Object.entries(check.argument("options", options)).filter(([name]) =>
-          CLIENT.includes(name),
-        ),
-      ),
-      CLIENT,
-    );
+    // Ignore unknown options, because code written for 0.3.0 may pass its whole configuration.
+    check.argument("options", options);
+    const knownOptions = Object.entries(options).filter(([name]) => CLIENT_OPTIONS.includes(name));
+    check.options(Object.fromEntries(knownOptions), CLIENT_OPTIONS);
+
     this.#transport = new Transport(addresses, options);
     transports.set(this, this.#transport);
     this.#consistency = options.consistency ?? "linearizable";
   }
 
   /**
-   * Ends watches, mirrors, waits and elections, releases locks, and closes the connections. A later
-   * call opens new ones.
+   * Stops watches, mirrors, lock waits and elections, and releases locks and connections. The
+   * client remains usable: a later call reconnects.
    */
   async close() {
-    if (this.#running.size) await Promise.all([...this.#running].map((task) => task.close()));
+    if (this.#tasks.size) await Promise.all([...this.#tasks].map((task) => task.close()));
     this.#transport.close();
   }
 
@@ -100,18 +103,16 @@ class Store {
    * @returns {Promise<Entry | undefined>}
    */
   async get(key, options = {}) {
-    return this.#get(key, check.options(withoutIndex(options), READ));
+    return this.#get(key, check.options(withoutIndex(options), READ_OPTIONS));
   }
 
   /**
-   * `merge` and `update` need their level, which the `get` of a subclass may drop.
+   * `merge` and `update` call this directly, because a subclass's `get` may ignore their level.
    * @type {Store["get"]}
    */
   async #get(key, options = {}) {
-    return rest.entryOfResponse(
-      key,
-      await this.#send(rest.read(key, options, this.#consistency), options),
-    );
+    const response = await this.#send(rest.read(key, options, this.#consistency), options);
+    return rest.entryOfResponse(key, response);
   }
 
   /**
@@ -119,9 +120,9 @@ class Store {
    * @param {ReadOptions} options
    */
   async exists(key, options = {}) {
-    // The error of a HEAD would lack the node's advice.
+    // Use a conditional GET, because a failed HEAD has no body to explain the error.
     const request = {
-      ...rest.read(key, check.options(options, READ), this.#consistency),
+      ...rest.read(key, check.options(options, READ_OPTIONS), this.#consistency),
       headers: { "If-None-Match": "*" },
     };
     return (await this.#send(request, options)).status !== 404;
@@ -134,12 +135,11 @@ class Store {
    * @param {PutOptions} options
    */
   async put(key, value, options = {}) {
-    return (
-      await this.#write("PUT", key, {
-        ...check.options(options, PUT),
-        value: check.argument("value", value),
-      })
-    ).version;
+    check.options(options, PUT_OPTIONS);
+    check.argument("value", value);
+
+    const receipt = await this.#write("PUT", key, { ...options, value });
+    return receipt.version;
   }
 
   /**
@@ -150,7 +150,7 @@ class Store {
    */
   async putJson(key, data, options = {}) {
     return this.put(key, check.json(data), {
-      ...check.options(options, PUT),
+      ...check.options(options, PUT_OPTIONS),
       contentType: options.contentType ?? "application/json",
     });
   }
@@ -160,7 +160,7 @@ class Store {
    * @param {WriteOptions} options
    */
   async delete(key, options = {}) {
-    await this.#write("DELETE", key, check.options(withoutIndex(options), WRITE));
+    await this.#write("DELETE", key, check.options(withoutIndex(options), WRITE_OPTIONS));
   }
 
   /**
@@ -170,13 +170,12 @@ class Store {
    * @param {WriteOptions} options
    */
   async touch(key, ttl, options = {}) {
+    check.options(options, WRITE_OPTIONS);
+    check.argument("ttl", ttl);
+
     try {
-      return (
-        await this.#write("PATCH", key, {
-          ...check.options(options, WRITE),
-          ttl: check.argument("ttl", ttl),
-        })
-      ).version;
+      const receipt = await this.#write("PATCH", key, { ...options, ttl });
+      return receipt.version;
     } catch (error) {
       if (error instanceof StoreError && error.code === "no-such-key") return undefined;
       throw error;
@@ -184,31 +183,27 @@ class Store {
   }
 
   /**
-   * Adds to a counter once, and returns the sum. Throws `OutOfRange`. The `ttl` counts only if this
-   * creates the key. The default limits keep the sum exact as a number.
+   * Adds to a counter exactly once and returns the new value. Throws `OutOfRange` if it would be
+   * below `min` or above `max`, which default to the range of safe integers. The `ttl` applies only
+   * if this call creates the key.
    * @param {string} key
    * @param {number} amount
    * @param {WriteOptions & {min?: number, max?: number, ttl?: number | "none"}} options
    * @returns {Promise<number>}
    */
   async add(key, amount = 1, options = {}) {
-    const { min = Number.MIN_SAFE_INTEGER, max = Number.MAX_SAFE_INTEGER } = check.options(
-      options,
-      ["min", "max", "ttl", ...WRITE],
-    );
-    return (
-      await this.#write(
-        "PATCH",
-        key,
-        { ...options, add: check.argument("amount", amount), min, max },
-        true,
-      )
-    ).value;
+    check.options(options, ["min", "max", "ttl", ...WRITE_OPTIONS]);
+    check.argument("amount", amount);
+
+    const { min = Number.MIN_SAFE_INTEGER, max = Number.MAX_SAFE_INTEGER } = options;
+    const receipt = await this.#write("PATCH", key, { ...options, add: amount, min, max }, true);
+    return receipt.value;
   }
 
   /**
    * Applies a JSON merge patch once, and returns the new JSON. After a retry, the JSON may include
-   * later changes. The `ttl` counts only if this creates the key, which `ifExists` prevents.
+   * later changes. A missing key is created unless `ifExists` is set. The `ttl` applies only to a
+   * new key.
    * @param {string} key
    * @param {object} patch
    * @param {WriteOptions & {ttl?: number | "none"}} options
@@ -219,14 +214,12 @@ class Store {
       value: check.json(check.argument("patch", patch)),
       contentType: "application/merge-patch+json",
     };
-    const receipt = await this.#write(
-      "PATCH",
-      key,
-      { ...check.options(options, ["ttl", ...WRITE]), ...body },
-      true,
-    );
+    check.options(options, ["ttl", ...WRITE_OPTIONS]);
+
+    const receipt = await this.#write("PATCH", key, { ...options, ...body }, true);
     if ("value" in receipt) return receipt.value;
-    // The receipt of a retry or of a large value has no JSON.
+
+    // The receipt omits the value after a retry or if the value is large, so read it back.
     const entry = await this.#get(key, {
       consistency: "linearizable",
       timeout: options.timeout,
@@ -235,19 +228,21 @@ class Store {
   }
 
   /**
-   * Writes only if the key has this version, or with the version undefined, if it has no value. The
-   * value null deletes. Returns the new version, or undefined if the condition is false.
+   * Writes only if the key's current version is `version`. Pass an undefined version to require
+   * that the key is absent, and a null value to delete it. Returns the new version, or undefined if
+   * the condition failed.
    * @param {string} key
    * @param {string | undefined} version
    * @param {string | Uint8Array | null} value
    * @param {Omit<PutOptions, "ifMatch" | "ifAbsent" | "ifExists">} options
    */
   async swap(key, version, value, options = {}) {
-    check.options(options, ["ttl", "contentType", "idempotencyKey", "onReceipt", ...READ]);
+    check.options(options, ["ttl", "contentType", "idempotencyKey", "onReceipt", ...READ_OPTIONS]);
     const write = {
       ...options,
       ...(version ? { ifMatch: check.argument("version", version) } : { ifAbsent: true }),
     };
+
     try {
       if (value === null)
         return (await this.#write("DELETE", key, { ...write, ttl: undefined })).version;
@@ -269,30 +264,26 @@ class Store {
    * @returns {Promise<Buffer>}
    */
   async update(key, change, options = {}) {
-    const { ifExists, ...write } = check.options(options, [
-      "ttl",
-      "ifExists",
-      "onReceipt",
-      ...READ,
-    ]);
+    check.options(options, ["ttl", "ifExists", "onReceipt", ...READ_OPTIONS]);
+    const { ifExists, ...write } = options;
     const { ttl = "keep", timeout = this.#transport.timeout, consistency } = write;
     check.argument("change", change);
     check.level("an update", consistency, "linearizable", "quorum");
-    for (let attempt = 0, deadline = now() + timeout; ; await pause(attempt++)) {
+
+    const deadline = now() + timeout;
+    for (let attempt = 0; ; await backoff(attempt++)) {
       const entry = await this.#get(key, { consistency: "linearizable", timeout });
       if (ifExists && !entry)
         throw new ConditionFailed(`"${key}" has no value`, 412, "precondition-failed");
+
       const value = toBytes(check.argument("value", await change(entry?.value)));
-      if (
-        await this.swap(key, entry?.version, value, {
-          ...write,
-          ttl,
-          contentType: entry?.contentType,
-        })
-      )
-        return value;
-      if (now() >= deadline)
-        throw new StoreError(`other clients always wrote "${key}" first`, 409, "conflict");
+      const swapOptions = { ...write, ttl, contentType: entry?.contentType };
+      if (await this.swap(key, entry?.version, value, swapOptions)) return value;
+
+      if (now() >= deadline) {
+        const message = `timed out updating "${key}": other clients kept changing it`;
+        throw new StoreError(message, 409, "conflict");
+      }
     }
   }
 
@@ -303,13 +294,11 @@ class Store {
    * @returns {Promise<Map<string, Entry>>}
    */
   async getMany(keys, options = {}) {
-    const { consistency = this.#consistency } = check.options(options, ["consistency"]),
-      map = new Map();
-    for (const { key, entry } of await readMany(
-      this.#transport,
-      check.list("keys", keys).map(check.batchKey),
-      consistency,
-    )) {
+    const { consistency = this.#consistency } = check.options(options, ["consistency"]);
+    const validKeys = check.list("keys", keys).map(check.batchKey);
+
+    const map = new Map();
+    for (const { key, entry } of await readMany(this.#transport, validKeys, consistency)) {
       if (entry) map.set(key, entry);
     }
     return map;
@@ -324,12 +313,8 @@ class Store {
    * @returns {Promise<Map<string, string>>}
    */
   async putMany(values, options = {}) {
-    const { ttl, contentType } = check.options(options, [
-      "ttl",
-      "contentType",
-      "consistency",
-      "onReceipt",
-    ]);
+    check.options(options, ["ttl", "contentType", "consistency", "onReceipt"]);
+    const { ttl, contentType } = options;
     const operations = check.pairs(values).map(([key, value]) => ({
       op: "put",
       key: check.batchKey(key),
@@ -337,14 +322,14 @@ class Store {
       ttl: rest.duration(ttl),
       content_type: contentType,
     }));
-    return new Map(
-      (await this.#writeMany(operations, options)).map(({ key, version }) => [key, version]),
-    );
+
+    const receipts = await this.#writeMany(operations, options);
+    return new Map(receipts.map(({ key, version }) => [key, version]));
   }
 
   /**
    * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. A listing is
-   * no snapshot.
+   * not a snapshot.
    * @param {string} prefix
    * @param {Level & {limit?: number}} options
    * @returns {AsyncGenerator<Entry>}
@@ -367,7 +352,7 @@ class Store {
   }
 
   /**
-   * Deletes the keys that a listing finds, and returns their number.
+   * Deletes the keys that begin with the prefix, and returns how many there were.
    * @param {string} prefix
    * @param {Level & Receipts} options
    */
@@ -375,9 +360,10 @@ class Store {
     check.options(options, ["consistency", "onReceipt"]);
     if (!check.argument("prefix", prefix))
       throw new RangeError("an empty prefix would delete all keys");
+
     let count = 0;
     try {
-      for await (const items of pages(this.#transport, prefix, { hasAll: true })) {
+      for await (const items of pages(this.#transport, prefix, { includeBinaryKeys: true })) {
         await this.#writeMany(
           items.map(({ key, key_base64 }) => ({
             op: "delete",
@@ -395,8 +381,8 @@ class Store {
   }
 
   /**
-   * Waits for a lock, and renews it until `work` ends. Throws a `TimeoutError` after `wait`, and
-   * `LockLost` at the end.
+   * Waits for a lock, and renews it until `work` finishes. Throws a `TimeoutError` after `wait`, or
+   * `LockLost` once the work finishes if the lock was lost.
    * @template T
    * @param {string} key
    * @param {(lock: Lock) => T | Promise<T>} work
@@ -404,24 +390,21 @@ class Store {
    * @returns {Promise<T>}
    */
   async lock(key, work, options = {}) {
-    const {
-      ttl = 30,
-      wait = Infinity,
-      holder = "locked",
-      consistency,
-    } = check.options(options, ["ttl", "wait", "holder", "consistency"]);
-    const lease = this.#leases(key, ttl, holder, consistency)();
+    check.options(options, ["ttl", "wait", "holder", "consistency"]);
+    const { ttl = 30, wait = Infinity, holder = "locked", consistency } = options;
+    const lease = this.#leaseFactory(key, ttl, holder, consistency)();
     check.argument("work", work);
-    this.#running.add(lease);
+
+    this.#tasks.add(lease);
     return lease
       .run(
         (lock) => {
-          if (!this.#transport.cancelOnClose) this.#running.delete(lease);
+          if (!this.#transport.cancelOnClose) this.#tasks.delete(lease);
           return work(lock);
         },
         { wait },
       )
-      .finally(() => this.#running.delete(lease));
+      .finally(() => this.#tasks.delete(lease));
   }
 
   /**
@@ -434,12 +417,10 @@ class Store {
    * @returns {Election}
    */
   elect(key, work, options = {}) {
-    const {
-      ttl = 15,
-      holder = "leader",
-      consistency,
-    } = check.options(options, ["ttl", "holder", "consistency"]);
+    check.options(options, ["ttl", "holder", "consistency"]);
+    const { ttl = 15, holder = "leader", consistency } = options;
     if (work != null) check.argument("work", work);
+
     /** @param {any} error */
     const warn = (error) =>
       this.#transport.warn(
@@ -447,36 +428,38 @@ class Store {
         `campaigning for "${key}" again after ` +
           (error instanceof StoreError ? error : (error?.stack ?? error)),
       );
-    const election = elect(this.#leases(key, ttl, holder, consistency), work, warn, () => {
-      this.#running.delete(election);
-      forget();
+
+    const election = elect(this.#leaseFactory(key, ttl, holder, consistency), work, warn, () => {
+      this.#tasks.delete(election);
+      unlisten();
     });
-    const forget = this.#endWithTest(election);
-    this.#running.add(election);
+    const unlisten = this.#closeAfterTest(election);
+    this.#tasks.add(election);
     return election;
   }
 
   /**
-   * Yields the current keys, `synced`, and then the changes. After a gap, it yields the differences
-   * and `synced` again.
+   * Yields the current keys, `synced`, and then the changes. If it misses events, it catches up by
+   * yielding what changed, followed by `synced` again.
    * @param {string} prefix
    * @param {Level & {signal?: AbortSignal}} options The signal ends the watch.
    * @returns {AsyncGenerator<Change>}
    */
   watch(prefix = "", options = {}) {
-    const { signal } = checkListing(prefix, options, "signal"),
-      watch = this.#watch(prefix);
-    onAbort(watch.signal, this.#endWithTest(watch));
+    const { signal } = checkListing(prefix, options, "signal");
+    const watch = this.#watch(prefix);
+    onAbort(watch.signal, this.#closeAfterTest(watch));
+
     return (
       /** @returns {AsyncGenerator<Change>} */ async function* () {
-        const forget = onAbort(signal, () => watch.close());
+        const unlisten = onAbort(signal, () => watch.close());
         try {
           for await (const found of watch.changes()) {
             if (watch.signal.aborted) return;
             yield changeOf(found);
           }
         } finally {
-          forget();
+          unlisten();
           watch.close();
         }
       }
@@ -484,8 +467,7 @@ class Store {
   }
 
   /**
-   * Returns a read-only map of the entries with this prefix, which follows the store until it is
-   * closed.
+   * Loads the keys under the prefix into a read-only map that stays up to date until it is closed.
    * @param {string} prefix
    * @param {Level & {onChange?: (change: Change & {key: string}) => unknown}} options `onChange`
    *   runs after each later change of the map.
@@ -508,12 +490,12 @@ class Store {
   }
 
   /**
-   * Closes a task that a test has begun before it can reach real data. Returns a function that
-   * cancels this.
+   * If a task was started during a test, closes it when the test ends so that it cannot reach real
+   * data. Returns a function that unregisters the task.
    * @param {{close(): unknown}} task
    * @returns {() => void}
    */
-  #endWithTest(task) {
+  #closeAfterTest(task) {
     const { link } = this.#transport;
     const end = () => this.#transport.hasLeftTest(link) && task.close();
     listeners.add(end);
@@ -523,8 +505,8 @@ class Store {
   /** @param {string} prefix */
   #watch(prefix) {
     const watch = new Watch(this.#transport, prefix);
-    this.#running.add(watch);
-    onAbort(watch.signal, () => this.#running.delete(watch));
+    this.#tasks.add(watch);
+    onAbort(watch.signal, () => this.#tasks.delete(watch));
     return watch;
   }
 
@@ -534,7 +516,7 @@ class Store {
    * @param {string} holder
    * @param {string} [consistency]
    */
-  #leases(key, ttl, holder, consistency) {
+  #leaseFactory(key, ttl, holder, consistency) {
     check.key(key);
     check.argument("this ttl", ttl);
     check.level("a lock", consistency, "linearizable", "quorum");
@@ -547,15 +529,16 @@ class Store {
    */
   async #send(request, { timeout, onTrace }) {
     if (!onTrace) return this.#transport.request(request, { timeout });
+
     /** @type {rest.Response | undefined} */
-    let last;
+    let lastResponse;
     try {
       return await this.#transport.request(request, {
         timeout,
-        onResponse: (response) => (last = response),
+        onResponse: (response) => (lastResponse = response),
       });
     } finally {
-      const trace = last && (await this.#transport.trace(last));
+      const trace = lastResponse && (await this.#transport.trace(lastResponse));
       if (trace) onTrace(trace);
     }
   }
@@ -567,11 +550,12 @@ class Store {
    * @returns {Promise<import("./shapes.js").Receipt>}
    */
   async #write(method, key, options, needsThreeCopies = false) {
-    const response = await this.#send(rest.write(method, key, options, this.#consistency), options),
-      json = rest.jsonOf(response);
+    const response = await this.#send(rest.write(method, key, options, this.#consistency), options);
+    const json = rest.jsonOf(response);
     if (response.status >= 300)
       throw rest.errorOfProblem(response.status, json ?? {}, response.headers);
-    if (needsThreeCopies) this.#transport.checkCopies(json);
+
+    if (needsThreeCopies) this.#transport.warnIfTwoCopies(json);
     options.onReceipt?.(json);
     return json;
   }
@@ -581,19 +565,19 @@ class Store {
    * @param {PutOptions} options
    */
   async #writeMany(operations, options) {
-    const leveled = operations.map((operation) => ({
+    const withLevels = operations.map((operation) => ({
       ...operation,
       ...rest.levelOfWrite(options, this.#consistency),
     }));
-    const results = await batch(this.#transport, leveled);
+    const results = await batch(this.#transport, withLevels);
     for (const { receipt } of results) options.onReceipt?.(receipt);
     return results.map(({ receipt }) => receipt);
   }
 }
 
 /**
- * Returns a client that uses the nodes' default level, and fails within seconds. It sends nothing
- * yet. The addresses are by default those of `A3_HOST`, or else the nodes of `a3 dev`.
+ * Returns a client that uses the nodes' default consistency level and fails within seconds. It
+ * connects on first use. The addresses default to `A3_HOST`, or to `a3 dev` if that is not set.
  * @param {string | string[] | Options} [addresses]
  * @param {Options} [options]
  * @returns {Store}
@@ -601,11 +585,15 @@ class Store {
 function connect(addresses, options) {
   if (typeof addresses === "object" && !Array.isArray(addresses)) {
     if (options) throw new TypeError("expected connect(options) or connect(addresses, options)");
-    return connect(undefined, check.options(addresses, CLIENT));
+    return connect(undefined, check.options(addresses, CLIENT_OPTIONS));
   }
-  const { urls, ...given } = withVariables(addresses, check.options(options ?? {}, CLIENT));
-  const { timeout = 4, consistency = "quorum", failFast = true, cancelOnClose = true } = given;
-  const store = new Store(urls, { ...given, timeout, consistency, failFast, cancelOnClose });
+
+  const { urls, ...settings } = withEnvironment(
+    addresses,
+    check.options(options ?? {}, CLIENT_OPTIONS),
+  );
+  const { timeout = 4, consistency = "quorum", failFast = true, cancelOnClose = true } = settings;
+  const store = new Store(urls, { ...settings, timeout, consistency, failFast, cancelOnClose });
   if (addresses === undefined) transports.get(store)?.followTests(new Follower(), options?.token);
   return store;
 }

@@ -1,4 +1,4 @@
-// Waits, and their early end. All durations are seconds.
+// Clocks, timers and abortable waits. All durations are in seconds.
 "use strict";
 
 const { timers } = require("./platform.js");
@@ -14,11 +14,11 @@ const now = () => milliseconds() / 1000;
  * @param {number} seconds
  * @param {() => void} action
  */
-const after = (seconds, action) =>
+const startTimer = (seconds, action) =>
   setTimeout(action, Math.min(Math.max(1000 * seconds, 0), 2 ** 31 - 1));
 
 /**
- * Also acts if the signal has aborted already. Returns a function that stops listening.
+ * Runs the action on abort, or now if already aborted. Returns a function that stops listening.
  * @param {AbortSignal | undefined} signal
  * @param {() => void} action
  */
@@ -34,22 +34,23 @@ function onAbort(signal, action) {
  * @param {AbortSignal} [signal]
  */
 async function sleep(seconds, signal) {
-  let timer,
-    forget = () => {};
+  let timer;
+  let unlisten = () => {};
   await new Promise((resolve) => {
-    timer = after(seconds, () => resolve(undefined));
-    forget = onAbort(signal, () => resolve(undefined));
+    timer = startTimer(seconds, () => resolve(undefined));
+    unlisten = onAbort(signal, () => resolve(undefined));
   });
+
   clearTimeout(timer);
-  forget();
+  unlisten();
 }
 
 /**
- * Waits longer after each attempt, and for a random time, so that clients do not retry together.
+ * Sleeps for an exponential delay with jitter, so that clients do not retry in lockstep.
  * @param {number} attempt
  * @param {AbortSignal} [signal]
  */
-const pause = (attempt, signal) =>
+const backoff = (attempt, signal) =>
   sleep((0.5 + Math.random() / 2) * Math.min(0.01 * 2 ** attempt, 0.3), signal);
 
 /**
@@ -63,4 +64,4 @@ function countdown(seconds) {
   return () => seconds - Math.max(now() - monotonic, (Date.now() - wall) / 1000);
 }
 
-module.exports = { after, clearTimeout, countdown, now, onAbort, pause, sleep };
+module.exports = { startTimer, clearTimeout, countdown, now, onAbort, backoff, sleep };

@@ -1,4 +1,4 @@
-// Sends requests to a cluster, as retries.js decides.
+// Sends requests to a cluster, following the retry policy in retries.js.
 "use strict";
 
 const { StoreError, closedError } = require("./errors.js");
@@ -7,48 +7,48 @@ const { TIMED_OUT } = require("./platform.js");
 const rest = require("./rest.js");
 const { Attempts } = require("./retries.js");
 const { Semaphore } = require("./semaphore.js");
-const { after, clearTimeout, now, onAbort, pause, sleep } = require("./time.js");
+const { startTimer, clearTimeout, now, onAbort, backoff, sleep } = require("./time.js");
 
 /** @import { Attempt } from "./link.js" */
 /** @import { Follower, Redirect } from "./redirects.js" */
 /** @import { Request, Response } from "./rest.js" */
 /**
- * @typedef {object} Manner
+ * @typedef {object} SendOptions
  * @property {number} [timeout]
  * @property {boolean} [failFast]
  * @property {AbortSignal} [signal]
- * @property {number} [first] The node of the first attempt.
- * @property {(response: Response) => void} [onResponse] Gets each response, errors included.
- * @property {(seconds: number) => void} [onRetry] Gets the time that a failed attempt took, and may
- *   change the request.
+ * @property {number} [firstNode] The node to try first.
+ * @property {(response: Response) => void} [onResponse] Called for every response, even errors.
+ * @property {(seconds: number) => void} [onRetry] Called with the duration of a failed attempt. It
+ *   may modify the request.
  */
 
-// A node sends an event every 3 to 4 s. Up to version 0.3.0 it takes 10 s, and an idle watch then
-// reconnects with its cursor.
-const SILENCE_MAX = 7;
-// The seconds between two warnings of one kind.
-const WARNING_PAUSE = 10;
-// A hurried request is sent again after this many seconds, and this often at most.
-const HURRY_STEP = 0.15,
-  HURRY_MAX = 8;
+// Nodes send an event every 3 to 4 s. Versions up to 0.3.0 only do so every 10 s, in which case an
+// idle watch reconnects and resumes from its cursor.
+const STREAM_IDLE_TIMEOUT = 7;
+// The minimum time between warnings of the same kind, in seconds.
+const WARNING_INTERVAL = 10;
+// A hedged request is resent at this interval until it succeeds, up to `HEDGES_MAX` copies.
+const HEDGE_DELAY = 0.15;
+const HEDGES_MAX = 8;
 
 // Without a limit, the calls of a large `Promise.all` would delay each other until all time out.
-// Retries have their own, so that calls that keep failing do not block the others.
+// Retries have a separate limit, so calls that keep failing do not block the others.
 const PERMITS_MAX = 64;
-// From this length on, a body may be the reason why an attempt times out.
-const LARGE_BODY = 16 * 1024;
+// A body of at least this size may be too large to upload within one attempt.
+const LARGE_BODY_BYTES = 16 * 1024;
 
 class Transport {
   #ownLink;
   /** @type {{follower: Follower, token?: string} | undefined} */
-  #following;
+  #testFollower;
   /** @type {{redirect: Redirect, link: Link} | undefined} */
   #redirected;
   #failFast;
   #onWarning;
-  #closes = 0;
-  #firstAttempts = new Semaphore(PERMITS_MAX);
-  #retries = new Semaphore(PERMITS_MAX);
+  #closeCount = 0;
+  #firstAttemptPermits = new Semaphore(PERMITS_MAX);
+  #retryPermits = new Semaphore(PERMITS_MAX);
   #succeededAt = 0;
   /** @type {Map<string, number>} */
   #quietUntil = new Map();
@@ -65,11 +65,13 @@ class Transport {
       cancelOnClose = false,
       onWarning,
     } = options;
+
     this.#ownLink = new Link(addresses, options);
     this.timeout = timeout;
-    // A silent node must leave time for the others.
-    const usual = this.#ownLink.nodes.count > 1 ? Math.min(3, 0.4 * timeout) : 3;
-    this.attemptTimeout = Math.min(attemptTimeout ?? usual, timeout);
+    // Leave time to try other nodes if one does not respond.
+    const defaultAttemptTimeout = this.#ownLink.nodes.count > 1 ? Math.min(3, 0.4 * timeout) : 3;
+    this.attemptTimeout = Math.min(attemptTimeout ?? defaultAttemptTimeout, timeout);
+
     this.#failFast = failFast;
     this.cancelOnClose = cancelOnClose;
     this.#onWarning = onWarning ?? ((message) => console.warn(`a3-store: ${message}`));
@@ -80,16 +82,17 @@ class Transport {
    * @param {string} [token] The token that the caller has passed.
    */
   followTests(follower, token) {
-    this.#following = { follower, token };
+    this.#testFollower = { follower, token };
   }
 
   /** The cluster to use: the client's own, or that of a running test. */
   get link() {
-    const redirect = this.#following?.follower.redirect;
-    if (!this.#following || !redirect) return this.#ownLink;
+    const redirect = this.#testFollower?.follower.redirect;
+    if (!this.#testFollower || !redirect) return this.#ownLink;
+
     if (this.#redirected?.redirect !== redirect) {
       const { A3_HOST, A3_TOKEN, A3_CA_FILE } = redirect.variables;
-      const { follower, token = A3_TOKEN } = this.#following;
+      const { follower, token = A3_TOKEN } = this.#testFollower;
       const credentials = {
         token: follower.wasCreatedDuring(redirect) ? token : A3_TOKEN,
         caFile: A3_CA_FILE,
@@ -102,7 +105,7 @@ class Transport {
   }
 
   /**
-   * Whether work that began on a test's cluster, over this link, would now reach real data.
+   * Whether `link` belongs to a test cluster and the client is now back on real data.
    * @param {Link} link
    */
   hasLeftTest(link) {
@@ -110,7 +113,7 @@ class Transport {
   }
 
   close() {
-    this.#closes++;
+    this.#closeCount++;
     this.#ownLink.dropIdleConnections();
     this.#redirected?.link.dropIdleConnections();
   }
@@ -119,17 +122,17 @@ class Transport {
    * @param {string} kind
    * @param {string} message
    */
-  warn(kind, message, quiet = WARNING_PAUSE) {
+  warn(kind, message, interval = WARNING_INTERVAL) {
     if (now() < (this.#quietUntil.get(kind) ?? 0)) return;
-    this.#quietUntil.set(kind, now() + quiet);
+    this.#quietUntil.set(kind, now() + interval);
     this.#onWarning(message);
   }
 
   /**
-   * Warns once if a write that needs a majority has two copies.
+   * Warns once if keys have only two replicas, since a majority then cannot survive a failure.
    * @param {{replicas?: string[]} | undefined} receipt
    */
-  checkCopies(receipt) {
+  warnIfTwoCopies(receipt) {
     if (receipt?.replicas?.length !== 2) return;
     this.warn(
       "copies",
@@ -143,11 +146,11 @@ class Transport {
   /**
    * Retries until there is a result, the error is permanent, or the time is up.
    * @param {Request} request
-   * @param {Manner} manner
+   * @param {SendOptions} sendOptions
    * @returns {Promise<Response>}
    */
-  request(request, manner = {}) {
-    return this.#retry(request, manner, async (attempt) => {
+  request(request, sendOptions = {}) {
+    return this.#retry(request, sendOptions, async (attempt) => {
       const { link, node, abort } = attempt;
       const incoming = await link.send(request, attempt);
       const response = {
@@ -158,19 +161,21 @@ class Transport {
       };
       // The next attempt may have changed the request.
       if (abort.signal.aborted) throw abort.signal.reason;
+
       link.clock.learn(response.headers);
-      manner.onResponse?.(response);
+      sendOptions.onResponse?.(response);
       if (!rest.isResult(request, response))
         throw rest.errorOfResponse(link.addresses[node], response);
       request.inspect?.(response);
-      link.nodes.succeeded(node, request.route, response.headers);
+
+      link.nodes.onSuccess(node, request.route, response.headers);
       return response;
     });
   }
 
   /**
-   * Returns the trace of a response, and waits a little for late steps. A missing trace must not
-   * fail its request.
+   * Fetches a response's trace, waiting briefly for it to complete. A missing trace must not fail
+   * the request.
    * @param {Response} response
    */
   async trace({ node, headers }) {
@@ -178,11 +183,12 @@ class Transport {
       method: "GET",
       path: `/traces/${encodeURIComponent(headers["x-request-id"] ?? "")}`,
     };
+
     let trace;
     try {
       for (let attempt = 0; attempt < 6 && !trace?.complete; attempt++) {
-        await pause(attempt);
-        trace = rest.jsonOf(await this.request(request, { first: node }));
+        await backoff(attempt);
+        trace = rest.jsonOf(await this.request(request, { firstNode: node }));
       }
     } catch (error) {
       this.warn("trace", `cannot get the trace: ${error}`);
@@ -191,23 +197,24 @@ class Transport {
   }
 
   /**
-   * Asks further nodes without waiting for the first. The request must have an idempotency key.
+   * Sends a write to more and more nodes until one succeeds. It must have an idempotency key.
    * @param {Request} request
    * @param {number} deadline
    */
-  async hurry(request, deadline) {
-    const { current, count } = this.link.nodes,
-      done = new AbortController(),
-      { signal } = done;
-    const timer = after(deadline - now(), () => done.abort());
+  async sendHedged(request, deadline) {
+    const { defaultNode, count } = this.link.nodes;
+    const done = new AbortController();
+    const { signal } = done;
+    const timer = startTimer(deadline - now(), () => done.abort());
+
     try {
       return await Promise.any(
-        Array.from({ length: HURRY_MAX }, async (_, step) => {
-          await sleep(step * HURRY_STEP, signal);
-          // A node may forward the write to a silent one. It then avoids that one, so a second
-          // request there succeeds.
+        Array.from({ length: HEDGES_MAX }, async (_, step) => {
+          await sleep(step * HEDGE_DELAY, signal);
+          // A node may forward the write to an unresponsive one, but avoids it afterward. That
+          // makes it worth trying the same node twice.
           const offset = step && 1 + ((step - 1) % Math.max(count - 1, 1));
-          return this.request(request, { signal, first: (current + offset) % count });
+          return this.request(request, { signal, firstNode: (defaultNode + offset) % count });
         }),
       );
     } finally {
@@ -217,15 +224,15 @@ class Transport {
   }
 
   /**
-   * Yields the events of one connection, as many at a time as have come. Returns if it ends or
-   * falls silent.
+   * Opens an event stream and yields its events in batches as they arrive. Returns when the stream
+   * ends or times out.
    * @param {string} path
-   * @param {Manner} manner
+   * @param {SendOptions} sendOptions
    */
-  async *events(path, manner) {
-    const request = { method: "GET", path, headers: { Accept: "text/event-stream" } },
-      read = rest.eventReader();
-    const { node, abort, body } = await this.#retry(request, manner, async (attempt) => {
+  async *events(path, sendOptions) {
+    const request = { method: "GET", path, headers: { Accept: "text/event-stream" } };
+    const read = rest.eventReader();
+    const { node, abort, body } = await this.#retry(request, sendOptions, async (attempt) => {
       const { link, node, abort } = attempt;
       const { statusCode: status, headers, body, bytes } = await link.send(request, attempt);
       if (status === 200 && headers["content-type"]?.startsWith("text/event-stream"))
@@ -237,21 +244,22 @@ class Transport {
         node,
       });
     });
-    const stop = () => abort.abort(),
-      forget = onAbort(manner.signal, stop);
-    let timer = after(SILENCE_MAX, stop);
+
+    const stop = () => abort.abort();
+    const unlisten = onAbort(sendOptions.signal, stop);
+    let timer = startTimer(STREAM_IDLE_TIMEOUT, stop);
     try {
       yield { node, events: [] };
-      for await (const part of body) {
+      for await (const chunk of body) {
         clearTimeout(timer);
-        yield { node, events: read(part) };
-        timer = after(SILENCE_MAX, stop);
+        yield { node, events: read(chunk) };
+        timer = startTimer(STREAM_IDLE_TIMEOUT, stop);
       }
     } catch (error) {
       if (error instanceof StoreError) throw error;
     } finally {
       clearTimeout(timer);
-      forget();
+      unlisten();
       stop();
     }
   }
@@ -259,18 +267,25 @@ class Transport {
   /**
    * @template T
    * @param {Request} request
-   * @param {Manner} manner
+   * @param {SendOptions} sendOptions
    * @param {(attempt: Attempt) => Promise<T>} send
    */
-  async #retry(request, manner, send) {
-    const { timeout = this.timeout, failFast = this.#failFast, signal, first, onRetry } = manner;
+  async #retry(request, sendOptions, send) {
+    const {
+      timeout = this.timeout,
+      failFast = this.#failFast,
+      signal,
+      firstNode,
+      onRetry,
+    } = sendOptions;
     const { route, writtenKeys } = request;
     const { link, attemptTimeout } = this;
-    this.#following?.follower.checkUnambiguous();
-    // Locks and watches bring their own signal, and nothing may hold them up.
+    this.#testFollower?.follower.checkUnambiguous();
+
+    // Locks and watches pass their own signal, and never queue behind other requests.
     const isCall = !signal;
-    const closes = this.#closes;
-    const isClosed = () => isCall && this.cancelOnClose && closes !== this.#closes;
+    const closeCount = this.#closeCount;
+    const isClosed = () => isCall && this.cancelOnClose && closeCount !== this.#closeCount;
 
     const ticket = isCall && writtenKeys && link.heldWrites.enter(writtenKeys);
     let attempts;
@@ -282,30 +297,33 @@ class Transport {
           "held",
           "a write is waiting, because an earlier write of its key may still be in transit",
         );
-        await link.heldWrites.wait(ticket, { timeout, waitMax: manner.timeout, isClosed });
+        await link.heldWrites.wait(ticket, { timeout, waitMax: sendOptions.timeout, isClosed });
       }
 
       const calledAt = now();
-      for (let count = 0; !signal?.aborted; await pause(count++, signal)) {
-        const permits = count ? this.#retries : this.#firstAttempts;
-        const waiting = isCall && permits.acquire();
-        if (waiting) await waiting;
+      for (let count = 0; !signal?.aborted; await backoff(count++, signal)) {
+        const permits = count ? this.#retryPermits : this.#firstAttemptPermits;
+        const pendingPermit = isCall && permits.acquire();
+        if (pendingPermit) await pendingPermit;
+
         try {
-          // The wait for the first permit counts only since the last success.
+          // Waiting for the first permit does not use up the timeout while other calls succeed.
           attempts ??= new Attempts(link.nodes, Math.max(calledAt, this.#succeededAt), {
             timeout,
             attemptTimeout,
             failFast,
             route,
-            first,
+            firstNode,
           });
-          if (waiting) attempts.checkTime(now());
-          const begin = now();
-          const limit = attempts.limit(begin);
+          if (pendingPermit) attempts.checkTime(now());
+
+          const startedAt = now();
+          const limit = attempts.limit(startedAt);
           const { node, isClockCorrected } = attempts;
-          const window = writtenKeys && link.clock.window(limit, isClockCorrected);
-          const outcome = await limited(limit, signal, (abort) =>
-            send({ link, node, abort, window }),
+          const deadlineHeaders =
+            writtenKeys && link.clock.deadlineHeaders(limit, isClockCorrected);
+          const outcome = await withTimeout(limit, signal, (abort) =>
+            send({ link, node, abort, deadlineHeaders }),
           );
           if ("result" in outcome) {
             this.#succeededAt = now();
@@ -314,19 +332,21 @@ class Transport {
             if (request.headers?.["Idempotency-Key"]) abandonedUntil = 0;
             return outcome.result;
           }
+
           const { cause } = outcome;
           if (signal?.aborted) break;
           if (cause instanceof RangeError) throw cause; // The platform cannot send this request.
-          const error = cause instanceof StoreError ? cause : link.failed(node, cause);
-          if (now() - begin > limit / 2) explainSlowUpload(error, request);
+          const error = cause instanceof StoreError ? cause : link.onFailure(node, cause);
+          if (now() - startedAt > limit / 2) explainSlowUpload(error, request);
           error.mayBeApplied &&= Boolean(writtenKeys);
-          if (mayArriveLate(error)) abandonedUntil = begin + limit;
-          attempts.failed(error, now());
+          if (mayArriveLate(error)) abandonedUntil = startedAt + limit;
+
+          attempts.onFailure(error, now());
           if (error.code === "mistimed") continue;
-          // Retries would delay the exit.
+          // Retrying after `close()` would keep the process from exiting.
           if (isClosed()) break;
           this.#warnOfRetry(error, timeout);
-          onRetry?.(now() - begin);
+          onRetry?.(now() - startedAt);
         } finally {
           if (isCall) permits.release();
         }
@@ -340,7 +360,7 @@ class Transport {
   }
 
   /**
-   * A client that waits for long says why.
+   * Explains the delay, because without `failFast` a call may keep retrying for a long time.
    * @param {StoreError} error
    * @param {number} timeout
    */
@@ -348,7 +368,7 @@ class Transport {
     if (this.#failFast || status === 409) return;
     this.warn(
       `retry ${status}`,
-      `a request failed, and is retried for up to ${Math.ceil(timeout)} s: ${message}`,
+      `a request failed; retrying for up to ${Math.ceil(timeout)} s: ${message}`,
     );
   }
 }
@@ -366,7 +386,7 @@ const mayArriveLate = (error) =>
  * @param {Request} request
  */
 function explainSlowUpload(error, { body = "" }) {
-  if (body.length < LARGE_BODY || ![0, 408].includes(error.status)) return;
+  if (body.length < LARGE_BODY_BYTES || ![0, 408].includes(error.status)) return;
 
   const message =
     error.message + ". If the upload is too slow for one attempt, raise attemptTimeout and timeout";
@@ -382,26 +402,29 @@ function explainSlowUpload(error, { body = "" }) {
  * @param {(abort: AbortController) => Promise<T>} work
  * @returns {Promise<{result: T} | {cause: unknown}>}
  */
-function limited(seconds, signal, work) {
+function withTimeout(seconds, signal, work) {
   return new Promise((resolve) => {
-    const abort = new AbortController(),
-      timer = after(seconds, stop),
-      forget = onAbort(signal, stop);
-    function tidy() {
+    const abort = new AbortController();
+    const timer = startTimer(seconds, stop);
+    const unlisten = onAbort(signal, stop);
+
+    function cleanUp() {
       clearTimeout(timer);
-      forget();
+      unlisten();
     }
+
     function stop() {
-      tidy();
+      cleanUp();
       resolve({ cause: new Error(TIMED_OUT) });
       abort.abort();
     }
+
     work(abort)
       .then(
         (result) => resolve({ result }),
         (cause) => resolve({ cause }),
       )
-      .then(tidy);
+      .then(cleanUp);
   });
 }
 
@@ -411,4 +434,4 @@ function limited(seconds, signal, work) {
  */
 const transports = new WeakMap();
 
-module.exports = { SILENCE_MAX, Transport, transports };
+module.exports = { STREAM_IDLE_TIMEOUT, Transport, transports };

@@ -7,8 +7,8 @@ const { Client, buildConnector } = require("undici");
 /** @import { Incoming, Outgoing } from "./platform.js" */
 
 /**
- * undici waits for `setImmediate` before it reuses a connection, so none can be reused under fake
- * timers. Those of Vitest, Jest and Sinon have a `clock`, and those of node:test a telling name.
+ * undici waits for `setImmediate` before it reuses a connection, so reuse hangs under fake timers.
+ * Vitest, Jest and Sinon add a `clock` property, and node:test's fake is recognized by its name.
  */
 const hasFakeTimers = () => "clock" in setTimeout || setTimeout.name.endsWith("#createTimer");
 
@@ -33,6 +33,7 @@ class Connection {
           port,
           noDelay: true,
         }));
+
         const fail = (/** @type {Error} */ error) => done(error, null);
         socket.once("error", fail).once("connect", () => {
           socket.off("error", fail);
@@ -43,7 +44,7 @@ class Connection {
     });
   }
 
-  /** After an ordinary close, the kernel would keep retransmitting an abandoned request. */
+  /** Sends a TCP reset, so the kernel stops retransmitting an abandoned request. */
   reset() {
     if (this.#socket?.readyState === "open") this.#socket.resetAndDestroy();
     else this.#socket?.destroy();
@@ -83,10 +84,12 @@ class UndiciConnections {
     const connection = idle.pop() ?? new Connection(this.#origin, this.#startTls);
     const reset = () => connection.reset();
     signal.addEventListener("abort", reset);
+
     const { statusCode, headers, body } = await connection.client.request(
       /** @type {any} */ (request),
     );
     body.on("error", () => {}); // A stream may be reset before anyone reads it.
+
     const bytes = async () => {
       const content = Buffer.from(await body.arrayBuffer());
       signal.removeEventListener("abort", reset);

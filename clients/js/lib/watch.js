@@ -5,22 +5,22 @@ const { StoreError, closedError, isTransient } = require("./errors.js");
 const { entries, readMany } = require("./many.js");
 const redirects = require("./redirects.js");
 const { sortable, target } = require("./rest.js");
-const { now, pause, sleep } = require("./time.js");
-const { SILENCE_MAX } = require("./transport.js");
+const { now, backoff, sleep } = require("./time.js");
+const { STREAM_IDLE_TIMEOUT } = require("./transport.js");
 
-/** @import { Found } from "./rest.js" */
+/** @import { ReadResult } from "./rest.js" */
 /** @import { Change, Entry, Mirror } from "./shapes.js" */
-/** @import { Manner, Transport } from "./transport.js" */
+/** @import { SendOptions, Transport } from "./transport.js" */
 
-// Limits the values that are in memory at a time.
+// Limits how many values are held in memory at a time.
 const READS_MAX = 200;
 
 /**
- * FNV-1a. After a restore, a version may come again with another value.
+ * FNV-1a. Values are compared too, because a restore can reuse a version for a different value.
  * @param {Uint8Array} bytes
  */
 const checksum = (bytes) =>
-  bytes.reduce((sum, byte) => Math.imul(sum ^ byte, 16777619), 2166136261);
+  bytes.reduce((hash, byte) => Math.imul(hash ^ byte, 16777619), 2166136261);
 
 class Watch {
   #transport;
@@ -28,15 +28,15 @@ class Watch {
   #link;
   #stop = new AbortController();
   /**
-   * Reads go to the node of the stream, or to the last one that has responded in its place.
-   * @type {Manner}
+   * Reads go to the node that serves the stream, or to whichever node last responded instead.
+   * @type {SendOptions}
    */
-  #manner = {};
+  #sendOptions = {};
   /** Aborts the requests to the current cluster. */
-  #leave = new AbortController();
-  /** Runs when the watch moves to the cluster of a test, or back. */
+  #clusterAbort = new AbortController();
+  /** Called when the watch switches to or from a test cluster. */
   onRedirect = () => {};
-  /** What has been reported. @type {Map<string, {version: string, sum: number}>} */
+  /** The last reported state of each key. @type {Map<string, {version: string, hash: number}>} */
   #known = new Map();
   #freshUntil = 0;
 
@@ -56,12 +56,12 @@ class Watch {
     if (this.#link === this.#transport.link) return;
     this.#link = this.#transport.link;
     this.#freshUntil = 0;
-    this.#leave.abort();
+    this.#clusterAbort.abort();
     this.onRedirect();
   };
 
   /** Makes the next listing report every key. */
-  forget() {
+  reset() {
     this.#known.clear();
   }
 
@@ -72,84 +72,92 @@ class Watch {
   close() {
     redirects.listeners.delete(this.#followRedirect);
     this.#stop.abort();
-    this.#leave.abort();
+    this.#clusterAbort.abort();
   }
 
   /**
    * Once it has yielded `synced`, it retries without a timeout.
-   * @returns {AsyncGenerator<Found | "synced">}
+   * @returns {AsyncGenerator<ReadResult | "synced">}
    */
   async *changes() {
-    for (let hasMoved = false; !this.signal.aborted; hasMoved = true) {
-      const { signal } = (this.#leave = new AbortController());
-      yield* this.#changesAt(this.#link.nodes, signal, hasMoved);
+    for (let wasRedirected = false; !this.signal.aborted; wasRedirected = true) {
+      const { signal } = (this.#clusterAbort = new AbortController());
+      yield* this.#changesAt(this.#link.nodes, signal, wasRedirected);
     }
   }
 
   /**
    * @param {import("./retries.js").Nodes} nodes
    * @param {AbortSignal} signal
-   * @param {boolean} hasBegun
-   * @returns {AsyncGenerator<Found | "synced">}
+   * @param {boolean} hasSynced
+   * @returns {AsyncGenerator<ReadResult | "synced">}
    */
-  async *#changesAt(nodes, signal, hasBegun) {
-    /** @type {Manner} */
-    const manner = { signal, onResponse: ({ node }) => (manner.first = node) };
-    this.#manner = manner;
+  async *#changesAt(nodes, signal, hasSynced) {
+    /** @type {SendOptions} */
+    const sendOptions = { signal, onResponse: ({ node }) => (sendOptions.firstNode = node) };
+    this.#sendOptions = sendOptions;
+
     let cursor;
-    for (let attempt = 0; !signal.aborted; await pause(attempt++, signal)) {
-      let streamNode = (manner.first ??= nodes.current);
+    for (let attempt = 0; !signal.aborted; await backoff(attempt++, signal)) {
+      let streamNode = (sendOptions.firstNode ??= nodes.defaultNode);
       try {
         let isSynced = cursor !== undefined;
-        for await (const { node, events } of this.#transport.events(
-          target("/watch", { prefix: this.#prefix, cursor }),
-          manner,
-        )) {
-          streamNode = manner.first = node;
+        const path = target("/watch", { prefix: this.#prefix, cursor });
+        for await (const { node, events } of this.#transport.events(path, sendOptions)) {
+          streamNode = sendOptions.firstNode = node;
           if (!events.length) continue;
+
           if (!isSynced) {
-            // The watch has begun, so it reports all that the listing misses.
+            // List only once the stream is open, so that it reports any change the listing misses.
             yield* this.#list();
-            isSynced = hasBegun = true;
-            this.#refresh();
+            isSynced = hasSynced = true;
+            this.#markFresh();
             yield "synced";
           }
-          for (let at = 0; at < events.length; at += READS_MAX)
-            yield* this.#follow(events.slice(at, at + READS_MAX));
+
+          for (let start = 0; start < events.length; start += READS_MAX)
+            yield* this.#readChanges(events.slice(start, start + READS_MAX));
           for (const { id } of events) cursor = id ?? cursor;
-          this.#refresh();
-          if (manner.first !== node) break; // A node that cannot read is late with its events, too.
+          this.#markFresh();
+
+          // If reads had to fail over to another node, this node's events will be late too.
+          if (sendOptions.firstNode !== node) break;
         }
-        // The stream has ended. The next one has a second to take over.
+
+        // The stream has ended. Allow one second to reconnect before the watch counts as stale.
         this.#freshUntil = Math.min(this.#freshUntil, now() + 1);
-        if (!hasBegun && attempt >= nodes.count)
-          throw new StoreError("the watch sends no event: does a proxy buffer it?");
+        if (!hasSynced && attempt >= nodes.count)
+          throw new StoreError("the watch received no events; is a proxy buffering them?");
       } catch (error) {
         this.#freshUntil = 0;
         if (signal.aborted) return;
         if (error instanceof StoreError && error.status === 410) cursor = undefined;
-        else if (!hasBegun || !isTransient(error)) throw error;
+        else if (!hasSynced || !isTransient(error)) throw error;
       }
-      if (manner.first === streamNode) manner.first = (streamNode + 1) % nodes.count;
+
+      if (sendOptions.firstNode === streamNode)
+        sendOptions.firstNode = (streamNode + 1) % nodes.count;
     }
   }
 
-  #refresh() {
-    this.#freshUntil = now() + SILENCE_MAX + 1;
+  #markFresh() {
+    this.#freshUntil = now() + STREAM_IDLE_TIMEOUT + 1;
   }
 
   /**
    * Yields the state of a key, if it differs from the reported one.
-   * @param {Found} found
+   * @param {ReadResult} found
    */
   *#report(found) {
-    if (this.#leave.signal.aborted) return;
-    const { key, entry } = found,
-      before = this.#known.get(key);
-    const state = entry && { version: sortable(entry.version), sum: checksum(entry.value) };
+    if (this.#clusterAbort.signal.aborted) return;
+
+    const { key, entry } = found;
+    const previous = this.#known.get(key);
+    const state = entry && { version: sortable(entry.version), hash: checksum(entry.value) };
     if (state) this.#known.set(key, state);
     else this.#known.delete(key);
-    if (state?.version !== before?.version || state?.sum !== before?.sum) yield found;
+
+    if (state?.version !== previous?.version || state?.hash !== previous?.hash) yield found;
   }
 
   /** @param {{key: string, version: string}} change */
@@ -157,37 +165,45 @@ class Watch {
     return sortable(version) > (this.#known.get(key)?.version ?? "");
   }
 
-  /** Believes even older versions: the cluster may be restored, or a new one. */
+  /**
+   * Lists the prefix. Even older versions are accepted, because the cluster may have been restored
+   * or replaced.
+   */
   async *#list() {
     const missing = new Set(this.#known.keys());
-    for await (const entry of entries(this.#transport, this.#prefix, Infinity, this.#manner)) {
+    for await (const entry of entries(this.#transport, this.#prefix, Infinity, this.#sendOptions)) {
       missing.delete(entry.key);
       yield* this.#report({ key: entry.key, version: entry.version, entry });
     }
-    for (const found of await readMany(this.#transport, [...missing], "quorum", this.#manner))
+
+    for (const found of await readMany(this.#transport, [...missing], "quorum", this.#sendOptions))
       yield* this.#report(found);
   }
 
   /** @param {{name: string, data: any}[]} events */
-  async *#follow(events) {
-    let open = events.filter(
+  async *#readChanges(events) {
+    let pending = events.filter(
       ({ name, data }) =>
         ["put", "delete", "expire"].includes(name) && !data.key_base64 && this.#isNew(data),
     );
-    // An event may come before a majority has its write. If the write fails, no read ever returns
-    // it.
+
+    // An event can arrive before its write reaches a majority. If that write fails, no read will
+    // ever return it, so we stop trying at a deadline.
     const deadline = now() + Math.max(this.#transport.attemptTimeout, 3);
-    for (let attempt = 0; open.length; attempt++) {
-      if (attempt) await pause(attempt - 1, this.signal);
-      const isLast = now() >= deadline,
-        keys = [...new Set(open.map(({ data }) => data.key))];
-      for (const found of await readMany(this.#transport, keys, "quorum", this.#manner)) {
+    for (let attempt = 0; pending.length; attempt++) {
+      if (attempt) await backoff(attempt - 1, this.signal);
+      const isLastAttempt = now() >= deadline;
+      const keys = [...new Set(pending.map(({ data }) => data.key))];
+
+      for (const found of await readMany(this.#transport, keys, "quorum", this.#sendOptions)) {
         const isAhead = (/** @type {typeof events[0]} */ { name, data }) =>
-          !isLast &&
+          !isLastAttempt &&
           sortable(data.version) > sortable(found.version) &&
           (name === "put" || found.entry);
-        open = open.filter((event) => event.data.key !== found.key || isAhead(event));
-        if (found.version ? this.#isNew(found) : !open.some(({ data }) => data.key === found.key))
+        pending = pending.filter((event) => event.data.key !== found.key || isAhead(event));
+        if (
+          found.version ? this.#isNew(found) : !pending.some(({ data }) => data.key === found.key)
+        )
           yield* this.#report(found);
       }
     }
@@ -195,37 +211,41 @@ class Watch {
 }
 
 /**
- * Returns a map once the watch has filled it. After that, no error ends it: it is stale until the
- * watch works again.
+ * Returns a map once the watch has filled it. From then on, errors only make the map stale until
+ * the watch recovers.
  * @param {Watch} watch
  * @param {((change: Change & {key: string}) => unknown) | undefined} onChange
  * @param {(problem: string) => void} warn
  * @returns {Promise<Mirror>}
  */
 function mirror(watch, onChange, warn) {
-  const refusal = {
+  const readOnlyMethod = {
     value() {
       throw new TypeError("a mirror is read-only: write to the store");
     },
   };
   /** @type {Map<string, Entry>} */
-  const map = new Map(),
-    set = map.set.bind(map),
-    remove = map.delete.bind(map);
-  const members = {
-    set: refusal,
-    delete: refusal,
-    clear: refusal,
+  const map = new Map();
+  const set = map.set.bind(map);
+  const remove = map.delete.bind(map);
+
+  const properties = {
+    set: readOnlyMethod,
+    delete: readOnlyMethod,
+    clear: readOnlyMethod,
     stale: { get: () => watch.isStale },
     close: { value: async () => watch.close() },
   };
-  const view = /** @type {Map<string, Entry> & Mirror} */ (Object.defineProperties(map, members));
+  const view = /** @type {Map<string, Entry> & Mirror} */ (
+    Object.defineProperties(map, properties)
+  );
   let isFilled = false;
 
-  /** @param {Found} found */
+  /** @param {ReadResult} found */
   function apply(found) {
     if (found.entry) set(found.key, found.entry);
     else remove(found.key);
+
     if (!isFilled || !onChange) return;
     const notify = async () => onChange({ ...changeOf(found), key: found.key });
     notify().catch((error) => warn(`got an error from onChange: ${error?.stack ?? error}`));
@@ -233,7 +253,7 @@ function mirror(watch, onChange, warn) {
 
   // A test must not see the entries of another cluster.
   watch.onRedirect = () => {
-    watch.forget();
+    watch.reset();
     for (const key of [...map.keys()]) apply({ key, version: "" });
   };
 
@@ -254,6 +274,7 @@ function mirror(watch, onChange, warn) {
     }
     if (!isFilled) throw closedError();
   }
+
   return new Promise(
     (resolve, reject) =>
       void follow(resolve)
@@ -263,7 +284,7 @@ function mirror(watch, onChange, warn) {
 }
 
 /**
- * @param {Found | "synced"} found
+ * @param {ReadResult | "synced"} found
  * @returns {Change}
  */
 function changeOf(found) {

@@ -5,7 +5,7 @@ export class KeyvStore extends KeyvStore_base {
         store?: import("./index.js").Store;
         prefix?: string;
     });
-    /** Keyv offers `iterator()` only for the dialects on a list of its own. */
+    /** Keyv only offers `iterator()` for a hard-coded list of dialects. */
     opts: {
         dialect: string;
         url: string;
@@ -30,8 +30,7 @@ export class KeyvStore extends KeyvStore_base {
      */
     set(key: string, value: string, ttl?: number): Promise<any>;
     /**
-     * A condition would tell in one request whether the key had a value, but needs a majority of the
-     * copies.
+     * A conditional delete would save a request, but it needs a majority of the replicas.
      * @param {string} key
      */
     delete(key: string): Promise<boolean>;

@@ -51,7 +51,7 @@ export type TimelineEvent = {
     anomaly?: string;
     [field: string]: unknown;
 };
-/** Nodes count from 1, and durations are seconds. */
+/** A test cluster. Nodes are numbered from 1, and durations are in seconds. */
 export class Cluster {
     /**
      * Starts an empty cluster on free ports.
@@ -64,14 +64,14 @@ export class Cluster {
      * @param {() => Promise<unknown>} stop
      */
     private constructor();
-    /** The variables that lead another process to this cluster. */
+    /** The environment variables that point another process at this cluster. */
     env: Record<string, string>;
     addresses: string[];
-    /** Closes the clients of `connect`, stops the nodes and deletes their data. */
+    /** Closes the clients created by `connect`, stops the nodes and deletes their data. */
     close(): Promise<void>;
     /**
-     * Returns a client of these `nodes`, or of all. The other options are those of the package's
-     * `connect`.
+     * Returns a client for the given `nodes`, or for all nodes by default. Other options are passed
+     * to the package's `connect`.
      * @param {import("./index.js").Options & { nodes?: number[] }} [options]
      */
     connect(options?: import("./index.js").Options & {
@@ -79,19 +79,19 @@ export class Cluster {
     }): import("./index.js").Store;
     /** Kills the process, like `kill -9`. */
     kill(node: number): Fault;
-    /** Stops the process in good order. */
+    /** Shuts the node down gracefully. */
     stop(node: number): Fault;
-    /** Pauses the process. Clients can connect, and get no response. */
+    /** Pauses the process. Clients can connect but get no response. */
     pause(node: number): Fault;
     /** Cuts the links to these other nodes, or to all. Clients still reach both sides. */
     cut(node: number, ...others: number[]): Fault;
     /** Delays each message between the node and the other nodes. */
     slow(node: number, seconds: number): Fault;
-    /** Sets the clock ahead, or back with a negative time. */
+    /** Moves the node's clock forward, or backward if `seconds` is negative. */
     clock(node: number, seconds: number): Fault;
-    /** Fills the disk. The node rejects values, and takes deletes. */
+    /** Fills the disk. The node rejects new values but still accepts deletes. */
     fill(node: number): Fault;
-    /** Freezes the disk. The node responds, but none of its writes ends. */
+    /** Freezes the disk. The node keeps responding, but its writes hang. */
     freeze(node: number): Fault;
     /**
      * Applies the next write at this node, or at each node, and loses its response.
@@ -99,14 +99,12 @@ export class Cluster {
      */
     drop(node?: number): Fault;
     /**
-     * Ends the faults of this node, or all faults.
+     * Clears the faults on this node, or on all nodes by default.
      * @param {number} [node]
      */
     heal(node?: number): Promise<void>;
-    /**
-     * Runs a command of `a3` against this cluster, such as `run("status")`, and returns its output.
-     */
-    run(...words: (string | number)[]): Promise<string>;
+    /** Runs an `a3` command on this cluster, as in `run("status")`, and returns its output. */
+    run(...args: (string | number)[]): Promise<string>;
     /** Returns the requests, messages and disk writes of this key so far, from any client. */
     timeline(key: string): Promise<Timeline>;
     /**
@@ -120,7 +118,7 @@ export class Cluster {
  * @typedef {{ kind: string, node: string | null, at_ms: number, text: string, value?: string,
  *   version?: string, cause?: string, anomaly?: string, [field: string]: unknown }} TimelineEvent
  */
-/** What has happened to a key. */
+/** The history of a key. */
 export class Timeline {
     /**
      * @param {TimelineEvent[]} events
@@ -132,14 +130,14 @@ export class Timeline {
     /** One sentence per event. */
     sentences: string[];
     svg: string;
-    /** Writes the picture to an SVG file. */
+    /** Writes the diagram to an SVG file. */
     save(path: string): Promise<void>;
     toString(): string;
 }
 /**
- * Starts a cluster that ends with this test of `node:test` or Vitest. If the test fails, it prints
- * the cluster's report.
- * @param {NodeContext | VitestContext} context The argument of the test's function.
+ * Starts a cluster that lasts for one `node:test` or Vitest test, and prints the cluster's report
+ * if the test fails.
+ * @param {NodeContext | VitestContext} context The argument passed to the test function.
  * @param {ClusterOptions} [options]
  */
 export function testCluster(context: NodeContext | VitestContext, options?: ClusterOptions): Promise<Cluster>;

@@ -1,4 +1,4 @@
-/** The condition of a write is false. Nothing was written. */
+/** The write's condition was not met. Nothing was written. */
 export class ConditionFailed extends StoreError {
     /** The current version, if the key has a value. @type {string | undefined} */
     version: string | undefined;
@@ -6,19 +6,19 @@ export class ConditionFailed extends StoreError {
 /** The lock expired or was deleted, or its client was closed, before the work was done. */
 export class LockLost extends StoreError {
 }
-/** An addition that would pass `min` or `max`. Nothing was written. */
+/** The counter would have gone below `min` or above `max`. Nothing was written. */
 export class OutOfRange extends StoreError {
     /** The expiry time of the counter. @type {Date | undefined} */
     expiresAt: Date | undefined;
 }
-/** A failed request. `code` is that of the node's problem. Without a response, the status is 0. */
+/** A failed request. `code` is the node's error code. `status` is 0 if there was no response. */
 export class StoreError extends Error {
     /** @param {string} message */
     constructor(message: string, status?: number, code?: string);
     /** Whether the write may have happened in spite of the error. */
     mayBeApplied: boolean;
     /**
-     * If the request needs both of two replicas, for how many seconds one has been down.
+     * If the request needs both of a key's two replicas, how long one has been down, in seconds.
      * @type {number | undefined}
      */
     downFor: number | undefined;

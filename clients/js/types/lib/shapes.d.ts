@@ -29,7 +29,7 @@ export type Change = {
 };
 export type Lock = {
     /**
-     * The fencing token. The token of a later holder is greater, as text.
+     * The fencing token. A later holder's token compares greater as a string.
      */
     fence: string;
     held: boolean;
@@ -62,11 +62,11 @@ export type Options = {
     token?: string | undefined;
     caFile?: string | undefined;
     /**
-     * The limit of a request with its retries.
+     * The time limit for a request, including retries.
      */
     timeout?: number | undefined;
     /**
-     * The limit of one attempt.
+     * The time limit for one attempt.
      */
     attemptTimeout?: number | undefined;
     /**
@@ -75,8 +75,8 @@ export type Options = {
      */
     consistency?: Consistency | undefined;
     /**
-     * Whether a call fails at once if no cluster is running, or if a
-     * replica that it needs has long been down.
+     * Whether a call fails immediately if no cluster is running, or if a
+     * replica that it needs has been down for a long time.
      */
     failFast?: boolean | undefined;
     /**

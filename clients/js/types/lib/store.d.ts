@@ -1,14 +1,14 @@
-/** A client of one cluster. All durations are seconds. */
+/** A client for one cluster. All durations are in seconds. */
 export class Store {
     /**
-     * Prefer `connect`. This constructor has other defaults, and ignores the environment.
+     * Prefer `connect`. This constructor has different defaults and ignores the environment.
      * @param {string | string[]} addresses
      * @param {Options} options
      */
     constructor(addresses: string | string[], options?: Options);
     /**
-     * Ends watches, mirrors, waits and elections, releases locks, and closes the connections. A later
-     * call opens new ones.
+     * Stops watches, mirrors, lock waits and elections, and releases locks and connections. The
+     * client remains usable: a later call reconnects.
      */
     close(): Promise<void>;
     /**
@@ -50,8 +50,9 @@ export class Store {
      */
     touch(key: string, ttl: number | "none", options?: WriteOptions): Promise<string | undefined>;
     /**
-     * Adds to a counter once, and returns the sum. Throws `OutOfRange`. The `ttl` counts only if this
-     * creates the key. The default limits keep the sum exact as a number.
+     * Adds to a counter exactly once and returns the new value. Throws `OutOfRange` if it would be
+     * below `min` or above `max`, which default to the range of safe integers. The `ttl` applies only
+     * if this call creates the key.
      * @param {string} key
      * @param {number} amount
      * @param {WriteOptions & {min?: number, max?: number, ttl?: number | "none"}} options
@@ -64,7 +65,8 @@ export class Store {
     }): Promise<number>;
     /**
      * Applies a JSON merge patch once, and returns the new JSON. After a retry, the JSON may include
-     * later changes. The `ttl` counts only if this creates the key, which `ifExists` prevents.
+     * later changes. A missing key is created unless `ifExists` is set. The `ttl` applies only to a
+     * new key.
      * @param {string} key
      * @param {object} patch
      * @param {WriteOptions & {ttl?: number | "none"}} options
@@ -74,8 +76,9 @@ export class Store {
         ttl?: number | "none";
     }): Promise<any>;
     /**
-     * Writes only if the key has this version, or with the version undefined, if it has no value. The
-     * value null deletes. Returns the new version, or undefined if the condition is false.
+     * Writes only if the key's current version is `version`. Pass an undefined version to require
+     * that the key is absent, and a null value to delete it. Returns the new version, or undefined if
+     * the condition failed.
      * @param {string} key
      * @param {string | undefined} version
      * @param {string | Uint8Array | null} value
@@ -116,7 +119,7 @@ export class Store {
     }): Promise<Map<string, string>>;
     /**
      * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. A listing is
-     * no snapshot.
+     * not a snapshot.
      * @param {string} prefix
      * @param {Level & {limit?: number}} options
      * @returns {AsyncGenerator<Entry>}
@@ -134,14 +137,14 @@ export class Store {
         limit?: number;
     }): AsyncGenerator<string>;
     /**
-     * Deletes the keys that a listing finds, and returns their number.
+     * Deletes the keys that begin with the prefix, and returns how many there were.
      * @param {string} prefix
      * @param {Level & Receipts} options
      */
     deletePrefix(prefix: string, options?: Level & Receipts): Promise<number>;
     /**
-     * Waits for a lock, and renews it until `work` ends. Throws a `TimeoutError` after `wait`, and
-     * `LockLost` at the end.
+     * Waits for a lock, and renews it until `work` finishes. Throws a `TimeoutError` after `wait`, or
+     * `LockLost` once the work finishes if the lock was lost.
      * @template T
      * @param {string} key
      * @param {(lock: Lock) => T | Promise<T>} work
@@ -167,8 +170,8 @@ export class Store {
         holder?: string;
     }): Election;
     /**
-     * Yields the current keys, `synced`, and then the changes. After a gap, it yields the differences
-     * and `synced` again.
+     * Yields the current keys, `synced`, and then the changes. If it misses events, it catches up by
+     * yielding what changed, followed by `synced` again.
      * @param {string} prefix
      * @param {Level & {signal?: AbortSignal}} options The signal ends the watch.
      * @returns {AsyncGenerator<Change>}
@@ -177,8 +180,7 @@ export class Store {
         signal?: AbortSignal;
     }): AsyncGenerator<Change>;
     /**
-     * Returns a read-only map of the entries with this prefix, which follows the store until it is
-     * closed.
+     * Loads the keys under the prefix into a read-only map that stays up to date until it is closed.
      * @param {string} prefix
      * @param {Level & {onChange?: (change: Change & {key: string}) => unknown}} options `onChange`
      *   runs after each later change of the map.
@@ -192,8 +194,8 @@ export class Store {
     #private;
 }
 /**
- * Returns a client that uses the nodes' default level, and fails within seconds. It sends nothing
- * yet. The addresses are by default those of `A3_HOST`, or else the nodes of `a3 dev`.
+ * Returns a client that uses the nodes' default consistency level and fails within seconds. It
+ * connects on first use. The addresses default to `A3_HOST`, or to `a3 dev` if that is not set.
  * @param {string | string[] | Options} [addresses]
  * @param {Options} [options]
  * @returns {Store}
