@@ -249,7 +249,7 @@ impl Node {
 
     /// Marks the node as stopping, and tells the other members through gossip.
     pub async fn announce_leave(&self) {
-        self.note("is shutting down and no longer accepts requests");
+        self.note("is stopping: it takes no new requests");
         self.self_report.set_state(NodeState::Draining);
         self.conditional.retire();
         self.gossip.leave().await;

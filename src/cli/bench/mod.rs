@@ -229,7 +229,7 @@ impl Bench {
         let report = tally.lock().report(started_at.elapsed());
 
         let keys = counted(report.operations, "key");
-        eprintln!("loaded {keys}, {:.0} per second", report.operations_per_second);
+        eprintln!("loaded {keys}, {:.0} a second", report.operations_per_second);
         if report.operations < self.keys {
             return Err(CliError::Failed(format!("cannot load all keys\n{}", report.text())));
         }

@@ -41,10 +41,7 @@ impl Convergence {
 fn render(report: &ConvergenceBody) -> String {
     let mut text = format!("{}, as seen by {}", report.status, report.node);
     if report.moving_slots > 0 {
-        text.push_str(&format!(
-            "; {} of 256 slots are moving and are not compared",
-            report.moving_slots
-        ));
+        text.push_str(&format!("; {} of 256 slots move and are not compared", report.moving_slots));
     }
     if report.pairs.is_empty() {
         return text;
@@ -53,7 +50,7 @@ fn render(report: &ConvergenceBody) -> String {
     text.push_str(&format!("\n\n{}", pair_table(&report.pairs)));
     for scrub in &report.scrubs {
         text.push_str(&format!(
-            "\n{} last completed a scrub: {}",
+            "\n{} last read all its rows: {}",
             scrub.node,
             output::time(scrub.ended_ms)
         ));
@@ -123,10 +120,7 @@ mod tests {
         let text = render(&response);
 
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(
-            lines[0],
-            "differs, as seen by n1; 3 of 256 slots are moving and are not compared"
-        );
+        assert_eq!(lines[0], "differs, as seen by n1; 3 of 256 slots move and are not compared");
         assert!(lines[3].starts_with("n1, n2"), "{text}");
         assert!(lines[3].contains("1 of 2"), "{text}");
         assert!(lines[3].ends_with("01 Jan 1970 00:00:01"), "{text}");
@@ -134,7 +128,7 @@ mod tests {
         assert!(lines[4].ends_with('-'), "{text}");
 
         let scrubs =
-            ["n1 last completed a scrub: 01 Jan 1970 00:00:02", "n3 last completed a scrub: -"];
+            ["n1 last read all its rows: 01 Jan 1970 00:00:02", "n3 last read all its rows: -"];
         assert_eq!(lines[5..7], scrubs);
         assert_eq!(lines[8..], ["n1 and n2 differ in", "  k", r"  $'a\x1bb'", r"  $'\xff'"]);
     }

@@ -97,9 +97,7 @@ impl Health {
 fn render_ok_to_stop(OkToStopBody { node, slots_without_conditions }: &OkToStopBody) -> String {
     match slots_without_conditions {
         0 => format!("{node} may stop"),
-        slots => format!(
-            "{node} may stop. With two copies, conditional writes will fail in {slots} slots"
-        ),
+        slots => format!("{node} may stop. With two copies, conditions then fail in {slots} slots"),
     }
 }
 
@@ -160,7 +158,7 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
 
     let is_slow =
         health.sick.iter().any(|degradation| degradation.cause == Degradation::Slow.as_str());
-    let fails = if is_slow { "slow or fails" } else { "fails" };
+    let fails = if is_slow { "late or fails" } else { "fails" };
     if read_only > 0 {
         lines.push(format!("{fails}: writes in {read_only} of {slots_total} slots"));
     }

@@ -168,7 +168,7 @@ impl ControlRequest {
             Self::Slow { node, ms } => {
                 format!("messages to and from n{node} take {} longer", time(*ms))
             }
-            Self::Clock { node, ms: 0 } => format!("the clock of n{node} is correct"),
+            Self::Clock { node, ms: 0 } => format!("the clock of n{node} is right"),
             Self::Clock { node, ms } => {
                 let direction = if *ms < 0 { "behind" } else { "ahead" };
                 format!("the clock of n{node} is {} {direction}", time(ms.unsigned_abs()))
@@ -178,15 +178,13 @@ impl ControlRequest {
                 Some(DiskFault::Frozen) => format!("n{node}'s disk is frozen"),
                 None => format!("the disk of n{node} works again"),
             },
-            Self::Load { on: true, .. } => {
-                "the clients have started with their counters reset".into()
-            }
+            Self::Load { on: true, .. } => "the clients have started, and count from zero".into(),
             Self::Load { on: false, .. } => "the clients have stopped".into(),
             Self::Drop { node } => {
-                format!("{} will apply its next write but drop the response", one_or_each(node))
+                format!("{} will apply its next write, and lose the response", one_or_each(node))
             }
             Self::TakeDrop { node } => {
-                format!("n{node} applied a write but dropped the response")
+                format!("n{node} has applied a write, and lost the response")
             }
             Self::Heal { node, only: Some(kind), .. } => {
                 format!("the fault \"{}\" of {} is healed", kind.name(), one_or_each(node))

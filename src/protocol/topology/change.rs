@@ -49,7 +49,7 @@ pub enum InvalidChange {
     )]
     TooFewWithout { rf: u8, node: NodeNum, command: String },
     #[error(
-        "{0} is down and has the only copy of some slots. Restart the node. If its data is lost, \
+        "{0} is down and has the only copy of some slots: start it again. If its data is lost, \
          run a3 replace {0} before removing it"
     )]
     OnlyCopy(NodeNum),

@@ -75,10 +75,10 @@ impl Manifest {
             gaps.push(format!("{slots} of {} slots had no quorum", Slot::COUNT));
         }
         if !self.is_covered() {
-            gaps.push("some writes may exist only on members that were down".to_owned());
+            gaps.push("some writes may be only on members that were down".to_owned());
         }
         if self.damaged > 0 {
-            gaps.push(format!("it is missing {}", counted(self.damaged, "damaged key")));
+            gaps.push(format!("it lacks {}", counted(self.damaged, "damaged key")));
         }
 
         (!gaps.is_empty()).then(|| gaps.join("; "))

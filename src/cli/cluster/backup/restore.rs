@@ -250,14 +250,14 @@ impl Restore<'_> {
         let differences = self.compare_all_parts().await?;
 
         self.note(&if self.args.overwrite {
-            differences.summary("would be restored", "would be replaced")
+            differences.summary("would return", "would be replaced")
         } else if self.args.missing {
-            differences.summary("would be restored", "would be kept")
+            differences.summary("would return", "would stay")
         } else {
-            differences.summary("would be restored unless deleted since", "would be kept if newer")
+            differences.summary("would return, unless deleted here", "would stay, if newer")
         });
         if self.args.includes_tokens() && self.backup.manifest.tokens.is_some() {
-            self.note("The access tokens would also be restored.");
+            self.note("The access tokens would return, too.");
         }
 
         Ok(differences)

@@ -116,7 +116,7 @@ impl RestoreReport {
         let mut text = output::rows(&header, &[counts.map(|count| count.to_string()).to_vec()]);
 
         let reasons = [
-            (&self.left_out.changed, "with a newer value, such as a counter that was restarted"),
+            (&self.left_out.changed, "with a newer value, such as a counter that began anew"),
             (&self.left_out.deleted, "deleted after the backup"),
             (&self.left_out.purged, "that may or may not have been deleted"),
         ];
@@ -130,10 +130,8 @@ impl RestoreReport {
         }
 
         if self.parts_skipped > 0 {
-            text += &format!(
-                "\nAn earlier run already restored {}.",
-                counted(self.parts_skipped, "part")
-            );
+            text +=
+                &format!("\nAn earlier run had restored {}.", counted(self.parts_skipped, "part"));
         }
         if self.tokens + self.revocations > 0 {
             text += &format!(

@@ -218,7 +218,7 @@ fn render(change: &ChangeBody, outcome: Option<&str>) -> String {
 
     let mut lines = vec![summary(change)];
     for waiting in &change.waiting_for {
-        lines.push(format!("waiting for {}: {}", waiting.node, waiting.reason));
+        lines.push(format!("waits for {}: {}", waiting.node, waiting.reason));
     }
     if change.members.is_empty() {
         return lines.join("\n");
@@ -265,7 +265,7 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         let first = "n4 joins: in progress since epoch 2, moving 128 slots, 60 of 128 transferred, \
                      about 2s left";
-        assert_eq!(lines[..2], [first, "waiting for n4: it has caught up on 60 of 128 slots"]);
+        assert_eq!(lines[..2], [first, "waits for n4: it has caught up on 60 of 128 slots"]);
         assert_eq!(
             lines[4].split_whitespace().collect::<Vec<_>>()[..5],
             ["n4", "60", "of", "128", "9"]

@@ -92,7 +92,7 @@ impl Learn {
         };
 
         let state = if session.owns_cluster() {
-            "The cluster has stopped, and its data has been deleted."
+            "The cluster has stopped, and its data is deleted."
         } else if progress.has_begun.get() && tidy_up(&session).await {
             "The cluster is healthy again, and still running."
         } else {

@@ -240,8 +240,8 @@ fn title(response: &RestResponse) -> String {
 
 fn describe_error(error: &CliError) -> String {
     match error {
-        CliError::Unreachable(_) => "the node refused the connection".into(),
-        _ => "the node is not responding".into(),
+        CliError::Unreachable(_) => "the node refuses the connection".into(),
+        _ => "the node does not respond".into(),
     }
 }
 

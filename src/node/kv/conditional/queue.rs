@@ -199,7 +199,10 @@ impl QueueTicket<'_> {
         let now = Instant::now();
         let pause = (self.schedule_loser(now) - now).min(self.deadline.duration_since(now) / 2);
         if !pause.is_zero() {
-            trace::note("pause", "responses are staggered to reduce contention on the key");
+            trace::note(
+                "pause",
+                "many writes are competing for the key, so responses are staggered",
+            );
             sleep(pause).await;
         }
 

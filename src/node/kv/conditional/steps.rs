@@ -44,8 +44,8 @@ pub(super) fn verdict(verdict: &Verdict) {
         Verdict::FailedBefore { .. } => "the condition was false".into(),
         Verdict::Unfit { error, .. } => error.to_string(),
         Verdict::KeyReused => "the Idempotency-Key belongs to another request".into(),
-        Verdict::Conflict => "timed out due to contention with other conditional writes".into(),
-        Verdict::Exhausted => "the key's conditional write counter is exhausted".into(),
+        Verdict::Conflict => "other conditional writes kept winning until the timeout".into(),
+        Verdict::Exhausted => "the key cannot take another conditional write".into(),
         Verdict::Unavailable { .. } => "no majority replied, and nothing was written".into(),
         Verdict::Unknown { .. } => String::from("unknown: the write may have been applied"),
     };
@@ -69,7 +69,7 @@ pub(super) fn proposer_replied(
     let (kind, label, detail) = match reply {
         Ok(PeerReply::Proposed { steps, .. }) if !steps.is_empty() => {
             recorder.include(sent_us, steps.clone());
-            (TraceStepKind::Reply, "verdict", format!("end of the steps reported by {from}"))
+            (TraceStepKind::Reply, "verdict", format!("the steps of {from} end here"))
         }
         Ok(_) => (TraceStepKind::Reply, "verdict", format!("{from} reported no steps")),
         Err(PeerError::Refused(reason)) => (TraceStepKind::Reply, "rejected", reason.clone()),

@@ -132,7 +132,7 @@ impl RequestsInFlight {
             }
             None if now >= deadline => {
                 if let Some(round) = inbox.round() {
-                    round.recorder().note("deadline", "the request timed out");
+                    round.recorder().note("deadline", "the timeout of the request has passed");
                 }
                 RequestEvent::Deadline
             }

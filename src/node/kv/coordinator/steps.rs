@@ -66,7 +66,7 @@ impl Coordinator {
 
         for node in skipped {
             let reason = match self.parts.health.reachability(node) {
-                _ if up_to_date.contains(&node) => "has this version and counts toward the quorum",
+                _ if up_to_date.contains(&node) => "has this version: counts",
                 Reachability::Disconnected => "unreachable",
                 Reachability::LastResort | Reachability::Slow => "has not replied recently",
                 Reachability::Reachable if to.is_empty() => "too few are reachable",

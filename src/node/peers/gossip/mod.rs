@@ -358,7 +358,7 @@ impl Gossip {
             }
             Liveness::Suspect => {
                 tracing::debug!(target: "a3::events", %node, "member suspected");
-                "did not reply to a probe and may be down".to_owned()
+                "did not reply to a probe: it may be down".to_owned()
             }
             Liveness::Down if leaving => {
                 tracing::debug!(target: "a3::events", %node, "member left");

@@ -220,7 +220,7 @@ impl<'a> Attempt<'a> {
                 if result.more {
                     // We settle the reported registers now, and the rest in the next attempt.
                     let reason =
-                        "it has too many unfinished conditional writes to settle in one attempt";
+                        "it has more unfinished conditional writes than one attempt can finish";
                     self.candidates.remove(&result.slot);
                     self.blockers.insert(node, reason.to_owned());
                 }

@@ -447,6 +447,6 @@ async fn recent_counters_are_fetched_on_demand_and_events_logged() {
     let texts: Vec<String> = events.map(|event| event.text).collect();
     assert_eq!(
         texts,
-        ["is up, at 10.0.0.3:50050", "did not reply to a probe and may be down", "is down"]
+        ["is up, at 10.0.0.3:50050", "did not reply to a probe: it may be down", "is down"]
     );
 }
