@@ -356,8 +356,8 @@ impl PeerHandler for Node {
         self.rollback.receive(from, to)?;
         match from.known_mark {
             Some(_) => self.parts.clock.follow(from.hlc, from.wall_ms),
-            // The previous release sends no mark. Its replicas reject timestamps far ahead of their
-            // wall clocks, so this clock must not follow a clock that is far ahead.
+            // A sender without disk marks runs an older release, which rejects timestamps far ahead
+            // of its wall clock. Do not let our clock jump that far ahead.
             None => self.parts.clock.observe(from.hlc),
         }
         Ok(())

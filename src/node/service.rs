@@ -194,7 +194,8 @@ impl Node {
     /// Starts a topology change, which then continues in the background.
     ///
     /// # Errors
-    /// The change was not started, except that [`ChangeFailure::Undecided`] leaves this open.
+    /// After [`ChangeFailure::Undecided`], the outcome is unknown. Any other error means that the
+    /// change was not started.
     pub async fn begin_change(
         &self,
         request: TopologyRequest,
@@ -208,7 +209,8 @@ impl Node {
     /// Aborts the pending change: the slots return to their previous home replicas.
     ///
     /// # Errors
-    /// The change was not aborted, except that [`ChangeFailure::Undecided`] leaves this open.
+    /// After [`ChangeFailure::Undecided`], the outcome is unknown. Any other error means that the
+    /// change was not aborted.
     pub async fn abort_change(&self) -> Result<ChangeView, ChangeFailure> {
         if !self.self_report.has_joined() {
             return Err(ChangeFailure::NotReady);

@@ -21,9 +21,10 @@ pub struct Header {
     pub instance: InstanceId,
     pub hlc: Hlc,
     pub wall_ms: u64,
-    /// The mark of the sender's disk: see `a3_protocol::repair::rollback`.
+    /// The sender's disk mark, a counter for detecting rollbacks. See
+    /// `a3_protocol::repair::rollback`.
     pub mark: Option<u64>,
-    /// The highest mark that the sender received from the receiver.
+    /// The highest disk mark that the sender has seen from the recipient.
     pub known_mark: Option<u64>,
 }
 
@@ -32,8 +33,7 @@ pub struct Header {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
     Client,
-    /// Copies the value of an earlier write to a majority, before a client gets its response. It
-    /// may use a part of a full disk's reserve.
+    /// A repair that a client is waiting for. It may use some of the reserved space on a full disk.
     ReadRepair,
     /// No client waits for it, so other requests go first.
     Background,
@@ -50,7 +50,7 @@ impl CallKind {
 /// A request on the hot path.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaCall {
-    /// The epoch that the request's write sets are from.
+    /// The epoch of the topology that was used to route the request.
     pub epoch: Epoch,
     pub request: ReplicaRequest,
     /// When the caller stops waiting. Absent on the receiving side, which does not know it.
@@ -80,7 +80,7 @@ pub enum Destination {
     Address(String),
 }
 
-/// The other nodes.
+/// Sends requests to other nodes.
 pub trait Peers: Send + Sync {
     /// Queues one request. The local replica gets its requests the same way, without a network.
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo);

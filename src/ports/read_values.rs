@@ -21,7 +21,7 @@ pub struct ReadValues {
     by_checksum: Mutex<BTreeMap<u64, Weak<HeldValue>>>,
 }
 
-/// Bytes that count towards the limit until this is dropped.
+/// Reserved memory, which is released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     values: Arc<ReadValues>,
@@ -74,9 +74,9 @@ impl ReadValues {
         reply
     }
 
-    /// Reuses an equal value that is already held, or else reserves memory for this one.
-    /// `is_admitted` bypasses the limit for a promise's second value, which might otherwise never
-    /// fit.
+    /// Shares the buffer of an identical value if there is one, and reserves memory otherwise.
+    /// `is_admitted` bypasses the limit, so that a reply with two large values can still get
+    /// through.
     fn share(
         self: &Arc<Self>,
         bytes: &Bytes,

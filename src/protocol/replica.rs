@@ -23,8 +23,8 @@ pub enum WriteRule {
     Conflict { replace: bool },
 }
 
-/// Returns what `Write{record}` does to a row. A newer version replaces the row. If there is no
-/// row, the floor decides.
+/// Decides whether to store an incoming record. A newer version replaces the stored one. If the key
+/// has no record, the write is stored unless it is old enough to have been purged.
 pub fn write(stored: Option<&Record>, floor: &Floor, record: &Record) -> WriteRule {
     match stored {
         None if floor.covers(&record.version, record.written) => WriteRule::BelowFloor,
@@ -37,8 +37,8 @@ pub fn write(stored: Option<&Record>, floor: &Floor, record: &Record) -> WriteRu
     }
 }
 
-/// Whether a record may replace a damaged row, whose version may still be `readable`. This replica
-/// acknowledged that version, so going back to an older one could leave a majority without it.
+/// Whether a record may replace a damaged row. If the row's version is still `readable`, the record
+/// must not be older, because a quorum may depend on this replica having that version.
 pub fn may_replace_damaged(readable: Option<Version>, record: &Record) -> bool {
     readable.is_none_or(|version| record.version >= version)
 }
@@ -46,10 +46,10 @@ pub fn may_replace_damaged(readable: Option<Version>, record: &Record) -> bool {
 /// The effect of a `Hint` on the hint that is stored for the same home replica and key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HintRule {
-    /// Store the hint and replace an older one. A counted hint has no age limit, so its replacement
-    /// is counted, too.
+    /// Store the hint, replacing any older one. If the older hint counted toward a quorum, the new
+    /// one is marked as counted too, so that it does not expire.
     Keep { counted: bool },
-    /// The stored hint is at least as new, but it is not counted. Mark it as counted.
+    /// Keep the stored hint, which is at least as new, but mark it as counting toward a quorum.
     Promote,
     /// The stored hint is at least as new. Nothing changes.
     Kept,

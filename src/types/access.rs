@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::id::ClusterId;
 use super::limits::{ACCESS_NAME_BYTES_MAX, ACCESS_PREFIXES_MAX, KEY_BYTES_MAX};
 
-/// The number of hexadecimal digits of an id.
+/// The length of a token ID, in hexadecimal digits.
 const ID_DIGITS: usize = 12;
 /// The name of the token that the CLI signs for itself.
 const CLI_TOKEN_NAME: &str = "a3";
@@ -22,12 +22,12 @@ const CLI_TOKEN_LIFETIME_S: u64 = 7 * 24 * 3600;
 pub struct AccessId(pub String);
 
 impl AccessId {
-    /// Returns an id of 48 random bits.
+    /// Creates an ID from 48 random bits.
     pub fn of(random: Uuid) -> Self {
         Self(random.simple().to_string()[..ID_DIGITS].to_owned())
     }
 
-    /// Reads an id, in upper or lower case.
+    /// Parses an ID, ignoring case.
     pub fn parse(text: &str) -> Option<Self> {
         let is_id = text.len() == ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_id.then(|| Self(text.to_ascii_lowercase()))

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::id::{ClusterId, Epoch, InstanceId, NodeNum};
 
-/// The origin, the time and the size of a backup.
+/// Describes where and when a backup was taken, and how large it is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupAbout {
     pub node: NodeNum,
@@ -23,7 +23,7 @@ pub struct BackupAbout {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRows {
-    /// Values and tombstones.
+    /// The number of records, including tombstones.
     pub records: u64,
     pub registers: u64,
     pub hints: u64,

@@ -6,9 +6,9 @@ use super::version::{Hlc, Version};
 /// A list of entity tags, or any tag.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum EntityTags {
-    /// `*`
+    /// The wildcard `*`, which matches any version.
     Any,
-    /// Tags that are not versions of this store match nothing, and are left out.
+    /// A list of versions. Tags that are not valid versions can never match, so they are omitted.
     Of(Vec<Version>),
 }
 
@@ -39,13 +39,14 @@ impl Condition {
         *self == Self::default()
     }
 
-    /// Returns a condition that is always false. Its verdict reports the current record.
+    /// Returns a condition that always fails. This is useful for reading, because the failure
+    /// reports the current record.
     pub fn never() -> Self {
         Self { if_match: Some(EntityTags::Of(Vec::new())), ..Self::default() }
     }
 
-    /// Returns the always-false condition that the purge uses to settle a register. A proposer that
-    /// recognizes it waits for its own replica's promise, although older releases do not.
+    /// Returns a special always-false condition, which the purge uses to finish pending Paxos
+    /// writes. It makes the proposer wait for its own replica's promise, except in older releases.
     pub fn settling() -> Self {
         Self { if_none_match: Some(EntityTags::Any), ..Self::never() }
     }

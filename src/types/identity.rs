@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::id::{ClusterId, InstanceId, NodeNum};
 use super::key::Slot;
 
-/// An upper bound on how often a node restarts between two disk marks.
+/// An upper bound on how many times a node can restart without advancing its disk mark.
 const STARTS_PER_MARK: u64 = 1_000_000;
 
 /// The identity of a data directory. It is stored in its own file, so it survives if the database
@@ -49,11 +49,11 @@ pub struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Renewal {
-    /// The node detected the loss while serving. At the next startup, it checks the disk against
-    /// this mark and waits for a member to do the same.
+    /// The rollback was detected while the node was serving. The next startup must check this mark
+    /// with another member before it continues.
     Compare { mark: u64 },
-    /// Other members still hold the lost data, so the node discards its promises at the next
-    /// startup.
+    /// Discard the node's Paxos promises at the next startup, and recover the lost data from the
+    /// other members.
     Forget {
         /// If set, the node keeps its instance ID and continues its disk marks above this one.
         /// Otherwise it becomes a new instance.

@@ -71,7 +71,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The seed of a cluster's tokens.
+/// The cluster-specific seed for hashing keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TokenSeed(u64);
 

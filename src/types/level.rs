@@ -13,14 +13,14 @@ pub enum Level {
     Quorum,
     /// Every home replica. Fallbacks do not count.
     All,
-    /// As `quorum` without fallbacks. The request is also ordered after everything that was
+    /// Like `quorum`, but without fallbacks. The request is also ordered after every write that was
     /// acknowledged before it began.
     Linearizable,
 }
 
 impl Level {
     pub const EVERY: [Level; 4] = [Level::One, Level::Quorum, Level::All, Level::Linearizable];
-    /// In the order of [`Self::EVERY`].
+    /// The names of the levels, in the same order as [`Self::EVERY`].
     pub const NAMES: [&'static str; 4] = ["one", "quorum", "all", "linearizable"];
 
     pub fn as_str(self) -> &'static str {

@@ -16,8 +16,8 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
 pub const TTL_MS_MAX: u64 = 999_999_999_999;
 /// Upper limit of the setting `VALUE_BYTES_MAX`, in bytes. Its default is 1 MiB.
 pub const VALUE_BYTES_CEILING: usize = 64 * 1024 * 1024;
-/// Maximum size of a value before and after a merge patch, because one ballot may parse it many
-/// times.
+/// Maximum size of a value before and after a merge patch. The limit exists because a batch of
+/// patches parses the value many times.
 pub const MERGE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum nesting depth of a merge patch.
 pub const PATCH_DEPTH_MAX: usize = 64;
@@ -67,8 +67,8 @@ pub const TRACE_TEXT_CHARS_MAX: usize = 200;
 /// Maximum total size of the requests batched into one mesh message. A single request may be
 /// larger.
 pub const MESH_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Longest value that travels on the first stream, in bytes. Longer ones use a second stream, so
-/// that they do not delay small ones.
+/// Maximum size of a value sent on a peer's main stream, in bytes. Larger values use a separate
+/// stream, so that they do not delay small ones.
 pub const SMALL_VALUE_BYTES_MAX: usize = 64 * 1024;
 /// A value of at least this size is *huge*, and nodes avoid copying it in memory.
 pub const HUGE_VALUE_BYTES_MIN: usize = 1024 * 1024 + 1;

@@ -8,42 +8,44 @@ const MIB: usize = 1024 * KIB;
 
 /// The smallest memory budget that a node accepts.
 pub const MEMORY_BYTES_MIN: u64 = 64 * MIB as u64;
-/// A node needs this many times the size of its largest value.
+/// The memory budget must be at least this multiple of the maximum value size.
 pub const MEMORY_PER_VALUE: usize = 8;
 
 /// The limits derived from a node's memory budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryPlan {
-    /// Client connections, with their buffers.
+    /// The maximum number of client connections.
     pub connections: usize,
-    /// Concurrent requests, each with a small body.
+    /// The maximum number of concurrent requests.
     pub requests: usize,
-    /// Concurrent operations on keys. Batches have a separate limit of the same size.
+    /// The maximum number of concurrent key operations. Batches have a separate limit of the same
+    /// size.
     pub operations: usize,
-    /// Listing pages that are being built concurrently.
+    /// The maximum number of listing pages that are built concurrently.
     pub pages: usize,
-    /// Large request bodies.
+    /// Memory for large request bodies.
     pub body_bytes: usize,
-    /// The share of the request bodies that is currently being written.
+    /// The part of `body_bytes` that may be in the process of being written.
     pub writing_bytes: usize,
-    /// Writes that wait for the reply of a peer. They share their bytes with the bodies.
+    /// Memory for writes that are awaiting a peer's reply. They share their buffers with the
+    /// request bodies.
     pub sending_bytes: usize,
-    /// Huge values arriving from peers. Requests and replies each get this amount.
+    /// Memory for huge values arriving from peers. Requests and replies each get this amount.
     pub arriving_bytes: usize,
-    /// Writes that wait for the disk.
+    /// Memory for writes that are queued for the disk.
     pub write_queue_bytes: usize,
-    /// Large values that were read from the disk or from a peer.
+    /// Memory for large values read from the disk or from a peer.
     pub read_bytes: usize,
     /// The share of `read_bytes` that caches values for range requests.
     pub range_bytes: usize,
-    /// Large responses that clients have not yet received.
+    /// Memory for large responses that clients have not yet received.
     pub response_bytes: usize,
     pub small_response_bytes: usize,
-    /// The change log, and the changes queued for watches.
+    /// Memory for the change log and the changes queued for watches.
     pub watch_bytes: usize,
-    /// The record cache, unless `CACHE_BYTES_MAX` is set.
+    /// Memory for the record cache, unless `CACHE_BYTES_MAX` is set.
     pub cache_bytes: usize,
-    /// The index of recent results of writes with an idempotency key.
+    /// Memory for the index of recent idempotent results.
     pub result_index_bytes: usize,
 }
 

@@ -102,8 +102,9 @@ pub struct CopyOrder {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Record {
     pub version: Version,
-    /// When the record was made: the timestamp of a plain write, the first ballot of a conditional
-    /// write, or the expiry time. Age and purge use this time; order uses `version`.
+    /// When the record was created, which determines its age but not its order. For a conditional
+    /// write this is the time of its first ballot, and for an expiry tombstone it is the expiry
+    /// time.
     pub written: Hlc,
     pub content: Content,
     /// xxh3-64 over key and record.
@@ -159,7 +160,7 @@ impl Record {
     /// Returns the tombstone that replaces the value when it expires. It is the same on every node
     /// and at any time. `None` if the value never expires.
     pub fn expiry_tombstone(&self, key: &Key) -> Option<Record> {
-        // The value's timestamp may have been ahead of the clock that its `ttl` counts from.
+        // The tombstone must not predate the value, whose timestamp may come from a fast clock.
         let written = Hlc::from_ms(self.expires_at_ms()?).max(self.written);
         Some(Self::seal(key, self.version.expiry(), written, Content::Tombstone))
     }

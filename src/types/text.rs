@@ -6,7 +6,7 @@
 
 use crate::limits::HUGE_VALUE_BYTES_MIN;
 
-/// How many bytes longer escaped text may be than the same value in base64.
+/// The number of bytes by which escaped text may exceed its base64 encoding.
 const ESCAPES_BYTES_MAX: usize = 4096;
 
 /// Returns a number with its noun, such as `1 key` or `2 copies`.

@@ -39,7 +39,7 @@ pub struct TraceStep {
     pub kind: TraceStepKind,
     /// The other node. `None` for a note and for the response.
     pub peer: Option<NodeNum>,
-    /// A word or two, short enough for an arrow.
+    /// A word or two that labels the step in a sequence diagram.
     pub label: String,
     /// An explanation, such as a reason or the number of replies so far. May be empty.
     pub detail: String,

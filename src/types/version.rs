@@ -60,7 +60,8 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// Returns a clock that issues only timestamps above `floor`, the reservation before a restart.
+    /// Creates a clock whose timestamps are all above `floor`, such as the limit reserved before a
+    /// restart.
     pub fn starting_above(floor: Hlc) -> Self {
         Self { last: floor }
     }
@@ -87,7 +88,8 @@ impl HybridClock {
 pub struct Version {
     pub hlc: Hlc,
     pub writer: Writer,
-    /// Twice the number of conditional writes on top of a plain write. The low bit marks an expiry.
+    /// Counts the conditional writes since the last unconditional one, in steps of two. An odd
+    /// value marks an expiry tombstone.
     pub rmw: u32,
 }
 
@@ -115,8 +117,8 @@ impl Version {
         }
     }
 
-    /// Returns the version of the expiry tombstone that replaces this one. It is above this
-    /// version, and below all conditional writes on top of either.
+    /// Returns the version of this value's expiry tombstone. It sorts after the value, but before
+    /// any conditional write that follows.
     pub fn expiry(&self) -> Version {
         Self { rmw: self.rmw | 1, ..*self }
     }
@@ -192,7 +194,7 @@ pub struct Ballot {
 }
 
 impl Ballot {
-    /// Returns the greatest ballot that a seal at `up_to` rejects.
+    /// Returns the greatest possible ballot with the timestamp `up_to`.
     pub fn sealing(up_to: Hlc) -> Self {
         Self { hlc: up_to, writer: Writer(u32::MAX) }
     }

@@ -114,7 +114,7 @@ impl AccessTokens {
         }
     }
 
-    /// Saves the list, and clears the new-instance mark if the list is complete.
+    /// Saves the token list. If it is complete, also records that in the identity file.
     async fn save_and_unmark(&self) -> Result<(), StoreError> {
         let is_complete = self.is_complete();
         self.save().await?;
@@ -126,8 +126,8 @@ impl AccessTokens {
         Ok(())
     }
 
-    /// Copies the list to a majority before a join or leave completes, because the revocations may
-    /// be stored on a different majority. Returns whether the change may complete.
+    /// Copies the token list to a majority of the members, so that no revocation is lost when a
+    /// member joins or leaves. Returns whether the topology change may complete.
     pub(crate) async fn hand_over(&self, topology: &Topology) -> bool {
         if !self.parts.options.needs_tokens || topology.transient_member().is_none() {
             return true;
@@ -165,7 +165,7 @@ impl AccessTokens {
     /// Whether the list has all revocations that this member has ever stored.
     fn is_reliable(&self) -> bool {
         let identity = self.parts.store.identity();
-        // Instances of the first epoch have no predecessor whose revocations they could lack.
+        // A founding member did not replace anyone, so it cannot be missing earlier revocations.
         let is_new = identity.lacks_tokens && self.parts.routing.epoch() != Epoch::FIRST;
         self.is_complete() || (!is_new && !identity.rebuilding)
     }
@@ -284,7 +284,8 @@ impl AccessTokens {
         self.merge(theirs.clone());
         self.ensure_saved(&theirs).await.map_err(|error| PeerError::Refused(error.to_string()))?;
 
-        // A replaced instance would count this reply toward a majority of an outdated topology.
+        // A sender that has been replaced must not count this reply, because its idea of a majority
+        // is out of date.
         let is_member = self.other_members().iter().any(|member| member.instance == from.instance);
         let unreliable = !is_member || !self.is_reliable();
 

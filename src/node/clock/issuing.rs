@@ -17,10 +17,10 @@ use super::{ClockState, NodeClock};
 
 /// How far the reservation extends past the wall clock.
 pub(super) const WALL_MARGIN_MS: u64 = 2_000;
-/// How far, at least, the reservation extends past the hybrid clock.
+/// The minimum distance by which the reservation extends past the hybrid clock.
 const HYBRID_MARGIN_MS: u64 = 1_000;
-/// While the clock is in use, the reservation is extended as soon as it can grow by this much,
-/// which is when 1 s of it remains.
+/// The smallest extension that is worth a disk write. An active clock reaches it when 1 s of its
+/// reservation remains.
 const EXTENSION_MS_MIN: u64 = 1_000;
 /// The clock counts as in use for this long after issuing a timestamp, so that a client that writes
 /// every few seconds never waits for a reservation.
@@ -128,7 +128,8 @@ impl NodeClock {
             }
 
             if had_peer_clocks && next_check.elapsed() > SUSPENSION_THRESHOLD {
-                // The known clocks are out of date, and this node's own may be wrong.
+                // Our samples of the peers' clocks are stale, so check our own clock against fresh
+                // ones.
                 self.compare().await;
             }
 
@@ -192,7 +193,8 @@ impl NodeClock {
 
         let last = state.hybrid.now(0);
         let needed_ms = last.max(state.highest_requested).ms();
-        // A restart continues above the reservation, so an unconfirmed clock must not extend it.
+        // Use the wall clock only if peers have confirmed it. A wrong time in the reservation would
+        // carry over to the next restart.
         let wall_ms = self.confirmed_wall_ms(&mut state).max(self.wall_ms().min(needed_ms));
         let target = Hlc::from_ms((needed_ms + HYBRID_MARGIN_MS).max(wall_ms + WALL_MARGIN_MS));
 
@@ -200,8 +202,8 @@ impl NodeClock {
         let in_use = state.last_issued_at.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT);
         let is_running_out = in_use && target.ms() >= state.reserved.ms() + EXTENSION_MS_MIN;
 
-        // Timestamps from other nodes must still be acceptable after a crash. The wall clock covers
-        // them unless it is far behind.
+        // Keep the reservation close to the timestamps received from peers. Otherwise, after a
+        // crash, this node could reject them as being too far in the future.
         let is_far_ahead = last.ms() > wall_ms.saturating_add(self.skew_max_ms);
         let trails_peers = last.ms() > state.reserved.ms() + self.skew_max_ms / 2
             || (is_far_ahead && last > state.reserved);

@@ -75,8 +75,8 @@ pub struct NodeClock {
 struct ClockState {
     hybrid: HybridClock,
     median_clock: MedianClock,
-    /// Maps seconds of the median clock to hybrid timestamps, for as long as the hybrid clock is
-    /// ahead.
+    /// The hybrid clock's value at each second of cluster time. It is recorded only while the
+    /// hybrid clock runs ahead.
     timeline: Timeline,
     /// The epoch from which `median_clock` took its members.
     epoch: Epoch,
@@ -106,9 +106,9 @@ pub struct Reading {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WallClock {
     Confirmed,
-    /// Too few of the known clocks agree with it.
+    /// Too few members' clocks agree with the wall clock.
     Unconfirmed,
-    /// It is too far from the median. A positive offset means that it is ahead.
+    /// The wall clock is too far from the median. A positive offset means that it is ahead.
     Skewed {
         by_ms: i64,
     },
@@ -244,8 +244,8 @@ impl NodeClock {
         {
             state.epoch = topology.epoch;
 
-            // After a data loss, conditional writes restart from a new base version. Plain writes
-            // must exceed it, or they would be superseded.
+            // After a data loss, conditional writes continue from a higher version. Advance the
+            // clock past that version, so that they do not supersede later unconditional writes.
             for loss in &topology.data_losses {
                 state.hybrid.observe(loss.base.hlc);
             }

@@ -40,8 +40,8 @@ pub struct ReadResult {
     pub record: Option<Record>,
     /// Whether the record is a value that has not expired.
     pub live: bool,
-    /// False if a fallback was counted, either among the replies or among the nodes that have this
-    /// record. The read may then have missed strict writes, and the next read may miss this record.
+    /// Whether the read relied only on home replicas. If not, it may have missed acknowledged
+    /// writes, and the next read may miss this record.
     pub strict: bool,
     /// The home replicas of the key.
     pub replicas: Vec<NodeNum>,
@@ -98,8 +98,8 @@ pub struct Receipt {
     pub acked: Vec<NodeNum>,
     /// Pairs of a home replica and the node that keeps a hint for it.
     pub hinted: Vec<(NodeNum, NodeNum)>,
-    /// Whether a majority of home replicas has the write. Also false if too few home replicas had
-    /// replied before the write was restamped.
+    /// Whether a majority of the home replicas has the write. If it was retried with a newer
+    /// timestamp, a majority must also have replied to the first attempt.
     pub strict: bool,
     /// Whether the key was new, meaning that no replica reported an existing live value.
     pub created: bool,
@@ -216,8 +216,8 @@ pub struct FailedCondition {
 }
 
 impl Failure {
-    /// Whether the operation had no effect and a replica lacked the memory for it. A saturated link
-    /// counts only for large values, because retrying small ones would add to the load.
+    /// Whether the operation failed without effect because a replica was overloaded. A saturated
+    /// link qualifies only for large values, since retrying small ones would just add load.
     pub(crate) fn is_overloaded(&self, sent_bytes: usize) -> bool {
         let signals_overload = |(_, error): &(_, ReplyError)| match error {
             ReplyError::Peer(PeerError::Overloaded) => sent_bytes > SMALL_VALUE_BYTES_MAX,

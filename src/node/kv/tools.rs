@@ -56,7 +56,8 @@ impl NodeParts {
             }
         };
 
-        // A client that has timed out may have sent a newer write, which this one would overwrite.
+        // Stop after the deadline. The client may have sent a newer write by now, and we must not
+        // overwrite it.
         if Instant::now() > deadline {
             return Err(FailureKind::TimedOut);
         }

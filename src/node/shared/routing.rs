@@ -35,7 +35,8 @@ pub struct Routing {
     /// Whether this node still has to transfer its slots: see `topology::transfer`.
     rebuilding: AtomicBool,
     epoch: Latest<Epoch>,
-    /// Serializes adoptions, so that one cannot drop rows that were written under the new topology.
+    /// Serializes topology updates, so that one cannot drop rows that were written under a newer
+    /// one.
     adoption_lock: tokio::sync::Mutex<()>,
     /// Keeps the topology from changing while a member's address is checked against it and set.
     address_lock: Mutex<()>,
@@ -213,8 +214,8 @@ impl Routing {
     ) -> Result<u64, StoreError> {
         let mut dropped = 0;
         for slot in slots.iter() {
-            // The lock blocks a later topology, which might give the slot back. It is released
-            // after each slot, so that an adoption never waits long.
+            // Hold the lock so that no new topology can reassign the slot to us while we drop it.
+            // Releasing it after each slot keeps topology updates from waiting long.
             let _guard = self.adoption_lock.lock().await;
             if self.epoch() != epoch {
                 break;

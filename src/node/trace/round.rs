@@ -27,7 +27,7 @@ struct RecordedRequest {
     /// Whether the request was sent after the quorum was reached, as uncounted hints are.
     was_sent_after_quorum: bool,
     is_counted: bool,
-    /// The index of the reply's step, from when the reply arrives until it has been annotated.
+    /// The index of the trace step for the reply. It is cleared once that step has been annotated.
     reply: Option<usize>,
 }
 

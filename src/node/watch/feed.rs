@@ -21,8 +21,8 @@ use super::batch::{Batch, Entry};
 use super::{Changes, Cursor, WatchEnd, WatchUpdate};
 
 pub(super) struct Feed {
-    /// The capacity of a shared feed. A dedicated feed has none, because its reader waits for the
-    /// watch.
+    /// The capacity of a shared feed. A dedicated feed needs no limit, because its reader waits for
+    /// the client.
     bytes_max: Option<usize>,
     state: Mutex<FeedState>,
     /// Wakes a dedicated reader when its watch finishes a batch or unsubscribes.

@@ -10,12 +10,13 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const MIB: usize = 1024 * 1024;
-/// The budget is clamped, because less would let too few watches start and more would go unused.
+/// Bounds for the memory budget. A smaller one would allow too few watches, and a larger one would
+/// go unused.
 const WATCH_BYTES_MIN: usize = 8 * MIB;
 const WATCH_BYTES_MAX: usize = 1024 * MIB;
 /// The size of a page of changes, including the message that carried it.
 const PAGE_BYTES: usize = CHANGES_BYTES_MAX + CHANGES_PAGE_MAX * 160;
-/// The memory for reported versions that every reader is guaranteed.
+/// The minimum memory that each reader gets for remembering which versions it has reported.
 const REPORTED_BYTES_MIN: usize = 64 * 1024;
 /// The memory used by one request that is waiting for a change.
 const REQUEST_BYTES: usize = 2 * 1024;
@@ -31,7 +32,7 @@ pub(super) struct WatchMemory {
     sixteenth: usize,
     /// One permit per byte that is available to dedicated readers.
     readers: Arc<Semaphore>,
-    /// One permit per byte that is available for reported versions beyond the guaranteed minimum.
+    /// One permit per byte of extra memory that readers may use to remember reported versions.
     reported: Arc<Semaphore>,
     /// Keyed by the client's name and whether it is resuming. A new watch has no backlog, so it
     /// should not queue behind watches that are catching up.

@@ -24,7 +24,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 #[derive(Debug, Default)]
 struct WakeSignal {
     notify: Notify,
-    /// The log position up to which nothing matched. The first wakeup after each wait sets it.
+    /// The log position up to which no change matched the request. It is set when the request is
+    /// woken.
     unmatched_up_to: Mutex<Option<u64>>,
 }
 
@@ -63,7 +64,7 @@ impl WaiterTable {
     }
 
     fn wake_all(&self) {
-        // Position 0 makes no promise, so each request rereads the log from its own position.
+        // Pass position 0, so that each request rereads the log from where it left off.
         for signal in self.keys.values().flat_map(BTreeMap::values) {
             signal.wake(0);
         }

@@ -22,17 +22,18 @@ use super::{Cursor, WatchError, Watches};
 
 /// Up to this many watches keep dedicated readers, so that members send only the watched keys.
 const DEDICATED_READERS_MAX: usize = 2;
-/// In clusters larger than this, reading every change is expensive, so more watches keep their
-/// readers.
+/// Above this cluster size, the shared feed is expensive, so more watches keep dedicated readers.
 const SMALL_CLUSTER_MEMBERS_MAX: usize = 16;
 /// The initial poll timeout of a reader that is about to hand over to the shared feed.
 const HANDOVER_POLL_TIMEOUT: Duration = Duration::from_millis(10);
-/// A reader subscribes once the shared feed has passed its starting point, or after this delay.
+/// The longest that a reader waits for the shared feed to reach its starting point before it
+/// subscribes.
 const SUBSCRIBE_DELAY_MS: u64 = 50;
-/// A subscription is replaced if the reader has not caught up with it by then. It may be waiting
-/// for a dead member, which a new subscription no longer lists as busy.
+/// How long a reader tries to catch up before it subscribes again. The old subscription may be
+/// stuck waiting for a dead member.
 const RESUBSCRIBE_INTERVAL_MS: u64 = 2_000;
-/// A client is slow once its reader has waited this much longer for it than for the members.
+/// A client counts as slow once the time spent waiting for it exceeds the time spent waiting for
+/// the members by this much.
 const CLIENT_LAG_MAX: Duration = Duration::from_secs(3);
 /// A client also counts as slow if it reads nothing for this long.
 const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -67,8 +68,7 @@ pub(super) struct OwnReader {
     reader: LogReader,
     memory: ReaderMemory,
     pub(super) start_cursor: Cursor,
-    /// The subscription that the reader is catching up with, and the reader's time when it was
-    /// made.
+    /// The subscription that the reader is catching up with, and when it was created.
     target: Option<(Subscription, u64)>,
 }
 

@@ -42,14 +42,15 @@ impl LeafContents {
 pub type RecordPage = (Vec<(Key, Record)>, usize);
 
 pub trait HashTreeStore: Send + Sync {
-    /// Returns each slot's cached hash sum, which reflects all acknowledged writes. A slot that is
-    /// being recounted yields `None`.
+    /// Returns each slot's cached hash, which reflects all acknowledged writes. The entry is `None`
+    /// while the hash is being recomputed.
     fn slot_sums(&self) -> Vec<Option<HashSum>>;
 
-    /// Returns the cached sums of a slot's 256 leaves in order, or `None` during a recount.
+    /// Returns the cached hashes of a slot's 256 leaves, or `None` while they are being recomputed.
     fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>>;
 
-    /// Recomputes a slot's sums from its rows in the background. Call it when they prove wrong.
+    /// Recomputes a slot's hashes from its rows in the background. Call this if they turn out to be
+    /// wrong.
     fn recount(&self, slot: Slot);
 
     /// Reads and verifies the rows in these leaves of one slot, in order of tokens.

@@ -38,7 +38,8 @@ pub trait HintStore: Send + Sync {
     /// Deletes delivered hints, except those that a newer version has replaced in the meantime.
     fn forget_hints(&self, delivered: Vec<(NodeNum, Slot, Key, Version)>) -> StoreFuture<()>;
 
-    /// Deletes the uncounted hints stored before the given time, and returns how many it deleted.
+    /// Deletes the hints stored before the given time, except those that counted toward a quorum.
+    /// Returns how many it deleted.
     fn drop_hints_before(&self, kept_before_ms: u64) -> StoreFuture<u64>;
 
     /// Returns the totals for each target in node order, without reading the disk.

@@ -20,8 +20,8 @@ use transfer::TransferStore;
 /// Why a store operation outside the hot path failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// Nothing changed. In rare cases a crash still applies the change: readers see it after the
-    /// restart.
+    /// The disk is full, and the change was not applied. In rare cases, it may still appear after a
+    /// crash and restart.
     #[error("the disk is full")]
     DiskFull,
     /// A write or sync failed, and the store accepts no more writes. Acknowledged changes are on
@@ -35,7 +35,7 @@ pub enum StoreError {
     /// succeed.
     #[error("cannot open a connection to the database: {0}")]
     NoConnection(String),
-    /// Nothing was written. A later write may succeed.
+    /// The database is busy. Nothing was written, and a retry may succeed.
     #[error("another process has locked the database")]
     Busy,
     /// The store is closing. Nothing was written.
@@ -55,8 +55,7 @@ impl From<TopologyError> for StoreError {
 /// The result of a store operation outside the hot path.
 pub type StoreFuture<T> = BoxFuture<'static, Result<T, StoreError>>;
 
-/// This node's disk. The replica's rules are in `a3_protocol`; a store only loads, applies and
-/// saves.
+/// This node's storage. It applies the replication rules that `a3_protocol` defines.
 pub trait Store:
     RecordStore + HintStore + HashTreeStore + PurgeStore + TransferStore + NodeStateStore
 {

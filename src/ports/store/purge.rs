@@ -9,7 +9,7 @@ use super::StoreFuture;
 
 /// See `a3_protocol::repair::purge` for how the purge uses these operations.
 pub trait PurgeStore: Send + Sync {
-    /// Returns the floor and the seal of a slot, as they are on disk.
+    /// Returns the slot's purge state as it is stored on disk.
     fn floor(&self, slot: Slot) -> SlotFloor;
 
     /// Returns the state of these slots, in order.
@@ -22,8 +22,8 @@ pub trait PurgeStore: Send + Sync {
     /// Returns the slots that have a hint, for any node, written at or before `up_to`.
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet>;
 
-    /// Seals these slots against ballots up to `up_to`, and returns the keys whose registers have
-    /// accepted a newer record than the stored one. Syncs to disk regardless of `DURABILITY`.
+    /// Rejects ballots up to `up_to` in these slots from now on. Returns the keys with a write that
+    /// was accepted but not yet stored. Syncs to disk regardless of `DURABILITY`.
     fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>>;
 
     /// Merges these floors into the stored ones, serialized with all other writes. Syncs to disk

@@ -38,8 +38,8 @@ pub struct StoreTotals {
     pub wal_bytes: u64,
     /// Whether the store accepts writes.
     pub writable: bool,
-    /// Slots in which a damaged row has caused a write to fail. A slot stays here until the row is
-    /// replaced or the slot is recounted.
+    /// Slots in which a damaged row has caused a write to fail. A slot is listed until the row is
+    /// replaced or its hashes are recomputed.
     pub rejecting: SlotSet,
 }
 

@@ -36,8 +36,9 @@ pub trait TransferStore: Send + Sync {
     /// Adds another replica's stored results. Always syncs to disk before returning.
     fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()>;
 
-    /// Deletes those of the given records that the floor covers, but not their registers, and
-    /// returns how many it deleted. Use it only for records that no source of the transfer holds.
+    /// Deletes the given records if they are below the purge floor, and returns how many it
+    /// deleted. Their registers are kept. Use it only for records that no source of the transfer
+    /// has.
     fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64>;
 
     /// Deletes everything in these slots except hints, because this node no longer owns them or

@@ -38,7 +38,7 @@ pub enum TokenRejection {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedToken {
-    /// `None` if release 0.2.0 revoked an ID that was not in its list.
+    /// `None` if only the token's ID is known. Release 0.2.0 allowed revoking an unlisted ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<AccessToken>,
     #[serde(default)]
@@ -157,7 +157,8 @@ impl AccessList {
             Some(issuer) => {
                 [cluster, AccessToken::ANY_CLUSTER].contains(&issuer) || listed.is_some()
             }
-            // Tokens from release 0.2.0 have no cluster ID, but ours cannot predate our bootstrap.
+            // Tokens issued by release 0.2.0 carry no cluster ID. Accept one if it is listed or was
+            // created after this cluster was bootstrapped.
             None => listed.is_some() || token.created > u64::from(cluster.founded_s()),
         };
         if is_ours { Ok(listed.is_none()) } else { Err(TokenRejection::OtherCluster) }
@@ -193,8 +194,8 @@ impl AccessList {
         }
     }
 
-    /// Replaces each token with this list's copy, if it has one. Entries from a backup are
-    /// unsigned, so a forged expiry time could otherwise make a revocation expire early.
+    /// Replaces each token with the copy in this list, if there is one. Backups are unsigned, so
+    /// trusting their expiry times would let a forged entry end a revocation early.
     pub fn as_known(&self, mut entries: AccessEntries) -> AccessEntries {
         for (id, listed) in &mut entries.0 {
             if let Some(known) = self.get(id) {
@@ -204,8 +205,8 @@ impl AccessList {
         entries
     }
 
-    /// Checks that the list can take at least one token of each kind among the new entries. The
-    /// batch as a whole may exceed a limit, after which further batches are rejected.
+    /// Checks that the list is not already full for any of the new entries. Each entry is checked
+    /// separately, so a batch may overshoot a limit. Later batches are then rejected.
     ///
     /// # Errors
     /// Fails like [`Self::check_capacity`].

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use a3_types::{InstanceId, Topology, majority};
 
-/// The instances that have replied, including the requester. The value is `false` if an instance
-/// may be missing revocations that its predecessor had stored.
+/// The instances that have replied, including the requester, and whether each one's list is
+/// reliable. A replacement instance is unreliable until it has fetched all revocations.
 pub type Replies = BTreeMap<InstanceId, bool>;
 
 /// Whether these instances are a majority of the members.
@@ -26,7 +26,8 @@ pub fn has_every_revocation(topology: &Topology, replies: &Replies) -> bool {
         || tallies.into_iter().all(|(counted, members)| 2 * counted >= members)
 }
 
-/// Returns the matching and total member counts, both with and without a joining or leaving member.
+/// Counts the matching members and all members. It does so twice: once including any member that is
+/// joining or leaving, and once excluding it.
 fn tally(topology: &Topology, counts: impl Fn(&InstanceId) -> bool) -> [(usize, usize); 2] {
     [None, topology.transient_member()].map(|excluded| {
         let members = || topology.members.iter().filter(|member| Some(member.node) != excluded);

@@ -32,10 +32,10 @@ use crate::topology::ring::Ring;
 
 /// Once a page has passed this many deleted keys, replicas may omit tombstones.
 const OMIT_TOMBSTONES_THRESHOLD: usize = 1_000;
-/// How many tombstones per slot a scan may omit initially. The replica still has to read them, even
-/// if the page ends sooner, so the allowance starts small and grows with each scan.
+/// The initial limit on how many tombstones a scan may omit per slot. Omitted tombstones still cost
+/// disk reads, so the limit starts small and grows with each scan.
 const INITIAL_OMISSION_LIMIT: u32 = 16;
-/// A page is cut short after this many quorum reads to check for omitted tombstones.
+/// The maximum number of quorum reads per page for checking whether a key was deleted.
 const TOMBSTONE_CHECKS_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +95,8 @@ pub struct KeyPage {
     pub next: Option<Bytes>,
     /// Whether only home replicas were counted.
     pub strict: bool,
-    /// Whether the page has every strict write, even if fallbacks were counted.
+    /// Whether the page is guaranteed to reflect every write that a majority of the home replicas
+    /// acknowledged.
     pub covered: bool,
     /// The unavailable slots. Their keys are not on the page.
     pub missing: SlotSet,
@@ -127,7 +128,7 @@ pub struct ListingMachine {
     now: Hlc,
     request: ListRequest,
     sources: ScanSources,
-    /// How far the walk has come, or `None` once it has reached the end.
+    /// The next position to process, or `None` once all keys have been processed.
     position: Option<Bytes>,
     unsure_key: Option<UnsureKey>,
     items: Vec<ListedKey>,
@@ -135,9 +136,10 @@ pub struct ListingMachine {
     keys_examined: usize,
     /// Whether a replica had a live copy of a deleted key.
     has_seen_lag: bool,
-    /// The remaining budget of tombstone checks. At zero, the page ends before the next check.
+    /// How many more quorum reads this page may use to check for deleted keys.
     checks_left: usize,
-    /// The weakest coverage of any read, or of any scan under an earlier topology.
+    /// The weakest guarantee among this page's quorum reads and the scans that were made before a
+    /// topology change.
     coverage: Coverage,
     bytes: usize,
 }
@@ -366,7 +368,8 @@ impl ListingMachine {
                 continue;
             }
 
-            // No keys remain before the bound. Without a bound, the listing is complete.
+            // All buffered keys below the bound have been processed. If there is no bound, the
+            // sources have no more keys and the listing is complete.
             if bound.is_none() || self.position < bound {
                 self.advance(bound);
             }
@@ -422,8 +425,8 @@ impl ListingMachine {
             return;
         }
 
-        // These sources skipped the rest of the common prefix because their stale copies were live.
-        // We now need those keys after all, to tell whether the prefix exists.
+        // These sources believed that the key was live, and skipped the other keys with its common
+        // prefix. Since it was deleted, we need those keys to tell whether the prefix exists.
         for number in skipping_sources {
             if let Some(source) = self.sources.get_mut(*number) {
                 source.rescan_after(&key);

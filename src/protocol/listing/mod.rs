@@ -24,9 +24,9 @@ use crate::topology::ring::Placement;
 /// How complete a read is guaranteed to be, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Coverage {
-    /// A strict write may have been missed, because none of its replicas replied.
+    /// Too few home replicas replied to guarantee that every acknowledged write was seen.
     Partial,
-    /// Fallbacks were counted, but the home replicas that replied have every strict write.
+    /// Fallbacks completed the quorum, but enough home replicas replied to overlap every majority.
     Covered,
     /// A majority of the home replicas replied.
     Strict,

@@ -10,14 +10,14 @@ use bytes::Bytes;
 
 use super::{behind, common, prefix_end};
 
-/// The key that the replica must pass to the builder next.
+/// Tells the replica where to continue its scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScanStep {
-    /// The next key.
+    /// Continue with the next key.
     On,
-    /// The first key at or after this position.
+    /// Skip ahead to the first key at or after this position.
     Skip(Bytes),
-    /// No key, because the page is complete.
+    /// Stop, because the page is complete.
     Stop,
 }
 

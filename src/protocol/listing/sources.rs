@@ -95,7 +95,8 @@ impl ScanSource {
         let slots = self.slots;
         let is_unassigned = |entry: &ScanEntry| !slots.contains(ring.token(&entry.key).slot());
 
-        // The keys that were skipped after a dropped entry may belong to slots that we still need.
+        // If the source skipped keys after an entry that we are dropping, it must scan them again.
+        // They may belong to its remaining slots.
         if let Some(gap) = self.entries.iter().position(|entry| entry.skips && is_unassigned(entry))
         {
             let next = behind(&self.entries[gap].key);

@@ -189,9 +189,9 @@ impl PeerHealth {
             .min(TIMEOUT_MAX_US)
     }
 
-    /// Returns how long a read waits for the peer if another home replica could reply instead.
-    /// `shortest` is the shortest timeout of any peer, so a habitually late peer earns no extra
-    /// time.
+    /// Returns how long a read waits for the peer before trying another home replica. The wait is
+    /// based on `shortest`, the lowest timeout of any peer, so that a slow peer does not delay
+    /// reads.
     pub fn timeout_with_spare(&self, shortest: Duration) -> Duration {
         self.timeout().min(shortest + Duration::from_micros(self.network_allowance_us()))
     }

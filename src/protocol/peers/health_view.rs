@@ -35,9 +35,8 @@ impl ClusterHealthView {
             degraded.extend(report.sicknesses.iter().map(|degradation| (*node, *degradation)));
         }
 
-        // Trust our own measurements of slow peers, but also those of a majority. A slow node
-        // cannot detect its own slowness, and in a large cluster our probes may miss a peer's
-        // stalls.
+        // A member counts as slow if either we or a majority of its peers say so. It cannot detect
+        // its own slowness, and in a large cluster our probes may miss its stalls.
         if let Some(own) = reports.get(&me) {
             let slow_peers = own.distances.iter().filter(|distance| distance.is_slow);
             degraded.extend(slow_peers.map(|distance| (distance.node, Degradation::Slow)));

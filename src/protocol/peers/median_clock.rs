@@ -47,7 +47,7 @@ pub const WALL_MS_CEILING: u64 = 1 << 47;
 pub struct MedianTime {
     /// The time that decides whether a value has expired. It is zero if too few clocks are known.
     pub earlier: Hlc,
-    /// A `ttl` counts from this time.
+    /// The time at which the TTL of a new value starts.
     pub later: Hlc,
 }
 
@@ -150,9 +150,8 @@ impl MedianClock {
         self.samples.get(&node).map(|sample| difference(wall_ms, now_ms) - sample.offset_ms)
     }
 
-    /// Returns the members to poll for their clocks, because gossip alone is too slow in a large
-    /// cluster or with a long interval. The list is empty while most clocks are fresh. Otherwise it
-    /// contains every member without a recent sample, including this node.
+    /// Returns the members without a recent clock sample, including this node, or an empty list if
+    /// most samples are fresh. They must be polled because gossip may be too slow to refresh them.
     pub fn unheard(&self, now_ms: u64) -> Vec<NodeNum> {
         let is_recent = |node: &NodeNum| {
             self.samples

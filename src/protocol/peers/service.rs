@@ -30,7 +30,8 @@ impl Ability {
         }
     }
 
-    /// Returns the most that the topology allows. A joining or leaving member cannot store hints.
+    /// Returns what a member may do given its role in the topology. For example, a joining or
+    /// leaving member may not store hints.
     pub fn allowed(node: NodeNum, ring: &Ring) -> Self {
         if ring.topology().transient_member() == Some(node) { Self::Writes } else { Self::Hints }
     }

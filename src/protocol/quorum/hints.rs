@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 pub(super) struct WriteHint {
     pub(super) target: NodeNum,
     pub(super) holder: NodeNum,
-    /// Whether the write relies on this hint to meet its level.
+    /// Whether this hint counts toward the write's quorum.
     pub(super) counted: bool,
     /// Whether the holder has confirmed that the hint is on disk.
     pub(super) is_stored: bool,
@@ -20,8 +20,8 @@ pub(super) struct WriteHint {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WriteHints {
     pub(super) sent: SmallVec<[WriteHint; 2]>,
-    /// Uncounted hints that were sent again as counted ones. A node that rejects the second request
-    /// may still deliver the first hint.
+    /// Best-effort hints that were resent so that they count toward the quorum. They are tracked
+    /// because the holder may deliver the original even if it rejects the second request.
     pub(super) promoted: Vec<WriteHint>,
     /// Fallbacks that did not store a hint, and why.
     pub(super) refused: Vec<(NodeNum, ReplyError)>,

@@ -47,9 +47,8 @@ impl<T> Reply<T> {
         matches!(self, Reply::Failed(reason) if reason.lacks_space())
     }
 
-    /// Whether the key's prefix has reached its disk watermark. No hint is stored for such a
-    /// replica, because the condition persists, and its hints would use up the space for all
-    /// others.
+    /// Whether the replica rejected the write because the key's prefix has reached its disk limit.
+    /// Such writes are not hinted, because the hints would pile up and crowd out all others.
     pub(super) fn is_prefix_full(&self) -> bool {
         matches!(self, Reply::Failed(ReplyError::Refused(Refusal::PrefixFull)))
     }
@@ -207,7 +206,7 @@ impl<T> Replies<T> {
         !self.meets(Level::Quorum, |reply| matches!(reply, Reply::Given(_) | Reply::Pending))
     }
 
-    /// Whether the replies for which `counts` holds meet the level in every write set.
+    /// Whether the replies that satisfy `counts` meet the consistency level in every write set.
     pub(super) fn meets(&self, level: Level, counts: impl Fn(&Reply<T>) -> bool) -> bool {
         self.meets_with(level, counts, |_| 0)
     }

@@ -33,8 +33,8 @@
 use a3_types::Ballot;
 
 /// Checks `Prepare{ballot}`. A replica never promises a ballot below an earlier promise, but may
-/// repeat a promise until it has accepted a state under it. Ballots up to `refused` are sealed or
-/// below the slot's purge floor.
+/// repeat a promise until it has accepted a state under it. Ballots up to `refused` are always
+/// rejected, because a purge has ruled them out.
 ///
 /// # Errors
 /// Returns the ballot that preempts this one. The register must not change.

@@ -10,9 +10,9 @@ use crate::quorum::Replies;
 /// The combined promises of a majority, against which a proposer evaluates its conditions.
 pub(super) struct PromisedState<'a> {
     pub(super) promises: SmallVec<[(NodeNum, &'a Promise); 4]>,
-    /// The state accepted under the highest ballot, unless that is below the greatest floor.
+    /// The state accepted under the highest ballot, unless a purge has invalidated that ballot.
     pub(super) accepted: Option<&'a Accepted>,
-    /// The results recorded under idempotency keys. They outlive a floor until the key is purged.
+    /// The results recorded under idempotency keys, which are returned to retried requests.
     recent: Cow<'a, IdempotencyHistory>,
     /// The newest record in any replica's row.
     pub(super) row: Option<&'a Record>,
@@ -36,10 +36,12 @@ impl<'a> PromisedState<'a> {
 
         let recent = match latest {
             Some(state) if state.ballot >= floor_ballot => Cow::Borrowed(&state.recent),
-            // Below the floor, results are valid only if their state was chosen.
+            // The state predates the purge floor, so trust its results only if it is known to have
+            // been chosen.
             Some(state) if is_written_everywhere(state, replies) => {
-                // If a later state overruled this one, the purge keeps it only until these results
-                // expire. Expired results are therefore safe only if the key was not purged since.
+                // If the key has been purged, a later state that replaced this one may be gone too.
+                // The purge waits until these results expire, so the unexpired ones can still be
+                // trusted.
                 let is_current_row = row.is_some() && state.record.as_ref() == row;
                 if state.version() > floor_version || is_current_row {
                     Cow::Borrowed(&state.recent)
@@ -57,20 +59,19 @@ impl<'a> PromisedState<'a> {
         self.row.map_or_else(Version::default, |row| row.version)
     }
 
-    /// Returns the accepted state if it is newer than every row.
+    /// Returns the accepted state if its record is newer than all stored copies of the key.
     fn unwritten_state(&self) -> Option<&'a Accepted> {
         self.accepted.filter(|state| state.version() > self.row_version())
     }
 
-    /// Whether any replica has accepted a record that is newer than every row, even one that a
-    /// higher ballot has overruled. Such a record blocks the slot's purge until another accept
-    /// replaces it.
+    /// Whether any replica has accepted a record that is newer than all stored copies, under any
+    /// ballot. The slot cannot be purged until a later accept replaces that record.
     pub(super) fn has_unwritten(&self) -> bool {
         let mut accepted = self.promises.iter().filter_map(|(_, p)| p.accepted.as_ref());
         accepted.any(|a| a.ballot >= self.floor_ballot && a.version() > self.row_version())
     }
 
-    /// Returns the accepted state if its record is at least as new as every row.
+    /// Returns the accepted state, unless a replica has stored a newer record.
     pub(super) fn base_state(&self) -> Option<&'a Accepted> {
         self.accepted
             .filter(|state| state.record.is_some() && state.version() >= self.row_version())
@@ -110,8 +111,8 @@ impl<'a> PromisedState<'a> {
 
 /// Whether every replica has stored the state's record, if it has one, or a newer record.
 ///
-/// For a state below the floor, this shows that it was chosen, because all copies were compared
-/// before the floor was raised.
+/// If the state predates the purge floor, this proves that it was chosen, because all copies were
+/// compared before the floor was raised.
 fn is_written_everywhere(state: &Accepted, replies: &Replies<Box<Promise>>) -> bool {
     let Some(record) = &state.record else { return true };
 

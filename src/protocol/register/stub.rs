@@ -1,4 +1,5 @@
-//! Stubs save space: a register drops its copy of a value once the row has made it redundant.
+//! Stubs save space by removing a value from the Paxos register once it has been stored in the
+//! key's row.
 //!
 //! A proposer uses the value of an accepted state only if the state is newer than every row. So a
 //! replica whose row has reached that version needs no copy. It keeps a *stub*: a record with the
@@ -19,9 +20,10 @@ pub fn is_stub(record: &Record) -> bool {
     record.expires_at_ms() == Some(STUB_EXPIRES_AT_MS) && record.content_bytes() == size_of::<u64>()
 }
 
-/// Replaces the accepted value with a stub, given the row's version and checksum. Returns `None` if
-/// the value should be kept. A duplicate of the row is also kept if its key and content fit in
-/// `copy_bytes_max`, because rewriting it would cost more than it saves.
+/// Replaces the accepted value with a stub if the stored row makes it redundant. Returns `None` if
+/// the value should be kept.
+///
+/// Duplicates of up to `copy_bytes_max` bytes, including the key, are not worth rewriting.
 pub fn under_row(
     key: &Key,
     accepted: &Accepted,
@@ -37,8 +39,8 @@ pub fn under_row(
     (!keeps_value).then(|| Accepted { record: Some(stub_of(key, record)), ..accepted.clone() })
 }
 
-/// Replaces a stub with the row if the stub was made from it. Comparing versions is not enough,
-/// because an overruled state can have the same version as the chosen one.
+/// Restores a stub's value from the stored row, if the row holds the original record. Matching
+/// versions do not prove that, because competing proposals can share a version.
 pub fn fill(key: &Key, accepted: &mut Accepted, row: Option<&Record>) {
     if let Some(record) = &mut accepted.record
         && let Some(row) = row
@@ -49,7 +51,7 @@ pub fn fill(key: &Key, accepted: &mut Accepted, row: Option<&Record>) {
     }
 }
 
-/// Whether a proposer could mistake a stub for the value, because a damaged row was discarded.
+/// Whether the register holds a stub whose value is gone, because a damaged row was discarded.
 pub fn lacks_value(accepted: &Accepted, row: Option<&Record>, floor: &Floor) -> bool {
     let is_ahead = |stub: &Record| row.is_none_or(|row| row.version < stub.version);
     accepted.ballot >= floor.ballot

@@ -73,10 +73,10 @@ pub fn shared(ring: &Ring, one: NodeNum, other: NodeNum) -> SlotSet {
 
 /// One side's Merkle tree.
 pub trait SlotSums {
-    /// Returns the sum of a slot, or `None` while it is being recomputed.
+    /// Returns the combined hash of a slot's records, or `None` while it is being recomputed.
     fn slot(&self, slot: Slot) -> Option<HashSum>;
 
-    /// Returns the sums of the slot's 256 leaves in order, or `None` while they are being
+    /// Returns the hashes of the slot's 256 leaves in order, or `None` while they are being
     /// recomputed.
     fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>>;
 }

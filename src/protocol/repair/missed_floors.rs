@@ -23,7 +23,8 @@ use a3_types::{
 
 use super::rollback::INSTANCES_MAX;
 
-/// Whether a replica whose floor and seal are `own` has missed a floor that was set at `floor`.
+/// Whether a replica has missed the purge that raised the slot's floor to `floor`. `own` is that
+/// replica's purge state.
 pub fn has_missed(topology: &Topology, own: &SlotFloor, floor: Hlc) -> bool {
     topology.features >= Features::DISK_REPORTS && own.sealed.max(own.floor.written) < floor
 }
@@ -53,8 +54,8 @@ impl ReportedFloors {
         }
     }
 
-    /// Forgets an instance's reported floor after the slot has been copied from it. Its actual
-    /// floor may have been lower by the time of the transfer.
+    /// Discards the floor that an instance reported, once the slot has been copied from it. The
+    /// report may have been out of date by the time of the transfer.
     pub fn transferred(&mut self, slot: Slot, from: InstanceId) {
         if let Some((_, floors)) = self.0.get_mut(&from) {
             floors.remove(&slot);

@@ -42,10 +42,10 @@ use a3_types::{
 
 use crate::topology::ring::Ring;
 
-/// The minimum age of a seal, in milliseconds, without the allowance for clock skew. It is longer
+/// How old a ballot must be before a purge may rule it out, not counting clock skew. This is longer
 /// than any request may take.
 const SEAL_AGE_MS: u64 = 120_000;
-/// The most unsettled keys that a replica reports when it seals a slot.
+/// The maximum number of keys with unfinished Paxos writes that a replica reports per slot.
 pub const UNSETTLED_MAX: usize = 256;
 
 /// Returns how far in the past a seal must lie. This covers the longest time that a write can be in
@@ -55,14 +55,15 @@ pub fn seal_age_ms(grace_ms: u64, skew_max_ms: u64) -> u64 {
     SEAL_AGE_MS.saturating_add(skew_max_ms.saturating_mul(2)).min(grace_ms)
 }
 
-/// Whether the node is responsible for raising the slot's floor, as its lowest-numbered replica.
-/// Nobody is during a topology change, because a new replica may still lack writes below the floor.
+/// Whether the node is responsible for purging the slot, which is the job of its lowest-numbered
+/// replica. Purging pauses during a topology change, because new replicas may still lack old
+/// writes.
 pub fn owns_floor(ring: &Ring, node: NodeNum, slot: Slot) -> bool {
     ring.topology().moving.is_none()
         && ring.placement(slot).write_sets.iter().flatten().min() == Some(&node)
 }
 
-/// Whether a tombstone may be dropped under a complete floor.
+/// Whether a tombstone may be dropped, given a purge floor that all home replicas have stored.
 ///
 /// # Errors
 /// Returns the register's promised ballot if it is above the floor. The tombstone must then wait
@@ -96,8 +97,8 @@ pub fn may_drop_orphan(floor: &Floor, up_to: Hlc, promised: Ballot) -> bool {
 #[derive(Clone, Copy, Debug)]
 pub struct RegisterAge {
     pub now: Hlc,
-    /// Promises up to this time are old enough. The accepted ballot cannot be used to tell the age,
-    /// because it may have been reserved hours before it was used.
+    /// A register is old enough if its last promise was made by this time. The accepted ballot is a
+    /// poor measure of age, because it may have been reserved hours before it was used.
     pub promised_up_to: Hlc,
 }
 
@@ -108,13 +109,13 @@ impl RegisterAge {
     }
 }
 
-/// Whether the floor invalidates whatever was accepted under this ballot.
+/// Whether this ballot is below the purge floor, so that any state accepted under it is ignored.
 pub fn is_below_floor(accepted: Ballot, slot_floor: &SlotFloor) -> bool {
     accepted < slot_floor.floor.ballot
 }
 
-/// Whether the register must be settled as part of a seal, because it has accepted a record that is
-/// newer than the `stored` version and not invalidated by the floor.
+/// Whether the register holds an unfinished write that must be completed before the purge. That is
+/// a record that is newer than the `stored` version and that no earlier purge has invalidated.
 pub fn is_unsettled(register: &Register, stored: Option<&Version>, slot_floor: &SlotFloor) -> bool {
     let Some(accepted) = &register.accepted else { return false };
     let Some(record) = &accepted.record else { return false };
@@ -122,8 +123,8 @@ pub fn is_unsettled(register: &Register, stored: Option<&Version>, slot_floor: &
         return false;
     }
 
-    // A tombstone below the floor was stored here once and has since been purged. A replica that
-    // still has it may get it accepted again, but it could never be written here.
+    // Ignore a tombstone that this replica has already purged. Another replica may propose it
+    // again, but it can never be stored here.
     let was_purged = stored.is_none()
         && record.is_tombstone()
         && slot_floor.floor.covers(&record.version, record.written);
@@ -135,16 +136,16 @@ pub fn is_unsettled(register: &Register, stored: Option<&Version>, slot_floor: &
 pub enum PurgeAction {
     /// No tombstone is old enough to be purged.
     Nothing,
-    /// Some home replica lacks this floor.
+    /// Resend this floor, because some home replica has not stored it yet.
     Complete(Floor),
-    /// It is too early for the next seal.
+    /// Wait, because the previous floor was completed too recently.
     Wait,
     /// Raise the floor above this one.
     Raise(Floor),
 }
 
-/// A home replica's reply to a survey: its clock, its floor, and the time of the oldest tombstone
-/// or unused register that it has to purge.
+/// A home replica's clock, its purge floor, and the timestamp of its oldest tombstone or orphaned
+/// register.
 pub type SurveyReply = (Hlc, Floor, Option<Hlc>);
 
 /// The floors that all home replicas are known to have, and the time when that became known.
@@ -155,8 +156,9 @@ pub struct CompleteFloors {
 }
 
 impl CompleteFloors {
-    /// Returns the next step after a survey of all home replicas of a slot. `seal` is the time that
-    /// would be sealed now. Tombstones written up to `grace_cutoff` are past the grace period.
+    /// Decides the next purge step for a slot, given the replies of all its home replicas. `seal`
+    /// is the cutoff for a new floor. Tombstones written up to `grace_cutoff` are past the grace
+    /// period.
     ///
     /// A floor is raised only if some tombstone is past the grace period. If the last floor covers
     /// the tombstone, it is dropped now. Otherwise the new floor covers it, because a seal is never
@@ -169,7 +171,7 @@ impl CompleteFloors {
         (seal, grace_cutoff): (Hlc, Hlc),
     ) -> PurgeAction {
         if self.epoch != Some(epoch) {
-            // A new instance may have joined, which lacks the floors that were complete before.
+            // Start over in a new epoch, because a new replica may not have the earlier floors.
             *self = Self { epoch: Some(epoch), slots: BTreeMap::new() };
         }
 
@@ -198,13 +200,14 @@ impl CompleteFloors {
     }
 }
 
-/// Raises the floor to the seal. `greatest` is the highest version that will be dropped.
+/// Returns the next purge floor, which extends to the sealed time. `greatest` is the highest
+/// version that will be dropped.
 pub fn next_floor(floor: &Floor, sealed: Hlc, greatest: Version) -> Floor {
     floor.merge(&Floor { written: sealed, version: greatest, ballot: Ballot::sealing(sealed) })
 }
 
-/// Returns the time up to which tombstones may be dropped once a floor above `before` is complete.
-/// `before` covers these tombstones, and they are past the grace period.
+/// Returns the cutoff for dropping tombstones. A tombstone must be past the grace period, and also
+/// be covered by the previous floor, `before`.
 pub fn drop_up_to(before: &Floor, grace_cutoff: Hlc) -> Hlc {
     before.written.min(grace_cutoff)
 }

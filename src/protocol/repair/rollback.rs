@@ -33,7 +33,7 @@ pub(super) const INSTANCES_MAX: usize = 4 * MEMBERS_MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RolledBack {
     pub member: NodeNum,
-    /// The highest mark that the member received.
+    /// The highest disk mark that the member has received from this node.
     pub remembered: u64,
     /// The lower mark that was found on disk.
     pub held: u64,
@@ -45,8 +45,8 @@ pub struct MarksHeard {
     pub from: (NodeNum, InstanceId),
     /// The sender's own mark.
     pub mark: Option<u64>,
-    /// The recipient's mark as the sender remembers it. This is `None` if the message was not
-    /// addressed to this instance or came from an older release, and so proves nothing.
+    /// The highest disk mark that the sender has seen from the recipient. It is `None` if the
+    /// message was not addressed to this instance or came from an older release.
     pub remembered: Option<u64>,
 }
 
@@ -66,7 +66,8 @@ struct PeerMark {
 }
 
 impl Marks {
-    /// `mark_at_start` is the baseline for each member's first message, and must predate this run.
+    /// Creates the tracker. Each member's first message is checked against `mark_at_start`, a disk
+    /// mark from before this process started.
     pub fn new(mark_at_start: u64) -> Self {
         Self { mark_at_start, peers: BTreeMap::new() }
     }
@@ -131,7 +132,7 @@ impl Marks {
         has_capacity.then(|| self.peers.entry(instance).or_default())
     }
 
-    /// Whether we have checked, since startup, the mark that this instance remembers for us.
+    /// Whether this node's disk mark has been checked against the given instance since startup.
     pub fn is_compared(&self, instance: InstanceId) -> bool {
         self.peers.get(&instance).is_some_and(|peer| peer.is_checked)
     }
@@ -155,8 +156,8 @@ pub fn can_be_renewed(ring: &Ring, me: NodeNum, serving: &BTreeSet<NodeNum>) -> 
     let votes_needed = majority(ring.topology().voters().count()).min(others().count());
     let has_votes = others().filter(|node| serving.contains(node)).count() >= votes_needed;
 
-    // Without this check, two rolled-back replicas could both delete their promises and then wait
-    // for each other.
+    // Require enough sources for every slot. Otherwise, two rolled-back replicas could both discard
+    // their Paxos state and then wait for each other.
     let has_sources = |slot: Slot| {
         let placement = ring.placement(slot);
         !placement.is_home(me) || SlotSources::to_rebuild(placement, me).is_satisfied(serving, None)

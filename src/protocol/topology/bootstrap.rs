@@ -274,8 +274,8 @@ impl BootstrapMachine {
     /// Returns how long to wait before bootstrapping a single-node cluster, or `None` if this node
     /// must not do so. All seeds must point to this node, and no member may have contacted it.
     pub fn alone_after(&self, seeds: &[String]) -> Option<Duration> {
-        // Having reached ourselves at an address is proof only on loopback, because a DNS name or a
-        // load balancer may lead to a different node next time.
+        // Only a loopback address is certain to point to this node. A DNS name or a load balancer
+        // may lead to a different node next time.
         let is_own = |seed: &String| {
             *seed == self.me.mesh_address
                 || (self.own_addresses.contains(seed) && is_loopback(seed))

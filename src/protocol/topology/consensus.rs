@@ -75,9 +75,9 @@ pub fn replaced_members(older: &Topology, newer: &Topology) -> Vec<NodeNum> {
         .collect()
 }
 
-/// Returns the members whose acknowledgements for `slot` under `older` cannot be trusted under
-/// `newer`, because they were removed or replaced, or are receiving the slot from scratch. If the
-/// topologies are more than one change apart, no member can be trusted.
+/// Returns the members whose acknowledgements for `slot` no longer count after a topology change.
+/// They were removed or replaced, or are fetching the slot from scratch. If more than one change
+/// has taken place, it returns all members.
 pub fn discounted_acks(older: &Topology, newer: &Topology, slot: Slot) -> Vec<NodeNum> {
     if newer.epoch.0 > older.epoch.0 + 2 {
         return newer.members.iter().map(|m| m.node).collect();

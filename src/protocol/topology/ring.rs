@@ -108,7 +108,7 @@ fn put_first(members: &mut [NodeNum], homes: &[NodeNum]) {
 /// Builds the preference list of a slot. `nearest` lists the members in ring order from that slot.
 fn place(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
     let set = |nodes: &[NodeNum]| nodes.iter().copied().collect::<WriteSet>();
-    // The write set from before the change comes first: its replicas have everything.
+    // List the previous replicas first, because they already have all of the slot's data.
     let before = topology.previous_replicas(slot).map(set);
     let write_sets = before.into_iter().chain([set(topology.home_replicas(slot))]).collect();
     let mut placement = Placement { write_sets, ..Placement::default() };
@@ -131,8 +131,8 @@ pub struct Placement {
     pub write_sets: SmallVec<[WriteSet; 1]>,
     /// The other members, in the order in which they take writes for home replicas that are down.
     pub fallbacks: Vec<NodeNum>,
-    /// The members that gain the slot in a pending change. They were its fallbacks until then, and
-    /// remain so for the old write set, because a small cluster has no others.
+    /// The members that gain the slot in a pending change. They still act as fallbacks for its old
+    /// replicas, because a small cluster may have no other nodes to use.
     pub gaining: WriteSet,
 }
 
@@ -163,7 +163,8 @@ impl Placement {
         self.write_sets.last().is_some_and(|set| set.contains(&node))
     }
 
-    /// Returns the largest number of replies that a level requires of one write set.
+    /// Returns how many replies the consistency level requires. For a moving slot, this is the
+    /// larger of its two quorums.
     pub fn needed(&self, level: Level) -> usize {
         self.write_sets.iter().map(|set| level.required(set.len())).max().unwrap_or(0)
     }
@@ -199,8 +200,8 @@ impl Placement {
         self.fallbacks.iter().chain(&self.gaining).copied().filter(|node| !set.contains(node))
     }
 
-    /// Whether these nodes together have every strict write, because each majority of the home
-    /// replicas includes one of them (R + W > N). With two replicas, either one is enough.
+    /// Whether these nodes overlap every majority of the home replicas (R + W > N), and so have
+    /// seen every strict write. With two replicas, either one is enough.
     pub fn is_covered_by(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
         // While the slot moves, only its old replicas have the earlier writes.
         self.write_sets.first().is_some_and(|set| {

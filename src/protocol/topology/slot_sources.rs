@@ -48,8 +48,7 @@ impl SourceQuorum {
     }
 }
 
-/// Whether a slot with this many copies can do without a dead replica. Every write must also be on
-/// some other replica.
+/// Whether a slot with this many copies still has every acknowledged write if one replica is dead.
 pub(crate) fn one_may_be_missing(copies: usize) -> bool {
     copies > 1
 }
@@ -87,7 +86,8 @@ impl SlotSources {
         }
 
         if sets.is_empty() {
-            // No other replica had a copy, but one that gains the slot may have caught up.
+            // This node was the only replica. Fall back to the nodes that are gaining the slot,
+            // which may have copied it already.
             let rest = placement.write_sets.iter().filter(|set| !set.contains(&me));
             sets.extend(rest.map(|set| SourceQuorum::majority_of(set.clone())));
         }

@@ -96,7 +96,8 @@ enum FollowState {
     Unknown,
     /// All changes up to this position were reported.
     Following(LogPosition),
-    /// The log has a gap, for example after a restart. Changes from there to `at` were reported.
+    /// The log has a gap, for example after a restart. The changes between the gap and `at` have
+    /// been reported.
     Recovering {
         at: LogPosition,
         since_ms: u64,
@@ -117,7 +118,8 @@ struct FollowedLog {
 }
 
 impl FollowedLog {
-    /// Whether this log has no gap, or the slot's other `homes` have made up for it.
+    /// Whether the watch has read this log without a gap, or has filled the gap from the slot's
+    /// other replicas.
     fn is_gapless_for(&self, homes: &[NodeNum]) -> bool {
         match &self.state {
             FollowState::Unknown => false,
@@ -286,8 +288,8 @@ impl WatchMachine {
             member.read_to_end_ms = Some(sent_ms);
         }
 
-        // A page that does not reach back to our position leaves a gap, unless it is the first page
-        // of a new watch.
+        // If the log no longer contains our position, we have missed changes. A new watch has no
+        // position yet, so its first page is exempt.
         match &mut member.state {
             FollowState::Recovering { at, .. } if page.reaches => *at = page.at,
             state if page.reaches || (is_starting && *state == FollowState::Unknown) => {
@@ -335,8 +337,8 @@ impl WatchMachine {
         self.duplicates = Some(Vec::new());
     }
 
-    /// Returns one entry for each duplicate that the feed has suppressed since the last call: the
-    /// key's newest change, and the sequence number under which it was last reported.
+    /// Returns the duplicates that were suppressed since the last call. Each entry holds the key's
+    /// newest change and the sequence number under which it was last reported.
     pub fn take_repeats(&mut self) -> Vec<(KeyChange, u64)> {
         self.duplicates.as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -390,8 +392,8 @@ impl WatchMachine {
         }
     }
 
-    /// Handles a log that was read to its end. Members that restarted at least [`IN_FLIGHT_MS`]
-    /// before the request no longer need to wait for this log.
+    /// Records that a member's log has been read to the end. This helps fill the gaps left by
+    /// members that restarted at least [`IN_FLIGHT_MS`] before the request.
     fn on_end_of_log(&mut self, node: NodeNum, sent_ms: u64) {
         for member in self.members.values_mut() {
             if let FollowState::Recovering { at, since_ms, waiting_for } = &mut member.state
@@ -422,7 +424,8 @@ impl WatchMachine {
         }
     }
 
-    /// Whether every majority of the slot's replicas includes a log that has no gap and `counts`.
+    /// Whether the watch is guaranteed to see every majority write to the slot. Only logs that have
+    /// no gap and satisfy `counts` are considered.
     fn covers(&self, slot: Slot, counts: impl Fn(NodeNum, &FollowedLog) -> bool) -> bool {
         let homes = covering_replicas(&self.ring, slot);
         self.ring.placement(slot).is_covered_by(|node| {

@@ -29,8 +29,8 @@ pub enum ChangeKind {
 }
 
 impl KeyChange {
-    /// Returns the change that storing the record makes. It copies the key's bytes: the original is
-    /// part of a message of up to a mebibyte, which the log would keep in memory.
+    /// Creates the log entry for a stored record. The key is copied, because sharing its buffer
+    /// would keep a network message of up to 1 MiB in memory.
     pub fn of(key: &Key, record: &Record) -> Self {
         let kind = if !record.is_tombstone() {
             ChangeKind::Put { expires_at_ms: record.expires_at_ms() }

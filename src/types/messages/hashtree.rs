@@ -30,7 +30,7 @@ pub struct Span {
 impl Span {
     /// Every token.
     pub const ALL: Span = Span { digits: 0, bits: 0 };
-    /// Number of digits of a leaf.
+    /// The length of a leaf's token prefix, in hexadecimal digits.
     pub const DIGITS_MAX: u8 = 4;
     pub const PARTS: usize = 16;
 
@@ -61,7 +61,7 @@ impl Span {
         self.bits
     }
 
-    /// Returns the sixteen parts of the span, in order. A leaf has none.
+    /// Returns the span's sixteen children, in order. A leaf has none.
     pub fn parts(self) -> impl Iterator<Item = Span> {
         let count = if self.digits < Self::DIGITS_MAX { Self::PARTS as u16 } else { 0 };
         (0..count).map(move |part| Span { digits: self.digits + 1, bits: self.bits << 4 | part })
@@ -131,7 +131,7 @@ pub struct HashSum {
 }
 
 impl HashSum {
-    /// Size of an encoded sum.
+    /// The size of the encoded form, in bytes.
     pub const BYTES: usize = 24;
 
     pub fn of(token: Token, version: &Version, checksum: u64) -> Self {
@@ -155,7 +155,7 @@ impl HashSum {
         self.records = self.records.wrapping_sub(other.records);
     }
 
-    /// Returns the digest that is sent instead of the sum.
+    /// Returns a short digest of this hash, for sending to peers.
     pub fn digest(&self) -> Digest {
         Digest(xxh3_64(&self.to_bytes()))
     }
@@ -291,7 +291,7 @@ impl LeafSet {
         self.0.iter().map(move |position| Leaf(u16::from(slot.0) << 8 | u16::from(position.0)))
     }
 
-    /// Returns the bytes as [`SlotSet::to_bytes`] does.
+    /// Encodes the set in the same format as [`SlotSet::to_bytes`].
     pub fn to_bytes(self) -> [u8; 32] {
         self.0.to_bytes()
     }

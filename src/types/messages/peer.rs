@@ -31,7 +31,7 @@ pub enum PeerRequest {
     Topology,
     /// A new node introduces itself and looks for its cluster.
     Announce(Announcement),
-    /// Proposes epoch 1 to every instance in it.
+    /// Proposes a new cluster's first topology to one of its founding members.
     Found { topology: Arc<Topology> },
     /// Tells the receiver to store a decided topology. Epoch 1 must come from its proposer, and any
     /// later epoch must follow from the current one.
@@ -57,10 +57,9 @@ pub enum PeerRequest {
         /// Further writes of the key, to be decided in order. Nodes up to 0.4.0 ignore them.
         followers: Vec<Proposal>,
     },
-    /// Requests the digests of the sixteen parts of each span. They are summed over the slots that
-    /// both nodes share under this epoch, without `left_out`. All spans have the same number of
-    /// digits, and there are at most
-    /// [`limits::CHUNK_HASH_SPANS_MAX`](crate::limits::CHUNK_HASH_SPANS_MAX).
+    /// Requests the digests of each span's sixteen children. They cover the slots that both nodes
+    /// share in this epoch, except for `left_out`. All spans have the same number of digits, and
+    /// there are at most [`limits::CHUNK_HASH_SPANS_MAX`](crate::limits::CHUNK_HASH_SPANS_MAX).
     GetChunkHash { epoch: Epoch, left_out: SlotSet, spans: Vec<Span> },
     /// Compares the sender's records in some leaves with the receiver's.
     FetchRange(LeafComparison),
@@ -131,7 +130,7 @@ pub struct ChunkState {
 pub enum Agreement {
     Equal,
     Differs,
-    /// A slot in the chunk is being recounted, or was never compared.
+    /// The chunk has not been compared yet, or some of its hashes are being recomputed.
     Unknown,
 }
 
@@ -155,8 +154,8 @@ pub struct CatchUpStatus {
     /// fetched.
     pub slots: u64,
     pub done: u64,
-    /// Whether the member has fetched all its slots and no longer relies on the previous write
-    /// sets.
+    /// Whether the member has fetched all of its slots, and no longer relies on their previous
+    /// replicas.
     pub caught_up: bool,
     /// The number of keys fetched since the change started. `bytes` is the size of their contents.
     pub keys: u64,
@@ -180,7 +179,8 @@ pub struct LeafComparison {
     pub held: Vec<LeafEntry>,
     /// Whether the reply should list only the differing keys, without their records.
     pub names_only: bool,
-    /// Compares all records up to this timestamp. If absent, records in flight are left out.
+    /// If set, only records up to this timestamp are compared. Otherwise, all records are compared
+    /// except very recent ones, which may still be in flight.
     pub up_to: Option<Hlc>,
 }
 
@@ -218,8 +218,8 @@ pub enum PeerReply {
     ChunkHashes(ChunkHashes),
     Convergence(Box<PairConvergence>),
     Differences(LeafDifference),
-    /// Answers `CompareSlot` with the differing leaves and the slot's purge floor. The floor is
-    /// read after the hashes, so it covers every purged tombstone that they no longer include.
+    /// Answers `CompareSlot` with the differing leaves and the slot's purge floor. The floor is at
+    /// least as recent as the hashes that were compared.
     SlotCompared {
         differing: LeafSet,
         floor: Floor,
@@ -277,7 +277,7 @@ pub struct LeafDifference {
     /// Whether `records` was truncated, in which case the requester stores them and asks again.
     /// Excess names are simply omitted.
     pub more: bool,
-    /// The replying node serves clients, so the requesting node must throttle its requests.
+    /// Whether the replying node has client traffic, in which case the requester should slow down.
     pub serving: bool,
 }
 

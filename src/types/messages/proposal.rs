@@ -12,7 +12,7 @@ use crate::version::Version;
 use crate::write::Edit;
 use crate::write::update::UpdateError;
 
-/// A write that the key's register decides.
+/// A write that must be agreed on through Paxos.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proposal {
     pub key: Key,

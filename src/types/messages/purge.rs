@@ -8,15 +8,15 @@ use crate::id::{Epoch, NodeNum};
 use crate::key::{Key, Slot};
 use crate::version::{Ballot, Hlc, Version};
 
-/// The purge floor: the limit up to which a slot is purged. It rejects writes only if the key has
-/// no record.
+/// The purge floor, which marks how far a slot's tombstones may have been purged. Older writes are
+/// rejected if their key has no record, so that deleted values cannot come back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Floor {
-    /// G: writes up to this time may have been purged.
+    /// Writes up to this time may have been purged. The purge algorithm calls this G.
     pub written: Hlc,
-    /// V: the greatest version that was dropped.
+    /// The greatest version that was purged. The purge algorithm calls this V.
     pub version: Version,
-    /// L: ballots up to this one are rejected.
+    /// Ballots up to this one are rejected. The purge algorithm calls this L.
     pub ballot: Ballot,
 }
 
@@ -38,7 +38,7 @@ impl Floor {
     }
 }
 
-/// The purge floor of a slot, with its seal.
+/// A slot's purge state: how far it has been purged, and which ballots it rejects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SlotFloor {
     pub floor: Floor,
@@ -57,8 +57,8 @@ impl SlotFloor {
         }
     }
 
-    /// Returns the floor that a promise reports to a proposer. States accepted below its ballot do
-    /// not count. The seal is not reported: below it, a state may still be chosen.
+    /// Returns the purge floor to include in a promise. Proposers ignore states accepted below it.
+    /// The seal is left out, because a state accepted before the seal may have been chosen.
     pub fn reported_floor(&self) -> Floor {
         self.floor
     }
@@ -74,8 +74,8 @@ impl SlotFloor {
 pub enum PurgeStep {
     /// Requests the state of these slots. Nothing is changed.
     Survey { slots: SlotSet },
-    /// Seals these slots against ballots up to `up_to`. The reply lists the keys whose register has
-    /// accepted a newer record than the stored one.
+    /// Makes the replica reject ballots up to `up_to` in these slots. The reply lists the keys with
+    /// a write that was accepted but not yet stored.
     Seal { slots: SlotSet, up_to: Hlc },
     /// Asks which slots have hints written at or before `up_to`. Changes nothing.
     Hints { up_to: Hlc },
@@ -91,7 +91,7 @@ pub enum PurgeStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DropRequest {
     pub slot: Slot,
-    /// A complete floor: every home replica has it, or a higher one.
+    /// A purge floor that every home replica is known to have reached.
     pub floor: Floor,
     /// Only tombstones written up to this time may be dropped.
     pub up_to: Hlc,
@@ -121,7 +121,7 @@ impl SlotSurvey {
     }
 }
 
-/// The result of a seal in one slot: keys whose accepted state must be settled.
+/// The result of sealing a slot, which lists the keys with unfinished Paxos writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealResult {
     pub slot: Slot,
@@ -133,7 +133,7 @@ pub struct SealResult {
 }
 
 impl SealResult {
-    /// Returns the result for a slot in which everything is settled.
+    /// Returns the result for a slot without unfinished Paxos writes.
     pub fn empty(slot: Slot) -> Self {
         Self { slot, unsettled: Vec::new(), more: false, damaged: false }
     }
@@ -143,7 +143,8 @@ impl SealResult {
 pub struct DropResult {
     pub tombstones: u64,
     pub registers: u64,
-    /// Tombstones that stay until the next floor, because their register promised a newer ballot.
+    /// The number of tombstones left for a later purge, because their keys had recent Paxos
+    /// activity.
     pub kept: u64,
 }
 

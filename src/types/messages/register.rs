@@ -14,8 +14,8 @@ use crate::record::Record;
 use crate::version::{Ballot, Hlc, Version};
 use crate::write::update::UpdateError;
 
-/// The register of a key on one replica. A key without one has the default: no promise above the
-/// slot's floor, and nothing accepted.
+/// A key's Paxos state on one replica. By default, it has accepted nothing, and rejects only the
+/// ballots that a purge has ruled out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Register {
     /// Lower ballots are rejected.
@@ -23,8 +23,7 @@ pub struct Register {
     pub accepted: Option<Accepted>,
 }
 
-/// A state of the register that was accepted under a ballot. Reads never see it: it becomes visible
-/// when its record is written.
+/// A proposal that a replica has accepted. Reads do not see it until its record has been written.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Accepted {
     pub ballot: Ballot,
@@ -57,7 +56,8 @@ pub struct Promise {
 pub struct FoundResults {
     /// The results stored for the requested idempotency keys.
     pub matches: Vec<IdempotencyRecord>,
-    /// Whether the table has the whole [`IdempotencyHistory::overflow`] of the accepted state.
+    /// Whether the table already contains all of the accepted state's older results
+    /// ([`IdempotencyHistory::overflow`]).
     pub has_overflow: bool,
     /// Whether the table has reached its limit.
     pub is_full: bool,
@@ -79,7 +79,7 @@ impl ResultId {
 /// A row of the results table.
 pub type StoredResult = (ResultId, IdempotencyRecord);
 
-/// The identity of a request with an `Idempotency-Key`: two hashes.
+/// Identifies an idempotent request by hashes of its `Idempotency-Key` and its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct IdempotencyId {
     /// Hash of the `Idempotency-Key`, as the client sent it.
@@ -89,8 +89,8 @@ pub struct IdempotencyId {
 }
 
 impl IdempotencyId {
-    /// Hashes the `Idempotency-Key`, and the parts of the request in order. The lengths of the
-    /// parts are hashed, too, so that they cannot be confused.
+    /// Hashes the `Idempotency-Key` and the parts of the request. Each part's length is included,
+    /// so that the boundaries between parts are unambiguous.
     pub fn of(key: &[u8], request: &[&[u8]]) -> Self {
         let mut hash = Xxh3Default::new();
         for part in request {
@@ -106,8 +106,8 @@ impl IdempotencyId {
 pub struct IdempotencyRecord {
     pub request: IdempotencyId,
     pub answer: IdempotentResult,
-    /// The version that was written, or that failed the condition (the smallest one if there was no
-    /// record).
+    /// The version that was written, or the one that failed the condition. It is the minimum
+    /// version if the key had no record.
     pub version: Version,
     /// When the result may be discarded, in Unix milliseconds. It is 0 if the result predates
     /// time-based retention.

@@ -44,14 +44,15 @@ pub enum ReplicaRequest {
         /// limit, and stays until it is delivered.
         counted: bool,
     },
-    /// Rejects lower ballots from now on, and returns the replica's state.
+    /// The Paxos prepare request. The replica promises to reject lower ballots, and returns its
+    /// state.
     Prepare {
         key: Key,
         ballot: Ballot,
         /// Hashes of the idempotency keys whose stored results the promise must include.
         results_of: Vec<u128>,
     },
-    /// Accepts this state of the key's register. Reads never see it.
+    /// The Paxos accept request. The accepted state is not yet visible to reads.
     Accept {
         key: Key,
         accepted: Box<Accepted>,
@@ -213,7 +214,7 @@ impl PeerError {
 /// Why a replica does not count toward a quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ReplyError {
-    // The CLI up to 0.4.0 matches the first two words.
+    // CLI releases up to 0.4.0 match the first two words of this message, so keep them.
     #[error("not asked: the level cannot be met")]
     NotAsked,
     #[error("no reply yet")]

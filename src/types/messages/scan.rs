@@ -112,7 +112,8 @@ pub struct ScanPage {
     pub entries: Vec<ScanEntry>,
     /// The page ends before this position; `None` at the end of the prefix.
     pub next: Option<Bytes>,
-    /// Slots with a damaged row whose key is unknown. The page may lack a key of these slots.
+    /// Slots that contain a damaged row with an unreadable key. The page may be missing keys from
+    /// them.
     pub doubtful: SlotSet,
     /// Whether tombstones were omitted, in which case a key missing from the page may have been
     /// deleted.

@@ -20,13 +20,12 @@ pub struct Features(pub u32);
 impl Features {
     /// The results of requests with an `Idempotency-Key` are kept for a fixed time.
     pub const RESULTS_BY_TIME: Self = Self(1);
-    /// Members exchange disk marks and purge floors, and never adopt a floor whose purge they
-    /// missed.
+    /// Members exchange reports that let them detect a rolled-back disk or a missed purge.
     pub const DISK_REPORTS: Self = Self(1);
     /// The topology lists the slots that may have lost writes.
     pub const DATA_LOSSES: Self = Self(1);
-    /// Tombstones are purged while the hybrid clock is ahead. Older nodes import tombstones with
-    /// the time of their wall clocks, which such a purge floor covers.
+    /// Tombstones can be purged while the hybrid clock runs ahead. This is unsafe with older nodes,
+    /// which date imported tombstones by the wall clock and would place them below the purge floor.
     pub const PURGE_WHILE_AHEAD: Self = Self(1);
     /// Proposals may be updates, and stored results may include a number such as a counter's value.
     pub const UPDATES: Self = Self(1);

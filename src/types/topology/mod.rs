@@ -224,7 +224,7 @@ impl Topology {
         self.members.iter().filter(move |m| m.weight > 0 && Some(m.node) != leaver)
     }
 
-    /// Returns the version above which the conditional writes of a slot continue.
+    /// Returns the version that the slot's conditional writes must exceed after a data loss.
     pub fn base_after_loss(&self, slot: Slot) -> Version {
         let loss = self.data_losses.iter().find(|loss| loss.slots.contains(&slot));
         loss.map(|loss| loss.base).unwrap_or_default()

@@ -29,8 +29,8 @@ pub(super) enum ForwardResult {
     Lost(PeerError),
 }
 
-/// Whether the register stores this verdict under the `Idempotency-Key`, which makes it valid for
-/// every attempt.
+/// Whether this verdict is stored under the `Idempotency-Key`, so that every retry gets the same
+/// one.
 pub(super) fn is_recorded(verdict: &Verdict) -> bool {
     matches!(
         verdict,
@@ -97,8 +97,8 @@ impl ConditionalWrites {
             }
         };
 
-        // A lost attempt may still take effect, so the retry's verdict counts only if it is
-        // recorded.
+        // An attempt whose reply was lost may still take effect. The outcome is then unknown,
+        // unless the retry's result is stored under the `Idempotency-Key`.
         let verdict = match result {
             Some(result) if lost_attempt.is_none() || result.as_ref().is_ok_and(is_recorded) => {
                 result?

@@ -38,8 +38,8 @@ struct ActiveBatch<'a> {
 }
 
 impl ActiveBatch<'_> {
-    /// A record that this batch created counts as client traffic, however many ballots it takes.
-    /// Completing another proposer's record counts as repair.
+    /// Returns the priority of this batch's writes. Its own records count as client traffic, while
+    /// finishing another proposer's record counts as repair.
     fn call_kind(&self) -> CallKind {
         if self.machine.lock().has_made_record() { CallKind::Client } else { CallKind::ReadRepair }
     }
@@ -97,7 +97,8 @@ impl ConditionalWrites {
             return Ok(verdict);
         }
 
-        // The client may retry with the version in the verdict, so refresh it after the pause.
+        // Stagger the responses to failed conditions. Then report the latest version, because the
+        // client is likely to retry with it.
         let last_known = ticket.pause_as_loser().await;
         Ok(self.refreshed_rejection(&proposal, last_known).unwrap_or(verdict))
     }
@@ -124,8 +125,8 @@ impl ConditionalWrites {
         Ok(ticket)
     }
 
-    /// Returns an up-to-date rejection if the condition is also false for the record that a later
-    /// batch found.
+    /// Checks a failed condition against the key's latest record, and returns an updated rejection
+    /// if it still fails.
     fn refreshed_rejection(
         &self,
         proposal: &Proposal,
@@ -200,7 +201,8 @@ impl ConditionalWrites {
     async fn decide<'a>(&'a self, mut batch: ActiveBatch<'a>) -> Vec<ProposalResult> {
         let outcome = self.run_ballots(&mut batch).await;
 
-        // Let the key's paused losers see its latest state.
+        // Publish the key's latest state for the failed operations whose responses are being
+        // delayed.
         let is_chosen = outcome.as_ref().is_ok_and(|verdicts| verdicts.iter().any(proves_chosen));
         let current = if is_chosen { batch.machine.lock().current().cloned() } else { None };
         self.queue.publish(batch.key, current);
@@ -351,7 +353,7 @@ impl ConditionalWrites {
         batch.round = None;
         let retries = batch.machine.lock().ballots().saturating_sub(1);
 
-        // A saved ballot may have been superseded long ago, so losing it implies no contention.
+        // A cached ballot may simply be stale, so its rejection is not a sign of contention.
         let is_outdated =
             batch.unused_ballot.take().is_some() && !batch.machine.lock().may_have_written_any();
         let delay_max = if is_outdated { Duration::ZERO } else { BALLOT_BACKOFF.after(retries) };

@@ -27,12 +27,14 @@ use crate::trace::{self, TraceContext};
 
 /// The maximum number of running and waiting operations, across all keys.
 const OPERATIONS_MAX: usize = 4096;
-/// The queue counts as busy at this many operations. The remaining capacity is enough for one write
-/// per key from all the batches that three nodes can admit.
+/// The queue counts as busy at this many operations. That leaves enough capacity for three nodes
+/// running their maximum number of batches, at one write per key.
 const BUSY_OPERATIONS_MIN: usize = OPERATIONS_MAX / 4;
-/// The spacing between responses to a key's losers, roughly the duration of a conditional write.
+/// The interval between responses to failed conditions on one key. It is roughly the duration of a
+/// conditional write.
 const LOSER_INTERVAL: Duration = Duration::from_millis(3);
-/// Stays below 50 ms, after which the forwarding node may start probing the proposer.
+/// The longest that a response is delayed. After 50 ms, the forwarding node may suspect that the
+/// proposer is hung.
 const LOSER_PAUSE_MAX: Duration = Duration::from_millis(40);
 
 /// The verdict of an operation, or why this node must not propose it.
@@ -57,7 +59,7 @@ struct KeyQueue {
     running: Option<(Vec<u64>, Arc<Mutex<ProposerMachine>>)>,
     has_task: bool,
     tickets: usize,
-    /// When the most recent loser is scheduled to return.
+    /// When the last delayed response to a failed condition is due.
     last_loser_at: Option<Instant>,
     /// The key's record after the last batch, if known. `Some(None)` means that it has no record.
     last_known: Option<Option<Record>>,
@@ -78,7 +80,7 @@ pub(super) struct ProposalBatch {
     pub(super) machine: Arc<Mutex<ProposerMachine>>,
     /// The latest deadline among the operations.
     pub(super) deadline: Instant,
-    /// The first operation's trace context. An operation that records steps always starts a batch.
+    /// The first operation's trace context. A traced operation is always the first in its batch.
     pub(super) context: TraceContext,
     pub(super) replies: Vec<oneshot::Sender<ProposalResult>>,
 }
@@ -162,7 +164,7 @@ impl ProposalQueue {
         Some(ProposalBatch { machine, deadline, context, replies })
     }
 
-    /// Publishes what a batch found or wrote, before its operations get their verdicts.
+    /// Publishes the key's record after a batch. Call this before sending the batch's results.
     pub(super) fn publish(&self, key: &Key, current: Option<Option<Record>>) {
         if let Some(queue) = self.keys.lock().queues.get_mut(key) {
             queue.last_known = current;
@@ -192,9 +194,9 @@ impl QueueTicket<'_> {
         Some(machine.lock().withdraw(index))
     }
 
-    /// Waits until the earlier losers have returned, but for at most half of the remaining time.
-    /// Returns the key's state after the last batch, if known. That state was current at some point
-    /// after this operation arrived, so it is safe to report.
+    /// Delays the response to a failed condition until the earlier ones have been sent, using at
+    /// most half of the remaining time. Returns the key's state after the last batch, if known.
+    /// That state was current at some point after this operation arrived, so it is safe to report.
     pub(super) async fn pause_as_loser(self) -> Option<Option<Record>> {
         let now = Instant::now();
         let pause = (self.schedule_loser(now) - now).min(self.deadline.duration_since(now) / 2);
@@ -209,7 +211,7 @@ impl QueueTicket<'_> {
         self.queue.keys.lock().queues.get(&self.key)?.last_known.clone()
     }
 
-    /// Schedules this loser after the previous one, and returns when it may respond.
+    /// Schedules this delayed response after the previous one, and returns when it is due.
     fn schedule_loser(&self, now: Instant) -> Instant {
         let mut keys = self.queue.keys.lock();
         let Some(queue) = keys.queues.get_mut(&self.key) else { return now };

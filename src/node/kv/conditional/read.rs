@@ -74,7 +74,8 @@ impl ConditionalWrites {
         }
     }
 
-    /// Returns a proposal whose condition never holds, so its verdict reports the current record.
+    /// Returns a proposal that reads the key. Its condition always fails, and the failure reports
+    /// the current record.
     fn read_proposal(&self, key: Key) -> Proposal {
         let condition = Condition::never();
         let edit = Edit::Write(NewContent::Tombstone);

@@ -39,8 +39,8 @@ impl ConditionalWrites {
             _ => self.propose_sequence(proposals, deadline).await,
         };
 
-        // Unavailable writes had no effect. Leave those at the end to the caller, because an
-        // individual write can wait for an overloaded replica.
+        // Hand any trailing writes that failed as unavailable back to the caller. They had no
+        // effect, and when run individually they can wait for an overloaded replica.
         while let Some(Verdict::Unavailable { .. }) = verdicts.last() {
             verdicts.pop();
         }
@@ -116,8 +116,8 @@ impl ConditionalWrites {
                 [vec![*verdict], followers].concat()
             }
             Err(error) if !error.may_have_executed() => Vec::new(),
-            // Any of the writes may have been applied, so they are unknown unless a retry decides
-            // them.
+            // Any of the writes may have been applied, so their outcomes are unknown unless a retry
+            // reveals them.
             other => {
                 let unknown =
                     unknown_verdict(ring, &first.key, to, other.err().unwrap_or(PeerError::Lost));
@@ -132,7 +132,7 @@ impl ConditionalWrites {
         }
     }
 
-    /// Retries the proposals in order, and stops at the first one without a recorded verdict.
+    /// Retries the proposals in order, and stops at the first one whose outcome remains unknown.
     async fn retry_each(
         self: &Arc<Self>,
         proposals: &[Proposal],

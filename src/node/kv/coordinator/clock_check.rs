@@ -74,7 +74,7 @@ impl Coordinator {
                 return Ok(());
             }
 
-            // Give up if the level is out of reach even if every pending peer agrees.
+            // Give up if there would be no quorum even with all of the pending peers.
             let may_agree = |node| agrees(node) || pending.contains(&node);
             if let Some(failed) = self.predict_failure(placement, level, may_agree) {
                 let mut offsets = members(ring).filter_map(|node| clock.ahead_of_ms(node));

@@ -71,9 +71,9 @@ pub enum LeftOut {
 pub(crate) struct ActiveImport {
     key: Key,
     record: Record,
-    /// When the record was originally written. Versions are only comparable within one cluster, so
-    /// a stored value is also compared by its write time. A stored tombstone is not, because
-    /// importing a tombstone resets its write time.
+    /// When the record was originally written. It is compared with a stored value's write time,
+    /// because versions from different clusters are not comparable. Stored tombstones are exempt,
+    /// since an import resets their write time.
     written: Hlc,
     /// Whether any attempt has sent the record to the home replicas.
     was_sent: bool,
@@ -104,7 +104,8 @@ impl ActiveImport {
         }
     }
 
-    /// Explains an `Older` verdict. Returns `None` if skipping the line did not lose a value.
+    /// Returns why the record was skipped as outdated, or `None` if skipping it did not lose a
+    /// value.
     pub(crate) fn skip_reason(&self) -> Option<LeftOut> {
         if self.record.is_tombstone() {
             None
@@ -141,8 +142,8 @@ impl ActiveImport {
             Ordering::Equal if existing.content != self.record.content => {
                 Some(ImportOutcome::Differs)
             }
-            // An earlier attempt may have stored the record, and a replica that did not reply may
-            // have a purge floor above it.
+            // Our earlier attempt may have stored this copy. Write again, because a replica that
+            // did not reply may still reject the record as purged.
             _ if self.was_sent => None,
             Ordering::Equal => Some(unchanged),
             Ordering::Less if !existing.is_tombstone() && existing.written > self.written => {
@@ -225,7 +226,8 @@ impl Coordinator {
             .unwrap_or_else(|_| Err(Failure::unsent(FailureKind::NotReady, Level::Quorum)))
     }
 
-    /// Makes one attempt to import the record, and retracts it if a purge floor rules it out.
+    /// Makes one attempt to import the record. If a replica rejects it as purged, any copies that
+    /// were stored are removed again.
     ///
     /// # Errors
     /// A majority of home replicas did not reply in time, this node's clock is wrong, or the node
@@ -258,7 +260,8 @@ impl Coordinator {
                     return Ok(ImportOutcome::Done(ImportVerdict::Stored));
                 }
                 ImportOutcome::Done(ImportVerdict::Older { .. }) if import.was_sent => {
-                    // The key or its floor has changed since the read, so refresh the skip reason.
+                    // The key was written or purged since we read it, so update the reason for
+                    // skipping it.
                     self.check_existing(import, deadline).await?;
                     return Ok(outcome);
                 }
@@ -341,7 +344,8 @@ impl Coordinator {
 
             let wall_ms = self.parts.clock.wall_ms();
             let mut terms = ImportTerms::at(import.record.written, wall_ms, may_have_created);
-            // Only recent records may be hinted, and a hybrid clock that is ahead hides their age.
+            // Only recent records may be hinted, and we cannot tell a record's age while the hybrid
+            // clock runs ahead.
             terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();
             let placement = ring.placement(ring.token(&import.key).slot());
             let mut machine = ImportMachine::new(Arc::clone(placement), &import.record, terms);

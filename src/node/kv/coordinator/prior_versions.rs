@@ -17,7 +17,7 @@ use crate::kv::request::{Failure, FailureKind, Put};
 /// The state of a key before a write.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PriorVersions {
-    /// The greatest version of any row or purge floor.
+    /// The greatest version that any replica has stored or purged.
     pub(super) newest: Version,
     /// Whether a replica had a live value.
     pub(super) live: bool,

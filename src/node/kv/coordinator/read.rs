@@ -122,8 +122,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether the read found a value with a TTL but has only the local clock to judge its expiry,
-    /// even though peers are replying.
+    /// Whether the read must sample the peers' clocks before it can tell if the value has expired.
     fn needs_peer_clocks(&self, read: &ActiveRead) -> bool {
         read.machine.record().is_some_and(|record| record.expires_at_ms().is_some())
             && !self.parts.clock.is_compared()
@@ -249,8 +248,8 @@ impl Coordinator {
             ));
             let holders = repair.await.map_err(|failure| Failure { outcome: None, ..failure })?;
 
-            // If a fallback has a hint instead of the home replica, the next strict read may miss
-            // this record.
+            // If the repair relied on hints, a later read of the home replicas may still miss this
+            // record.
             strict &= placement.meets(Level::Quorum, |node| holders.contains(&node));
         }
 

@@ -137,7 +137,7 @@ impl Coordinator {
         result
     }
 
-    /// Continues a write until its level is met or can no longer be met.
+    /// Drives a write until it reaches its consistency level or fails.
     async fn finish(
         &self,
         write: &mut ActiveWrite,

@@ -26,7 +26,8 @@ const RETRY_BACKOFF: Backoff =
 const NEW_CLUSTER_AGE_S: u64 = 24 * 60 * 60;
 /// How far an import may advance the hybrid clock of a new cluster.
 const AHEAD_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1000;
-/// How far into the future a non-administrator's line may be. Even correct clocks differ a little.
+/// How far in the future a timestamp may be if the client is not an administrator. This allows for
+/// normal clock skew.
 const CLOCK_TOLERANCE_MS: u64 = 1_000;
 /// The highest conditional-write counter that a non-administrator may import. A higher one could
 /// exhaust the counter and block further conditional writes to the key.
@@ -124,7 +125,8 @@ impl Node {
             }),
             ImportOutcome::Replaced => LineResult::Replaced,
             ImportOutcome::Differs => LineResult::Refused(LineRefusal::Differs),
-            // This node issued the version, so a clock is to blame rather than the line.
+            // This node issued the version itself, so the problem is clock skew rather than bad
+            // input.
             ImportOutcome::Refused(Refusal::ClockSkew { .. })
                 if matches!(write, LineWrite::New(..)) =>
             {
@@ -269,8 +271,8 @@ fn new_content(
             return Err(LineResult::Expired);
         }
 
-        // A TTL starts at the upper bound of the current time. The value may already have expired
-        // by that bound, but since this is uncertain, it gets the shortest possible TTL.
+        // A TTL starts at the latest possible current time, which may be past the expiry time. The
+        // value has not certainly expired, though, so give it the shortest possible TTL.
         let remaining_ms = at.saturating_sub(now.later.ms()).max(1);
         *ttl = Some(Ttl::from_ms(remaining_ms).ok_or(LineResult::Refused(LineRefusal::EndTooFar))?);
     }

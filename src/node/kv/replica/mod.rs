@@ -48,8 +48,8 @@ pub struct Replica {
     parts: NodeParts,
     timestamps_rejected: Counter,
     epoch_wait: EpochWait,
-    /// Read-locked while a message is checked and queued. A write lock thus waits until all earlier
-    /// messages are queued.
+    /// Held for reading while a message is validated and queued. Taking the write lock therefore
+    /// waits until all earlier messages have been queued.
     epoch_barrier: RwLock<()>,
 }
 
@@ -183,8 +183,8 @@ struct RequestValidator<'a> {
     replica: &'a Replica,
     ring: &'a Ring,
     from: NodeNum,
-    /// This node's hybrid clock. Unlike the wall clock, it still accepts timestamps that were
-    /// issued while a wall clock was running ahead.
+    /// This node's hybrid time. Timestamps are checked against it rather than the wall clock, so
+    /// that they stay valid after a fast clock has been corrected.
     latest_ms: u64,
 }
 

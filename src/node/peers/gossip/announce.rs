@@ -40,9 +40,9 @@ impl Gossip {
         addresses.into_iter().nth(index as usize)
     }
 
-    /// Announces this node to the seeds and to one known address, or to all known addresses while
-    /// no member answers. Prefers the address of a member that is down, so that two sides of a
-    /// partition find each other.
+    /// Announces this node to the seeds and to one known address. It prefers a member that is down,
+    /// so that the two sides of a partition find each other. If no member is responding, it tries
+    /// all known addresses.
     pub(super) fn announce(&self) {
         let members = self.other_members();
         let mut targets: BTreeSet<String> = BTreeSet::new();

@@ -18,7 +18,7 @@ use super::Gossip;
 use super::announce::ANNOUNCE_INTERVAL;
 use crate::shared::directory::Liveness;
 
-/// The addresses that we have warned about. Those that are currently untrusted map to the reason.
+/// The addresses that we have already warned about, each with the reason if it is still untrusted.
 #[derive(Debug, Default)]
 pub(super) struct ForeignAddresses(Mutex<BTreeMap<String, Option<String>>>);
 

@@ -13,11 +13,12 @@ use tokio::time::{Instant, sleep_until};
 use super::Gossip;
 use crate::shared::directory::Liveness;
 
-/// The time between two comparisons of info versions with a random peer.
+/// How often to compare status report versions with a random peer.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two reports of changed counters.
 const COUNTER_INTERVAL: Duration = Duration::from_secs(5);
-/// The shorter limit that applies when a peer asks, since an operator may be watching the numbers.
+/// The minimum time between counter updates when a peer requests them. It is shorter because an
+/// operator may be watching.
 const ON_DEMAND_COUNTER_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to fetch every member's info while an operator is watching the member list.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -77,14 +78,14 @@ impl Gossip {
 
         self.machine.lock().membership.set_info(stamp.info);
         if health_changed {
-            // Gossip can take many seconds to reach everyone. Pulling from a peer is faster,
-            // because the request shows it our new version, and it then pulls from us.
+            // Gossip can take many seconds to reach everyone, so contact the peers directly. Our
+            // request shows them the new version, which they then fetch.
             self.queue_pull_from_all();
         }
     }
 
-    /// Returns the infos that the peer lacks, and always this node's own. If the peer has newer
-    /// ones, this node asks it in turn, so that both end up with the same infos.
+    /// Returns our own status report and any others that the peer lacks. If the peer has newer
+    /// reports, we fetch those in turn.
     pub fn answer_node_info(&self, from: NodeNum, digest: &[InfoVersion]) -> PeerReply {
         self.publish_own_info(ON_DEMAND_COUNTER_INTERVAL);
         let mut infos = self.parts.directory.newer_than(digest);
@@ -159,7 +160,7 @@ impl Gossip {
         }
     }
 
-    /// Fetches the infos of all live members for an operator, unless we have just done so.
+    /// Fetches the status reports of all live members, unless they were fetched very recently.
     pub fn refresh_members(&self) {
         let now = Instant::now();
         let mut last_refresh = self.last_refresh.lock();
@@ -197,7 +198,8 @@ impl Gossip {
         }
     }
 
-    /// Sends `node` the versions that we have, and stores the newer infos that it returns.
+    /// Sends `node` the versions of our status reports, and stores the newer reports that it
+    /// returns.
     async fn pull(&self, node: NodeNum) {
         let Some(address) = self.parts.directory.get(node).and_then(|e| e.mesh_address) else {
             return;

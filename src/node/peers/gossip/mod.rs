@@ -95,7 +95,8 @@ pub struct Gossip {
     published_info: Mutex<Option<info::PublishedInfo>>,
     /// Whether any member's address has changed since we last saved the addresses.
     addresses_changed: AtomicBool,
-    /// The nodes to fetch infos from. If a version is given, the fetch is skipped once we have it.
+    /// The nodes to fetch status reports from. If a version is given, the fetch is skipped once we
+    /// have that version.
     pull_queue: Mutex<BTreeMap<NodeNum, Option<InfoVersion>>>,
     timer_added: Notify,
     pull_queued: Notify,

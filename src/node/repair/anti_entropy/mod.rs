@@ -95,7 +95,7 @@ pub struct AntiEntropy {
     scrubbed_ms: AtomicU64,
     history: AgreementHistory,
     metrics: Metrics,
-    /// The client request count at our last reply to a peer's leaf list. If it has grown since,
+    /// The number of client requests when we last replied to a peer's round. If it has grown since,
     /// we ask the peer to slow down.
     last_request_count: AtomicU64,
 }

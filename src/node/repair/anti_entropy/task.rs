@@ -19,8 +19,8 @@ pub(super) struct RoundTask<'a> {
     pub(super) chunks: &'a [u8],
     /// The cutoff and the slots, if this round prepares a purge (see `equal_check`).
     pub(super) up_to: Option<(Hlc, SlotSet)>,
-    /// Set if the round replaces damaged rows, in which case the peer's values bypass our purge
-    /// floor. It collects the records that lost to the (untrustworthy) version of a damaged row.
+    /// Set if the round repairs damaged rows. It collects the peer's records that were rejected
+    /// because a damaged row claims a newer version. Such a round also bypasses our purge floor.
     pub(super) replacements: Option<&'a NewestRecords>,
     pub(super) progress: &'a OperationProgress,
 }

@@ -39,7 +39,8 @@ pub(super) enum RepairWriteResult {
     Overloaded,
     /// The replica already had the record or a newer one.
     AlreadyPresent,
-    /// The replica has no record, and the write is below its floor. The record was purged or lost.
+    /// The replica has no record of the key, and rejected the write as old enough to have been
+    /// purged.
     BelowFloor,
     /// The replica has a damaged row with a newer version.
     Damaged,

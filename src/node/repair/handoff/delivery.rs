@@ -49,7 +49,7 @@ impl DeliveryResult {
         self.delivered + self.rerouted > 0 && self.undelivered == 0 && !self.interrupted
     }
 
-    /// Whether this delivery left no hint behind that could be rerouted in the current ring.
+    /// Whether this delivery sent every hint that can currently be rerouted.
     pub(super) fn is_full_sweep(&self) -> bool {
         self.undelivered == 0 && !self.interrupted && !self.blocked
     }

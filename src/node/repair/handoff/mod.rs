@@ -67,8 +67,7 @@ pub struct Handoff {
     delivered: Counter,
 }
 
-/// When each target was last swept in this epoch. A sweep is a delivery that leaves no reroutable
-/// hint behind.
+/// When each target's reroutable hints were last fully delivered in this epoch.
 #[derive(Default)]
 struct LastSweeps {
     epoch: Epoch,

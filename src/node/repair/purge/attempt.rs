@@ -66,7 +66,7 @@ impl Purge {
             return attempt.blockers;
         }
 
-        // After the seal, no old ballot can add a record below the new floor.
+        // Block old Paxos ballots, so that a delayed write cannot add a record below the new floor.
         attempt.seal_old_ballots(seal_cutoff).await;
 
         // Check the hints first, because one could be delivered during the comparison.
@@ -174,7 +174,8 @@ impl<'a> Attempt<'a> {
             && !self.blockers.keys().any(|node| self.purge.is_unreachable_peer(*node))
     }
 
-    /// Seals the candidate slots, and settles the registers that accepted a write before the seal.
+    /// Makes the replicas reject old ballots, and finishes any writes that were accepted under
+    /// them.
     async fn seal_old_ballots(&mut self, cutoff: Hlc) {
         let unsettled = self.send_seal(self.candidates.clone(), cutoff).await;
         if unsettled.is_empty() {
@@ -191,17 +192,17 @@ impl<'a> Attempt<'a> {
         });
         stream::iter(settles).buffered(CONCURRENT_SETTLES).collect::<()>().await;
 
-        // Each register must now be settled on the very replica that reported it. A majority
-        // without that replica is not enough: until it receives the floor, the others could
-        // rediscover its accepted write, which would then be below their own floors.
+        // Check that each write was finished on the replica that reported it, not just on a
+        // majority. Otherwise, a proposer could later find the write on that replica and revive it
+        // after the others have raised their floors.
         for (slot, node, _) in self.send_seal(slots_to_recheck, cutoff).await {
             self.candidates.remove(&slot);
             self.blockers.insert(node, "it has unfinished conditional writes".to_owned());
         }
     }
 
-    /// Seals `slots` on their home replicas. Returns the registers that still need to be settled,
-    /// each with the replica that reported it.
+    /// Tells the home replicas to reject old ballots in `slots`. Returns the keys with unfinished
+    /// Paxos writes, each with the replica that reported it.
     async fn send_seal(
         &mut self,
         slots: FloorsBySlot,
@@ -290,8 +291,8 @@ impl<'a> Attempt<'a> {
         self.report_differences(differences);
     }
 
-    /// Compares `slots` with each of their other home replicas, and removes those that could not
-    /// be compared. Returns the slots that differed, each with a peer on which it did.
+    /// Compares `slots` with each of their other home replicas, and removes those that could not be
+    /// compared. Returns the slots that differed, each with a peer that disagreed.
     async fn compare_once(
         &mut self,
         slots: &mut FloorsBySlot,
@@ -353,7 +354,7 @@ impl<'a> Attempt<'a> {
         pending.requests.extend(drops);
     }
 
-    /// Chooses each candidate's new floor, and the cutoff for the tombstones that it will replace.
+    /// Chooses the new floor for each candidate slot, and the cutoff for dropping its tombstones.
     async fn plan_drops(&mut self, seal_cutoff: Hlc) -> BTreeMap<Slot, DropRequest> {
         let parts = &self.purge.parts;
         let grace_cutoff = self.purge.cutoff_for_age(self.purge.grace_ms());

@@ -181,7 +181,7 @@ impl Purge {
     /// Returns the reason why this node cannot raise any floor now.
     fn blocked_reason(&self) -> Option<String> {
         if self.parts.clock.skewed_by_ms().is_some() {
-            // A clock that runs ahead would seal timestamps that are still in the future.
+            // With a fast clock, the purge cutoff could lie in the future and block current writes.
             return Some("its clock is wrong".to_owned());
         }
 

@@ -40,7 +40,7 @@ impl Purge {
         epoch: Epoch,
         step: PurgeStep,
     ) -> Result<PurgeReply, PeerError> {
-        // Hold the epoch until the step is queued, but not while the store works on it.
+        // Block topology changes until the step is queued, but not while the store executes it.
         let queued = {
             let _epoch_guard = self.replica.hold_epoch();
             let Some(ring) = self.parts.routing.ring() else {
@@ -126,8 +126,8 @@ impl Purge {
             return Err("it has missed a purge and must fetch the affected slots first");
         }
 
-        // Floors and seals reject everything below them and can never be lowered, so one that lies
-        // in the future would block current writes.
+        // Reject a cutoff in the future. It would block current writes, and could never be lowered
+        // again.
         if latest_timestamp(step) > self.parts.clock.read().latest {
             return Err("the purge floor is ahead of this node's clock");
         }

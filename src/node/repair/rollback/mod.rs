@@ -42,7 +42,7 @@ pub(crate) struct Rollback {
     parts: NodeParts,
     me: Identity,
     marks: Mutex<Marks>,
-    /// Set once the disk has been checked against a member and the identity file records that.
+    /// Set once a member has confirmed our disk mark, and the result is saved in the identity file.
     may_send_marks: AtomicBool,
     /// Wakes the task that updates the identity file.
     marks_compared: Notify,
@@ -114,7 +114,8 @@ impl Rollback {
         let is_first = {
             let mut known = self.rolled_back.lock();
             let before = *known;
-            // Keep the highest mark, because if this instance survives, it must resume above it.
+            // Remember the highest mark. If the node keeps its instance ID, it must continue above
+            // that mark.
             *known =
                 before.into_iter().chain([rollback]).max_by_key(|rollback| rollback.remembered);
             before.is_none()
@@ -212,7 +213,7 @@ impl Rollback {
         ours.into_iter().chain(theirs).max_by_key(|topology| topology.epoch)
     }
 
-    /// Records the outcome of the comparisons in the identity file, in the background.
+    /// Saves the result of the rollback check to the identity file, in the background.
     ///
     /// After a successful comparison, the next startup can use the mark in the database again.
     /// After a rollback, it must use the mark that revealed the rollback.
@@ -249,8 +250,8 @@ impl Rollback {
         }
     }
 
-    /// Saves a renewal for the next startup, provided that enough members are up to restore the
-    /// lost data. Returns whether it was saved.
+    /// Schedules a rebuild for the next startup, provided that enough members are up to restore the
+    /// lost data. Returns whether it was scheduled.
     async fn try_save_renewal(&self, rollback: RolledBack, topology: &Arc<Topology>) -> bool {
         let ring = Ring::new(Arc::clone(topology));
         let me = self.me.node;
@@ -270,8 +271,8 @@ impl Rollback {
             identity.renewal.get_or_insert(renewal);
         };
 
-        // Save the current topology first. Seen from an older one, a past recovery would look new
-        // and could end the rebuild prematurely.
+        // Save the current topology first. After restarting with an older one, the node could
+        // mistake a past recovery for a new one and end its rebuild too early.
         let result = match self.parts.store.save_topology(Arc::clone(topology)).await {
             Ok(()) => self.parts.store.update_identity(Box::new(update)).await,
             failed => failed,

@@ -28,7 +28,8 @@ impl Rollback {
 
         let marks = self.marks.lock().to_pass_on(topology);
 
-        // A node that is being rebuilt reports no floors, because it cannot supply their records.
+        // Report no purge floors during a rebuild, because peers could not copy the slots from us
+        // yet.
         let is_source = self.parts.store.identity().is_whole_member();
         let floors = Slot::all()
             .filter(|slot| is_source && is_settled_replica(topology, node, *slot))

@@ -73,7 +73,7 @@ impl Rejections {
             return Ok(JoinReply::Undecided("no member answers".into()));
         };
 
-        // A minority proves nothing, because it may have been down when this instance joined.
+        // Wait for a majority, because a few members may have been down when this instance joined.
         let members = newest.members.len();
         if reporters < majority(members) {
             return Ok(JoinReply::Undecided(format!(

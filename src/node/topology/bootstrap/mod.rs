@@ -195,8 +195,8 @@ impl Bootstrap {
             return self.activate(Arc::new(stored)).await;
         };
 
-        // The newer topology has the last word. A member that was removed must not serve even for a
-        // moment, whereas one that was removed and added again may.
+        // Check membership against the newer topology, because this node may have been removed, or
+        // removed and added again, while it was down.
         self.check_listed(&newer)?;
         if stored_check.is_ok() {
             self.activate(Arc::new(stored)).await?;

@@ -158,7 +158,8 @@ impl ChangeDriver {
         join_all(requests).await
     }
 
-    /// Extracts the report from a reply. If the epochs differ, updates whichever side is behind.
+    /// Extracts the progress report from a reply. If the epochs differ, the node with the older
+    /// topology receives the newer one.
     async fn read_report(
         &self,
         node: NodeNum,

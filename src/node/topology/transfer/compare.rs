@@ -18,8 +18,8 @@ const HASH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const DROPS_PER_TRANSACTION: usize = 256;
 
 impl SlotTransfer {
-    /// Takes stock of the rows that the slot already contains. `floor` is the highest floor seen in
-    /// earlier attempts. Without it, the transfer could rediscover that floor and restart forever.
+    /// Inspects the rows that the slot already contains. `floor` is the highest purge floor seen in
+    /// earlier attempts, which keeps the same floor from restarting the transfer again.
     pub(super) async fn inspect_existing_rows(
         &self,
         ring: &Ring,
@@ -121,7 +121,7 @@ impl SlotTransfer {
         }
     }
 
-    /// Drops the rows below the floor from the leaves that do not match any source.
+    /// Drops rows that may have been purged elsewhere. Leaves that match a source are left alone.
     pub(super) async fn drop_covered(
         &self,
         ring: &Ring,
@@ -134,8 +134,9 @@ impl SlotTransfer {
         self.drop_leaves(ring, slot, leaves, existing).await
     }
 
-    /// Drops the rows below the floor that no source sent. A member that serves the slot during the
-    /// transfer calls this after the fetch, instead of [`Self::drop_covered`] before it.
+    /// Drops the rows that are below the purge floor and that no source sent. This replaces
+    /// [`Self::drop_covered`] if the member serves the slot during the transfer, and runs after the
+    /// fetch.
     pub(super) async fn drop_unsent(
         &self,
         ring: &Ring,
@@ -207,7 +208,8 @@ impl SlotTransfer {
             None => LeafSet::ALL,
         };
 
-        // Read the floor after the hashes, so that it covers every purge that they reflect.
+        // Read the floor after the hashes, so that it accounts for every tombstone already purged
+        // from them.
         let slots: SlotSet = std::iter::once(slot).collect();
         let surveys = self.parts.store.survey(slots).await.map_err(|e| refused(e.to_string()))?;
         let survey =

@@ -63,7 +63,7 @@ pub(super) struct ExistingRows {
     pub(super) floor: Floor,
     /// The floor that was known when the transfer started.
     pub(super) initial_floor: Floor,
-    /// The leaves in which rows were dropped, and the floor that covered them.
+    /// The leaves from which rows were dropped, and the purge floor that was used to select them.
     pub(super) dropped: Option<(LeafSet, Floor)>,
     /// Whether the fetch from at least one source has completed.
     pub(super) has_fetched: bool,
@@ -112,8 +112,8 @@ impl ExistingRows {
         self.floor = self.floor.merge(floor);
     }
 
-    /// Whether the existing rows were checked against the highest floor. A serving replica accepts
-    /// writes during the transfer, so it must have known that floor before the comparison.
+    /// Whether the existing rows were checked against the latest purge floor. A replica that
+    /// accepts writes during the transfer must have known that floor from the start.
     pub(super) fn is_floor_current(&self) -> bool {
         if self.is_serving {
             return self.initial_floor == self.floor;

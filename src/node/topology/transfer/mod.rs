@@ -312,9 +312,9 @@ impl SlotTransfer {
                     self.drop_unsent(ring, slot, &existing).await?;
                     return Ok(true);
                 }
-                // The floor rose during the transfer, and may now cover more of the existing rows.
-                // Start over, and remember the floor in case the next sources do not have it. This
-                // is cheap, because most rows are already here.
+                // A purge ran during the transfer, so more of the existing rows may be obsolete.
+                // Start over, and remember the new floor in case the next sources lack it. This is
+                // cheap, because most rows are already here.
                 FetchStep::Fetch => {
                     pending.floor = existing.floor;
                     self.store_floor(ring, slot, pending.floor, &existing).await?;
@@ -411,8 +411,8 @@ impl SlotTransfer {
         self.store_floor(ring, slot, floor, existing).await.map_err(FetchError::Store)
     }
 
-    /// Stores a source's floor. If we already owned the slot and missed that floor, we leave it to
-    /// [`missed`], because this transfer never drops rows of our own.
+    /// Stores a source's purge floor, unless we already owned the slot and missed that purge.
+    /// [`missed`] handles that case, because it requires dropping our own rows.
     async fn store_floor(
         &self,
         ring: &Ring,

@@ -49,7 +49,7 @@ impl TransferStatus {
     }
 }
 
-/// A step that a majority of the sources must complete.
+/// A phase of a slot transfer, which must succeed with a majority of the sources.
 #[derive(Clone, Copy)]
 pub(super) enum FetchStep {
     Compare,

@@ -98,7 +98,8 @@ pub struct Membership {
     codec: GossipCodec,
     interval: Duration,
     member_states: BTreeMap<InstanceId, (GossipId, State)>,
-    /// The suspects in `member_states`. A suspect refutes a suspicion with a higher incarnation.
+    /// The members that are currently suspected. Each can refute the suspicion by raising its
+    /// incarnation number.
     suspects: Vec<Member<GossipId>>,
 }
 
@@ -171,8 +172,9 @@ impl Membership {
             return Effects::default();
         }
 
-        // We may simply have missed the refutation, so do not broadcast the verdict. If the suspect
-        // is alive, it replies to our announcement, is told that it is down, and renews itself.
+        // Declare the suspect down locally without telling others, because we may just have missed
+        // its refutation. If it is alive, our announcement prompts it to rejoin under a new
+        // identity.
         self.step(|foca, out| {
             let down = Member::down(suspect.id().clone());
             foca.apply_many([down].into_iter(), false, &mut *out)?;
@@ -268,7 +270,8 @@ fn config(interval: Duration, members: usize) -> Config {
         remove_down_after: Some(DOWN_MEMBER_RETENTION),
         max_packet_size: PACKET_BYTES_MAX,
         notify_down_members: true,
-        // The driver announces this node, even if no other member is left. `foca` would not.
+        // The driver sends the announcements instead, because `foca` stops sending them when no
+        // other member is alive.
         periodic_announce: None,
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(PeriodicParams { frequency: interval / 5, num_members: FANOUT }),

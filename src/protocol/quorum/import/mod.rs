@@ -60,8 +60,9 @@ use super::replies::{QuorumState, Replies, Reply};
 use super::{Reachability, ReachabilityOf, WriteToSend};
 use crate::topology::ring::{Placement, WriteSet};
 
-/// Hints are sent only for records up to this age, which is about how long an import keeps
-/// retrying. It is well below the age of a seal ([`crate::repair::purge::seal_age_ms`]).
+/// The maximum age of a record for which hints are sent. It is roughly as long as an import keeps
+/// retrying, and far too short for a purge to have reached the record
+/// ([`crate::repair::purge::seal_age_ms`]).
 pub(super) const HINTED_AGE_MS_MAX: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,8 +71,8 @@ pub enum ImportVerdict {
     Stored,
     /// A majority already had exactly this version.
     Unchanged,
-    /// A newer version exists or has been purged. If `take_back` is set, the record must be
-    /// removed, because some replicas stored it and others will never accept it.
+    /// The key has a newer version, or was deleted and purged. `take_back` means that some replicas
+    /// stored the record anyway, and the driver must remove it from them.
     Older { take_back: bool },
 }
 
@@ -242,7 +243,8 @@ impl ImportMachine {
     }
 
     pub fn state(&self) -> ImportState {
-        // Wait for every responsive replica, because any of them may report a floor.
+        // Wait for every responsive replica, because any of them may report that the key was
+        // purged.
         if self.homes.any(|reply| *reply == Reply::Pending) {
             return ImportState::Waiting;
         }

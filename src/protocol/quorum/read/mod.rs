@@ -59,7 +59,8 @@ pub struct ReadMachine {
     unreachable: SmallVec<[NodeNum; 4]>,
     /// The newest full record received so far.
     record: Option<Record>,
-    /// A record from an earlier read. It counts only if a replica confirms it.
+    /// A cached record from an earlier read. It is used only if a replica confirms that it is
+    /// current.
     known: Option<Box<Record>>,
     /// The node whose full record we have requested, because it reported a newer version.
     fetching_from: Option<NodeNum>,
@@ -118,7 +119,7 @@ impl ReadMachine {
 
         let requests = self.ask_more(reachability);
         if self.state() == QuorumState::Failed {
-            // The replies could not meet the level, so no request is sent.
+            // Too few nodes are reachable for the consistency level, so send nothing.
             self.replies.cancel();
             return SmallVec::new();
         }
@@ -181,8 +182,8 @@ impl ReadMachine {
     ) -> SmallVec<[ReadToSend; 4]> {
         self.replies.on_silence(|node| silent.contains(&node));
         if let Some(node) = self.fetching_from.take_if(|node| silent.contains(node)) {
-            // If its version was ever acknowledged or read, it is on a majority, and the other
-            // replies will reveal it. It is therefore safe to replace this node.
+            // It is safe to discard this node's reply. If its version was ever acknowledged or
+            // read, a majority has it, so another replica will report it too.
             self.replies.set(node, Reply::Overdue);
         }
         self.follow_up_requests(reachability)
@@ -292,8 +293,8 @@ impl ReadMachine {
             || self.replies.meets(Level::One, |reply| matches!(reply, Reply::Given(_)))
     }
 
-    /// Whether the replies for which `counts` holds, plus `extra` hypothetical ones, meet the
-    /// level. Fallbacks stand in for missing home replicas.
+    /// Whether the consistency level would be met by the replies that satisfy `counts` plus `extra`
+    /// more. Fallbacks may stand in for missing home replicas.
     fn is_enough(
         &self,
         counts: impl Fn(&Reply<Option<RecordSummary>>) -> bool,
@@ -310,8 +311,8 @@ impl ReadMachine {
         })
     }
 
-    /// Counts the new replicas of a moving slot that stand in for members of `set`. They do so only
-    /// for replicas that have failed, so that reads stay strict whenever possible.
+    /// Counts how many of a moving slot's new replicas act as fallbacks for `set`. They only
+    /// replace replicas that have failed, to avoid a sloppy quorum whenever possible.
     fn gaining_stand_ins(
         &self,
         set: &WriteSet,

@@ -72,13 +72,13 @@ pub enum WriteToSend {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteState {
-    /// The level needs more replies, and they may still arrive.
+    /// More replies are needed, and they may still arrive.
     Waiting,
-    /// The level is met.
+    /// Enough replicas have stored the write.
     Met,
     /// The write must be retried with a timestamp above this one.
     Restamp { above: Hlc },
-    /// The level can no longer be met.
+    /// Too few replicas are left to meet the consistency level.
     Failed,
 }
 
@@ -86,8 +86,8 @@ pub enum WriteState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum WriteReply {
     Acked,
-    /// The replica has a newer write or purged the slot up to this timestamp. In this round, that
-    /// is not an acknowledgement.
+    /// The replica did not store the write, and needs a timestamp above this one. It has either a
+    /// newer version or a purge floor that covers the write.
     Above(Hlc),
 }
 
@@ -96,14 +96,14 @@ const ACKED: Reply<WriteReply> = Reply::Given(WriteReply::Acked);
 /// The kind of round, which determines whether `Superseded` counts as an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum WriteRound {
-    /// A plain write under its first timestamp.
+    /// The first attempt at an unconditional write.
     First,
-    /// A plain write that was restamped.
+    /// The second attempt at an unconditional write, with a newer timestamp.
     Second,
     /// A write whose timestamp was chosen after reading a majority of the home replicas.
     Ordered,
-    /// An existing record, written to replicas that lack it. A tombstone below the floor was stored
-    /// there before and has been purged.
+    /// Copies an existing record to the replicas that lack it. If the record is a tombstone, a
+    /// replica that has already purged it counts as up to date.
     WriteBack { tombstone: bool },
 }
 
@@ -125,7 +125,7 @@ pub struct WriteMachine {
 }
 
 impl WriteMachine {
-    /// Creates a plain write under its first timestamp.
+    /// Creates the state machine for an unconditional write.
     pub fn plain(placement: Arc<Placement>, level: Level, version: Version) -> Self {
         Self {
             homes: Replies::new(placement),
@@ -185,9 +185,9 @@ impl WriteMachine {
         self.placement().home_replicas().to_vec()
     }
 
-    /// Starts the round and sends the write to all reachable home replicas. If the level needs
-    /// more, replicas that timed out recently get it, too. If it still cannot be met, nothing is
-    /// sent.
+    /// Starts the round by sending the write to all reachable home replicas. Replicas that timed
+    /// out recently are included only if the quorum needs them. If no quorum is possible, nothing
+    /// is sent.
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
         let without_last_resort = |node| match reachability(node) {
             Reachability::LastResort => Reachability::Disconnected,
@@ -362,8 +362,8 @@ impl WriteMachine {
             && !self.hints.possibly_stored().any(|hint| hint.is_stored)
     }
 
-    /// Whether the level is met by the replies for which `counts` holds, together with the counted
-    /// hints for which `hint_counts` holds.
+    /// Whether there are enough copies for the consistency level. `counts` selects the replies to
+    /// include, and `hint_counts` selects the hints.
     fn has_copies(
         &self,
         counts: impl Fn(&Reply<WriteReply>) -> bool,
@@ -383,7 +383,7 @@ impl WriteMachine {
         self.homes.state() == QuorumState::Met
     }
 
-    /// Returns the greatest timestamp above which the write must be restamped.
+    /// Returns the timestamp that a retry must exceed, if any replica has reported one.
     fn superseding_timestamp(&self) -> Option<Hlc> {
         let above = |(_, reply): (_, &WriteReply)| {
             if let WriteReply::Above(hlc) = reply { Some(*hlc) } else { None }
@@ -396,9 +396,11 @@ impl WriteMachine {
         self.homes.any(Reply::is_open) || self.hints.is_open()
     }
 
-    /// Returns uncounted hints for home replicas that have neither a copy nor a hint. Call it when
-    /// no more replies are expected. If there is no fallback, a home replica with a copy stores the
-    /// hints, preferably the coordinator `me`, so that they are easy to find.
+    /// Returns best-effort hints for the home replicas that have neither a copy nor a hint. Call it
+    /// once no more replies are expected.
+    ///
+    /// If there is no fallback, a home replica that has the record stores the hints. The
+    /// coordinator `me` is preferred, so that they are easy to find.
     pub fn uncounted_hints(
         &self,
         me: NodeNum,
@@ -450,8 +452,8 @@ impl WriteMachine {
             .map(|h| (h.target, h.holder))
     }
 
-    /// Whether a majority of every write set has the write, and a majority had replied before any
-    /// restamp.
+    /// Whether the write reached a majority of the home replicas without relying on hints. A
+    /// restamped write must also have heard from a majority in its first round.
     pub fn is_strict(&self) -> bool {
         self.majority_replied && self.majority_acked()
     }
@@ -511,8 +513,8 @@ impl WriteMachine {
             .filter(move |n| !self.hints.has_refused(*n) && is_eligible(*n))
     }
 
-    /// Sends hints for home replicas that are unreachable or timed out. A hint is counted only if
-    /// acknowledgements alone cannot meet the level, because counted hints have no age limit.
+    /// Sends hints for the home replicas that are unreachable or have timed out. Hints that count
+    /// toward the quorum never expire, so they are counted only if the quorum needs them.
     fn ask_fallbacks(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
         if !self.level.counts_fallbacks() || !self.homes.any(Reply::needs_fallback) {
@@ -530,8 +532,7 @@ impl WriteMachine {
             let existing = self.hints.sent.iter().position(|h| h.target == target);
             let to = match existing {
                 Some(i) if self.hints.sent[i].counted || !counted => continue,
-                // The stored hint has an age limit, so the same node must now store it as a counted
-                // one.
+                // The quorum now depends on this hint, so tell its holder not to let it expire.
                 Some(i) => {
                     let uncounted = self.hints.sent.remove(i);
                     self.hints.promoted.push(uncounted);
@@ -571,8 +572,7 @@ impl WriteMachine {
             if is_needed { candidate } else { None }
         };
 
-        // A counted hint may go to a node that timed out recently. An uncounted hint is not worth
-        // the wait.
+        // Try a node that timed out recently only if the quorum depends on this hint.
         let last_resort = || {
             self.fallbacks_matching(|n| {
                 counted && !busy(n) && reachability(n) != Reachability::Disconnected

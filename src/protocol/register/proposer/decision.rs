@@ -1,4 +1,4 @@
-//! Applies a ballot's operations to the base record, one after the other.
+//! Applies a batch of operations to the key's current record, one after the other.
 //!
 //! Each write gets its own version, and each condition sees the effect of the previous write. Only
 //! the final record is stored.
@@ -111,7 +111,7 @@ impl ProposerMachine {
         let previous = previous.max(self.base_after_loss);
         let Some(version) = previous.conditional() else { return Verdict::Exhausted };
 
-        // Our clock may lag behind the one that wrote the base, but write times must not go back.
+        // Keep write times monotonic, even if our clock is behind the previous writer's.
         let written = current.as_ref().map_or(self.written, |r| r.written.max(self.written));
         let written = written.max(version.hlc);
 

@@ -11,13 +11,13 @@ pub(super) struct SentAccept {
     pub(super) ballot: Ballot,
     /// The state's operation ID and version, if this accept proposed a new record.
     pub(super) new_record: Option<(OpId, Version)>,
-    /// The verdicts to return once the state has been written.
+    /// The results to report once the proposed state has been written.
     pub(super) verdicts: Vec<Verdict>,
 }
 
 impl ProposerMachine {
-    /// Returns the first ballot that proposed this operation's write, or a result for its
-    /// `Idempotency-Key`. From then on, only a completed ballot can give a definite verdict.
+    /// Returns the first ballot in which this operation's write or idempotent result was proposed.
+    /// Once it has been proposed, its outcome is unknown until a ballot completes.
     pub(super) fn first_proposed_in(&self, index: usize) -> Option<Ballot> {
         let has_key = self.proposals[index].idempotency.is_some();
         let decides = |sent: &&SentAccept| match sent.verdicts[index] {
@@ -45,8 +45,8 @@ impl ProposerMachine {
         self.sent.iter().any(|sent| sent.new_record.is_some())
     }
 
-    /// Returns the verdicts of our earlier accept if the promises contain its state, even if
-    /// another proposer has since carried that state over into its own ballot.
+    /// Checks whether the accepted state is one that we proposed earlier, and if so returns its
+    /// verdicts. This works even if another proposer has since proposed the same state again.
     pub(super) fn recover_verdicts(&self, state: &PromisedState<'_>) -> Option<Vec<Verdict>> {
         let found = state.accepted?;
         if !self.may_have_written_any() {
@@ -59,7 +59,8 @@ impl ProposerMachine {
         by_ballot.or_else(by_id).map(|sent| sent.verdicts.clone())
     }
 
-    /// Whether a later state may have built on this operation, with no recorded result to tell us.
+    /// Whether it is impossible to tell if this operation took effect. That happens if a later
+    /// state may have built on it and no result was recorded.
     pub(super) fn is_in_doubt(&self, index: usize, state: &PromisedState<'_>) -> bool {
         let Some(first) = self.first_proposed_in(index) else { return false };
         let result_is_retained =
@@ -68,8 +69,8 @@ impl ProposerMachine {
             || (!result_is_retained && state.accepted.is_some_and(|a| a.ballot > first))
     }
 
-    /// Whether a row holds one of our proposed versions (or its expiry), although no promise shows
-    /// it as accepted. It must have been chosen under a higher ballot, which a retry will discover.
+    /// Whether a replica stores a version that we proposed (or its expiry tombstone), although no
+    /// promise reports it as accepted. A higher ballot must have chosen it, so we need to retry.
     pub(super) fn is_preempted(&self, state: &PromisedState<'_>) -> bool {
         let Some(first) = self.sent.iter().find(|sent| sent.new_record.is_some()) else {
             return false;

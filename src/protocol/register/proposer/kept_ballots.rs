@@ -11,9 +11,9 @@ use crate::quorum::ReachabilityOf;
 use crate::register::promised_state::PromisedState;
 
 impl ProposerMachine {
-    /// Returns a ballot that replicas may have promised and that no accept has used. The proposer's
-    /// next operation on this key may begin with it: see [`Self::prepare_kept`]. `None` if another
-    /// proposer has a higher one.
+    /// Returns an unused ballot that the next operation on this key can pass to
+    /// [`Self::prepare_kept`]. The replicas may have promised it already. Returns `None` if another
+    /// proposer has a higher ballot.
     pub fn unused_ballot(&self) -> Option<Ballot> {
         let is_used = self.sent.last().is_some_and(|sent| sent.ballot == self.ballot);
         let unused = if is_used { self.spare_ballot } else { self.ballot };
@@ -32,9 +32,10 @@ impl ProposerMachine {
         step
     }
 
-    /// Whether the reused ballot is older than the base record, and so must be abandoned. The purge
-    /// relies on every state below a floor having a record from before that floor, because only
-    /// those records were compared.
+    /// Whether the reused ballot is older than the key's current record, and must be abandoned.
+    ///
+    /// The purge assumes that a ballot below its floor never carries a record from after that
+    /// floor, because it has compared only the older records.
     pub(super) fn is_outdated(&self, state: &PromisedState<'_>) -> bool {
         self.is_ballot_reused && state.base().is_some_and(|base| base.version.hlc > self.ballot.hlc)
     }

@@ -57,7 +57,7 @@ use earlier_attempts::SentAccept;
 /// An operation gives up after this many ballots, unless it has already sent an accept.
 const BALLOTS_MAX: u32 = 12;
 
-/// The operation ID for a state that merely proposes the existing base again.
+/// The placeholder operation ID for a proposal that leaves the current record unchanged.
 const NO_OPERATION: OpId = OpId(Uuid::nil());
 
 /// What the driver must do next.
@@ -70,8 +70,9 @@ pub enum ProposerStep {
     /// Send this request to each of these nodes, and call [`ProposerMachine::write`] without
     /// waiting.
     Remember { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
-    /// Write this record to a majority of home replicas, then call [`ProposerMachine::on_written`].
-    /// The nodes in `have` have it already, and every `Superseded` is an acknowledgement.
+    /// Write this record to a majority of the home replicas, then call
+    /// [`ProposerMachine::on_written`]. The nodes in `have` already store it. A replica with a
+    /// newer version counts as having acknowledged it.
     Write { record: Record, have: SmallVec<[NodeNum; 4]> },
     /// Back off, then call [`ProposerMachine::prepare`] with a ballot above this timestamp.
     BackOff { above: Hlc },
@@ -97,26 +98,27 @@ pub struct ProposerMachine {
     withdrawn: Vec<usize>,
     /// How long results are kept for retries, or `None` if the cluster lacks that feature.
     result_retention_ms: Option<u64>,
-    /// Without a record, the write builds on this version or the purge floor, if that is greater.
+    /// The version to build on if the key has no record, unless a higher version has been purged.
     base_version: Version,
     /// The lowest version to build on after a data loss, so that lost versions are not reused.
     base_after_loss: Version,
     /// A replica whose promise we wait for even after a majority has replied.
     required_replica: Option<NodeNum>,
     ballot: Ballot,
-    /// The ballot that replicas promise together with an accept, for the proposer's next operation.
+    /// The ballot reserved for our next operation. Replicas promise it when they accept this one.
     spare_ballot: Ballot,
     /// Whether `ballot` is from an earlier operation.
     is_ballot_reused: bool,
     /// The time of the write: the timestamp that was issued for the first ballot.
     written: Hlc,
-    /// When a `ttl` starts. It is fixed across ballots, so a version always has the same content.
+    /// The time at which TTLs start. Retries reuse it, so that a version always has the same
+    /// expiry.
     ttl_from: Option<Hlc>,
     ballots: u32,
     round: ProposerPhase,
     sent: Vec<SentAccept>,
-    /// The key's record or tombstone after this ballot's operations. This is `None` until they have
-    /// been evaluated, and if the ballot only completes an earlier state.
+    /// The key's record after this ballot's operations, or `None` if they have not been evaluated.
+    /// A ballot that only finishes an earlier proposal does not evaluate them.
     current: Option<Option<Record>>,
     /// The highest competing ballot that a replica has reported.
     preempted_by: Option<Ballot>,
@@ -160,8 +162,8 @@ impl ProposerMachine {
         }
     }
 
-    /// Sets the proposing node. When it settles its own register, it must wait for its own promise,
-    /// because a node with the slowest disk would never be part of the first majority.
+    /// Sets the proposing node. To settle its own register, a node must wait for its own promise.
+    /// Otherwise, a node with a slow disk would always be left out of the majority.
     #[must_use]
     pub fn proposed_by(self, node: NodeNum) -> Self {
         let settles = self.proposals.iter().any(|p| p.condition == Condition::settling());
@@ -192,7 +194,8 @@ impl ProposerMachine {
         self.placement.home_replicas().to_vec()
     }
 
-    /// Starts a ballot, which must exceed all earlier ones. `next` must be fresh and higher still.
+    /// Starts the prepare phase with a ballot above all earlier ones. `next` is reserved for the
+    /// following operation, and must be unused and even higher.
     pub fn prepare(
         &mut self,
         ballot: Ballot,
@@ -319,8 +322,9 @@ impl ProposerMachine {
         (0..self.proposals.len()).map(|index| self.verdict_now(index)).collect()
     }
 
-    /// Returns [`Verdict::Unknown`] after an accept that may still decide the operation,
-    /// [`Verdict::Conflict`] if the last ballot was preempted, else [`Verdict::Unavailable`].
+    /// Returns the operation's verdict if the proposer were to stop now. It is [`Verdict::Unknown`]
+    /// if the operation may still take effect, [`Verdict::Conflict`] if the last ballot was
+    /// preempted, and [`Verdict::Unavailable`] otherwise.
     fn verdict_now(&self, index: usize) -> Verdict {
         let required = self.required();
         let (acked, failed) = self.last_replies();
@@ -379,16 +383,16 @@ impl ProposerMachine {
 
         // 4. Ask the replicas to accept the resulting state.
         let Decision { current, has_written, recent, verdicts } = decision;
-        // An unchanged base keeps its operation ID, because its proposer may still be looking for
-        // it. With a new ID, a failed condition could later be mistaken for an applied write.
+        // If the record is unchanged, keep its operation ID so that its proposer can still
+        // recognize it. With a new ID, a failed condition could be mistaken for an applied write.
         let origin = state.base_state().filter(|a| a.record == current);
         let op = if has_written { self.new_op_id() } else { origin.map_or(NO_OPERATION, |a| a.op) };
         let accepted = Accepted { ballot: self.ballot, op, record: current, recent };
         self.accept(accepted, has_written, verdicts, reachability)
     }
 
-    /// Whether the verdicts require an accept round. If not, it is enough for a majority to have
-    /// the base in their rows.
+    /// Whether an accept round is needed before the results can be reported. If not, it is enough
+    /// that a majority stores the current record.
     fn needs_accept(&self, state: &PromisedState<'_>, decision: &Decision) -> bool {
         let is_expiry_pending = |r: &Record| r.version.is_expiry() && !state.is_chosen(r);
         decision.has_written
@@ -398,13 +402,15 @@ impl ProposerMachine {
             || decision.current.as_ref().is_some_and(is_expiry_pending)
     }
 
-    /// Returns a unique ID for each accept, since two may share a version but differ in verdicts.
+    /// Returns a unique ID for an accept request. The version cannot serve as the ID, because two
+    /// requests may propose the same version with different results.
     fn new_op_id(&self) -> OpId {
         let first = self.proposals.first().map_or(0, |proposal| proposal.op.0.as_u128());
         OpId(Uuid::from_u128(first.wrapping_add((self.sent.len() as u128) << 64)))
     }
 
-    /// Skips the accept round, but first writes the base to a majority if their rows differ.
+    /// Finishes without an accept round. If the replicas disagree, the current record is first
+    /// written to a majority.
     fn finish_without_accept(
         &mut self,
         state: &PromisedState<'_>,
@@ -466,7 +472,8 @@ impl ProposerMachine {
         self.send_or_fail(to, request)
     }
 
-    /// Continues once the state is chosen. Any overflowing results are sent to the replicas first.
+    /// Continues once a majority has accepted the state. Older idempotent results are first sent to
+    /// the replicas' results tables.
     fn on_chosen(&mut self, reachability: ReachabilityOf<'_>) -> ProposerStep {
         match &self.round {
             ProposerPhase::Accept { accepted, .. } if !accepted.recent.overflow().is_empty() => {

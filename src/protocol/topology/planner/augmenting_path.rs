@@ -26,8 +26,8 @@ enum PathStep {
 struct Paths {
     /// For each step, the cost of the cheapest path to it, and the step before it.
     cheapest: Vec<Option<(i32, Option<PathStep>)>>,
-    /// For each zone, a cost within which all of its members can already be reached. The search
-    /// prunes paths that cannot beat it.
+    /// For each zone, an upper bound on the cost of reaching any of its members. The search prunes
+    /// paths that are no cheaper.
     zone_cost_bound: Vec<i32>,
     slots: usize,
     zones: usize,
@@ -71,8 +71,8 @@ impl Paths {
 }
 
 impl Layout {
-    /// Lets a slot keep one more of its old copies. Other slots may exchange one old copy for
-    /// another. Returns whether this was possible.
+    /// Tries to keep one more of the slot's copies on a previous owner, rearranging other slots if
+    /// that moves no data. Returns whether it succeeded.
     pub(super) fn keep_one_more(&mut self) -> bool {
         let incomplete_slots: Vec<usize> =
             (0..self.homes.len()).filter(|slot| self.homes[*slot].len() < self.copies).collect();

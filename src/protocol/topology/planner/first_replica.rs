@@ -13,8 +13,8 @@ impl Layout {
         while self.shift_first_replica() {}
     }
 
-    /// Shifts the first position from a member that holds it too often to one that holds it too
-    /// rarely. Returns false if no such shift is possible.
+    /// Transfers the role of first replica from a member that has it too often to one that has it
+    /// too rarely. Returns false if that is not possible.
     fn shift_first_replica(&mut self) -> bool {
         let mut first_in = vec![Vec::new(); self.quota.len()];
         for (slot, homes) in self.homes.iter().enumerate() {

@@ -62,8 +62,8 @@ fn pools<'a>(weights: &[u64], zones: &'a [Vec<usize>], copies: usize) -> Vec<Poo
     }
 }
 
-/// The shares in a pool. Members in `capped_members` own every slot; the others get `copies /
-/// weight` for each unit of weight.
+/// How a pool's copies are divided. Each of the `capped_members` owns every slot, and the other
+/// members share `copies` in proportion to their weights.
 struct PoolShares {
     capped_members: Vec<usize>,
     copies: u64,
@@ -156,7 +156,7 @@ impl Pool<'_> {
     }
 }
 
-/// How many of the slots left over from rounding a zone must and may still receive.
+/// The minimum and maximum number of leftover slots that a zone can still receive after rounding.
 struct ExtraSlots {
     min: u64,
     max: u64,

@@ -171,7 +171,8 @@ impl Round<'_> {
         Ok(values.len() as u64)
     }
 
-    /// In a round before a purge, flags the slot if a replica lacked a record up to the cutoff.
+    /// If this round prepares a purge, marks the slot as out of sync when a record up to the cutoff
+    /// had to be copied.
     fn check_against_cutoff(&mut self, slot: Slot, record: &Record, result: RepairWriteResult) {
         let Some((cutoff, _)) = self.task.up_to else { return };
         let was_missing = matches!(

@@ -29,7 +29,8 @@ use crate::repair::anti_entropy::{AntiEntropy, RoundError};
 use crate::repair::expiry;
 use crate::shared::throttle::BackgroundThrottle;
 
-/// This is generous: with ten million keys, listing a slot takes a tenth of a second.
+/// The timeout for each request. Listing a slot takes only about 100 ms, even with ten million
+/// keys.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Once the tree comparison is this old, a slot's hashes are compared again before it is synced.
 const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
@@ -214,8 +215,8 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Syncs the slots that had no hashes during the descent. Most have them by now, and the rest
-    /// are compared record by record. They come last because such a slot may be unreadable.
+    /// Syncs the slots whose hashes were unavailable earlier in the round, record by record if
+    /// necessary. They come last so that an unreadable slot does not hold up the others.
     async fn sync_unhashed_slots(&mut self, slots: SlotSet) -> Result<(), RoundError> {
         for slot in slots.iter() {
             self.unhashed_slots.remove(slot);
