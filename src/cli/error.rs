@@ -90,8 +90,8 @@ pub(super) const WORDS_OF_PROBLEMS: &[(&str, &str)] = &[
     ("needs-token", "needs-token"),
     ("store-damaged", "store-damaged"),
 ];
-/// The `a3 explain` topic for a write that may have been applied, which matters more than why it
-/// failed.
+/// The `a3 explain` topic for a write with an unknown outcome. It takes precedence over the topic
+/// for the error code.
 pub(super) const WORD_OF_UNKNOWN_OUTCOME: &str = "outcome";
 
 impl CliError {
@@ -178,7 +178,7 @@ impl CliError {
         }))
     }
 
-    /// Explains what still works when a request that needs home replicas could not reach enough.
+    /// Adds advice on what still works when too few home replicas are reachable for this request.
     pub(super) fn with_strict_advice(mut self) -> Self {
         if let CliError::Refused(refused) = &mut self
             && is_replica_shortage(&refused.problem)

@@ -216,7 +216,8 @@ fn find_id_by_name(name: &str, known: &TokensBody) -> Result<Option<String>, Cli
 
     match active_ids[..] {
         [id] => Ok(Some(id.to_owned())),
-        // A token is listed as revoked even if the revocation missed a majority, so allow a retry.
+        // A token shows as revoked even if the revocation did not reach a majority, so allow
+        // revoking it again.
         [] => Ok(matching().max_by_key(|token| token.created_ms).map(|token| token.id.clone())),
         _ => Err(CliError::Usage(format!(
             "{} tokens have this name; revoke them by their ids: {}",

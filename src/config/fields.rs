@@ -10,7 +10,7 @@ use a3_types::{Features, NodeNum, PrefixRules, Ttl};
 use super::reader::{SettingReader, narrow};
 use super::table;
 
-/// The guarantee for acknowledged writes.
+/// Which failures an acknowledged write must survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// An acknowledged write is on disk.
@@ -39,7 +39,7 @@ pub struct Config {
     pub http_bind: IpAddr,
     /// IP address or DNS name, without a port.
     pub advertise: String,
-    /// The file with the cluster's CA. Without one, the mesh has no TLS.
+    /// The path to the cluster CA file. If unset, the mesh runs without TLS.
     pub cluster_ca: Option<PathBuf>,
     /// Whether the mesh may run without TLS on a non-loopback address.
     pub mesh_insecure: bool,
@@ -161,7 +161,8 @@ impl SettingReader<'_> {
             tls_key: self.text(&table::TLS_KEY).map(PathBuf::from),
             seeds,
             place: match node_from_host {
-                // Otherwise, added hosts could form a second cluster while the founders are down.
+                // Nodes beyond the initial cluster size may only join. Otherwise, they could form a
+                // second cluster while the original nodes are down.
                 Some(node) if node > cluster_size => JoinMode::Later,
                 _ => JoinMode::Any,
             },

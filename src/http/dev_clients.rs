@@ -32,7 +32,7 @@ const ORIGIN_BYTES_MAX: usize = 300;
 /// Request logging is rate-limited so that a benchmark cannot fill the disk. On average, one
 /// request is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_millis(100);
-/// How far logging may run ahead of that rate. This allows a burst of 10,000 requests.
+/// The burst allowance of the log rate limiter, which is enough for 10,000 requests.
 const LOG_BURST: Duration = Duration::from_secs(1000);
 
 /// A request that reads or writes keys, remembered until its response is ready.

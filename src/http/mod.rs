@@ -97,7 +97,7 @@ struct ApiState {
     tokens: Option<TokenSigner>,
     traces: Arc<traces::RecentTraces>,
     change_progress: cluster::change::ProgressEstimator,
-    /// `None` unless `a3 dev` started this node.
+    /// The connection to `a3 dev`, if that is what started this node.
     dev: Option<Arc<dyn DevPanel>>,
 }
 
@@ -138,7 +138,8 @@ impl Handler for Service {
             response.headers_mut().insert(A3_TIME.clone(), self.api.node.cluster_time_ms().into());
         }
         if is_http_1 && self.api.node.is_draining() {
-            // A load balancer chooses another node only for a new connection.
+            // Close the connection, because a load balancer only picks another node when the client
+            // reconnects.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response
@@ -160,7 +161,7 @@ impl Service {
         match (request.method().as_str(), path.starts_with("/kv/")) {
             ("GET", true) if !self.has_cors => bypass_router!(kv::get),
             ("PUT", true) if !self.has_cors => bypass_router!(kv::put),
-            // The router knows only the methods of RFC 9110.
+            // The router only supports the standard methods from RFC 9110.
             ("PROPFIND", true) => bypass_router!(kv::webdav::propfind),
             ("LOCK" | "UNLOCK", _) if path.starts_with("/tfstate/") => {
                 bypass_router!(kv::tfstate::lock)

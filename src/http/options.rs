@@ -44,8 +44,8 @@ pub struct Options {
     pub idle_timeout: Duration,
     /// How long a client may go without reading its response before it is disconnected.
     pub write_timeout: Duration,
-    /// Maximum number of open connections. Like the limits in `memory`, it has some extra headroom
-    /// for light users.
+    /// Maximum number of open connections. As with the memory limits, clients that use very little
+    /// may exceed it slightly.
     pub connections_max: usize,
     pub memory: MemoryPlan,
     /// Origins whose pages may use the API from a browser, such as `https://app.example`. Empty if
@@ -69,7 +69,8 @@ pub struct Options {
     /// How long requests in progress may take to finish after `farewell`. The whole shutdown takes
     /// less than 10 s.
     pub grace: Duration,
-    /// The `a3 dev` that started this node. Without it, there is no `/dev`.
+    /// The connection to the `a3 dev` process that started this node. If unset, `/dev` is not
+    /// served.
     pub dev: Option<Arc<dyn DevPanel>>,
 }
 

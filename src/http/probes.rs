@@ -47,14 +47,14 @@ struct IndexBody {
     name: &'static str,
     /// The version of a3.
     version: &'static str,
-    /// The node that you asked.
+    /// The node that served this request.
     node: NodeName,
     #[schema(format = "uuid")]
     instance: String,
-    /// The id of the cluster. Null until the node has joined or bootstrapped one.
+    /// The cluster ID. Null until the node has joined or bootstrapped one.
     #[schema(format = "uuid")]
     cluster_id: Option<String>,
-    /// Whether the cluster has a CA, and thus access tokens.
+    /// Whether the cluster has a CA and therefore supports access tokens.
     secured: bool,
     links: Links,
 }
@@ -129,7 +129,7 @@ async fn index(State(api): Api, headers: HeaderMap, _: NoParameters) -> Result<R
     Ok(([(VARY, "accept")], Json(index)).into_response())
 }
 
-/// The liveness of the process.
+/// The result of a liveness check.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Liveness)]
 struct LiveBody {

@@ -53,7 +53,7 @@ pub(super) struct AcceptedConnection {
     _permit: OwnedSemaphorePermit,
 }
 
-/// The instance in the caller's certificate. `None` without TLS.
+/// The instance ID from the caller's certificate, or `None` for a plaintext connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CertifiedInstance(Option<InstanceId>);
 

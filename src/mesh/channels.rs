@@ -39,7 +39,7 @@ impl OpenChannels {
     }
 }
 
-/// One connection, and its limits for calls.
+/// A pooled connection, along with the limits on its in-flight calls.
 #[derive(Clone)]
 pub(super) struct PooledChannel {
     pub(super) channel: Channel,
@@ -98,8 +98,8 @@ impl PooledChannel {
         Ok(Self { channel, progress, limits: Arc::new(limits) })
     }
 
-    /// Reserves capacity for a call of `bytes` until the permits are dropped. A single call always
-    /// fits.
+    /// Reserves capacity for a call of `bytes` until the permits are dropped. An idle connection
+    /// accepts a call of any size.
     ///
     /// # Errors
     /// [`PeerError::Overloaded`] if the connection is at its limit. Nothing was sent.

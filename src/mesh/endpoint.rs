@@ -25,8 +25,8 @@ use super::resolver::Resolver;
 use super::wire::proto::mesh_client::MeshClient;
 use crate::security::{HandshakeError, TlsStream};
 
-/// Maximum size of a message that this node reads: two values of the maximum size, and the other
-/// fields. A promise contains both the accepted and the stored record.
+/// Maximum size of an incoming message. It allows for two maximum-size values, because a Paxos
+/// promise carries both the accepted and the stored record.
 pub(super) const MESSAGE_BYTES_CEILING: usize = 2 * VALUE_BYTES_CEILING + MESH_MESSAGE_BYTES_MAX;
 /// Maximum number of open streams and calls on one connection. Any more would queue inside the
 /// HTTP/2 client, where deadlines cannot be enforced.

@@ -17,8 +17,8 @@ use a3_types::{
 
 use super::wire::register::is_as_stored;
 
-/// Size of a request without its key and content: ids, versions, checksum, framing, and its entry
-/// in the tables of this node.
+/// Per-request overhead in addition to the key and content: IDs, versions, checksum, framing and
+/// local bookkeeping.
 const REQUEST_BYTES: usize = 128;
 /// Size of a reply without its content.
 const REPLY_BYTES: usize = 160;
@@ -44,7 +44,7 @@ const TOKEN_BYTES: usize = 8;
 const NAMES_BYTES: usize = NAMES_BYTES_MAX + 4 * NAMES_MAX;
 /// Size of a scan and its reply. The reply is the larger part.
 pub(super) const SCAN_BYTES: usize = COMPARISON_BYTES + SCAN_BYTES_MAX;
-/// Size of a change in a reply without its key: a version and a time.
+/// Size of one change in a reply, excluding its key. This covers a version and a timestamp.
 const CHANGE_BYTES: usize = 64;
 /// Approximate size of a topology. It only has to be good enough to limit a batch.
 const TOPOLOGY_BYTES: usize = 32 * 1024;

@@ -13,13 +13,14 @@ documents! {
 /// The responding node's view of the cluster.
 #[schema(as = Cluster)]
 struct ClusterBody {
-    /// The node that was asked.
+    /// The node that served this request.
     node: NodeName,
     #[schema(format = "uuid")]
     cluster_id: String,
     /// The epoch of the current topology.
     epoch: u64,
-    /// The replication factor. With fewer members, there are fewer copies.
+    /// The configured replication factor. A cluster with fewer members than this stores fewer
+    /// copies.
     rf: u8,
     /// The feature level of the cluster. It increases automatically once all members are upgraded.
     #[serde(default)]
@@ -27,7 +28,7 @@ struct ClusterBody {
     /// The highest feature level that this node's binary supports.
     #[serde(default)]
     features_supported: u32,
-    /// The `FEATURE_LEVEL_MAX` of this node, if it has one.
+    /// This node's `FEATURE_LEVEL_MAX` setting, if it is set.
     features_max: Option<u32>,
     members: Vec<MemberBody>,
 }
@@ -41,18 +42,18 @@ struct MemberBody {
     /// The state of the member according to gossip: `alive`, `suspect` or `down`.
     #[schema(example = "alive", value_type = String)]
     liveness: GossipState,
-    /// Whether the node that you asked would send requests to the member now.
+    /// Whether the responding node currently considers the member reachable.
     reachable: bool,
-    /// The round trip from the node that you asked, in milliseconds. Null for that node itself, and
-    /// for a member that does not reply.
+    /// The round-trip time from the responding node, in milliseconds. Null for the responding node
+    /// itself and for unresponsive members.
     #[serde(default)]
     round_trip_ms: Option<u32>,
     /// The reasons why the member is degraded, as in `/cluster/health`.
     #[serde(default)]
     sick: Vec<String>,
-    /// The number of slots (of 256) of which the member is a home replica.
+    /// The number of slots (out of 256) for which the member is a home replica.
     slots: usize,
-    /// The address for other nodes, as `host:port`.
+    /// The address that other nodes connect to, as `host:port`.
     #[schema(example = "127.0.0.1:50051")]
     mesh_address: String,
     /// The address of the REST API, as `host:port`.
@@ -60,7 +61,7 @@ struct MemberBody {
     http_address: String,
     zone: Option<String>,
     weight: u32,
-    /// The number of hints for this member on all nodes that reported theirs.
+    /// The number of hints waiting for this member, summed over all reporting nodes.
     hints_owed: u64,
     /// `starting`, `serving`, `draining` or `failed`.
     #[schema(value_type = Option<String>)]
@@ -69,11 +70,11 @@ struct MemberBody {
     program: Option<String>,
     /// The epoch of the topology that the member uses.
     epoch: Option<u64>,
-    /// The number of keys with a value on the member.
+    /// The number of live keys stored on the member.
     keys: Option<u64>,
-    /// The bytes of keys and values on the member.
+    /// The total size of the member's keys and values, in bytes.
     bytes: Option<u64>,
-    /// The client operations that began in the last full second.
+    /// The number of client operations started in the last full second.
     requests_per_second: Option<u64>,
     /// The p99 latency of client operations over the last ten seconds, in milliseconds. It may be
     /// overestimated by up to 12.5%. Null if there were no operations.
@@ -115,7 +116,7 @@ struct HealthBody {
     /// and the slot counts treat them as unreachable. Omitted if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     members_not_ready: Vec<NodeName>,
-    /// The number of undelivered hints on all nodes that reported theirs.
+    /// The number of undelivered hints, summed over all reporting nodes.
     hints_pending: u64,
     /// The number of slots that cannot store values within the timeout because members are down or
     /// degraded.
@@ -125,15 +126,15 @@ struct HealthBody {
     /// degraded.
     #[serde(default)]
     slots_without_conditions: usize,
-    /// The number of slots whose reachable replicas may lack a strict write. Watches and backups
-    /// fail unless it is 0.
+    /// The number of slots whose reachable replicas may be missing a write that a majority
+    /// acknowledged. Watches and backups fail unless this is 0.
     #[serde(default)]
     slots_uncovered: usize,
     /// The command to run if the members that are down have lost their disks: `leave` (or
     /// `replace`), `replace` or `recover`.
     #[serde(default, skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     if_lost: Option<String>,
-    /// The members that are reachable, but cannot do all of their work.
+    /// The members that are reachable but degraded.
     #[serde(default)]
     sick: Vec<SicknessBody>,
 }
@@ -147,11 +148,11 @@ struct SicknessBody {
     cause: String,
     /// A human-readable description of the cause.
     text: String,
-    /// The next step for an operator.
+    /// The recommended action for the operator.
     advice: String,
 }
 
-/// A member that may be stopped now.
+/// Confirms that a member can be stopped safely.
 #[schema(as = OkToStop)]
 struct OkToStopBody {
     node: NodeName,
@@ -170,9 +171,9 @@ struct RingBody {
     /// The 256 slots in order.
     slots: Vec<SlotBody>,
     members: Vec<ShareBody>,
-    /// Whether each member has the number of slots that its weight requires, to within one slot.
+    /// Whether every member's slot count is proportional to its weight, to within one slot.
     even: bool,
-    /// The number of slots whose copies are in fewer zones than possible.
+    /// The number of slots whose replicas span fewer zones than they could.
     slots_in_fewer_zones: usize,
     /// Warnings about the ring.
     warnings: Vec<String>,
@@ -184,13 +185,12 @@ struct RingBody {
 /// One of the 256 equal parts of the keyspace.
 #[schema(as = Slot)]
 struct SlotBody {
-    /// The first byte of the tokens in the slot, in hexadecimal.
+    /// The slot number in hexadecimal. It is the first byte of the hash of every key in the slot.
     #[schema(example = "0c", pattern = "^[0-9a-f]{2}$")]
     slot: String,
-    /// The home replicas. The first one is asked first. If the slot moves, these are the replicas
-    /// after the change.
+    /// The home replicas, in order of preference. For a moving slot, these are the new replicas.
     replicas: Vec<NodeName>,
-    /// The replicas before the change, if the slot moves.
+    /// The previous replicas, if the slot is moving.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     before: Option<Vec<NodeName>>,
 }
@@ -201,15 +201,15 @@ struct ShareBody {
     node: NodeName,
     zone: Option<String>,
     weight: u32,
-    /// The number of slots (of 256) of which the member is a home replica.
+    /// The number of slots (out of 256) for which the member is a home replica.
     slots: usize,
     /// The share of all copies, between 0 and 1.
     share: f64,
-    /// The number of slots that the weight alone would give the member.
+    /// The number of slots that the member would hold based on its weight alone.
     slots_by_weight: usize,
 }
 
-/// The current topology change, as the ring shows it.
+/// A summary of the topology change in progress.
 #[schema(as = Moving)]
 struct MovingBody {
     /// The epoch in which the change started.
@@ -222,16 +222,16 @@ struct MovingBody {
     text: String,
     /// The replication factor before the change.
     rf_before: u8,
-    /// The number of slots that move.
+    /// The number of slots being moved.
     slots: usize,
 }
 
 /// The slot and the replicas of a key.
 #[schema(as = Placement)]
 struct PlacementBody {
-    /// The key as text. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key as text. Invalid UTF-8 is replaced with U+FFFD.
     key: String,
-    /// The exact key. Present if it is not UTF-8.
+    /// The key in base64. Present only if the key is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     key_base64: Option<String>,
     /// The hash of the key, in hexadecimal.
@@ -253,9 +253,9 @@ struct PlacementBody {
 /// The hints that the node stores for others.
 #[schema(as = Hints)]
 struct HintsBody {
-    /// The node that was asked.
+    /// The node that served this request.
     node: NodeName,
-    /// The number of hints for all nodes.
+    /// The total number of undelivered hints.
     pending: u64,
     targets: Vec<HintTargetBody>,
 }
@@ -268,16 +268,17 @@ struct HintTargetBody {
     bytes: u64,
     /// The time when the oldest hint was stored, in milliseconds since 1970. Null if there is none.
     oldest_ms: Option<u64>,
-    /// The number of hints dropped undelivered since the node started, because they were too old.
+    /// The number of hints that have expired before delivery since the node started.
     dropped: u64,
 }
 
-/// The tombstones of all members.
+/// Tombstone counts for all members.
 #[schema(as = Tombstones)]
 struct TombstonesBody {
-    /// The node that was asked.
+    /// The node that served this request.
     node: NodeName,
-    /// The number of tombstones of all members that replied. Each copy counts.
+    /// The total number of tombstones on the members that replied. Each replica's copy is counted
+    /// separately.
     tombstones: u64,
     /// The members that are blocking the purge. If the list is empty, the tombstones are simply not
     /// old enough yet.
@@ -285,16 +286,16 @@ struct TombstonesBody {
     members: Vec<MemberTombstonesBody>,
 }
 
-/// A member that prevents the purge of tombstones.
+/// A member that is blocking the tombstone purge.
 #[schema(as = TombstonesWaiting)]
 struct WaitingBody {
     node: NodeName,
-    /// The reason why it prevents the purge.
+    /// Why the member is blocking the purge.
     #[schema(example = "unreachable")]
     reason: String,
 }
 
-/// The tombstones of one member.
+/// Tombstone statistics for one member.
 #[schema(as = MemberTombstones)]
 struct MemberTombstonesBody {
     node: NodeName,
@@ -307,26 +308,27 @@ struct MemberTombstonesBody {
     oldest_ms: Option<u64>,
     /// The number of tombstones purged since the member started.
     purged: Option<u64>,
-    /// The time when the member last raised the purge floor of a slot, in milliseconds since 1970.
-    /// Null if it has not since it started.
+    /// When the member last raised a slot's purge floor, in milliseconds since 1970. Null if it has
+    /// not done so since startup.
     floor_raised_ms: Option<u64>,
 }
 
-/// The events that the node remembers.
+/// The node's recent events.
 #[schema(as = Events)]
 struct EventsBody {
-    /// The node that you asked. Other nodes may have seen other events.
+    /// The node that served this request. Other nodes may have seen other events.
     node: NodeName,
     /// The events, oldest first.
     events: Vec<EventBody>,
 }
 
-/// An event of the cluster.
+/// A cluster event.
 #[schema(as = Event)]
 struct EventBody {
-    /// The number of the event, counted from 1 since the node started.
+    /// The event's sequence number, which restarts at 1 when the node restarts.
     number: u64,
-    /// The time of the event in milliseconds since 1970, by the clock of the node that you asked.
+    /// When the event occurred according to the responding node's clock, in milliseconds since
+    /// 1970.
     at_ms: u64,
     /// The node that the event is about.
     node: NodeName,
@@ -338,7 +340,7 @@ struct EventBody {
     text: String,
 }
 
-/// One Server-Sent Event of the cluster.
+/// A message in the cluster's Server-Sent Events stream.
 struct LiveEvent {
     /// `cluster` or `event`.
     event: String,
@@ -346,7 +348,7 @@ struct LiveEvent {
     data: String,
 }
 
-/// Everything that this node knows at one moment.
+/// A snapshot of this node's state and its view of the cluster.
 struct SnapshotBody {
     /// The node that created the snapshot.
     node: NodeName,
@@ -355,14 +357,14 @@ struct SnapshotBody {
     state: OwnState,
     /// The wall clock of this node, in milliseconds since 1970.
     at_ms: u64,
-    /// Whether the node serves clients. `checks` has each condition for this.
+    /// Whether the node is ready for clients. See `checks` for the individual readiness checks.
     ready: bool,
     checks: Vec<CheckBody>,
-    /// Null until the node has a cluster.
+    /// The cluster as this node sees it. Null until the node belongs to one.
     cluster: Option<ClusterBody>,
     health: Option<HealthBody>,
     hints: HintsBody,
-    /// The newest operations of this node, newest first.
+    /// This node's recent operations, newest first.
     operations: Vec<OperationBody>,
 }
 

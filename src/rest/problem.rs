@@ -8,7 +8,7 @@ pub const A3_MAJORITY: &str = "a3-majority";
 
 documents! {
 
-/// A problem in the format of RFC 9457.
+/// An error response in the RFC 9457 problem details format.
 #[schema(as = Problem)]
 struct ProblemBody {
     /// A page that explains this kind of problem.
@@ -16,12 +16,12 @@ struct ProblemBody {
     r#type: String,
     #[schema(example = "Not enough replicas")]
     title: String,
-    /// The status of the response.
+    /// The HTTP status code.
     #[schema(example = 503, minimum = 400, maximum = 599)]
     status: u16,
-    /// The reason why this request failed.
+    /// Why this request failed.
     detail: String,
-    /// The kind of the problem.
+    /// A machine-readable error code.
     #[schema(example = "unavailable")]
     code: String,
     /// Whether the same request may succeed if you send it again.
@@ -44,7 +44,8 @@ struct ProblemBody {
     /// The replicas that failed.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     failed: Option<Vec<FailedReplica>>,
-    /// True if a linearizable request failed because the key has two replicas, and it needs both.
+    /// True if a linearizable request failed because the key has only two replicas and one of them
+    /// is unavailable.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     needs_third_copy: Option<bool>,
     /// How long the missing replica has been down, if known. Accompanies `needs_third_copy`.
@@ -74,7 +75,8 @@ struct BadParameter {
 struct FailedReplica {
     node: NodeName,
     reason: String,
-    /// True if the replica is connected, but was not asked because too many others are down.
+    /// True if the replica is reachable but was not contacted, because too many other replicas are
+    /// down.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     skipped: Option<bool>,
 }
@@ -84,11 +86,11 @@ struct FailedReplica {
 struct CheckBody {
     name: String,
     ok: bool,
-    /// The reason why the condition is not met, or more details.
+    /// Why the check failed, or additional details if it passed.
     detail: String,
 }
 
-/// The readiness of the node.
+/// The result of a readiness check.
 #[schema(as = Readiness)]
 struct ReadyBody {
     ready: bool,
@@ -103,31 +105,32 @@ struct ImportBody {
     /// The total number of lines. Each is counted as `stored`, `unchanged`, `older`, `expired`,
     /// `refused` or `valid`.
     lines: u64,
-    /// Lines that were written.
+    /// The number of lines that were written.
     stored: u64,
-    /// Lines whose version a majority already had.
+    /// The number of lines whose version was already stored on a majority of the replicas.
     unchanged: u64,
-    /// Lines that are older than what the cluster has: a newer version, a deletion, or a purged
+    /// The number of lines that were superseded by a newer version, a deletion or a purged
     /// tombstone.
     older: u64,
-    /// Lines whose value has expired. If the line has a version, its expiry tombstone was written
-    /// instead.
+    /// The number of lines whose value has already expired. For those with a version, a tombstone
+    /// was written instead.
     expired: u64,
-    /// Lines that are invalid or cannot be written. `problems` has the reasons.
+    /// The number of lines that were invalid or could not be written. See `problems` for the
+    /// reasons.
     refused: u64,
-    /// The `stored` lines that got a new version, and replaced a value.
+    /// How many of the `stored` lines were assigned a new version and overwrote an existing value.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     replaced: Option<u64>,
-    /// The `older` lines whose value the cluster does not have. Absent if none is `older`.
+    /// The keys of the `older` lines whose value is not in the cluster. Absent if `older` is 0.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     left_out: Option<LeftOutKeys>,
     /// Whether the file is complete. False if an export lacks its `end` line or contains an `error`
     /// line, if the JSON is truncated, or if an etcd response has `more` set.
     complete: bool,
-    /// The reason why the file is not complete.
+    /// Why the file is incomplete.
     #[serde(skip_serializing_if = "String::is_empty")]
     why_incomplete: String,
-    /// The first hundred refused lines.
+    /// The first 100 rejected lines.
     problems: Vec<LineProblem>,
     /// The first line that was not written. Present if the import failed.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
@@ -150,7 +153,8 @@ struct LeftOutKeys {
     changed: SomeKeys,
     /// Keys that were deleted later, or whose newer value has expired.
     deleted: SomeKeys,
-    /// Keys that may have been deleted later: their slot has purged its tombstones.
+    /// Keys that may have been deleted later. There is no way to tell, because the tombstones from
+    /// that time have been purged.
     purged: SomeKeys,
 }
 
@@ -159,33 +163,34 @@ struct LeftOutKeys {
 struct SomeKeys {
     /// The number of keys.
     count: u64,
-    /// Up to a hundred of them. Bytes that are not UTF-8 show as U+FFFD.
+    /// A sample of up to 100 keys. Invalid UTF-8 is replaced with U+FFFD.
     keys: Vec<String>,
 }
 
 /// A line that an import without `dry_run` would write.
 #[schema(as = LinePreview)]
 struct LinePreview {
-    /// The number of the line in the body, counted from 1.
+    /// The line number in the request body, starting at 1.
     line: u64,
-    /// The key. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key. Invalid UTF-8 is replaced with U+FFFD.
     key: String,
-    /// The first 80 bytes of the value, shown like the key. Absent for a deletion.
+    /// The first 80 bytes of the value, converted to text in the same way as the key. Absent for a
+    /// deletion.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     value: Option<String>,
     /// The length of the value in bytes.
     bytes: u64,
 }
 
-/// A refused line.
+/// A line that the import rejected.
 #[schema(as = LineProblem)]
 struct LineProblem {
-    /// The number of the line in the body, counted from 1.
+    /// The line number in the request body, starting at 1.
     line: u64,
-    /// The key of the line, if it has one. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key of the line, if it has one. Invalid UTF-8 is replaced with U+FFFD.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     key: Option<String>,
-    /// The reason, as the `code` of a problem.
+    /// The error code, as it would appear in an error response.
     #[schema(example = "bad-line")]
     code: String,
     detail: String,

@@ -31,18 +31,18 @@ impl PartialEq for JsonText {
 
 documents! {
 
-/// The receipt of a write, with the replies of the replicas.
+/// The response to a successful write, including which replicas acknowledged it.
 #[schema(as = Receipt)]
 struct ReceiptBody {
-    /// Always true. A failed write returns a problem.
+    /// Always true, because a failed write returns an error response instead.
     ok: bool,
     /// `stored`, `added`, `merged`, `touched` or `deleted`.
     #[schema(example = "stored")]
     message: String,
-    /// The key as text. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key as text. Invalid UTF-8 is replaced with U+FFFD.
     #[schema(example = "name")]
     key: String,
-    /// The exact key. Present if it is not UTF-8.
+    /// The key in base64. Present only if the key is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     key_base64: Option<String>,
     /// The version of the write, which is its ETag without the quotes.
@@ -54,10 +54,10 @@ struct ReceiptBody {
     replicas: Vec<NodeName>,
     /// The home replicas that have the write on disk.
     acked: Vec<NodeName>,
-    /// The unreachable home replicas, each with the node that stores the hint for it.
+    /// Maps each unreachable home replica to the node that stores its hint.
     #[schema(value_type = BTreeMap<String, String>, example = json!({"n2": "n3"}))]
     hinted: BTreeMap<NodeName, NodeName>,
-    /// Whether a majority of the home replicas has the write.
+    /// Whether a majority of the home replicas acknowledged the write.
     strict: bool,
     /// The expiration time in milliseconds since 1970. Absent if the value does not expire or the
     /// result is replayed for an `Idempotency-Key`.
@@ -79,14 +79,14 @@ struct CopyBody {
     live: bool,
 }
 
-/// The summary of a stream.
+/// The summary at the end of a streamed listing.
 #[schema(as = KeysEndBody)]
 struct ListingEndBody {
     /// The number of keys and common prefixes that were listed.
     items: u64,
     /// False if a quorum relied on a fallback, in which case the listing may be missing writes.
     strict: bool,
-    /// With `partial=true`, the slots that had no quorum at some time. Some of their keys may be
+    /// With `partial=true`, the slots that lacked a quorum at any point. Some of their keys may be
     /// missing.
     unreachable_slots: Vec<String>,
 }
@@ -105,7 +105,7 @@ struct ExportEndBody {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     covered: Option<bool>,
-    /// With `partial=true`, the slots that had no quorum at some time. Absent if there are none.
+    /// With `partial=true`, the slots that lacked a quorum at any point. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     unreachable_slots: Vec<String>,
     /// With `part=true`, the `cursor` of the next part. Absent in the last part.
@@ -115,22 +115,22 @@ struct ExportEndBody {
 
 }
 
-/// A record with the copies on all nodes that replied.
+/// A record, along with the copy on each node that replied.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Record)]
 pub struct RecordBody<'a> {
-    /// The key as text. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key as text. Invalid UTF-8 is replaced with U+FFFD.
     #[schema(value_type = String, example = "name")]
     pub key: Cow<'a, str>,
-    /// The exact key. Present if it is not UTF-8.
+    /// The key in base64. Present only if the key is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub key_base64: Option<String>,
-    /// The value as text. Present if it is UTF-8.
+    /// The value as text. Present only if the value is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub value: Option<Cow<'a, str>>,
-    /// The value in base64. Present if it is not UTF-8.
+    /// The value in base64. Present only if the value is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub value_base64: Option<String>,
@@ -140,7 +140,7 @@ pub struct RecordBody<'a> {
     pub content_type: &'a str,
     #[schema(example = "018f3c5a1b2c0000-1-0")]
     pub version: String,
-    /// The time of writing in milliseconds since 1970.
+    /// When the value was written, in milliseconds since 1970.
     pub written_ms: u64,
     /// The expiry time in milliseconds since 1970. Absent if the value does not expire.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -182,9 +182,9 @@ impl<'a> RecordBody<'a> {
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(as = KeyPage)]
 pub struct PageBody<'a> {
-    /// The keys, in the order of their bytes.
+    /// The keys, sorted bytewise.
     pub items: Vec<ItemBody<'a>>,
-    /// The common prefixes, in the order of their bytes. Empty without a delimiter.
+    /// The common prefixes, sorted bytewise. Empty without a delimiter.
     pub common_prefixes: Vec<CommonPrefixBody<'a>>,
     /// The `cursor` of the next page. Null on the last page.
     pub next: Option<String>,
@@ -205,10 +205,10 @@ pub struct PageBody<'a> {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = KeyItem)]
 pub struct ItemBody<'a> {
-    /// The key as text. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key as text. Invalid UTF-8 is replaced with U+FFFD.
     #[schema(value_type = String, example = "name")]
     pub key: Cow<'a, str>,
-    /// The exact key. Present if it is not UTF-8.
+    /// The key in base64. Present only if the key is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub key_base64: Option<String>,
@@ -227,11 +227,11 @@ pub struct ItemBody<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub expires_at_ms: Option<u64>,
-    /// With `values`, the value as text. Present if it is UTF-8.
+    /// With `values`, the value as text. Present only if the value is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub value: Option<Cow<'a, str>>,
-    /// With `values`, the value in base64. Present if it is not UTF-8.
+    /// With `values`, the value in base64. Present only if the value is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub value_base64: Option<String>,
@@ -244,16 +244,16 @@ pub struct ItemBody<'a> {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = CommonPrefix)]
 pub struct CommonPrefixBody<'a> {
-    /// The prefix as text. Bytes that are not UTF-8 show as U+FFFD.
+    /// The prefix as text. Invalid UTF-8 is replaced with U+FFFD.
     #[schema(value_type = String, example = "users/")]
     pub prefix: Cow<'a, str>,
-    /// The exact prefix. Present if it is not UTF-8.
+    /// The prefix in base64. Present only if the prefix is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub prefix_base64: Option<String>,
 }
 
-/// A line of a stream.
+/// One line of a streamed listing.
 #[derive(Debug, ToSchema)]
 #[schema(as = KeyLine)]
 #[serde(untagged)]
@@ -294,10 +294,10 @@ pub enum ExportLineBody<'a> {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = ExportedRecord)]
 pub struct RecordLine<'a> {
-    /// The key as text. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key as text. Invalid UTF-8 is replaced with U+FFFD.
     #[schema(value_type = String, example = "name")]
     pub key: Cow<'a, str>,
-    /// The exact key. Present if it is not UTF-8.
+    /// The key in base64. Present only if the key is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub key_base64: Option<String>,
@@ -305,8 +305,8 @@ pub struct RecordLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "018f3c5a1b2c0000-1-0")]
     pub version: Option<String>,
-    /// The time of writing by the cluster's clock, in hexadecimal: 48 bits of milliseconds since
-    /// 1970, then a counter of 16 bits.
+    /// The write timestamp from the cluster's clock, in hexadecimal. It consists of a 48-bit Unix
+    /// time in milliseconds followed by a 16-bit counter.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "018f3c5a1b2c0000")]
     pub written: Option<String>,
@@ -314,7 +314,7 @@ pub struct RecordLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub value: Option<Cow<'a, str>>,
-    /// The value in base64. Present if it is not UTF-8, or if base64 is shorter.
+    /// The value in base64. Present only if the value is not valid UTF-8, or if base64 is shorter.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub value_base64: Option<String>,
@@ -326,8 +326,8 @@ pub struct RecordLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub expires_at_ms: Option<u64>,
-    /// True if all reachable copies are damaged. The line then has only the key, and an import
-    /// refuses it.
+    /// True if all reachable copies are damaged. The line then contains only the key and cannot be
+    /// imported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub damaged: bool,
 }
@@ -343,10 +343,10 @@ pub struct ExportEndLine {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = KeyChange)]
 pub struct KeyChangeBody<'a> {
-    /// The key as text. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key as text. Invalid UTF-8 is replaced with U+FFFD.
     #[schema(value_type = String, example = "name")]
     pub key: Cow<'a, str>,
-    /// The exact key. Present if it is not UTF-8.
+    /// The key in base64. Present only if the key is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub key_base64: Option<String>,
@@ -380,15 +380,15 @@ pub struct BatchBody<'a> {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BatchResult)]
 pub struct ResultBody<'a> {
-    /// The status that a single request would have returned. It is 304 for a get if `if_none_match`
-    /// has the current version.
+    /// The HTTP status that a standalone request would have returned. A `get` returns 304 if
+    /// `if_none_match` matches the current version.
     #[schema(minimum = 200, maximum = 599)]
     pub status: u16,
     /// The receipt of a successful write.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub receipt: Option<ReceiptBody>,
-    /// The record of a get that found a value.
+    /// The record, if the operation is a `get` that found a value.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub record: Option<RecordBody<'a>>,
@@ -396,8 +396,8 @@ pub struct ResultBody<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub problem: Option<ProblemBody>,
-    /// The current version, returned with an error or a 304. A deleted key has the version of its
-    /// tombstone. Absent if the key has none, or if it is unknown.
+    /// The key's current version, returned with an error or a 304. For a deleted key, this is the
+    /// tombstone's version. Absent if there is no known version.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "018f3c5a1b2c0000-1-0")]
     pub version: Option<String>,

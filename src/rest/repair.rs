@@ -11,13 +11,14 @@ documents! {
 /// Whether the copies are in sync.
 #[schema(as = Convergence)]
 struct ConvergenceBody {
-    /// The node that was asked.
+    /// The node that served this request.
     node: NodeName,
-    /// `differs` if any pair differs, `equal` if all pairs are equal and no slot moves, else
-    /// `unknown`.
+    /// `differs` if any pair differs, `equal` if all pairs match and no slots are moving, and
+    /// `unknown` otherwise.
     #[schema(example = "equal", value_type = String)]
     status: CopyStatus,
-    /// The number of slots that a topology change moves. They are compared after the change.
+    /// The number of slots being moved by a topology change. They are not compared until it
+    /// completes.
     #[schema(minimum = 0, maximum = 256)]
     moving_slots: usize,
     /// The pairs of members that share slots.
@@ -26,13 +27,13 @@ struct ConvergenceBody {
     scrubs: Vec<ScrubBody>,
 }
 
-/// The last scrub of a member, which read and verified all its rows and repaired damaged ones from
-/// other copies.
+/// A member's most recent scrub. A scrub verifies every row and repairs damaged ones from other
+/// replicas.
 #[schema(as = Scrub)]
 struct ScrubBody {
     node: NodeName,
-    /// The end of the scrub, in milliseconds since 1970. Null if there was none since the node
-    /// started, or if the node does not reply.
+    /// When the scrub finished, in milliseconds since 1970. Null if none has finished since the
+    /// node started, or if the node did not reply.
     ended_ms: Option<u64>,
 }
 
@@ -42,30 +43,30 @@ struct PairBody {
     /// The two members.
     #[schema(min_items = 2, max_items = 2)]
     nodes: Vec<NodeName>,
-    /// `differs` if any chunk differs, `equal` if all chunks are equal, else `unknown`.
+    /// `differs` if any chunk differs, `equal` if all chunks are equal, and `unknown` otherwise.
     #[schema(example = "equal", value_type = String)]
     status: CopyStatus,
-    /// The reason why neither member could report the status.
+    /// Why neither member could report the status.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     reason: Option<String>,
     /// The chunks in which the two members share slots.
     chunks: Vec<ChunkBody>,
-    /// The number of keys that differ, with `keys` or `deep`.
+    /// The number of keys that differ. Requires the `keys` or `deep` parameter.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     differing: Option<u64>,
-    /// The first 100000 keys that differ, with `keys` or `deep`.
+    /// The first 100,000 keys that differ. Requires the `keys` or `deep` parameter.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     keys: Option<Vec<KeyBody>>,
 }
 
-/// One of the 16 chunks of the keyspace, on two members.
+/// The result of comparing one of the 16 keyspace chunks between two members.
 #[schema(as = Chunk)]
 struct ChunkBody {
-    /// The first hexadecimal digit of the tokens in the chunk.
+    /// The chunk number, which is the first hexadecimal digit of its keys' hashes.
     #[schema(minimum = 0, maximum = 15)]
     chunk: u8,
-    /// `equal`, `differs` or `unknown`. It is `unknown` if a part of the chunk is being counted
-    /// again or was never compared.
+    /// `equal`, `differs` or `unknown`. The status is `unknown` if part of the chunk has never been
+    /// compared, or its hashes are being recomputed.
     #[schema(example = "equal", value_type = String)]
     status: CopyStatus,
     /// When the chunk entered this status, in milliseconds since 1970.
@@ -75,20 +76,20 @@ struct ChunkBody {
     equal_up_to_ms: Option<u64>,
 }
 
-/// A key.
+/// A key whose copies differ.
 #[schema(as = Key)]
 struct KeyBody {
-    /// The key as text. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key as text. Invalid UTF-8 is replaced with U+FFFD.
     key: String,
-    /// The exact key. Present if it is not UTF-8.
+    /// The key in base64. Present only if the key is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     key_base64: Option<String>,
 }
 
-/// The operations of the node that you asked.
+/// The long-running operations on the responding node.
 #[schema(as = Operations)]
 struct OperationsBody {
-    /// The node that you asked. Other nodes have their own operations.
+    /// The node that served this request. Other nodes have their own operations.
     node: NodeName,
     /// The operations, newest first.
     operations: Vec<OperationBody>,
@@ -99,25 +100,25 @@ struct OperationsBody {
 struct OperationBody {
     #[schema(format = "uuid")]
     id: String,
-    /// The kind of the operation.
+    /// The operation type.
     #[schema(example = "repair")]
     kind: String,
     /// `running`, `done`, `failed` or `aborted`.
     #[schema(example = "running", value_type = String)]
     state: OperationStatus,
-    /// The reason why the operation failed.
+    /// Why the operation failed.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     reason: Option<String>,
-    /// The start of the operation, in milliseconds since 1970.
+    /// When the operation started, in milliseconds since 1970.
     started_ms: u64,
-    /// The end of the operation, in milliseconds since 1970. Null while it runs.
+    /// When the operation finished, in milliseconds since 1970. Null while it is running.
     ended_ms: Option<u64>,
     /// Whether the operation only counts differences.
     dry_run: bool,
     /// The number of Merkle tree leaves compared so far.
     done: u64,
-    /// The number of leaves to compare. It is an estimate until all peers have been reached, and
-    /// null until the first one has.
+    /// The total number of Merkle tree leaves to compare. Null until the first peer has been
+    /// reached, and an estimate until all of them have.
     total: Option<u64>,
     /// The number of records that differ.
     differing: u64,
@@ -128,13 +129,13 @@ struct OperationBody {
     /// The size of the transferred records and comparison lists, in bytes. In a dry run, record
     /// sizes are estimated from the mean record size of this node.
     bytes: u64,
-    /// The leaves compared per second since the start.
+    /// The average number of Merkle tree leaves compared per second.
     per_second: f64,
     /// The estimated remaining time in milliseconds. Null if it is unknown.
     eta_ms: Option<u64>,
 }
 
-/// One Server-Sent Event of an operation.
+/// A Server-Sent Event that reports an operation's progress.
 struct OperationEvent {
     /// `progress`, or `end` for the last event.
     event: String,
@@ -144,12 +145,12 @@ struct OperationEvent {
 
 }
 
-/// The options of a repair.
+/// Options for a repair.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = Repair)]
 #[serde(deny_unknown_fields)]
 pub struct RepairBody {
-    /// Only counts the differences and repairs nothing. The default is false.
+    /// If true, differences are counted but not repaired. The default is false.
     #[schema(required = false, default = false)]
     pub dry_run: bool,
     /// The chunks to repair, from 0 to 15. The default is all of them.
@@ -157,7 +158,7 @@ pub struct RepairBody {
     pub chunks: Vec<u8>,
 }
 
-/// The number of a chunk, which is the first hexadecimal digit of its tokens.
+/// A chunk number, which is the first hexadecimal digit of the hashes of the chunk's keys.
 #[derive(Debug, ToSchema)]
 #[schema(minimum = 0, maximum = 15)]
 pub struct ChunkNumber(pub u8);

@@ -62,7 +62,7 @@ states! {
     CopyStatus { Equal = "equal", Differs = "differs", Unknown = "unknown" }
     /// Whether a failed write took effect.
     WriteOutcome { Applied = "applied", NotApplied = "not_applied", Unknown = "unknown" }
-    /// The state in which a recovery found a member.
+    /// A member's state, as determined when planning a recovery.
     FoundState { Whole = "whole", Rebuilding = "rebuilding", Lost = "lost", Unclear = "unclear" }
 }
 

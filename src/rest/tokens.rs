@@ -10,17 +10,17 @@ documents! {
 /// The access tokens of the cluster.
 #[schema(as = Tokens)]
 struct TokensBody {
-    /// In the order of their ids.
+    /// The tokens, sorted by ID.
     tokens: Vec<TokenBody>,
 }
 
 /// An access token, without its secret.
 #[schema(as = Token)]
 struct TokenBody {
-    /// The id, by which the token is revoked.
+    /// The token's ID, which is used to revoke it.
     #[schema(example = "0c59d0d4a3b1")]
     id: String,
-    /// The name. Empty if the token was revoked by its id, and the cluster did not know it.
+    /// The token's name. Empty if the token was unknown to the cluster when its ID was revoked.
     #[schema(example = "shop")]
     name: String,
     /// The prefixes of the keys that the token may read.
@@ -29,7 +29,7 @@ struct TokenBody {
     write: Vec<String>,
     /// Whether the token may read the metrics.
     metrics: bool,
-    /// Whether the token may do everything.
+    /// Whether the token grants full administrative access.
     admin: bool,
     /// When the token was created, in milliseconds since 1970.
     created_ms: Option<u64>,
@@ -45,7 +45,7 @@ struct TokenBody {
 /// A new access token.
 #[schema(as = NewToken)]
 struct NewTokenBody {
-    /// The id, by which the token is revoked.
+    /// The token's ID, which is used to revoke it.
     #[schema(example = "0c59d0d4a3b1")]
     id: String,
     /// The text that the client sends after `Authorization: Bearer`. No node stores it, so it
@@ -53,16 +53,16 @@ struct NewTokenBody {
     token: String,
 }
 
-/// The members that know of a revocation.
+/// The result of revoking a token, including which members have been informed.
 #[schema(as = Revocation)]
 struct RevocationBody {
-    /// The id of the revoked token.
+    /// The ID of the revoked token.
     #[schema(example = "0c59d0d4a3b1")]
     id: String,
     /// The members that reject the token from now on.
     informed: Vec<NodeName>,
-    /// The members that have not stored it. They reject the token as soon as they reach another
-    /// member.
+    /// The members that have not stored the revocation yet. They start rejecting the token as soon
+    /// as they reach another member.
     missing: Vec<MissingMemberBody>,
 }
 
@@ -70,7 +70,7 @@ struct RevocationBody {
 #[schema(as = MissingMember)]
 struct MissingMemberBody {
     node: NodeName,
-    /// The reason.
+    /// Why the member has not stored the revocation.
     #[schema(example = "unreachable")]
     reason: String,
 }

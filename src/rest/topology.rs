@@ -6,10 +6,10 @@ use super::states::FoundState;
 
 documents! {
 
-/// The effects of a planned topology change. Nothing was changed.
+/// A preview of a topology change that has not been applied.
 #[schema(as = Plan)]
 struct PlanBody {
-    /// The node that was asked.
+    /// The node that served this request.
     node: NodeName,
     /// The epoch of the topology that the change would start from.
     epoch: u64,
@@ -27,18 +27,16 @@ struct PlanBody {
     slots: usize,
     /// The number of slot copies that members would have to transfer.
     copies: usize,
-    /// The fewest slot copies that any ring with the same shares and the same spread over zones
-    /// would have to transfer.
+    /// The theoretical minimum for `copies`, given the same slot shares and zone distribution.
     copies_ideal: usize,
-    /// An estimate of the bytes of keys and values in these copies.
+    /// The estimated size of the keys and values to transfer, in bytes.
     bytes_estimate: u64,
-    /// Whether each member would have the number of slots that its weight requires, to within one
-    /// slot.
+    /// Whether every member's slot count would be proportional to its weight, to within one slot.
     even: bool,
-    /// The number of slots whose copies would be in fewer zones than possible.
+    /// The number of slots whose replicas would span fewer zones than they could.
     slots_in_fewer_zones: usize,
     members: Vec<PlanMemberBody>,
-    /// Warnings about the ring after the change, and about members that would delay it.
+    /// Warnings about the resulting ring, and about members that would delay the change.
     warnings: Vec<String>,
 }
 
@@ -48,17 +46,17 @@ struct PlanMemberBody {
     node: NodeName,
     zone: Option<String>,
     weight: u32,
-    /// The number of slots of the member before the change.
+    /// The member's slot count before the change.
     slots_before: usize,
-    /// The number of slots of the member after the change.
+    /// The member's slot count after the change.
     slots: usize,
-    /// The number of slots that the weight alone would give the member.
+    /// The number of slots that the member would hold based on its weight alone.
     slots_by_weight: usize,
-    /// The number of slots that the member would gain and transfer.
+    /// The number of new slots that the member would have to fetch.
     gained: usize,
     /// The number of slots that the member would give up.
     given_up: usize,
-    /// An estimate of the bytes of keys and values that the member would transfer.
+    /// The estimated size of the keys and values that the member would fetch, in bytes.
     bytes_estimate: u64,
 }
 
@@ -72,13 +70,13 @@ struct ChangeBody {
     /// `join`, `leave`, `weight`, `zone` or `replication-factor`.
     #[schema(example = "leave")]
     change: String,
-    /// The member that joins, leaves, or gets another weight or zone. Null if the replication
-    /// factor changes.
+    /// The member that is joining, leaving, or changing its weight or zone. Null for a replication
+    /// factor change.
     member: Option<NodeName>,
     /// A description of the change.
     #[schema(example = "n2 leaves")]
     text: String,
-    /// The number of slots that move, of 256.
+    /// The number of slots (out of 256) being moved.
     slots: u64,
     /// The number of slots fetched so far, summed over all members except those in `not_heard`.
     done: u64,
@@ -88,14 +86,15 @@ struct ChangeBody {
     /// change. Null until there is progress.
     per_second: Option<f64>,
     /// The estimated remaining time in milliseconds. Null if it is unknown or if nothing is left to
-    /// catch up on.
+    /// fetch.
     eta_ms: Option<u64>,
     /// The members that have data to fetch. Empty if the change has just started or finished,
     /// because progress has not been collected.
     members: Vec<ChangeMemberBody>,
-    /// The members that did not report their progress. Their `error` has the reason.
+    /// The members that did not report their progress. See each member's `error` field for the
+    /// reason.
     not_heard: Vec<NodeName>,
-    /// The members that the change waits for, with the reason.
+    /// The members that are holding up the change, and why.
     waiting_for: Vec<FailedReplica>,
 }
 
@@ -103,50 +102,50 @@ struct ChangeBody {
 #[schema(as = ChangeMember)]
 struct ChangeMemberBody {
     node: NodeName,
-    /// The number of slots that the member has to catch up on.
+    /// The number of slots that the member has to fetch.
     slots: u64,
-    /// The number of slots that the member has caught up on.
+    /// The number of slots that the member has fetched so far.
     done: u64,
     /// The number of keys that the member has transferred.
     keys: u64,
     /// The size of the transferred keys and values, in bytes.
     bytes: u64,
-    /// The reason why the member did not report its progress. Null if it did.
+    /// Why the member did not report its progress. Null if it did.
     error: Option<String>,
 }
 
-/// The effects of a recovery.
+/// A preview of what a recovery would do.
 #[schema(as = Recovery)]
 struct RecoveryBody {
-    /// The node that was asked.
+    /// The node that served this request.
     node: NodeName,
     /// The current epoch.
     epoch: u64,
-    /// The reason why no recovery is possible now. Null if it is possible.
+    /// Why a recovery is not currently possible, or null if it is.
     refused: Option<String>,
     members: Vec<RecoveryMemberBody>,
     slots: RecoverySlotsBody,
 }
 
-/// A member, as the node that you asked sees it.
+/// A member, as seen by the responding node.
 #[schema(as = RecoveryMember)]
 struct RecoveryMemberBody {
     node: NodeName,
     #[schema(value_type = String, format = "uuid")]
     instance: String,
     mesh_address: String,
-    /// `whole`: it replies and has its slots. `rebuilding`: it replies and lacks some slots.
-    /// `lost`: it has not replied for a minute. `unclear`: ask again in a minute.
+    /// One of `whole` (responding, with all of its slots), `rebuilding` (responding, but missing
+    /// some slots), `lost` (unresponsive for a minute) or `unclear` (check again in a minute).
     #[schema(example = "lost", value_type = String)]
     state: FoundState,
-    /// The reason for the state. Null if the member is whole.
+    /// Why the member is in this state. Null if the state is `whole`.
     reason: Option<String>,
 }
 
-/// The 256 slots, counted by the copies that are left.
+/// A breakdown of the 256 slots by how many of their copies survive.
 #[schema(as = RecoverySlots)]
 struct RecoverySlotsBody {
-    /// Slots with all their copies.
+    /// Slots that have not lost any copies.
     complete: usize,
     /// Slots that lost replicas but still have every write that reached a majority.
     safe: usize,

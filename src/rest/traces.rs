@@ -4,37 +4,38 @@ use super::NodeName;
 
 documents! {
 
-/// The last traces of a node.
+/// A node's most recent traces.
 #[schema(as = Traces)]
 struct TracesBody {
-    /// The newest trace comes first.
+    /// The traces, newest first.
     traces: Vec<TraceBody>,
 }
 
-/// One request, as its coordinator recorded it. A trace has the key, but no value.
+/// A request as recorded by its coordinator. Traces include the key but never the value.
 #[schema(as = Trace)]
 struct TraceBody {
     /// The `X-Request-Id` of the request.
     id: String,
-    /// The coordinator.
+    /// The node that coordinated the request.
     node: NodeName,
     #[schema(example = "PUT")]
     method: String,
-    /// The key as text. Bytes that are not UTF-8 show as U+FFFD.
+    /// The key as text. Invalid UTF-8 is replaced with U+FFFD.
     #[schema(example = "name")]
     key: String,
-    /// The exact key. Present if it is not UTF-8.
+    /// The key in base64. Present only if the key is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     key_base64: Option<String>,
-    /// The start of the request in milliseconds since 1970.
+    /// When the request started, in milliseconds since 1970.
     started_ms: u64,
     /// The response status. Null if no response has been sent yet or the client disconnected first.
     status: Option<u16>,
     /// Whether the trace is final. Replies and hints may still be recorded after the response.
     complete: bool,
-    /// The number of steps that are missing, because a trace has at most 256.
+    /// The number of steps that were dropped because the trace reached its limit of 256.
     dropped_steps: usize,
-    /// The nodes that the steps name: the coordinator, then the others by their numbers.
+    /// The nodes that appear in the steps. The coordinator comes first, followed by the others in
+    /// numerical order.
     nodes: Vec<NodeName>,
     /// The steps in chronological order.
     steps: Vec<TraceStepBody>,
@@ -48,12 +49,13 @@ struct TraceStepBody {
     at_us: u64,
     /// The node that recorded the step: the coordinator, or the proposer of a conditional write.
     node: NodeName,
-    /// `send`: a request to the peer. `reply`: its reply. `skip`: the peer is not asked. `silence`:
-    /// the peer does not reply. `note`: a decision of the node. `response`: to the client.
+    /// One of `send` (a request to the peer), `reply` (the peer's reply), `skip` (the peer was not
+    /// contacted), `silence` (the peer did not reply), `note` (a local decision) or `response` (the
+    /// response to the client).
     #[schema(example = "reply")]
     kind: String,
-    /// The other node. It is the node itself for its own replica, and null for a note or a
-    /// response.
+    /// The other node involved in this step. It equals `node` for a request to the local replica,
+    /// and is null for a note or a response.
     peer: Option<NodeName>,
     /// A short human-readable label, which may change between releases.
     #[schema(example = "on disk")]

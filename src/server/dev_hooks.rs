@@ -11,7 +11,7 @@ use a3_types::NodeNum;
 use super::faults::{self, InjectedFaults};
 use crate::http::DevPanel;
 
-/// The hooks through which `a3 dev` controls and observes a node. By default, there are none.
+/// Hooks that let `a3 dev` control and observe a node. By default, there are none.
 #[derive(Default)]
 pub struct DevHooks {
     pub faults: Option<Arc<InjectedFaults>>,

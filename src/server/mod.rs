@@ -11,7 +11,8 @@
 //! 1. The node stops reporting itself as ready. After `DRAIN_TIME`, it tells its peers (up to 1 s).
 //! 2. The REST API finishes its requests and closes its connections (up to 5.6 s). Then the mesh
 //!    does the same (up to 2 s).
-//! 3. Background tasks are canceled. The store finishes its writes, saves its hash sums and closes.
+//! 3. Background tasks are canceled. The store finishes its writes, saves its Merkle tree and
+//!    closes.
 //!
 //! After the drain time, shutdown takes less than 10 s, no matter what clients do. A second stop
 //! request skips straight to step 3. If the store stops writing, the process exits with an error,

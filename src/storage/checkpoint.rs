@@ -29,12 +29,14 @@ use super::index::counters::Counters;
 use super::status::StoreStatus;
 use super::threads;
 
-/// How much the log grows between steps. It is large, so that a hot page is copied only once.
+/// How much the log may grow between checkpoints. A large step means that a frequently modified
+/// page is copied only once.
 const STEP_BYTES: u64 = 16 * 1024 * 1024;
 /// How long the writer waits for a full log to restart before it exceeds the limit. A restart only
 /// takes this long if a reader holds an old snapshot or the disk cannot keep up.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
-/// If no step is due for this long, the checkpointer copies whatever is left in the log.
+/// If no checkpoint has been triggered for this long, the checkpointer copies whatever is left in
+/// the log.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between steps while free space is being reclaimed.
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(250);
@@ -165,7 +167,7 @@ impl Checkpointer {
 
     /// Returns whether the whole log was copied into the database.
     fn final_checkpoint(&self, conn: &Connection) -> bool {
-        // A checkpoint into a database that was just replaced must not count as a clean stop.
+        // If the database file was replaced underneath us, this must not count as a clean shutdown.
         self.disk.check_files(&self.status);
 
         let last = self.try_checkpoint(conn, &CheckpointMode::Passive);
@@ -182,8 +184,8 @@ impl Checkpointer {
         let mut signal = self.signal.lock();
         self.wake.wait_while_for(&mut signal, |signal| !signal.closing && !signal.is_due, timeout);
 
-        // A due step can miss the latest commits, so it leaves `has_new_commits` set for the next
-        // call.
+        // A checkpoint triggered by log growth may miss the latest commits, so leave
+        // `has_new_commits` set for the next call.
         let has_written =
             std::mem::take(&mut signal.is_due) || std::mem::take(&mut signal.has_new_commits);
         (!signal.closing).then_some(has_written)

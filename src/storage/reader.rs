@@ -239,7 +239,8 @@ fn reply_with(
     slot: Slot,
     part: ReadPart,
 ) -> ReplicaReply {
-    // Read the floor after the row, so that it covers any tombstone that was just purged.
+    // Read the purge floor after the row, so that it accounts for a tombstone purged in the
+    // meantime.
     let floor = floors.get(slot).floor;
     match part {
         ReadPart::Record => ReplicaReply::Record { record, floor },

@@ -20,7 +20,7 @@ pub(crate) struct StoreStatus {
     clock: Arc<dyn Clock>,
     /// The node's hybrid logical clock, as of the last `set_time`.
     time: AtomicU64,
-    /// The latest mark on disk, which peers use to detect a rollback
+    /// The last committed value of the counter that lets peers detect a disk rollback
     /// (`protocol::repair::rollback`).
     mark: AtomicU64,
     failure: watch::Sender<Option<StoreError>>,
@@ -71,7 +71,7 @@ impl StoreStatus {
         self.mark.load(Ordering::Acquire)
     }
 
-    /// Publishes a mark that has been committed.
+    /// Publishes a new value of the rollback counter once it has been committed.
     pub(crate) fn set_mark(&self, mark: u64) {
         self.mark.store(mark, Ordering::Release);
     }

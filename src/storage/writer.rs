@@ -48,7 +48,8 @@ const LOW_PRIORITY_BYTES_MAX: usize = 256 * 1024;
 /// How long the low-priority limits stay in effect after the last foreground mutation.
 const THROTTLE_WINDOW: Duration = Duration::from_millis(50);
 
-/// How often the rollback mark is incremented. The new mark is written with the next commit.
+/// How often the rollback detection counter is incremented. The new value is written with the next
+/// commit.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 type OutcomeReceiver = oneshot::Receiver<Result<MutationOutcome, StoreError>>;
@@ -76,8 +77,8 @@ struct WriteBacklog {
     foreground_bytes: usize,
     /// The total content size of `low_priority`.
     low_priority_bytes: usize,
-    /// The size of the mutation that arrived while no content was queued. It may exceed the queue's
-    /// limit by itself.
+    /// The size of the first mutation that entered an empty queue. That mutation is admitted even
+    /// if it exceeds the queue's limit.
     first_job_bytes: usize,
     tasks: Vec<WriterTask>,
     closing: bool,
@@ -236,7 +237,8 @@ impl WriteBacklog {
             return false;
         }
 
-        // The first job is admitted whatever its size, so it must not lock out small jobs.
+        // An oversized first job must not lock out small jobs, so its size does not count against
+        // them.
         let extra = if bytes <= SMALL_VALUE_BYTES_MAX { self.first_job_bytes } else { 0 };
         queued + bytes > bytes_max.saturating_add(extra)
     }
@@ -408,7 +410,8 @@ impl WriterThread {
         self.status.metrics.commit_seconds.record(started_at.elapsed());
         self.status.metrics.commit_batch.record(receivers.len() as f64);
 
-        // Publish the mark before replying, so that the next message to a peer carries it.
+        // Publish the rollback counter before replying, so that the next message to a peer carries
+        // it.
         if let Some(Mutation::Mark(mark)) = mutations.last()
             && let Some(MutationOutcome::Done) = outcomes.last()
         {

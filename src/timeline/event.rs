@@ -78,7 +78,8 @@ pub enum EventKind {
     HintRemoved,
     Fault,
     Healed,
-    /// Events are missing, so a disk's contents are unknown until its next `Stored`.
+    /// Some events are missing, so the node's stored record is unknown until its next `Stored`
+    /// event.
     #[default]
     Gap,
 }
@@ -121,7 +122,8 @@ pub enum Cause {
 pub enum Anomaly {
     /// A newer write was acknowledged before this read began.
     StaleRead,
-    /// This write was acknowledged, but lost to one that was acknowledged before it began.
+    /// This write was acknowledged but had no effect, because an earlier write has a higher
+    /// version.
     LostWrite,
 }
 

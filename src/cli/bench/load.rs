@@ -40,7 +40,7 @@ const OWN_KEYS_MAX: u64 = 16;
 /// The kind of requests that a phase sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Workload {
-    /// Puts every key once, in order. A connection whose put fails stops.
+    /// Writes every key once, in order. A connection stops at its first failed write.
     Load,
     Put,
     Get,

@@ -57,7 +57,7 @@ impl BenchTally {
     }
 }
 
-/// The results of a run. Only successes count as operations and have latencies.
+/// The results of a run. Throughput and latency cover only successful requests.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Report {
     pub(super) operations: u64,

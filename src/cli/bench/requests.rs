@@ -12,8 +12,8 @@ use crate::cli::client::host::split_path;
 /// The number of decimal digits after a key's prefix. It is fixed, so that every request has the
 /// same length.
 const KEY_DIGITS: usize = 10;
-/// The number of bytes that differ between two puts, so that each put changes its row. It is a
-/// multiple of three, for base64.
+/// How many bytes of the value change with each put, so that no write is a no-op. A multiple of
+/// three keeps the base64 encoding aligned.
 const SALT_BYTES: usize = 6;
 /// The space reserved for a condition header. Shorter headers are padded with trailing spaces,
 /// which HTTP ignores.

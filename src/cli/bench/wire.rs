@@ -45,7 +45,7 @@ pub(super) struct Response {
     pub(super) etag: Option<Etag>,
 }
 
-/// The bytes are not a response that this client supports.
+/// The response is malformed, or uses an HTTP feature that this parser does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct InvalidResponse;
 

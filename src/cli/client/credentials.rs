@@ -54,7 +54,7 @@ pub(in crate::cli) fn url(address: &str) -> Result<String, CliError> {
     }
 }
 
-/// Returns the path of the CA's certificate, from the variable that the client packages also read.
+/// Returns the path to the CA certificate from `A3_CA_FILE`, which the client libraries also use.
 pub(super) fn ca_file() -> Option<String> {
     non_empty_env_var("A3_CA_FILE")
 }

@@ -100,7 +100,7 @@ async fn poll_until_finished(
     }
 }
 
-/// Formats the progress of an operation, short enough for a terminal.
+/// Formats an operation's progress to fit on one terminal line.
 fn progress_line(operation: &OperationBody) -> String {
     let OperationBody { kind, done, differing, .. } = operation;
     let total = operation.total.map_or_else(String::new, |total| format!(" of {total}"));
@@ -115,7 +115,7 @@ fn time_left(operation: &OperationBody) -> String {
     left.map_or_else(String::new, |left| format!(", {} left", show_duration(left)))
 }
 
-/// Formats an operation in one line.
+/// Returns a one-line summary of an operation.
 fn summary(operation: &OperationBody) -> String {
     let OperationBody { id, kind, state, dry_run, done, differing, sent, received, bytes, .. } =
         operation;

@@ -26,7 +26,8 @@ use crate::rest::records::KeyChangeBody;
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long a node may take to open the stream before the next one is tried.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long fetching the member list may delay the output, once there is a node to fail over to.
+/// The timeout for refreshing the member list when a failover node is already known. Output is
+/// delayed during the refresh.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the next node is tried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -109,7 +110,8 @@ impl Watch {
 
             attempts =
                 if std::mem::take(&mut progress.has_received_event) { 1 } else { attempts + 1 };
-            // The first host covers all of `--host`, so if it is unreachable, every node is.
+            // The first entry stands for every address in `--host`, so if it is unreachable, all of
+            // them are.
             let has_tried_all = attempts >= hosts.len()
                 || (index == 0 && matches!(error, CliError::Unreachable(_)));
             // A watch that never got started tries each node only once.

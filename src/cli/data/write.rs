@@ -18,7 +18,7 @@ use crate::cli::output::{self, Output};
 use crate::rest::records::ReceiptBody;
 use crate::system::SystemEntropy;
 
-/// The options of a write.
+/// The options shared by all write commands.
 #[derive(Debug, Args)]
 pub(super) struct WriteArgs {
     #[command(flatten)]

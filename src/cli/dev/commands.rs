@@ -420,7 +420,8 @@ pub(super) async fn apply(dir: &Path, request: &ControlRequest) -> Result<DevSta
     let mut state = WaitCondition::StateReceived(reply.serial).wait(dir, READY_TIMEOUT).await?;
 
     match request {
-        // Until the nodes consider the link disconnected, a failed write has an unknown outcome.
+        // Give the nodes time to detect the cut. Until they do, failed writes report an unknown
+        // outcome.
         ControlRequest::Cut { .. } => sleep(DISCONNECTED_AFTER + POLL_INTERVAL).await,
         ControlRequest::Load { .. } => {
             while state.is_planning_load() {

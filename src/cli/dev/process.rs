@@ -20,7 +20,8 @@ use super::logs::tail;
 
 /// The number of log lines that are shown when a node fails.
 const TAIL_LINES: usize = 20;
-/// Settings that would contradict the plan. The nodes inherit all others from the environment.
+/// Settings that nodes must not inherit from the environment, because they would conflict with the
+/// cluster's configuration.
 const EXCLUDED_SETTINGS: &[&str] = &[
     "BIND_ADDR",
     "HTTP_BIND_ADDR",
@@ -64,7 +65,7 @@ fn worker_threads(node_count: usize) -> usize {
 pub(super) struct DevProcess {
     pub(super) child: Child,
     pub(super) pid: u32,
-    /// Also keeps the node alive: the node stops when this pipe closes.
+    /// The pipe to the node's stdin. The node stops when it closes.
     pub(super) pipe: StatePipe,
     /// Whether the process was asked to stop.
     pub(super) stopping: bool,

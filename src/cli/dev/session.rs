@@ -77,7 +77,8 @@ impl DevSession {
     /// Stops the cluster if this session started it, and waits for it to exit.
     pub(super) async fn close(self) {
         if let Some(mut child) = self.child {
-            // Waiting closes the pipe. It fails only if the process has already exited.
+            // `wait` closes the child's stdin, which stops the cluster. It fails only if the
+            // process has already exited.
             let _ = child.wait().await;
         }
     }

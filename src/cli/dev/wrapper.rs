@@ -56,7 +56,7 @@ pub(super) async fn run(program: &OsStr, arguments: &[OsString]) -> Result<ExitC
         Err(status) => Some(exit_code(status)),
     };
 
-    // Waiting closes the pipe, which stops the cluster.
+    // `wait` closes the child's stdin, which stops the cluster.
     let cluster_status = cluster.wait().await.map_err(cluster_error)?;
     Ok(code.unwrap_or_else(|| exit_code(cluster_status)))
 }

@@ -64,7 +64,7 @@ impl IncrementStrategy {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::cli) struct CounterReport {
     pub(in crate::cli) way: IncrementStrategy,
-    /// The first entry of `keys`. There are no others if every node stores every key.
+    /// The first entry of `keys`, which is the only one if the cluster is fully replicated.
     pub(in crate::cli) key: String,
     #[serde(default)]
     pub(in crate::cli) keys: Vec<String>,

@@ -98,7 +98,7 @@ pub(in crate::cli) enum ControlRequest {
 pub(in crate::cli) struct ConsoleRequest {
     pub(in crate::cli) node: u16,
     pub(in crate::cli) method: String,
-    /// Percent-encoded.
+    /// The percent-encoded key.
     pub(in crate::cli) key: String,
     pub(in crate::cli) level: Option<String>,
     pub(in crate::cli) value: Option<String>,

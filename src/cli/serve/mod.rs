@@ -165,7 +165,7 @@ async fn serve_for_parent(config: Config, dev_dir: Option<PathBuf>) -> Result<En
             if let Some(left_marker) = left_marker
                 && result.as_ref().is_err_and(ServeError::is_removal)
             {
-                // Without the marker, `a3 dev` reports an ordinary exit.
+                // If the marker cannot be written, `a3 dev` just reports an ordinary exit.
                 let _ = std::fs::write(left_marker, "");
             }
             return Ok(result?);

@@ -123,7 +123,7 @@ fn parse_repair_request(body: &[u8]) -> Result<RepairRequest, Problem> {
 
 /// Parses a list of chunk numbers, and sorts and deduplicates it.
 fn chunks(value: &Value) -> Option<Vec<u8>> {
-    // In JSON, `1.0` is the integer 1.
+    // JSON does not distinguish `1.0` from `1`, so accept both.
     let chunk = |value: &Value| {
         (0..Span::PARTS as u8).find(|chunk| value.as_f64() == Some(f64::from(*chunk)))
     };

@@ -227,7 +227,7 @@ async fn wait_for_stop(node: &Node) {
     }
 }
 
-/// Lines in one of the formats.
+/// The records to import, in any supported format.
 #[derive(Debug, utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary,
     example = "{\"key\":\"city\",\"value\":\"Fes\"}\n{\"key\":\"river\",\"value\":\"Sebou\"}\n")]

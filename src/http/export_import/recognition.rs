@@ -15,8 +15,8 @@ use crate::http::problem::{Code, Problem};
 
 /// How much of the body to buffer, at most, before deciding on its format.
 const DETECTION_BYTES_MAX: usize = 64 * 1024;
-/// For this many attempts, every new line triggers format detection, so that a client that sends
-/// one line at a time does not have to wait.
+/// How many times format detection is retried as soon as a new line arrives. Retrying eagerly
+/// avoids stalling a client that sends one line at a time.
 const EAGER_DETECTIONS_MAX: usize = 64;
 /// The fields of an etcd response. Any can come first, since tools such as `jq -S` reorder them.
 const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
@@ -64,7 +64,8 @@ impl BodyLayout {
             (Some(TransferFormat::Ndjson), _) | (None, Some(b'{' | b'[')) => {
                 let at_eof = at_eof || start.len() >= DETECTION_BYTES_MAX;
                 Ok(match Self::detect_json(start.trim_ascii_start(), at_eof) {
-                    // An ordinary table can look like these if it has a column such as `flags`.
+                    // An ordinary table with a column such as `flags` can be mistaken for a Consul
+                    // or etcd export.
                     Some(Self::ConsulJson | Self::EtcdJson) if key_columns.is_some() => {
                         Some(Self::Json)
                     }

@@ -37,13 +37,13 @@ pub(in crate::http) struct AdmissionControl {
 pub(super) struct Permit {
     pub(super) deadline: Instant,
     _operations: Option<Share>,
-    /// For a large write, its share of `write_bytes` and how long it may hold that share.
+    /// The capacity that a large write has reserved in `write_bytes`, and how long it may keep it.
     bytes: Option<(Share, Duration)>,
 }
 
 impl Permit {
-    /// Runs a write. If a large write takes longer than the disks should need, it must be waiting
-    /// for an unresponsive member, so it releases its share and lets the next one start.
+    /// Runs a write. A large write that takes unusually long is probably waiting for an
+    /// unresponsive member, so its reservation is released early to let the next write start.
     pub(super) async fn run<T>(mut self, write: impl Future<Output = T>) -> T {
         let mut write = pin!(write);
         if let Some((_share, hold_time)) = self.bytes.take()
@@ -105,7 +105,8 @@ impl AdmissionControl {
             deadline = Instant::now() + default_timeout;
         }
 
-        // At level `all`, one unresponsive member stalls every write, so release the share sooner.
+        // At level `all`, one unresponsive member stalls every write, so release the reservation
+        // sooner.
         let hold_time = if level == Level::All { default_timeout / 4 } else { default_timeout };
         Ok(Permit { deadline, _operations: None, bytes: Some((share, hold_time)) })
     }

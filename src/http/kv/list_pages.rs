@@ -40,7 +40,8 @@ impl PageReader {
             .reserve_or_reread(&self.client, page, read, |page| self.page_bytes(page), deadline)
             .await?;
 
-        // Now that there is memory for it, fetch the huge value that the page may end with.
+        // The page may end with a huge value that has not been fetched yet. Fetch it now that
+        // memory is reserved.
         if self.request.values {
             let deadline =
                 deadline.max(Instant::now() + self.timeout + transfer_time(memory.bytes));

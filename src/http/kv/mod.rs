@@ -296,7 +296,8 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
 
     let (params, mut query) = PutParameters::read(parts.uri.query());
     if !conditions.is_empty() || params.ttl == Some(PutTtl::Keep) {
-        // The write needs the register, so reject the levels that the register does not support.
+        // This write goes through Paxos, so reject the consistency levels that Paxos does not
+        // support.
         query.take("consistency", &REGISTER_LEVEL);
     }
     query.finish()?;
@@ -346,7 +347,8 @@ pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response
 
     let (params, mut query) = DeleteParameters::read(parts.uri.query());
     if !conditions.is_empty() {
-        // The write needs the register, so reject the levels that the register does not support.
+        // This write goes through Paxos, so reject the consistency levels that Paxos does not
+        // support.
         query.take("consistency", &REGISTER_LEVEL);
     }
     query.finish()?;

@@ -297,7 +297,7 @@ fn live_version(found: &ReadResult) -> Option<Version> {
     live_record(found).map(|record| record.version)
 }
 
-/// Returns the condition that the key has this version, or no value if the version is `None`.
+/// Returns a condition that requires the key to have `version`, or to be absent if it is `None`.
 fn version_condition(version: Option<Version>) -> Condition {
     let if_match = version.map(|version| EntityTags::Of(vec![version]));
     let if_none_match = if_match.is_none().then_some(EntityTags::Any);

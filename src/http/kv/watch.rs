@@ -240,8 +240,8 @@ struct WatchStream {
     _permit: WatchPermit,
 }
 
-/// Events that the connection has not sent yet. The stream produces no more until they are dropped,
-/// because the connection would otherwise buffer ten times as much.
+/// Events that the connection has not sent yet. The stream pauses until they are dropped, which
+/// keeps the connection from buffering ten times as much data.
 struct UnsentEvents {
     text: Bytes,
     _permit: OwnedMutexGuard<()>,

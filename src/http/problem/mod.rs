@@ -130,8 +130,8 @@ impl Problem {
         self
     }
 
-    /// Notes that the request failed because it needed both of only two replicas. `down_for` is how
-    /// long the missing one has been down.
+    /// Records that the request failed because the key has only two replicas and one is
+    /// unavailable. `down_for` is how long that replica has been down.
     pub(in crate::http) fn needing_third_copy(mut self, down_for: Option<Duration>) -> Self {
         self.0.body.needs_third_copy = Some(true);
         self.0.body.down_for_ms = down_for.map(|time| time.as_millis() as u64);
@@ -143,7 +143,7 @@ impl Problem {
         self
     }
 
-    /// Adds slots without a quorum, and the replicas that did not answer.
+    /// Adds the slots that lack a quorum, and the replicas that did not reply.
     pub(in crate::http) fn with_slots(
         mut self,
         slots: Vec<String>,

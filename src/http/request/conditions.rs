@@ -193,7 +193,7 @@ fn tags_text(tags: Option<&EntityTags>) -> String {
     }
 }
 
-/// The result of a read's conditions.
+/// The result of evaluating a read's preconditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum ReadDecision {
     Send,

@@ -29,8 +29,8 @@ impl From<Map<String, Value>> for JsonFields {
 
 impl JsonFields {
     /// # Errors
-    /// A `errors-request` problem if the body is not a JSON object, and `errors-body` if it
-    /// has too many values.
+    /// A `bad-request` problem if the body is not a JSON object, and `bad-body` if it has too many
+    /// values.
     pub(in crate::http) fn of_body(body: &[u8]) -> Result<Self, Problem> {
         if has_too_many_values(body) {
             let detail = format!(

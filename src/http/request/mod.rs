@@ -1,4 +1,5 @@
-//! The parts of a request: its key, query, headers, body and sender, and the limits that it uses.
+//! Parses the parts of a request (key, query, headers, body and sender), and enforces resource
+//! limits.
 
 pub(super) mod accept;
 pub(super) mod body;

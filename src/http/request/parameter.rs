@@ -72,7 +72,7 @@ pub(in crate::http) const LEVEL: ParameterKind<Level> = ParameterKind::new(
     || words(Level::EVERY.map(Level::as_str)),
 );
 
-/// The consistency levels that are valid for a write that goes through the key's register.
+/// The consistency levels that are valid for a write that goes through Paxos.
 pub(in crate::http) const REGISTER_LEVEL: ParameterKind<Level> = ParameterKind::new(
     "quorum or linearizable; a conditional write, a write with an Idempotency-Key or ttl=keep, and \
      a PATCH are always linearizable",

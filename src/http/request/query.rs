@@ -50,8 +50,8 @@ pub(in crate::http) struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// Splits a raw query. Parameters that are unknown, repeated or not decodable are noted as
-    /// errors.
+    /// Parses a raw query string, recording an error for each unknown, repeated or undecodable
+    /// parameter.
     pub(in crate::http) fn new(raw: Option<&'a str>, known: &[&'static str]) -> Self {
         let mut query = Self::default();
         for pair in raw.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {

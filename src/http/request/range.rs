@@ -14,7 +14,7 @@ const RANGES_MAX: usize = 100;
 /// Returns the requested part of a value with this ETag and length, or `None` for all of it.
 ///
 /// # Errors
-/// A problem of the kind `bad_range-range`.
+/// A `bad-range` problem if the range cannot be satisfied.
 pub(in crate::http) fn requested_part(
     headers: &HeaderMap,
     etag: &HeaderValue,

@@ -62,7 +62,8 @@ impl Requester {
         Self { address: Some(address), ..Self::default() }
     }
 
-    /// Returns a copy whose shares all count as bulk, for a transfer that reserves in small steps.
+    /// Returns a copy whose reservations always count as bulk. This is for large transfers that
+    /// reserve memory a little at a time.
     pub(in crate::http) fn as_bulk(&self) -> Self {
         Self { is_bulk: true, ..self.clone() }
     }
@@ -94,13 +95,14 @@ struct Account {
     is_bulk: bool,
 }
 
-/// A limit on some resource. The last share may overshoot it, so no share is ever too large.
+/// A resource limit that all clients share. The last reservation may overshoot it, so even one that
+/// is larger than the limit can be granted.
 #[derive(Debug)]
 pub(in crate::http) struct SharedLimit {
     max: usize,
     headroom: usize,
     used: AtomicUsize,
-    /// The part of `used` by which bulk shares have exceeded the limit.
+    /// How far bulk reservations have pushed `used` over the limit.
     excess: AtomicUsize,
     /// Usage per client. Shares are only recorded while more than half of the limit is in use, so a
     /// lightly loaded node avoids the lock.

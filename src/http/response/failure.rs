@@ -34,8 +34,8 @@ pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) 
         FailureKind::DiskFull => Problem::new(Code::DiskFull, describe_shortage(&failure)),
         FailureKind::ClockSkew { .. } => Problem::new(Code::ClockSkew, failure.kind.to_string()),
         FailureKind::NotReady => Problem::new(Code::NotReady, failure.kind.to_string()),
-        // The register's decision is final. The number of replicas that confirmed it is of no use
-        // to a client.
+        // A failed condition is a definitive result, so the client does not need to know how many
+        // replicas confirmed it.
         FailureKind::ConditionFailed => {
             let version = failure.failed_condition.and_then(|current| current.version);
             return condition_failed(version.as_ref())
@@ -66,8 +66,8 @@ pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) 
     }
 }
 
-/// Whether a linearizable request failed because one of only two replicas did. While the slot is
-/// moving, this applies to both the old and the new replicas.
+/// Whether a linearizable request failed because the key has only two replicas and one of them
+/// failed. For a moving slot, both the old and the new replica sets are checked.
 fn needs_third_copy(failure: &Failure) -> bool {
     let has_failed = |node: &NodeNum| failure.failed.iter().any(|(failed, _)| failed == node);
     let mut sets = failure.placement.iter().flat_map(|placement| &placement.write_sets);

@@ -15,7 +15,7 @@ use crate::http::request::sender::ConnectionAddresses;
 /// Domains that public DNS never resolves: RFC 6761, 6762 and 8375, and `.internal`, which ICANN
 /// reserved in 2024.
 const PRIVATE_DOMAINS: &[&str] = &["localhost", "local", "internal", "test", "home.arpa"];
-/// The port if `Host` has none.
+/// The port to assume if the `Host` header does not specify one.
 const DEFAULT_PORT: u16 = 80;
 
 impl ConnectionAddresses {

@@ -77,7 +77,7 @@ pub(in crate::http) struct Middleware {
     wait_max: Duration,
     origins: Vec<HeaderValue>,
     hosts: Hosts,
-    /// `None` if clients need no access tokens.
+    /// Verifies access tokens. `None` if the cluster does not require them.
     access: Option<AccessCheck>,
     audit: AuditLog,
     traces: Option<Arc<RecentTraces>>,

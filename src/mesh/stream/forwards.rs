@@ -31,13 +31,13 @@ pub(in crate::mesh) fn size_on_stream(request: &PeerRequest) -> Option<usize> {
         return None;
     };
 
-    // The verdict for a read contains the value, which may be large.
+    // The reply to a read contains the value, which may be large.
     let is_read = proposal.condition == Condition::never();
     let bytes = message_size::of_proposal(proposal, trace.as_deref());
     (!is_read && followers.is_empty() && bytes <= FORWARD_BYTES_MAX).then_some(bytes)
 }
 
-/// A proposal that waits for its verdict.
+/// A forwarded proposal that is waiting for its result.
 #[derive(Debug)]
 pub(super) struct PendingForward {
     pub(super) queued_at: Instant,

@@ -265,8 +265,8 @@ fn complete_requests(
     }
 }
 
-/// Delivers verdicts to the callers that are still waiting. A proposal takes several round trips,
-/// so it is left out of the request latency metric.
+/// Delivers proposal results to the callers that are still waiting. A proposal takes several round
+/// trips, so it is left out of the request latency metric.
 fn complete_forwards(
     peer: &Peer,
     shared: &MeshContext,

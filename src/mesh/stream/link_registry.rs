@@ -57,7 +57,7 @@ impl LinkRegistry {
 }
 
 impl Drop for StreamGuard {
-    /// The last stream of a link frees the link's name.
+    /// Unregisters the stream, and removes the link if this was its last stream.
     fn drop(&mut self) {
         if self.replies.detach(self.lane)
             && let Some((links, name)) = self.link.take()

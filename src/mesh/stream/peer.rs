@@ -34,8 +34,8 @@ pub(in crate::mesh) struct PeerAddress {
     pub(in crate::mesh) address: String,
 }
 
-/// One attempt to connect to a peer, and the link that results from it. Events of an older attempt
-/// are ignored.
+/// One attempt to connect to a peer, and the link that results from it. Events from earlier
+/// attempts are ignored.
 #[derive(Clone, Debug)]
 pub(super) struct Attempt {
     pub(super) number: u64,
@@ -297,7 +297,7 @@ impl Peer {
         }
     }
 
-    /// Returns the next message of a lane, or `None` if the stream must end.
+    /// Returns the next message to send on a lane, or `None` if the stream should close.
     fn poll_message(
         &self,
         idle_yield: &mut IdleYield,
@@ -331,7 +331,7 @@ impl Peer {
     }
 }
 
-/// A reply, and the request that waited for it.
+/// A reply, paired with the request that it answers.
 #[derive(Debug)]
 pub(super) struct MatchedReply {
     pub(super) id: u64,

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::batcher::Batcher;
 use crate::mesh::message_size::{self, MessageSize};
 
-/// The lowest bandwidth that the deadlines of background requests allow for.
+/// The minimum bandwidth to assume when computing deadlines for background requests.
 const BYTES_PER_SECOND_MIN: usize = 64 * 1024;
 
 /// One of the two streams of a link.
@@ -52,7 +52,7 @@ impl Lane {
     }
 }
 
-/// A request that waits for its reply.
+/// A request that is waiting for a reply.
 #[derive(Debug)]
 pub(in crate::mesh) struct PendingRequest {
     pub reply_to: ReplyTo,

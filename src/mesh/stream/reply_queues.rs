@@ -39,7 +39,8 @@ struct ReplyQueuesState {
 struct LaneState {
     /// Whether a stream takes replies from this lane.
     attached: bool,
-    /// The stream reads no more requests and only waits for the last replies.
+    /// Whether the stream has stopped reading requests and is only waiting to send its remaining
+    /// replies.
     is_draining: bool,
     queue: Batcher<(u64, ReplicaResult)>,
     waker: Option<Waker>,
@@ -98,7 +99,7 @@ impl ReplyQueues {
 
         let batch = lane_state.queue.message().map(|(_, item)| item).collect();
         if was_full && !state.is_full(&self.bounds) {
-            // The other stream may read again.
+            // Wake the link's other stream, which may now be able to resume reading.
             let waker = state.lanes[lane.other().index()].waker.take();
             drop(state);
             if let Some(waker) = waker {

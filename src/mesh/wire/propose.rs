@@ -1,4 +1,4 @@
-//! Messages that carry a conditional write to its proposer and bring back the verdict.
+//! Messages that forward a conditional write to its proposer and return the result.
 
 use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};

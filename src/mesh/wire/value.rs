@@ -35,12 +35,12 @@ pub(in crate::mesh) trait CallMessage: Sized {
     type Value;
 
     /// # Errors
-    /// If the value belongs to another call.
+    /// If the value belongs to a different kind of call.
     fn write(value: Self::Value) -> Result<Self, Malformed>;
     fn read(self) -> Result<Self::Value, Malformed>;
 }
 
-/// Returns the error for a value that belongs to another call.
+/// Returns the error for a value that belongs to a different kind of call.
 pub(super) fn wrong_call_error(value: &impl Debug) -> Malformed {
     format!("wrong message type for this call: {value:?}").into()
 }

@@ -48,7 +48,7 @@ use crate::status::StoreStatus;
 use crate::tables::singletons;
 use crate::threads::{pause, spawn};
 
-/// The headroom that a copy must leave for client writes, which take priority.
+/// The disk space that a backup copy must leave free for client writes, which take priority.
 const RESERVE_BYTES: u64 = 16 * 1024 * 1024;
 /// How many SQLite VM instructions run between cancellation checks. This is a few thousand rows.
 const INSTRUCTIONS_PER_CHECK: i32 = 10_000;

@@ -88,7 +88,7 @@ pub struct Restored {
     pub instance: InstanceId,
     /// The number of members as of the backup.
     pub members: usize,
-    /// Whether the node must be rebuilt from other members before it serves.
+    /// Whether the node must be rebuilt from other members before it can serve requests.
     pub rebuilding: bool,
 }
 

@@ -44,7 +44,8 @@ const WRITER_CACHE_KIB: i64 = 8192;
 pub(crate) const MMAP_BYTES: u32 = 1 << 30;
 /// How long a connection waits for a lock held by another process, such as the `sqlite3` shell.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a checkpoint waits for readers. It is short, because writes are blocked meanwhile.
+/// How long a checkpoint waits for readers. It is short, because writes are blocked in the
+/// meantime.
 const CHECKPOINT_BUSY_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError> {

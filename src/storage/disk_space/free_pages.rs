@@ -21,11 +21,11 @@ use tokio::time::Instant;
 use super::DiskUsage;
 use crate::database::connection::PAGE_BYTES;
 
-/// A pass starts once the reclaimable space reaches the live size divided by this number.
+/// Reclaiming starts once the unused space reaches `1 / UNUSED_DIVISOR` of the live data size.
 const UNUSED_DIVISOR: u64 = 16;
-/// A pass never starts for less reclaimable space than this.
+/// The minimum amount of unused space that is worth reclaiming.
 const UNUSED_BYTES_MIN: u64 = 4 * 1024 * 1024;
-/// How long one step may block commits.
+/// How long each round of hole punching may block commits.
 const STEP_TIME_MAX: Duration = Duration::from_millis(20);
 const HOLE_PAGES_MAX: u64 = 2048;
 

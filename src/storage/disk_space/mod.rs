@@ -73,7 +73,7 @@ impl DiskUsage {
 
         let free = self.free as i64;
         let reserve = self.reserve() as i64;
-        // A compressing file system allocates less than the size of the pages.
+        // On a compressing file system, the allocated size can be smaller than the live data.
         let unused = (self.allocated as i64 - self.live as i64).max(-(self.log as i64));
         // New values can reuse free pages, but the log needs actual free disk space.
         (free + unused - reserve).min(self.space_for_deletes() - reserve / 4)
@@ -84,8 +84,8 @@ impl DiskUsage {
         self.live as i64 + self.headroom()
     }
 
-    /// Returns the bytes that are left for rows without a value. If the log grew by more than this,
-    /// there would be no space to checkpoint it, so it could never shrink.
+    /// Returns the space available for deletes and other writes without a value. If the log grew by
+    /// more than this, there would not be enough space to checkpoint it.
     fn space_for_deletes(&self) -> i64 {
         if self.total == 0 {
             return i64::MAX / 2;
@@ -209,7 +209,7 @@ pub(crate) fn live_bytes(conn: &Connection) -> rusqlite::Result<u64> {
     Ok(u64::from(pages("page_count")?.saturating_sub(pages("freelist_count")?)) * PAGE_BYTES)
 }
 
-/// The space that the writer may use until it measures again.
+/// How much space the writer may use before it has to measure the disk again.
 #[derive(Debug, Default)]
 pub(crate) struct Allowance {
     usage: DiskUsage,
@@ -247,8 +247,9 @@ impl Allowance {
             return false;
         };
 
-        // Replicas reach the watermark at different moments, so repair may pass it. However, it
-        // stops halfway to a full disk, or it would fill a small disk from a larger one.
+        // Repair may exceed the watermark, because replicas reach it at different times. It may
+        // only use half of the remaining space, so that a replica with a large disk cannot fill a
+        // smaller one.
         let reserved = self.usage.capacity() / 100 * i64::from(100 - percent);
         let for_others = if kind == CallKind::Client { reserved } else { reserved / 2 };
 

@@ -16,8 +16,9 @@ use crate::tables::record;
 use crate::tables::register::{self, RegisterHead, RegisterReadError};
 
 impl Batch<'_> {
-    /// Promises the ballot, and returns the accepted state and the record. Changes nothing if the
-    /// ballot is preempted or the register is damaged, or if the ballot has been promised before.
+    /// Handles a Paxos prepare: promises the ballot, and returns the accepted state and the stored
+    /// record. Nothing is written if the ballot is preempted or already promised, or if the
+    /// register is damaged.
     pub(super) fn prepare(
         &mut self,
         slot: Slot,
@@ -29,8 +30,8 @@ impl Batch<'_> {
         self.unless_damaged(slot, key, reply, ReplicaReply::Refused(Refusal::Damaged))
     }
 
-    /// Accepts a state, and promises `next`. Changes nothing if its ballot is preempted or the
-    /// register is damaged.
+    /// Handles a Paxos accept: stores the state and promises the `next` ballot. Nothing is written
+    /// if the ballot is preempted or the register is damaged.
     pub(super) fn accept(
         &mut self,
         slot: Slot,

@@ -92,8 +92,8 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Marks the slot's hash sums as uncertain, because a damaged row's contribution is unknown.
-    /// Its real key is unknown too, so the whole cache has to be cleared.
+    /// Invalidates the slot's Merkle hashes, because we cannot tell what a damaged row contributed
+    /// to them. The row's real key is unknown too, so the whole cache has to be cleared.
     fn mark_uncertain(&mut self, slot: Slot, count: SlotCount) {
         self.engine.cache.clear();
         let leaf = Leaf((slot.index() * Leaf::IN_SLOT) as u16);
@@ -190,8 +190,8 @@ fn drop_register(conn: &Connection, slot: Slot, row: &RegisterRow) -> rusqlite::
 }
 
 impl Batch<'_> {
-    /// Deletes the given rows if they are still damaged. Their share of the hash sums is unknown,
-    /// so the slot is recounted.
+    /// Deletes the given rows if they are still damaged. The slot's Merkle hashes are then
+    /// recomputed, because the rows' original hashes are unknown.
     pub(crate) fn delete_damaged(
         &mut self,
         seed: TokenSeed,

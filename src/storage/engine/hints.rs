@@ -167,7 +167,7 @@ impl Batch<'_> {
         self.reduced_targets.insert(target);
     }
 
-    /// Looks up the oldest hint of each target that had one removed.
+    /// Refreshes the oldest-hint timestamp of every node for which this batch removed a hint.
     pub(super) fn update_oldest_hints(&mut self) -> rusqlite::Result<()> {
         for target in std::mem::take(&mut self.reduced_targets) {
             // The union takes two index lookups, instead of a scan of all the target's hints.

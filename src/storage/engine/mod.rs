@@ -163,8 +163,8 @@ impl Engine {
         connection::set_synchronous(&self.conn, mode).map_err(|e| BatchError::of(&e))
     }
 
-    /// Saves the counters and hash sums, so that the next startup does not have to recount the
-    /// slots. Consumes the engine, because any later mutation would silently invalidate the sums.
+    /// Saves the counters and Merkle hashes, so that the next startup does not have to recount the
+    /// slots. Consumes the engine, because any later mutation would silently invalidate them.
     ///
     /// # Errors
     /// If the write fails, in which case the next startup recounts the slots.
@@ -269,12 +269,12 @@ pub(crate) struct Batch<'e> {
     /// The number of rows in the `results` table, including this batch's changes.
     table_results: u64,
     log: results::LogChanges,
-    /// Floors that this batch raised or deleted.
+    /// The purge floors that this batch has raised or deleted.
     pub(crate) changed_floors: BTreeMap<Slot, SlotFloor>,
     /// The targets that had a hint removed, and whose oldest hint may therefore have changed.
     pub(crate) reduced_targets: BTreeSet<NodeNum>,
     pub(crate) changes: Vec<KeyChange>,
-    /// The new records for the cache entries that this batch has hidden.
+    /// The records with which to refill the cache entries that this batch has invalidated.
     cached_rows: Vec<(Key, Option<Record>)>,
     /// The changes to report to the commit observer, if there is one.
     disk_changes: Vec<DiskChange>,
@@ -366,9 +366,9 @@ impl<'e> Batch<'e> {
 
     /// Writes a record if the replica rules allow it.
     ///
-    /// A slot transfer passes no floor, because its record is the newest one among the slot's other
-    /// replicas. Such a record is above any floor that they share, and replaces a damaged row
-    /// regardless of that row's version.
+    /// Slot transfers skip the purge floor check, because they carry the newest record that the
+    /// other replicas have, which cannot have been purged. For the same reason, a transferred
+    /// record always replaces a damaged row.
     pub(crate) fn write_over(
         &mut self,
         token: Token,
@@ -420,7 +420,8 @@ impl<'e> Batch<'e> {
         let conn = &self.engine.conn;
         let large = old.and_then(LoadedRow::large);
         let columns = match self.release_copy(token.slot(), key, record)? {
-            // The register already stored this large value, so the row takes it over.
+            // The Paxos register has already stored this large value, so reuse it instead of
+            // writing it again.
             Some(id) => {
                 if let Some(old_id) = large {
                     row::delete_large_value(conn, old_id)?;

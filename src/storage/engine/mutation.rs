@@ -62,7 +62,7 @@ pub enum Mutation {
     /// Replaces or deletes entries in the access token list.
     Tokens(Vec<(AccessId, Option<ListedToken>)>),
     ReserveClock(Hlc),
-    /// Saves the mark, a counter that lets peers detect a disk rollback.
+    /// Saves the counter that lets peers detect a disk rollback.
     Mark(u64),
     ReleaseClock(Hlc),
     /// Replaces at most `limit` expired values with their tombstones.
@@ -72,7 +72,7 @@ pub enum Mutation {
     },
     /// Merges records and registers received from another replica.
     MergeEntries(Vec<(Token, SlotEntry)>),
-    /// Deletes these keys' records if the floor covers them.
+    /// Deletes the records for these keys if they fall below the purge floor.
     DropCovered {
         floor: Floor,
         keys: Vec<(Token, Key)>,
@@ -84,10 +84,10 @@ pub enum Mutation {
     },
     /// Drops the next batch of redundant values that an older release left in registers.
     DropOldCopies,
-    /// Raises the floors and seals of these slots.
+    /// Raises the purge floor and the ballot cutoff (seal) of each slot.
     RaiseFloors(Vec<(Slot, SlotFloor)>),
-    /// Purges these keys where the rules allow it. Each raw key comes with the timestamp of its
-    /// entry in the tombstone list, if it has one.
+    /// Purges those keys that are eligible. Each key is paired with its timestamp in the tombstone
+    /// list, if it is listed there.
     Purge {
         seed: TokenSeed,
         drop: DropRequest,

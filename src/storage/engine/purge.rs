@@ -1,9 +1,11 @@
-//! The purge within a transaction: raises seals and floors, and drops tombstones and registers.
+//! The storage side of the tombstone purge. It records how far each slot has been purged, and
+//! deletes old tombstones and Paxos registers.
 //!
 //! Invariants:
 //! - Rows are dropped only as `protocol::repair::purge` allows. The transaction rechecks every
 //!   candidate that a scan found.
-//! - Damaged tombstones and registers are kept, since there is no telling whether they may go.
+//! - Damaged tombstones and registers are kept, since there is no telling whether they are safe to
+//!   delete.
 
 use a3_protocol::repair::purge::{self, RegisterAge};
 use a3_types::{DropRequest, DropResult, Floor, Hlc, Key, Slot, SlotFloor, TokenSeed};
@@ -15,7 +17,7 @@ use crate::tables::row::LoadedRow;
 use crate::tables::{floors, record};
 
 impl Batch<'_> {
-    /// Returns the slot's floor and seal, including this batch's changes.
+    /// Returns the slot's purge state, including this batch's uncommitted changes.
     pub(super) fn slot_floor(&self, slot: Slot) -> SlotFloor {
         self.changed_floors.get(&slot).copied().unwrap_or_else(|| self.engine.floors.get(slot))
     }
@@ -32,7 +34,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Deletes the slot's floor and seal, since this node is not a home replica of the slot.
+    /// Deletes the purge state of a slot for which this node is not a home replica.
     pub(super) fn drop_floor(&mut self, slot: Slot) -> rusqlite::Result<()> {
         if self.slot_floor(slot) != SlotFloor::default() {
             floors::delete(&self.engine.conn, slot)?;
@@ -41,7 +43,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Purges the candidates that the rules allow to be dropped.
+    /// Rechecks each candidate against the purge rules, and deletes the eligible ones.
     pub(super) fn purge(
         &mut self,
         seed: TokenSeed,
@@ -60,7 +62,8 @@ impl Batch<'_> {
                 Ok(key) => {
                     dropped += self.purge_key(seed, request, age, &floor, &key, *listed_at)?
                 }
-                // A list entry with a damaged key points to no record. A damaged register is kept.
+                // The key is damaged, so there is no record to look up. Delete its tombstone list
+                // entry, but never a damaged register.
                 Err(_) => self.delete_list_entry(request.slot, raw_key, *listed_at)?,
             }
         }

@@ -65,8 +65,8 @@ impl Batch<'_> {
         Ok(is_intact.then_some(stub))
     }
 
-    /// Drops the register's copy if this row makes it redundant. If the row has the same large
-    /// value, it is left in `large_values` and its ID is returned, so that the caller can reuse it.
+    /// Removes the copy of the value in the Paxos register if this row makes it redundant. If both
+    /// have the same large value, returns its ID in `large_values` so that the caller can reuse it.
     pub(super) fn release_copy(
         &self,
         slot: Slot,

@@ -52,7 +52,8 @@ pub(crate) fn page(
     conn.execute_batch("ROLLBACK").map_err(damaged)?;
 
     match page {
-        // Read the floor after the rows, so that it covers any tombstone that was just purged.
+        // Read the purge floor after the rows, so that it accounts for any tombstone purged in the
+        // meantime.
         Ok((entries, next)) => Ok(SlotPage { entries, floor: floors.get(slot).floor, next }),
         Err(UnreadableRow { key, reason }) => {
             metrics.report_damaged_row(slot, &key, &reason);
@@ -179,8 +180,8 @@ impl Batch<'_> {
         Ok(outcome)
     }
 
-    /// Deletes the records that the floor covers. A damaged record is kept because its version is
-    /// unknown, but any transferred record will replace it.
+    /// Deletes the records that fall below the purge floor. A damaged record is kept because its
+    /// version is unknown, but any transferred record will replace it.
     pub(super) fn drop_covered(
         &mut self,
         floor: &Floor,

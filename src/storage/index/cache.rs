@@ -35,7 +35,7 @@ pub(crate) struct CommitNumber(u64);
 enum Entry {
     /// `None` if the key has no row.
     Row(Option<Record>),
-    /// A transaction is changing the row, or tried to and failed.
+    /// The entry must not be served, because a write to the row is in progress or has failed.
     Hidden,
 }
 

@@ -68,7 +68,7 @@ struct RecountState {
     is_due: bool,
     has_exact_totals: bool,
     has_exact_sums: bool,
-    /// How many times the sums have become uncertain.
+    /// How many times the slot's Merkle hashes have been invalidated.
     times_uncertain: u64,
     /// Whether the last recount failed.
     has_failed: bool,
@@ -121,10 +121,10 @@ impl RecordCounters {
     }
 }
 
-/// The totals and hash sums of a slot, counted from its rows.
+/// A slot's totals and Merkle hashes, recomputed from its rows.
 pub(crate) struct SlotRecount {
     pub(crate) count: SlotCount,
-    /// `None` if the tokens of the rows are unknown.
+    /// The hash of each Merkle leaf, or `None` if the seed for hashing keys is not known yet.
     pub(crate) leaves: Option<Vec<HashSum>>,
 }
 
@@ -230,7 +230,7 @@ impl Counters {
             found.leaves.is_some() && recount.times_uncertain == baseline.times_uncertain;
     }
 
-    /// Marks the sums of a slot as uncertain, so that it is recounted.
+    /// Invalidates a slot's Merkle hashes and schedules a recount.
     pub(crate) fn mark_uncertain(&self, slot: Slot) {
         self.rows.lock().recounts[slot.index()].mark_uncertain();
         self.wake.notify_one();
@@ -252,7 +252,8 @@ impl Counters {
     }
 
     /// Waits for a slot that needs a recount. Returns `None` after [`Counters::stop_recounts`]. A
-    /// failed recount is retried after `retry_after`, or when the sums become uncertain.
+    /// failed recount is retried after `retry_after`, or when the slot's hashes are invalidated
+    /// again.
     pub(super) fn wait_due(&self, retry_after: Duration) -> Option<Slot> {
         let mut rows = self.rows.lock();
         loop {
@@ -278,7 +279,7 @@ impl Counters {
         self.wake.notify_all();
     }
 
-    /// Returns the hash sum of each slot, in order, if it is exact.
+    /// Returns each slot's Merkle hash in order, with `None` for slots that need a recount.
     pub(crate) fn slot_sums(&self) -> Vec<Option<HashSum>> {
         let rows = self.rows.lock();
         Slot::all()
@@ -286,12 +287,13 @@ impl Counters {
             .collect()
     }
 
-    /// Returns the hash sums of a slot's leaves, in order, if they are exact.
+    /// Returns the hashes of a slot's Merkle leaves in order, or `None` if the slot needs a
+    /// recount.
     pub(crate) fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>> {
         self.slot(slot).map(|(_, leaves)| leaves)
     }
 
-    /// Returns the totals and the leaves' hash sums of a slot, if they are exact.
+    /// Returns a slot's totals and leaf hashes, or `None` if the slot needs a recount.
     pub(super) fn slot(&self, slot: Slot) -> Option<(SlotCount, Vec<HashSum>)> {
         let rows = self.rows.lock();
         rows.recounts[slot.index()]
@@ -329,7 +331,8 @@ impl Counters {
         self.hints_full_at.store(stored_bytes, Ordering::Relaxed);
     }
 
-    /// Whether a hint was rejected for lack of space, and the hints have not yet shrunk by a tenth.
+    /// Whether hint storage is full. After a hint is rejected for lack of space, this stays true
+    /// until usage has dropped by 10%.
     pub(crate) fn has_full_hints(&self) -> bool {
         let full_at = self.hints_full_at.load(Ordering::Relaxed);
         if full_at > 0 && self.hints.lock().bytes() < full_at - full_at / 10 {

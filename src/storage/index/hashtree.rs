@@ -1,7 +1,8 @@
-//! The in-memory Merkle tree over the store's records: 65,536 leaves, and one sum per slot.
+//! The in-memory Merkle tree over the store's records: 65,536 leaves, and one combined hash per
+//! slot.
 //!
 //! Commits and recounts update it (see `counters` and `recount`). A bit that flips on disk does not
-//! change any sum, so it is only detected when the row is read.
+//! change any hash, so it is only detected when the row is read.
 
 use a3_types::{HashSum, Key, Leaf, Record, Slot, Token};
 
@@ -14,7 +15,8 @@ pub(crate) struct HashTreeChange {
     pub(crate) leaf: Leaf,
     pub(crate) count: SlotCount,
     pub(crate) sum: HashSum,
-    /// The old row was damaged. Its share of the sums is unknown, so the slot must be recounted.
+    /// Set if the old row was damaged. Its hash cannot be subtracted from the tree, so the slot
+    /// must be recounted.
     pub(crate) needs_recount: bool,
 }
 
@@ -46,7 +48,7 @@ impl HashTreeChange {
     }
 }
 
-/// The hash sums of leaves and slots. `Counters` knows which of them are exact.
+/// The hashes of all leaves and slots. `Counters` tracks which of them are valid.
 pub(super) struct HashTree {
     // A single array of structs would need a third more memory for padding. Both arrays start out
     // zeroed, so they use no physical memory until they are written.
@@ -75,7 +77,7 @@ impl HashTree {
         self.slots[slot.index()]
     }
 
-    /// Returns the sums of the slot's leaves, in order.
+    /// Returns the hashes of the slot's leaves, in order.
     pub(super) fn leaves(&self, slot: Slot) -> Vec<HashSum> {
         leaves_of(slot).map(|leaf| self.leaf(leaf)).collect()
     }
@@ -84,7 +86,8 @@ impl HashTree {
         HashSum { hash: self.hashes[leaf.index()], records: self.records[leaf.index()] }
     }
 
-    /// Replaces the `before` sums with those that a recount `found`, preserving any later changes.
+    /// Corrects a slot's leaf hashes by the difference between `found` and `before`. This preserves
+    /// any changes made during the recount.
     pub(super) fn replace(&mut self, slot: Slot, found: &[HashSum], before: &[HashSum]) {
         for (leaf, (found, before)) in leaves_of(slot).zip(found.iter().zip(before)) {
             let mut change = *found;

@@ -96,7 +96,8 @@ fn count_rows(
             .map(|seed| seed.token(raw_key))
             .filter(|token| i64::from(token.slot().0) == stored_slot);
         if stored_slot != i64::from(slot.0) {
-            // The slot only ends at a row that definitely belongs to another slot.
+            // Keep going past damaged rows, and stop only at one that definitely belongs to another
+            // slot.
             if token.is_some() || seed.is_none() {
                 break;
             }
@@ -115,8 +116,8 @@ fn count_rows(
     Ok(SlotRecount { count, leaves: sums_are_known.then_some(leaves) })
 }
 
-/// Returns a row's contribution to the sums, or `None` if it is damaged. Damage that only reading
-/// the large value would reveal goes unnoticed.
+/// Returns a row's contribution to the Merkle tree, or `None` if it is damaged. Damage that only
+/// reading the large value would reveal goes unnoticed.
 fn sum_of(row: &Row<'_>, token: Token, raw_key: &[u8]) -> rusqlite::Result<Option<HashSum>> {
     let Ok(key) = Key::new(raw_key.to_vec()) else { return Ok(None) };
     if row.get_ref(COLUMN_LARGE)? == ValueRef::Null {

@@ -56,7 +56,8 @@ impl LeafScan {
     /// Returns the contents, sorted by token.
     pub(crate) fn finish(mut self, counters: &Counters) -> LeafContents {
         if !self.found.strays.is_empty() {
-            // The hash tree still includes the original keys of these rows.
+            // The Merkle tree still reflects these rows as they were before the damage, so it must
+            // be recomputed.
             counters.mark_uncertain(self.slot);
         }
         self.found.intact.sort_unstable();

@@ -157,8 +157,8 @@ impl<'a> ScanMerge<'a> {
 
         let mut builder = ScanPageBuilder::new(self.scan);
         while let Some(MergedKey { key, copy, has_row }) = self.next()? {
-            // If tombstones are being omitted, seeing one means that its slot has reached the
-            // limit. End the page after it.
+            // When tombstones are omitted, one only shows up here if its slot has already skipped
+            // the maximum number. End the page after it.
             let is_tombstone = copy.as_ref().is_some_and(|copy| copy.tombstone);
             let is_last = self.scan.omitted_max > 0 && has_row && is_tombstone;
             let resume_at = is_last.then(|| behind(&key));
@@ -191,7 +191,7 @@ impl<'a> ScanMerge<'a> {
             newest = newer(newest, self.take(index)?);
         }
 
-        // An omitted tombstone may supersede the hints.
+        // The key may have a tombstone that the scan skipped, and that is newer than its hints.
         if !has_row
             && self.scan.omitted_max > 0
             && let Some(row) = record::load(self.conn, slot, &key)?
@@ -372,7 +372,8 @@ fn read_records(
             continue;
         };
         if !key.as_bytes().starts_with(prefix) {
-            // If this row's key is damaged, it may hide later rows or really match the prefix.
+            // A damaged key cannot be trusted to end the range: its real key, or those of later
+            // rows, may still match the prefix.
             if !slot_walk::is_intact(row, seed)? {
                 metrics.report_damaged_row(slot, &key, &"the row after the prefix is damaged");
                 doubtful.insert(slot);
@@ -410,7 +411,8 @@ fn read_hints(
     while let Some(row) = rows.next()? {
         rows_read += 1;
         let Some(key) = key_of(row, AFTER_RECORD) else {
-            // Every reader skips such a hint. It cannot be delivered, and no result depends on it.
+            // It is safe to skip this damaged hint, because it can never be delivered or returned
+            // by a read.
             metrics.report_damaged_row(range.slot, &"unreadable", &"invalid hint key");
             continue;
         };

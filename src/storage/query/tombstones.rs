@@ -192,7 +192,8 @@ impl ChunkedScan for HintedSlotsScan {
     }
 }
 
-/// Finds the registers in a sealed slot that must be settled before its floor can be raised.
+/// Finds the Paxos registers with unfinished writes, which must be completed before the slot's
+/// tombstones can be purged.
 pub(crate) struct UnsettledScan {
     pub(crate) found: SealResult,
     floor: SlotFloor,

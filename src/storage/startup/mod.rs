@@ -64,7 +64,8 @@ pub(crate) fn open(
 ) -> Result<(Identity, Engine, CheckOutcome), OpenError> {
     let identity = dir.start(options.node, now_ms, entropy)?;
 
-    // Reopen after a renewal, because the first engine loaded state that has since been deleted.
+    // Recovering from a disk rollback deletes state that the engine has already loaded, so the
+    // database is reopened in that case.
     let result = apply_renewal(dir, options, &identity)
         .and_then(|()| open_checked(dir, options, identity.has_peers()));
     let (mut identity, (engine, checks)) = match result {
@@ -91,7 +92,7 @@ pub(crate) fn open(
     Ok((identity, engine, checks))
 }
 
-/// Deletes the node's promises if the identity file asks for it.
+/// Deletes the node's Paxos promises if the identity file records a disk rollback.
 fn apply_renewal(dir: &DataDir, options: &Options, identity: &Identity) -> Result<(), OpenError> {
     match &identity.renewal {
         Some(Renewal::Forget { keeps_instance_above, only_copies }) => {

@@ -43,7 +43,7 @@ pub(crate) fn forget_promises(
     Ok(())
 }
 
-/// Returns the identity after its renewal is complete.
+/// Returns the identity with any pending rollback recovery applied.
 pub(super) fn renewed_identity(identity: Identity, entropy: &dyn Entropy) -> Identity {
     match identity.renewal {
         None => identity,
@@ -75,7 +75,7 @@ pub(crate) struct Retention<'a> {
     pub(crate) topology: Option<&'a Topology>,
 }
 
-/// Deletes everything that only the old instance could vouch for.
+/// Deletes the old instance's Paxos and purge state, which a new instance must not inherit.
 pub(crate) fn delete_promises(
     conn: &Connection,
     retention: &Retention<'_>,

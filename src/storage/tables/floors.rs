@@ -1,5 +1,6 @@
-//! Each slot's purge floor and seal. They are stored on disk with a checksum, and cached in memory
-//! because every request needs them.
+//! Stores each slot's purge floor (how far its tombstones have been purged) and seal (the cutoff
+//! for Paxos ballots). Both are checksummed on disk, and cached in memory because every request
+//! needs them.
 //!
 //! Invariants:
 //! - The floors in memory are on disk, too. A batch sees the floors that it raises; everything else
@@ -20,11 +21,11 @@ const SELECT: &str = "SELECT slot, written, hlc, writer, rmw, ballot_hlc, ballot
     checksum FROM floors ORDER BY slot";
 const PUT: &str = "REPLACE INTO floors VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
 
-/// The floors of all slots, shared by the store's threads.
+/// The purge floors of all slots, shared by the store's threads.
 pub(crate) struct FloorTable(RwLock<Box<[SlotFloor]>>);
 
 impl FloorTable {
-    /// Reads all floors.
+    /// Loads the purge floors of all slots.
     ///
     /// # Errors
     /// [`StoreError::Damaged`] if a floor is damaged or cannot be read.
@@ -46,7 +47,7 @@ impl FloorTable {
         self.0.read()[slot.index()]
     }
 
-    /// Updates the in-memory floors once the changes are committed.
+    /// Updates the cached purge floors once the changes are committed.
     pub(crate) fn set(&self, changes: impl Iterator<Item = (Slot, SlotFloor)>) {
         let mut floors = self.0.write();
         for (slot, floor) in changes {
@@ -55,7 +56,7 @@ impl FloorTable {
     }
 }
 
-/// Inserts or replaces a slot's floor and seal.
+/// Inserts or replaces a slot's purge state.
 pub(crate) fn put(conn: &Connection, slot: Slot, slot_floor: &SlotFloor) -> rusqlite::Result<()> {
     let SlotFloor { floor: Floor { written, version, ballot }, sealed } = slot_floor;
     conn.prepare_cached(PUT)?.execute(params![

@@ -132,8 +132,8 @@ pub(crate) fn put_accepted(
     }
 }
 
-/// Returns the key's register head. `None` may also mean that the row's key is damaged; use
-/// [`head`] to rule that out.
+/// Returns the metadata of the key's register. `None` may also mean that the row's key is damaged;
+/// use [`head`] to rule that out.
 pub(crate) fn find_head(
     conn: &Connection,
     slot: Slot,
@@ -145,7 +145,8 @@ pub(crate) fn find_head(
     found.optional()?.map(|head| head.ok_or(damaged)).transpose()
 }
 
-/// Returns the key's register head, or the default if the key definitely has no register.
+/// Returns the metadata of the key's register, or the default if the key definitely has no
+/// register.
 pub(crate) fn head(
     conn: &Connection,
     slot: Slot,
@@ -292,8 +293,8 @@ pub(crate) fn intact_record(
     Ok(Some(intact.record))
 }
 
-/// The part of a register that the head checksum covers: everything but the record's contents. The
-/// default value stands for a key without a register.
+/// A register's metadata, which is everything except the record's contents. It has its own
+/// checksum. The default value stands for a key without a register.
 #[derive(Default)]
 pub(crate) struct RegisterHead {
     pub(crate) promised: Ballot,

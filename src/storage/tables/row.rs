@@ -80,8 +80,8 @@ pub(crate) const SELECT_UNLESS_LARGE: &str = select_unless_large!(
 );
 const SELECT_OUTLINE: &str = select_outlines!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
 
-/// Selects the outlines after a position, across slots. An outline is the complete record if
-/// [`COLUMN_LARGE`] is NULL.
+/// Selects the rows after a position, across slots, without their large values. A row holds the
+/// complete record if [`COLUMN_LARGE`] is NULL.
 pub(crate) const WALK_OUTLINES: &str = select_outlines!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key"
 );

@@ -72,7 +72,8 @@ pub(crate) fn clock_reservation(conn: &Connection) -> Result<Hlc, StoreError> {
     Ok(Hlc(u64::from_be_bytes(bytes)))
 }
 
-/// Reserves the clock up to `until`. A reservation never shrinks.
+/// Records that the node may issue timestamps up to `until`. This never lowers an existing
+/// reservation.
 pub(crate) fn reserve_clock(conn: &Connection, until: Hlc) -> rusqlite::Result<()> {
     let stored = read(conn, CLOCK)?.and_then(Fact::into_u64);
     if stored.is_some_and(|stored| stored >= until.0) {
@@ -81,7 +82,7 @@ pub(crate) fn reserve_clock(conn: &Connection, until: Hlc) -> rusqlite::Result<(
     save(conn, CLOCK, &until.0.to_be_bytes())
 }
 
-/// Sets the reservation to `last`, even if that shrinks it.
+/// Sets the clock reservation to `last`, even if that lowers it.
 pub(crate) fn release_clock(conn: &Connection, last: Hlc) -> rusqlite::Result<()> {
     save(conn, CLOCK, &last.0.to_be_bytes())
 }
@@ -103,12 +104,12 @@ pub(crate) fn forget_instance(conn: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Records that the saved sums with this checksum match the current rows.
+/// Stores the checksum of the saved counters, which marks them as up to date.
 pub(crate) fn save_sums_checksum(conn: &Connection, checksum: u64) -> rusqlite::Result<()> {
     save(conn, SUMS, &checksum.to_be_bytes())
 }
 
-/// Returns the checksum of the saved sums, or `Some(None)` if it is damaged.
+/// Returns the checksum of the saved counters, or `Some(None)` if it is damaged.
 pub(crate) fn sums_checksum(conn: &Connection) -> rusqlite::Result<Option<Option<u64>>> {
     Ok(read(conn, SUMS)?.map(Fact::into_u64))
 }

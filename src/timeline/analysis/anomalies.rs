@@ -48,7 +48,8 @@ impl ClientKnowledge {
     }
 }
 
-/// The unconditional puts that began while one version was the newest that clients had read.
+/// The unconditional puts that started while a given version was the latest one that any client had
+/// read.
 #[derive(Default)]
 struct Overwrites {
     count: usize,
@@ -67,7 +68,8 @@ impl Narrator<'_> {
         let mut overwrites_by_version: BTreeMap<Version, Overwrites> = BTreeMap::new();
 
         for (index, entry) in self.observations.iter().enumerate() {
-            // A response is judged by what clients knew when its request began.
+            // Remember what clients knew when each request began, because its response is checked
+            // against that.
             if let Observation::Request(request) = entry.observation {
                 requests.insert(index, (request, knowledge));
             }

@@ -106,7 +106,7 @@ impl CausalLinks {
             .or_else(|| candidates.iter().rposition(got_no_reply))
     }
 
-    /// Returns what the sender of a message learned about it.
+    /// Returns the outcome of a message as its sender saw it.
     pub(super) fn result<'a>(
         &self,
         observations: &[TimedObservation<'a>],

@@ -17,7 +17,7 @@ pub(super) const HINT_HEIGHT: f32 = 16.0;
 pub(super) const OPERATION_HEIGHT: f32 = 36.0;
 const FAULT_HEIGHT: f32 = 20.0;
 const WIDTH_MIN: f32 = 680.0;
-/// Routine messages are drawn only if they are among this many most recent events.
+/// Routine messages are only drawn within the last `DETAILED_EVENTS_MAX` events.
 const DETAILED_EVENTS_MAX: usize = 160;
 /// At most this many events are drawn. Earlier ones only determine the state at the left edge.
 const DRAWN_EVENTS_MAX: usize = 500;
@@ -182,7 +182,8 @@ impl<'a> Geometry<'a> {
                 matches!(event.kind, EventKind::Stored | EventKind::Gap)
                     && (is_node(&event.node) || event.node.is_none())
             });
-            // A fallback has no band, so its hints sit directly below its baseline.
+            // A fallback node has no record band in the diagram, so draw its hints directly below
+            // its line.
             let offset = if has_band { 3.0 } else { 1.0 - BAND_HEIGHT / 2.0 };
             let hints = timeline
                 .events

@@ -24,7 +24,7 @@ const QUIET_LOG_BYTES: usize = 8 << 10;
 const KEY_OVERHEAD_BYTES: usize = 200;
 /// The limit for past faults, and for gaps that affect all keys.
 const CLUSTER_EVENTS_MAX: usize = 1000;
-/// This many of the most recent faults are shown even if nothing happened to the key during them.
+/// How many recent faults are always shown, even if nothing happened to the key during them.
 const RECENT_FAULT_COUNT: usize = 2;
 const BLOOM_FILTER_WORDS: usize = 1 << 18;
 

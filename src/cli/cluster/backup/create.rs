@@ -41,7 +41,7 @@ pub(super) async fn run(
     let (cluster_id, is_secured) = identify_cluster(&client, host).await?;
 
     fs::create_dir_all(dir).map_err(|e| write_error(dir, &e))?;
-    // This file is never completed. Its lock keeps other backups out of the directory.
+    // This file only serves as a lock that keeps other backups out of the directory.
     let _lock = PartFile::begin(&dir.join("running"))?;
 
     let mut backup = resume_or_begin(dir, &cluster_id)?;

@@ -44,7 +44,8 @@ pub(super) struct Manifest {
     pub(super) missing_slots: Vec<String>,
     /// False if a quorum relied on a fallback. Writes from that outage may then be missing.
     pub(super) strict: bool,
-    /// Whether the backup still contains every strict write. Present only if `strict` is false.
+    /// Whether the backup still contains every write that a majority acknowledged. Present only if
+    /// `strict` is false.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) covered: Option<bool>,
     pub(super) keys: u64,
@@ -84,7 +85,7 @@ impl Manifest {
         (!gaps.is_empty()).then(|| gaps.join("; "))
     }
 
-    /// Whether the replicas that responded hold every strict write.
+    /// Whether the replicas that responded hold every write that a majority acknowledged.
     pub(super) fn is_covered(&self) -> bool {
         self.covered.unwrap_or(self.strict)
     }

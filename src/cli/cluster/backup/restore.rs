@@ -100,7 +100,8 @@ impl RestoreArgs {
         let prefixes = Prefixes::new(&self.prefix)?;
         let (cluster_id, is_secured) = identify_cluster(&client, host).await?;
 
-        // Only a full restore with default options sends the same data on every run.
+        // Only a full restore with default options can be resumed, because it sends the same data
+        // on every run.
         let is_resumable = !self.needs_cluster_backup();
         let (mut backup, warning) = choose_backup(path, &cluster_id, is_resumable)?;
         let progress_path = is_resumable.then(|| progress_file(&backup, &cluster_id));

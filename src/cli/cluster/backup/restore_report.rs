@@ -64,7 +64,8 @@ impl RestoreReport {
         }
     }
 
-    /// Counts the records that were never sent, because the comparison showed no need to.
+    /// Counts the records that were not sent because the comparison showed that they need no
+    /// restoring.
     pub(super) fn add_unsent(&mut self, differences: Differences, overwrites: bool) {
         self.unchanged += differences.same;
         if !overwrites {

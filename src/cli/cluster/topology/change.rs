@@ -174,7 +174,7 @@ impl NodeCandidates<'_> {
     }
 }
 
-/// Formats a change in progress in one line.
+/// Returns a one-line summary of a change in progress.
 pub(in crate::cli) fn summary(change: &ChangeBody) -> String {
     let ChangeBody { text, since, slots, .. } = change;
     let moving = counted(slots, "slot");

@@ -65,7 +65,7 @@ pub(super) struct LearnerProgress {
     pub(super) has_begun: Cell<bool>,
 }
 
-/// The conversation with one learner.
+/// An interactive lesson session.
 pub(super) struct Dialog<'a> {
     runner: &'a mut LessonRunner,
     learner_command: &'a LearnerCommand,

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use a3_timeline::{EventKind, Timeline, TimelineEvent};
 
-/// A line shows only the last changes, so that it fits a terminal.
+/// How many recent changes to show per node, so that each line fits in a terminal.
 const CHANGES_MAX: usize = 3;
 
 /// Formats the changes since `since_ms`, which omits whatever earlier lessons left on the disks.

@@ -22,14 +22,16 @@ use crate::rest::cluster::{HealthBody, RingBody};
 use crate::rest::states::HealthStatus;
 use crate::system::SystemClock;
 
-/// How long a `~` check waits. It covers two periodic rounds of anti-entropy.
+/// How long to wait for the output that a `~` line in a lesson expects. This is enough for two
+/// rounds of anti-entropy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long to wait for a topology change, which can take minutes on an overloaded machine.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait for the cluster to recover from earlier faults, such as by delivering hints.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How many times a command with a `>` check is tried while the cluster is unavailable.
+/// How many times to try a command whose output is checked by a `>` line, if the cluster is
+/// unavailable.
 const ATTEMPTS_MAX: u32 = 5;
 /// How many distinct outputs are kept from a command's earlier attempts.
 const EARLIER_OUTPUTS_MAX: usize = 8;

@@ -243,8 +243,8 @@ impl CounterJudge {
         }
     }
 
-    /// Returns the operations of the most recent lost increment, and of the surviving increment
-    /// that wrote the same count. If the counter is still lower, its last increment is used.
+    /// Returns the operations of the most recent lost increment and of the increment that overwrote
+    /// it. If the counter has not reached that value again, its latest increment is shown instead.
     fn last_lost(&self, path: &[usize]) -> Vec<CounterOperation> {
         let survivor_of = |increment: &Increment| path.get(increment.count as usize - 1);
         let is_lost = |(id, increment): &(usize, &Increment)| {

@@ -85,7 +85,8 @@ pub(super) struct LoadPlan {
     pub(super) pace: LoadPace,
     run_id: u32,
     seed: TokenSeed,
-    /// Never empty. Every strategy has one counter per slot, so a fault affects them all equally.
+    /// The slots that hold the counters; there is at least one. Every strategy has one counter per
+    /// slot, so a fault affects them all equally.
     slots: Vec<Slot>,
 }
 

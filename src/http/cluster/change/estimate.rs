@@ -1,4 +1,4 @@
-//! Estimates the speed of a topology change, measured from when a client first asked about it.
+//! Estimates the speed of a topology change. Measuring starts when a client first queries it.
 //!
 //! Each node makes its own estimate. It is only approximate, because slots vary in size and client
 //! load can change.

@@ -18,7 +18,7 @@ pub(in crate::http) struct NodeText(String);
 #[schema(value_type = String, example = "b", min_length = 1, max_length = 64, format = "zone")]
 pub(super) struct ZoneText(String);
 
-/// The share of the slots that a member has, relative to the other members.
+/// A member's share of the slots, relative to the other members.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(value_type = u32, minimum = 0, maximum = 1000)]
 pub(super) struct WeightNumber(u32);
@@ -113,7 +113,7 @@ pub(super) struct RecoverBody {
     lost: Vec<InstanceText>,
 }
 
-/// An instance of a node.
+/// The ID of a node instance.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(value_type = String, format = "uuid")]
 pub(super) struct InstanceText(String);

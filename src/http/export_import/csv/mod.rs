@@ -275,7 +275,8 @@ impl CsvRows {
             fields.value = (has_column("value") || has_column("value_base64")).then(String::new);
         }
 
-        // A row that keeps its version must be provably complete.
+        // A truncated value must never be stored under its original version, so require proof that
+        // the row is complete.
         if fields.version.is_some() {
             if self.is_finished && fields.checksum.is_none() {
                 return Err(LineError::bad(

@@ -147,7 +147,8 @@ fn parse_and_authorize(
     Ok(operation)
 }
 
-/// Builds the response, and marks it with what the outer layers cannot tell from its status.
+/// Builds the response, and attaches markers for details that the middleware cannot infer from the
+/// status code.
 fn batch_response(
     api: &ApiState,
     items: &[Result<ParsedOperation, Problem>],
@@ -204,7 +205,7 @@ fn raw_field<'a>(object: &'a [u8], name: &str) -> Option<&'a str> {
     fields.remove(name).map(RawValue::get)
 }
 
-/// Several operations.
+/// The body of a batch request.
 #[derive(Debug, serde::Deserialize, utoipa::ToSchema)]
 #[schema(as = Batch, example = json!({"ops": [
     {"op": "put", "key": "city", "value": "Fes"},
@@ -216,7 +217,7 @@ fn raw_field<'a>(object: &'a [u8], name: &str) -> Option<&'a str> {
     reason = "only used for OpenAPI, because serde cannot report more than one error"
 )]
 struct BatchRequest {
-    /// The operations.
+    /// The operations to run.
     #[schema(max_items = 1000, value_type = Vec<BatchOperationBody>)]
     ops: Vec<Value>,
 }

@@ -246,7 +246,7 @@ impl JsonFields {
     }
 }
 
-/// One operation.
+/// A single operation in a batch.
 #[derive(Debug, utoipa::ToSchema)]
 #[schema(as = BatchOperation)]
 #[expect(dead_code, reason = "only used for OpenAPI")]
@@ -269,10 +269,10 @@ pub(super) struct BatchOperationBody {
     /// The upper bound for the result of an `add`.
     #[schema(nullable = false)]
     max: Option<i64>,
-    /// The value of a put in base64.
+    /// The base64-encoded value for a `put` operation.
     #[schema(nullable = false)]
     value_base64: Option<String>,
-    /// The content type of the value of a put. The default is `application/octet-stream`.
+    /// The content type for a `put` operation. The default is `application/octet-stream`.
     #[schema(nullable = false)]
     content_type: Option<String>,
     #[schema(schema_with = ttl_schema, required = false)]
@@ -315,7 +315,7 @@ fn idempotency_key_schema() -> Schema {
         .into()
 }
 
-/// The kind of an operation.
+/// The operation type.
 #[derive(Debug, utoipa::ToSchema)]
 #[schema(rename_all = "lowercase")]
 #[expect(dead_code, reason = "only used for OpenAPI")]

@@ -95,7 +95,8 @@ metrics::table! {
 /// A client connection, either in plaintext or over TLS.
 type ClientStream = Either<TcpStream, TlsStream>;
 
-/// Marks a response that is not sent. Its connection is closed, or its HTTP/2 stream is reset.
+/// Marks a response to be discarded. The server closes the connection or resets the HTTP/2 stream
+/// instead of sending it.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the response was discarded by `a3 dev drop`")]
 pub(in crate::http) struct LostResponse;
@@ -131,7 +132,7 @@ struct Server<H> {
     handler: H,
     http: Builder<ConnectionTasks>,
     tasks: ConnectionTasks,
-    /// Whether each response is the last one on its connection.
+    /// Set during shutdown, when each connection is closed after its next response.
     is_shutting_down: Arc<AtomicBool>,
     /// Tells every connection to close once it has finished its current requests.
     draining: CancellationToken,

@@ -63,7 +63,8 @@ pub(super) struct Traffic {
     is_multiplexed: AtomicBool,
     /// The last response may have left a request body unread.
     may_have_unread_body: AtomicBool,
-    /// The bytes read since the last request ended: a head, and maybe more.
+    /// The bytes read since the last request finished: the next request's headers, and possibly
+    /// more.
     head: Mutex<Vec<u8>>,
 }
 
@@ -197,7 +198,8 @@ impl<S> GuardedStream<S> {
         }
     }
 
-    /// Handles received bytes. They belong to a head, unless a request is in progress.
+    /// Handles received bytes. If no request is in progress, they are part of the next request's
+    /// headers.
     fn on_bytes_read(&mut self, bytes: &[u8]) {
         if self.traffic.is_busy() || self.traffic.is_multiplexed.load(Ordering::Relaxed) {
             return;
@@ -248,8 +250,8 @@ impl<S> GuardedStream<S> {
             self.wait_for(ExpectedInput::NextRequest, self.deadlines.idle);
         }
 
-        // The timer may be too late, if a head began on an idle connection. Or it may be too early,
-        // because it is reset lazily.
+        // The timer may not match the deadline. The deadline moves up when a request starts to
+        // arrive on an idle connection, and the timer is only reset lazily when it is extended.
         if self.read_timer.deadline() > self.read_deadline {
             self.read_timer.as_mut().reset(self.read_deadline);
         }

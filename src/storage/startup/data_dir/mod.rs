@@ -117,7 +117,7 @@ pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, Ope
     let Identity { node, known_addresses, .. } = identity_of(path)?.ok_or_else(missing)?;
 
     let io_error = |source| OpenError::Io { path: path.to_owned(), source };
-    // Move the database first, or a power failure could leave it to the new instance.
+    // Move the database first. Otherwise, the new instance could inherit it after a power failure.
     let archive = dir.archive_database().map_err(io_error)?;
     dir.save(&Identity { known_addresses, ..fresh(node, entropy) }).map_err(io_error)?;
     Ok(archive)

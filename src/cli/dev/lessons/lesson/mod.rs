@@ -82,7 +82,7 @@ pub(in crate::cli) struct Lesson {
     pub(in crate::cli) key: Option<String>,
     /// Maps each highlighted term that is in the glossary to the title of its entry.
     pub(in crate::cli) words: BTreeMap<String, String>,
-    /// At least one step.
+    /// The lesson's steps. Never empty.
     pub(in crate::cli) steps: Vec<LessonStep>,
     pub(in crate::cli) challenge: Option<Challenge>,
     /// The text after the last step, or after the challenge is solved.
@@ -109,7 +109,7 @@ pub(in crate::cli) struct Challenge {
 pub(in crate::cli) struct LessonStep {
     pub(in crate::cli) text: String,
     pub(in crate::cli) question: Option<LessonQuestion>,
-    /// At least one command.
+    /// The step's commands. Never empty.
     pub(in crate::cli) commands: Vec<LessonCommand>,
     /// The explanation of the result.
     pub(in crate::cli) why: String,
