@@ -1,4 +1,4 @@
-//! `a3 learn` on real nodes: a built-in lesson, a teacher's own, and the cluster's shutdown.
+//! Tests `a3 learn` on real nodes: built-in lessons, custom lessons, and cluster shutdown.
 //! `tests/system/run lessons` checks all built-in lessons.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -20,18 +20,21 @@ struct Learner {
 }
 
 impl Learner {
-    /// Starts `a3 learn`. Its working directory has `lesson.md` with this text.
+    /// Starts `a3 learn` in a directory whose `lesson.md` contains `lesson`.
     fn start(arguments: &[&str], lesson: &str) -> Self {
-        let (home, port) = (tempfile::tempdir().unwrap(), free_ports());
+        let home = tempfile::tempdir().unwrap();
+        let port = free_ports();
         std::fs::write(home.path().join("lesson.md"), lesson).unwrap();
+
         let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
         command.env_clear().env("TMPDIR", home.path()).current_dir(home.path());
         command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        // The machine of a test may be much busier than that of a learner.
+        // A test machine may be much busier than a learner's.
         command.env("REQUEST_TIMEOUT", "10s");
         command.arg("learn").args(arguments).arg(format!("--base-port={port}"));
         command.arg(format!("--mesh-base-port={}", port + PORTS / 2));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
         Self { child: command.spawn().unwrap(), port, home }
     }
 
@@ -48,10 +51,11 @@ impl Learner {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Returns the exit code and all output. No node and no directory may be left.
+    /// Returns the exit code and all output, after checking that no node or data was left behind.
     fn finish(self) -> (Option<i32>, String) {
         let output = self.child.wait_with_output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+
         assert!(are_free(self.port), "a node still runs:\n{text}");
         assert_eq!(self.home.path().read_dir().unwrap().count(), 1, "data is left:\n{text}");
         (output.status.code(), text)
@@ -67,7 +71,7 @@ fn built_in_lesson_passes_its_check() {
     assert!(!output.contains("repeating the lesson"), "{output}");
 }
 
-/// These solutions differ from those on the pages, so that each needs only one cut.
+/// These solutions differ from the published ones, so that each needs only one partition.
 #[test]
 fn challenges_reject_an_empty_and_a_nearly_right_attempt() {
     let attempts = [
@@ -87,15 +91,20 @@ fn challenges_reject_an_empty_and_a_nearly_right_attempt() {
             "a3 put color red --host n3 --consistency one; a3 get color",
         ),
     ];
+
     let mut learner = Learner::start(&["18"], "");
-    for (nearly, _, right) in attempts {
-        learner.type_in(&format!("\ncheck\nhint\na3 dev cut 3; {nearly}\ncheck\n{right}\n\n"));
+    for (near_miss, _, solution) in attempts {
+        learner
+            .type_in(&format!("\ncheck\nhint\na3 dev cut 3; {near_miss}\ncheck\n{solution}\n\n"));
     }
     let (code, output) = learner.finish();
+
     let words = output.split_whitespace().collect::<Vec<_>>().join(" ");
     let mut rest = words.as_str();
-    for (nearly, why, right) in attempts {
-        for wanted in ["Not yet:", "Hint 1 of 3", nearly, "Not yet:", why, right, "Solved:"] {
+    for (near_miss, reason, solution) in attempts {
+        for wanted in
+            ["Not yet:", "Hint 1 of 3", near_miss, "Not yet:", reason, solution, "Solved:"]
+        {
             rest = rest.split_once(wanted).unwrap_or_else(|| panic!("no {wanted:?}:\n{output}")).1;
         }
     }
@@ -107,6 +116,7 @@ fn challenges_reject_an_empty_and_a_nearly_right_attempt() {
 fn failed_check_names_its_line_and_shows_the_output() {
     let lesson = "\u{feff}# Mine\r\n\r\n    $ V=blue\r\n    $ echo $V\r\n    > green\r\n";
     let (code, output) = Learner::start(&["--check", "lesson.md"], lesson).finish();
+
     assert_eq!(code, Some(1), "{output}");
     assert!(output.contains("FAILED  Mine\n\n$ V=blue\n$ echo $V\nblue\n"), "{output}");
     assert!(output.ends_with("lesson.md:4: the output does not contain \"green\"\n"), "{output}");
@@ -117,17 +127,20 @@ fn learner_guesses_types_commands_and_ends_with_ctrl_c() {
     let lesson =
         "# Mine\n? Which?\n- blue\n- green\n\n    $ echo $V\n    > green\n\nThat is why.\n";
     let mut learner = Learner::start(&["lesson.md"], lesson);
-    // The step stays open until its check holds.
+
+    // The lesson does not advance until the step's check passes.
     learner.type_in("\n1\nV=green\n\n");
     learner.read_until("The right answer is 2) green");
+
     learner.type_in("echo begun; sleep 600\n");
     learner.read_until("begun");
-    // The first Ctrl-C ends only the typed command.
+    // The first Ctrl-C interrupts only the running command.
     learner.signal(Signal::INT);
     learner.type_in("a3 explain hints; echo explained\n");
     learner.read_until("explained");
-    // Closing stdin would end the lessons, too.
-    let _open = learner.child.stdin.take();
+
+    // Keep stdin open, because closing it would also quit the lesson.
+    let _stdin = learner.child.stdin.take();
     // Signals in quick succession count as one.
     let mut signals = 0..60;
     while learner.child.try_wait().unwrap().is_none() {
@@ -136,6 +149,7 @@ fn learner_guesses_types_commands_and_ends_with_ctrl_c() {
         #[expect(clippy::disallowed_methods, reason = "this test polls a process")]
         std::thread::sleep(std::time::Duration::from_secs(1));
     }
+
     let (code, output) = learner.finish();
     assert_eq!(code, Some(0), "{output}");
     assert!(output.contains("To continue, run: a3 learn lesson.md"), "{output}");

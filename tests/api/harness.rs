@@ -1,5 +1,5 @@
-//! Nodes in this process, built as the server builds them. Each has its own store in a temporary
-//! directory, and its mesh and REST on free loopback ports. Only the metrics recorder is missing,
+//! In-process nodes, assembled the same way as in the server. Each node has its own store in a
+//! temporary directory, and listens on free loopback ports. Only the metrics recorder is missing,
 //! because a process can have only one.
 
 use std::path::Path;
@@ -28,7 +28,7 @@ pub(crate) const METRICS: &str = "# TYPE a3_test counter\na3_test 1\n";
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
     pub(crate) rf: u8,
-    /// The time in the id of a cluster of several nodes.
+    /// The creation time that goes into the ID of a multi-node cluster.
     pub(crate) bootstrapped_ms: u64,
     pub(crate) http: http::Options,
 }
@@ -42,9 +42,9 @@ impl Default for Setup {
     }
 }
 
-/// The addresses of a node, and its seeds.
+/// The settings that a node keeps across restarts.
 #[derive(Clone, Debug)]
-struct Place {
+struct NodeConfig {
     number: u16,
     http: String,
     mesh: String,
@@ -55,8 +55,8 @@ struct Place {
 /// A cluster of one or more nodes. Its files are deleted when it is dropped.
 pub(crate) struct Cluster {
     setup: Setup,
-    places: Vec<Place>,
-    lives: Vec<Option<Life>>,
+    configs: Vec<NodeConfig>,
+    nodes: Vec<Option<RunningNode>>,
     dir: TempDir,
 }
 
@@ -71,8 +71,8 @@ impl Cluster {
         cluster
     }
 
-    /// Only a new cluster imports versions that are far ahead. Its keys have other home replicas
-    /// in each run.
+    /// Starts three nodes whose cluster ID carries the current time, because only a new cluster
+    /// imports versions that are far ahead. As a result, key placement differs between runs.
     pub(crate) async fn new_of_three() -> Self {
         let setup = Setup { bootstrapped_ms: SystemClock.wall_ms(), ..Setup::default() };
         let cluster = Self::start(3, setup).await;
@@ -82,53 +82,55 @@ impl Cluster {
 
     /// Bootstraps a cluster, and waits until every node is ready.
     pub(crate) async fn start(size: u16, setup: Setup) -> Self {
+        let mut configs = Vec::new();
         let mut listeners = Vec::new();
-        // The system could give a port of its own choice to another test while a node is stopped.
-        for port in (free_ports()..).take(size.into()) {
-            let [http, mesh] = [port, port + PORTS / 2].map(|port| format!("127.0.0.1:{port}"));
+        // Avoid ephemeral ports, which the OS could hand to another test while a node is stopped.
+        for (number, port) in (1..=size).zip(free_ports()..) {
+            let http = format!("127.0.0.1:{port}");
+            let mesh = format!("127.0.0.1:{}", port + PORTS / 2);
             listeners.push((listen(&http).await, listen(&mesh).await));
+            configs.push(NodeConfig { number, http, mesh, seeds: Vec::new(), size });
         }
-        let address = |listener: &TcpListener| listener.local_addr().unwrap().to_string();
-        let meshes: Vec<String> = listeners.iter().map(|(_, mesh)| address(mesh)).collect();
-        let place = |(i, (http, mesh)): (usize, &(TcpListener, TcpListener))| Place {
-            number: i as u16 + 1,
-            http: address(http),
-            mesh: address(mesh),
-            seeds: if size > 1 { meshes.clone() } else { Vec::new() },
-            size,
-        };
-        let places: Vec<Place> = listeners.iter().enumerate().map(place).collect();
-        let mut cluster = Self { setup, places, lives: Vec::new(), dir: TempDir::new().unwrap() };
-        let stores: Vec<_> =
-            cluster.places.iter().map(|place| open_store(place, cluster.dir.path())).collect();
-        let proposed = if size > 1 { Some(cluster.propose(&stores).await) } else { None };
-        for ((place, store), (http, mesh)) in cluster.places.iter().zip(&stores).zip(listeners) {
-            cluster
-                .lives
-                .push(Some(Life::begin(place, &cluster.setup, store.clone(), http, mesh).await));
+        if size > 1 {
+            let seeds: Vec<_> = configs.iter().map(|config| config.mesh.clone()).collect();
+            for config in &mut configs {
+                config.seeds.clone_from(&seeds);
+            }
+        }
+
+        let dir = TempDir::new().unwrap();
+        let stores: Vec<_> = configs.iter().map(|config| open_store(config, dir.path())).collect();
+        let mut cluster = Self { setup, configs, nodes: Vec::new(), dir };
+        let proposed_id = if size > 1 { Some(cluster.propose(&stores).await) } else { None };
+
+        for ((config, store), (http, mesh)) in cluster.configs.iter().zip(&stores).zip(listeners) {
+            let node = RunningNode::start(config, &cluster.setup, store.clone(), http, mesh).await;
+            cluster.nodes.push(Some(node));
         }
         for number in 1..=size {
             cluster.ready(number).await;
         }
-        assert!(proposed.is_none() || stores[0].identity().cluster == proposed);
+
+        assert!(proposed_id.is_none() || stores[0].identity().cluster == proposed_id);
         cluster
     }
 
-    /// Saves the topology that n1 will propose, and returns its cluster id. The id places the keys,
-    /// and an id that a node creates contains the time.
+    /// Saves the topology that n1 will propose, and returns its cluster ID. The ID determines key
+    /// placement, which would vary with the current time if n1 generated the ID itself.
     async fn propose(&self, stores: &[Arc<SqliteStore>]) -> ClusterId {
-        let announce = |(place, store): (&Place, &Arc<SqliteStore>)| Announcement {
-            node: NodeNum(place.number),
+        let announce = |(config, store): (&NodeConfig, &Arc<SqliteStore>)| Announcement {
+            node: NodeNum(config.number),
             instance: store.identity().instance,
             zone: None,
             weight: 1,
-            mesh_address: place.mesh.clone(),
-            http_address: place.http.clone(),
-            cluster_size: place.size,
+            mesh_address: config.mesh.clone(),
+            http_address: config.http.clone(),
+            cluster_size: config.size,
             rf: self.setup.rf,
             features: Features::SUPPORTED,
         };
-        let members: Vec<_> = self.places.iter().zip(stores).map(announce).collect();
+        let members: Vec<_> = self.configs.iter().zip(stores).map(announce).collect();
+
         let id = ClusterId::founded(
             SystemEntropy::seeded(next_seed()).uuid(),
             self.setup.bootstrapped_ms,
@@ -137,32 +139,33 @@ impl Cluster {
         id
     }
 
-    /// Returns a client of this node.
     pub(crate) fn at(&self, number: u16) -> Client {
-        Client::new(&self.places[usize::from(number) - 1].http)
+        Client::new(&self.configs[usize::from(number) - 1].http)
     }
 
     pub(crate) fn client_address(&self, number: u16) -> &str {
-        &self.places[usize::from(number) - 1].http
+        &self.configs[usize::from(number) - 1].http
     }
 
-    /// Stops a node without notice to the others, like a crash.
+    /// Stops a node without notifying its peers, as a crash would.
     pub(crate) async fn stop(&mut self, number: u16) {
-        self.lives[usize::from(number) - 1].take().unwrap().end().await;
+        self.nodes[usize::from(number) - 1].take().unwrap().shut_down().await;
     }
 
-    /// Announces to the others that a node leaves, as it does before it stops.
+    /// Makes a node tell its peers that it is leaving, as it does in a graceful shutdown.
     pub(crate) async fn drain(&self, number: u16) {
-        self.lives[usize::from(number) - 1].as_ref().unwrap().node.announce_leave().await;
+        self.nodes[usize::from(number) - 1].as_ref().unwrap().node.announce_leave().await;
     }
 
     /// Restarts a stopped node with the same ports and files.
     pub(crate) async fn restart(&mut self, number: u16) {
-        let place = &self.places[usize::from(number) - 1];
-        let (http, mesh) = (listen(&place.http).await, listen(&place.mesh).await);
-        let store = open_store(place, self.dir.path());
-        let life = Life::begin(place, &self.setup, store, http, mesh).await;
-        self.lives[usize::from(number) - 1] = Some(life);
+        let config = &self.configs[usize::from(number) - 1];
+        let http = listen(&config.http).await;
+        let mesh = listen(&config.mesh).await;
+        let store = open_store(config, self.dir.path());
+
+        let node = RunningNode::start(config, &self.setup, store, http, mesh).await;
+        self.nodes[usize::from(number) - 1] = Some(node);
         self.ready(number).await;
     }
 
@@ -181,8 +184,8 @@ impl Cluster {
 
     /// Waits until every node can reach every other one.
     pub(crate) async fn all_reachable(&self) {
-        for place in &self.places {
-            let client = self.at(place.number);
+        for config in &self.configs {
+            let client = self.at(config.number);
             let healthy = |answer: Answer| (answer.json()["status"] == "healthy").then_some(());
             eventually("the cluster is healthy", async || {
                 healthy(client.get("/cluster/health").await)
@@ -196,10 +199,10 @@ async fn listen(address: &str) -> TcpListener {
     TcpListener::bind(address).await.unwrap()
 }
 
-fn open_store(place: &Place, dir: &Path) -> Arc<SqliteStore> {
+fn open_store(config: &NodeConfig, dir: &Path) -> Arc<SqliteStore> {
     let options = a3_storage::Options {
-        data_dir: dir.join(format!("node{}", place.number)),
-        node: NodeNum(place.number),
+        data_dir: dir.join(format!("node{}", config.number)),
+        node: NodeNum(config.number),
         durability: SyncMode::Full,
         hint_bytes_max: 64 * 1024 * 1024,
         cache_bytes_max: 1024 * 1024,
@@ -210,24 +213,23 @@ fn open_store(place: &Place, dir: &Path) -> Arc<SqliteStore> {
     SqliteStore::open(options, Arc::new(SystemClock), &SystemEntropy::seeded(next_seed())).unwrap()
 }
 
-/// A running node.
-struct Life {
+struct RunningNode {
     node: Arc<Node>,
     store: Arc<SqliteStore>,
     tasks: Tasks,
     stop: CancellationToken,
-    rest_ended: CancellationToken,
+    http_stopped: CancellationToken,
 }
 
-impl Life {
-    async fn begin(
-        place: &Place,
+impl RunningNode {
+    async fn start(
+        config: &NodeConfig,
         setup: &Setup,
         store: Arc<SqliteStore>,
-        rest: TcpListener,
-        meshed: TcpListener,
+        http_listener: TcpListener,
+        mesh_listener: TcpListener,
     ) -> Self {
-        let me = NodeNum(place.number);
+        let me = NodeNum(config.number);
         let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::seeded(next_seed()));
         let clock = Arc::new(SystemClock);
         let tasks = Tasks::default();
@@ -238,6 +240,7 @@ impl Life {
             Arc::clone(&entropy),
             mesh::Options::default(),
         );
+
         let ports = Ports {
             peers: peers.clone(),
             store: store.clone(),
@@ -245,47 +248,53 @@ impl Life {
             entropy: Arc::clone(&entropy),
             spawn: Arc::clone(&spawn),
         };
-        let node = Node::start(node_options(place, setup), ports).await.unwrap();
+        let node = Node::start(node_options(config, setup), ports).await.unwrap();
         let handler: Arc<dyn PeerHandler> = node.clone();
         peers.bind(Arc::downgrade(&handler));
 
-        let (stop, rest_ended) = (CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let http_stopped = CancellationToken::new();
         let service =
             http::service(node.clone(), &*entropy, &setup.http, Arc::new(|| METRICS.to_owned()));
-        let (options, stopped, ended) =
-            (setup.http.clone(), stop.clone().cancelled_owned(), rest_ended.clone());
+        let options = setup.http.clone();
+        let stop_signal = stop.clone().cancelled_owned();
+        let stopped = http_stopped.clone();
         spawn.spawn(Box::pin(async move {
-            http::serve(rest, service, &options, stopped).await;
-            ended.cancel();
+            http::serve(http_listener, service, &options, stop_signal).await;
+            stopped.cancel();
         }));
+
         let never = std::future::pending();
         spawn.spawn(Box::pin(async move {
-            mesh::serve(meshed, handler, mesh::Options::default(), never).await.unwrap()
+            mesh::serve(mesh_listener, handler, mesh::Options::default(), never).await.unwrap()
         }));
+
         let joining = node.clone();
         spawn.spawn(Box::pin(async move { joining.join_cluster().await.unwrap() }));
-        Self { node, store, tasks, stop, rest_ended }
+
+        Self { node, store, tasks, stop, http_stopped }
     }
 
-    async fn end(self) {
-        // The node's tasks do not own the connections of clients, so the REST server must end
-        // first.
+    async fn shut_down(self) {
+        // Stop the HTTP server first, because the node's tasks do not own client connections.
         self.stop.cancel();
-        self.rest_ended.cancelled().await;
+        self.http_stopped.cancelled().await;
+
         self.tasks.stop().await;
         drop(self.node);
         self.store.close();
     }
 }
 
-fn node_options(place: &Place, setup: &Setup) -> a3_node::Options {
+fn node_options(config: &NodeConfig, setup: &Setup) -> a3_node::Options {
     a3_node::Options {
-        seeds: place.seeds.clone(),
-        cluster_size: place.size,
+        seeds: config.seeds.clone(),
+        cluster_size: config.size,
         rf: setup.rf,
-        mesh_address: place.mesh.clone(),
-        http_address: place.http.clone(),
-        // It is also the timeout of gossip. With less, nodes of a busy machine seem to be down.
+        mesh_address: config.mesh.clone(),
+        http_address: config.http.clone(),
+        // This is also the gossip timeout. If it were shorter, nodes on a busy machine would appear
+        // to be down.
         gossip_interval: Duration::from_secs(1),
         hint_window: Duration::from_secs(3600),
         needs_tokens: setup.http.tokens.is_some(),

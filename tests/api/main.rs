@@ -1,19 +1,19 @@
-//! The REST API from end to end: real nodes in this process, called over HTTP.
+//! End-to-end tests of the REST API, which call real in-process nodes over HTTP.
 //!
 //! Reading order:
 //! - `values`, `responses`: keys and values, then statuses, versions and receipts
 //! - `conditions`, `expiry`, `errors`: conditional writes, values that expire, errors
 //! - `updates`: counters, merges, and writes that keep the expiry time
-//! - `tools`, `tfstate`: the HTTP that other tools expect, and the state of Terraform
+//! - `tools`, `tfstate`: compatibility with other HTTP tools, and the Terraform backend
 //! - `outage`: a home replica fails and returns
-//! - `batch`, `listing`, `watch`: several operations, lists and changes
+//! - `batch`, `listing`, `watch`: requests that involve many keys
 //! - `export_import`, `import_formats`, `interrupted_export_import`: export and import
 //! - `change`, `repair`, `tombstones`, `views`: topology changes, repair and the state of a cluster
-//! - `clocks`: timestamps that are ahead of the time
+//! - `clocks`: timestamps in the future
 //! - `traces`: the steps of a request
-//! - `revocations`: requests that revoke a token, and those of its client afterwards
+//! - `revocations`: revoking a token, and the effect on its client
 //! - `tokens`: the permissions of clients in a cluster with a CA
-//! - `browser`, `console`, `proxies`: pages of other origins, the console, and what proxies need
+//! - `browser`, `console`, `proxies`: cross-origin requests, the console, and reverse proxies
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 

@@ -1,5 +1,5 @@
-//! Reads Rust sources as far as the rules need it: code without comments and literals, its tokens,
-//! and the paths in it.
+//! Just enough Rust parsing for the rules: strips comments and literals, splits the remaining code
+//! into tokens, and finds the paths in it.
 
 /// Returns Rust code without comments and without the contents of literals.
 pub(crate) fn code_of(text: &str) -> String {
@@ -9,10 +9,11 @@ pub(crate) fn code_of(text: &str) -> String {
         let raw = rest.strip_prefix("br").or_else(|| rest.strip_prefix('r'));
         let raw = raw.map(|raw| (raw, raw.len() - raw.trim_start_matches('#').len()));
         let after_word = code.ends_with(|c: char| c.is_alphanumeric() || c == '_');
+
         let skipped = if rest.starts_with("//") {
             rest.find('\n').unwrap_or(rest.len())
         } else if rest.starts_with("/*") {
-            block_comment(rest)
+            block_comment_length(rest)
         } else if let Some((raw, hashes)) =
             raw.filter(|(raw, hashes)| !after_word && raw[*hashes..].starts_with('"'))
         {
@@ -20,14 +21,15 @@ pub(crate) fn code_of(text: &str) -> String {
             let end = format!("\"{}", "#".repeat(hashes));
             rest[open..].find(&end).map_or(rest.len(), |at| open + at + end.len())
         } else if c == '"' {
-            1 + closing(&rest[1..], '"')
+            1 + quoted_length(&rest[1..], '"')
         } else if c == '\'' && is_char_literal(rest) {
-            1 + closing(&rest[1..], '\'')
+            1 + quoted_length(&rest[1..], '\'')
         } else {
             code.push(c);
             rest = &rest[c.len_utf8()..];
             continue;
         };
+
         code.push(' ');
         rest = &rest[skipped..];
     }
@@ -35,7 +37,7 @@ pub(crate) fn code_of(text: &str) -> String {
 }
 
 /// Returns the length of the text up to and including the closing quote.
-fn closing(text: &str, quote: char) -> usize {
+fn quoted_length(text: &str, quote: char) -> usize {
     let mut escaped = false;
     for (at, c) in text.char_indices() {
         match c {
@@ -48,13 +50,13 @@ fn closing(text: &str, quote: char) -> usize {
     text.len()
 }
 
-/// Whether a quote begins a character, and not a lifetime.
+/// Whether a quote starts a character literal rather than a lifetime.
 fn is_char_literal(text: &str) -> bool {
     let mut chars = text.chars().skip(1);
     chars.next() == Some('\\') || chars.next() == Some('\'')
 }
 
-fn block_comment(text: &str) -> usize {
+fn block_comment_length(text: &str) -> usize {
     let mut depth = 0usize;
     let mut at = 0;
     while at < text.len() {
@@ -91,7 +93,7 @@ pub(crate) fn tokens(code: &str) -> Vec<&str> {
     all
 }
 
-/// Returns the module of a file, as names from `src/`.
+/// Returns a file's module path, relative to `src/`.
 pub(crate) fn module_of(path: &str) -> Vec<&str> {
     let below = path.trim_start_matches("src/").trim_end_matches(".rs");
     let mut names: Vec<_> = below.split('/').collect();
@@ -99,20 +101,23 @@ pub(crate) fn module_of(path: &str) -> Vec<&str> {
     names
 }
 
-/// Returns all paths in the code of a module, from `src/`. It resolves `crate`, `self`,
-/// `super` and groups such as `{a::b, c}`. Any other path could begin with a child of the module,
-/// so it is returned as one: `std::fs` in `storage` is `storage::std::fs`.
+/// Returns every path that a module mentions, relative to `src/`. Resolves `crate`, `self`, `super`
+/// and groups such as `{a::b, c}`. Any other path could refer to a child module, so it is treated
+/// as one: `std::fs` in `storage` becomes `storage::std::fs`.
 pub(crate) fn paths<'a>(module: &[&'a str], tokens: &[&'a str]) -> Vec<Vec<&'a str>> {
     let is_in_crate = module.first().is_some_and(|name| crate::CRATES.contains(name));
     let mut all = Vec::new();
     let mut at = 0;
+
     while at + 1 < tokens.len() {
-        // `pub(in a::b)` uses nothing of `a::b`.
-        let begins = tokens[at + 1] == "::" && !(at > 0 && matches!(tokens[at - 1], "::" | "in"));
-        if !begins {
+        // `pub(in a::b)` does not depend on `a::b`.
+        let starts_path =
+            tokens[at + 1] == "::" && !(at > 0 && matches!(tokens[at - 1], "::" | "in"));
+        if !starts_path {
             at += 1;
             continue;
         }
+
         let mut start = module.to_vec();
         match tokens[at] {
             "crate" => start.truncate(usize::from(is_in_crate)),
@@ -126,13 +131,14 @@ pub(crate) fn paths<'a>(module: &[&'a str], tokens: &[&'a str]) -> Vec<Vec<&'a s
             }
             _ => start.push(tokens[at]),
         }
-        at = follow(start, tokens, at + 2, &mut all);
+        at = collect_paths(start, tokens, at + 2, &mut all);
     }
     all
 }
 
-/// Adds the paths that begin with `path` and go on at a token. Returns the token after them.
-fn follow<'a>(
+/// Collects the paths that start with `path` and continue at token `at`. Returns the index of the
+/// next token.
+fn collect_paths<'a>(
     mut path: Vec<&'a str>,
     tokens: &[&'a str],
     mut at: usize,
@@ -142,30 +148,33 @@ fn follow<'a>(
         at += 1;
         if *token == "{" {
             while tokens.get(at).is_some_and(|token| *token != "}") {
-                at = follow(path.clone(), tokens, at, all);
+                at = collect_paths(path.clone(), tokens, at, all);
                 at += usize::from(tokens.get(at) == Some(&","));
             }
             return at + 1;
         }
+
         path.push(token);
         if tokens.get(at) != Some(&"::") {
             break;
         }
         at += 1;
     }
+
     all.push(path);
     at
 }
 
 /// Returns the number of tokens before the tests: up to `#[cfg(test)] mod ... {`, or zero in a test
 /// file.
-pub(crate) fn product_length(path: &str, tokens: &[&str]) -> usize {
+pub(crate) fn production_length(path: &str, tokens: &[&str]) -> usize {
     if path
         .split('/')
         .any(|part| matches!(part, "tests" | "tests.rs" | "testing" | "testing.rs" | "scenarios"))
     {
         return 0;
     }
+
     let opening = ["#", "[", "cfg", "(", "test", ")", "]", "mod"];
     let opens = |at: &usize| {
         tokens[*at..].starts_with(&opening) && tokens.get(at + opening.len() + 1) == Some(&"{")

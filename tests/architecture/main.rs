@@ -3,21 +3,21 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod circles;
 mod code;
+mod cycles;
 mod pages;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use circles::{circles, folder_circles};
-use code::{code_of, module_of, paths, product_length, tokens};
+use code::{code_of, module_of, paths, production_length, tokens};
+use cycles::{cycles, directory_cycles};
 
-/// The folders of `src/` that are crates. Their manifests say what they may use.
+/// The directories in `src/` that are separate crates. Their manifests limit what they may use.
 const CRATES: &[&str] = &["types", "protocol", "ports", "node", "storage", "timeline"];
 
-/// Each module of the root crate, and the other ones that it may use.
+/// Each module of the root crate, with the modules that it may depend on.
 const LAYERS: &[(&str, &[&str])] = &[
     ("rest", &[]),
     ("system", &[]),
@@ -33,7 +33,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 const ADAPTERS: &[&str] = &["mesh", "http"];
 
 /// Crates that only some modules of the root crate may use.
-const OWNED: &[(&str, &[&str])] = &[
+const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("a3_storage", &["config", "server", "cli"]),
     ("a3_node", &["http", "config", "server", "cli"]),
     ("a3_timeline", &["http", "server", "cli"]),
@@ -58,17 +58,17 @@ const OWNED: &[(&str, &[&str])] = &[
 ];
 
 /// Names that some layers must not use, each with the reason.
-const BANNED: &[(&[&str], &[&str], &str)] = &[
+const BANNED_NAMES: &[(&[&str], &[&str], &str)] = &[
     (
         &["types", "protocol", "ports", "node"],
         &["std::fs", "std::net", "std::thread"],
-        "its world comes by the ports",
+        "all I/O must go through the ports",
     ),
-    (&["types", "protocol"], &["SystemTime", "Instant"], "time is an argument"),
+    (&["types", "protocol"], &["SystemTime", "Instant"], "pass the time as an argument"),
     (
         &["protocol", "node"],
         &["HashMap", "HashSet"],
-        "a seed must replay: use an ordered collection",
+        "the simulation must be deterministic, so use an ordered collection",
     ),
 ];
 
@@ -95,62 +95,90 @@ fn violations(path: &str, text: &str) -> Vec<String> {
     let layer = layer_of(path);
     let code = code_of(text);
     let tokens = tokens(&code);
-    let mut found = Vec::new();
 
-    let allowed = LAYERS.iter().find(|(name, _)| *name == layer).map(|(_, allowed)| *allowed);
-    if allowed.is_none() && !CRATES.contains(&layer) && !matches!(layer, "lib" | "main") {
-        found.push(format!(
-            "{path}: `{layer}` is no layer of the house; give it its place in LAYERS"
-        ));
+    let mut found = Vec::new();
+    if let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == layer) {
+        found.extend(layer_violations(path, &tokens, allowed));
+        found.extend(crate_violations(layer, &tokens));
+    } else if !CRATES.contains(&layer) && !matches!(layer, "lib" | "main") {
+        found.push(format!("`{layer}` is not a known layer; add it to LAYERS"));
     }
-    if let Some(allowed) = allowed {
-        let (product, tests) = tokens.split_at(product_length(path, &tokens));
-        let module = module_of(path);
-        let looked_at = |tokens| paths(&module, tokens).into_iter().map(|path| path[0]);
-        let of_product = looked_at(product);
-        // Tests of an adapter may use the real system.
-        let of_tests =
-            looked_at(tests).filter(|head| *head != "system" || !ADAPTERS.contains(&layer));
-        for head in of_product.into_iter().chain(of_tests).collect::<BTreeSet<_>>() {
-            let is_layer = LAYERS.iter().any(|(name, _)| *name == head);
-            if is_layer && head != layer && !allowed.contains(&head) {
-                found.push(format!(
-                    "{path}: {layer} must not look at {head}; it may use {}",
-                    allowed.join(", ")
-                ));
+
+    // Scenarios are exempt, because they read their scripts from disk.
+    if !path.contains("/scenarios/") {
+        found.extend(banned_names(layer, &tokens));
+    }
+    found.extend(macro_violations(layer, &tokens));
+    if !text.starts_with("//!") {
+        found.push("the module must start with a //! comment that states its purpose".to_owned());
+    }
+
+    found.iter().map(|violation| format!("{path}: {violation}")).collect()
+}
+
+/// Reports dependencies on layers that are not in `allowed`.
+fn layer_violations(path: &str, tokens: &[&str], allowed: &[&str]) -> Vec<String> {
+    let layer = layer_of(path);
+    let module = module_of(path);
+    let (production, tests) = tokens.split_at(production_length(path, tokens));
+
+    let mut dependencies: BTreeSet<_> = paths(&module, tests).iter().map(|path| path[0]).collect();
+    // An adapter's tests may use the real system.
+    if ADAPTERS.contains(&layer) {
+        dependencies.remove("system");
+    }
+    dependencies.extend(paths(&module, production).iter().map(|path| path[0]));
+
+    let mut found = Vec::new();
+    for other in dependencies {
+        let is_layer = LAYERS.iter().any(|(name, _)| *name == other);
+        if is_layer && other != layer && !allowed.contains(&other) {
+            let allowed = allowed.join(", ");
+            found.push(format!("{layer} must not depend on {other}; it may use {allowed}"));
+        }
+    }
+    found
+}
+
+/// Reports uses of crates that are reserved for other layers.
+fn crate_violations(layer: &str, tokens: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+    for (name, owners) in RESTRICTED_CRATES {
+        let starts_path = tokens.windows(2).any(|pair| pair == [*name, "::"]);
+        if !owners.contains(&layer) && starts_path && mentions(tokens, name) {
+            found.push(format!("{name} may be used in {} only", owners.join(", ")));
+        }
+    }
+    found
+}
+
+fn banned_names(layer: &str, tokens: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+    for (layers, names, reason) in BANNED_NAMES {
+        for name in *names {
+            if layers.contains(&layer) && mentions(tokens, name) {
+                found.push(format!("{layer} must not use {name}: {reason}"));
             }
         }
     }
-    for (owned, owners) in OWNED.iter().filter(|_| allowed.is_some()) {
-        if !owners.contains(&layer)
-            && tokens.windows(2).any(|w| w == [*owned, "::"])
-            && mentions(&tokens, owned)
-        {
-            found.push(format!("{path}: {owned} is used in {} only", owners.join(", ")));
-        }
-    }
-    // Scenarios read their scripts.
-    for (layers, banned, reason) in BANNED.iter().filter(|_| !path.contains("/scenarios/")) {
-        for name in banned.iter().filter(|name| layers.contains(&layer) && mentions(&tokens, name))
-        {
-            found.push(format!("{path}: {layer} does without {name}: {reason}"));
-        }
-    }
-    let is_plain_line = |w: &[&str]| {
+    found
+}
+
+/// Reports log macros without a target, and `select!` without `biased;`.
+fn macro_violations(layer: &str, tokens: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+
+    let logs_without_target = |w: &[&str]| {
         w[0] == "tracing" && matches!(w[2], "debug" | "info" | "warn" | "error") && w[5] != "target"
     };
-    if CRATES.contains(&layer) && tokens.windows(6).any(is_plain_line) {
-        found.push(format!("{path}: log with `a3_ports::log`, which keeps the targets"));
+    if CRATES.contains(&layer) && tokens.windows(6).any(logs_without_target) {
+        found.push("log with `a3_ports::log`, which keeps the log targets stable".to_owned());
     }
-    if layer == "node" {
-        let unbiased = |w: &&[&str]| w[0] == "select" && w[1] == "!" && w[3] != "biased";
-        let count = tokens.windows(4).filter(unbiased).count();
-        if count > 0 {
-            found.push(format!("{path}: {count} select! without `biased;`: a seed must replay"));
-        }
-    }
-    if !text.starts_with("//!") {
-        found.push(format!("{path}: a module opens with //! and says what it is for"));
+
+    let is_unbiased = |w: &&[&str]| w[0] == "select" && w[1] == "!" && w[3] != "biased";
+    let count = tokens.windows(4).filter(is_unbiased).count();
+    if layer == "node" && count > 0 {
+        found.push(format!("{count} select! without `biased;`, which breaks determinism"));
     }
     found
 }
@@ -165,6 +193,7 @@ fn missing_in_map(lib: &str) -> Vec<String> {
         .filter(|w| w[0] == "mod")
         .map(|w| w[1].to_owned())
         .collect::<Vec<_>>();
+
     modules
         .into_iter()
         .filter(|module| !map.contains(&module.as_str()))
@@ -176,16 +205,17 @@ fn sources(root: &Path, dir: &str) -> Vec<(String, String)> {
     files(root, dir, ".rs")
 }
 
-/// Returns the files below `dir` in order, as their path from the repository's root and their text.
-fn files(root: &Path, dir: &str, ending: &str) -> Vec<(String, String)> {
+/// Returns the path and contents of each matching file under `dir`, sorted by path.
+fn files(root: &Path, dir: &str, suffix: &str) -> Vec<(String, String)> {
     let mut entries: Vec<_> = fs::read_dir(root.join(dir)).unwrap().map(|e| e.unwrap()).collect();
     entries.sort_by_key(|e| e.file_name());
+
     let mut all = Vec::new();
     for entry in entries {
         let path = format!("{dir}/{}", entry.file_name().to_string_lossy());
         if entry.file_type().unwrap().is_dir() {
-            all.extend(files(root, &path, ending));
-        } else if path.ends_with(ending) {
+            all.extend(files(root, &path, suffix));
+        } else if path.ends_with(suffix) {
             let text = fs::read_to_string(root.join(&path)).unwrap();
             all.push((path, text));
         }
@@ -198,61 +228,70 @@ fn sources_follow_the_architecture_rules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let all = sources(root, "src");
     assert!(all.len() > 20, "the sources were not found");
+
     let mut found: Vec<String> =
         all.iter().flat_map(|(path, text)| violations(path, text)).collect();
     let lib =
         all.iter().find(|(path, _)| path == "src/lib.rs").map(|(_, text)| text.as_str()).unwrap();
     found.extend(missing_in_map(lib));
-    found.extend(circles(&all));
-    found.extend(folder_circles(&all));
+    found.extend(cycles(&all));
+    found.extend(directory_cycles(&all));
+
     assert!(found.is_empty(), "{} rules broken:\n{}", found.len(), found.join("\n"));
 }
 
 #[test]
 fn only_the_server_names_the_ports_that_inject_faults() {
     let all = sources(Path::new(env!("CARGO_MANIFEST_DIR")), "src");
-    let naming = |name: &str| -> Vec<&str> {
+    let files_mentioning = |name: &str| -> Vec<&str> {
         let files = all.iter().filter(|(_, text)| tokens(&code_of(text)).contains(&name));
         files.map(|(path, _)| path.as_str()).collect()
     };
+
     for name in ["FaultyPeers", "FaultyClock"] {
-        assert_eq!(naming(name), ["src/server/faults.rs"], "{name}");
+        assert_eq!(files_mentioning(name), ["src/server/faults.rs"], "{name}");
     }
-    // Only the pipe from `a3 dev` can give a node faults.
-    let wired = [
+
+    // Faults can be injected only through the pipe from `a3 dev`.
+    let expected_files = [
         "src/cli/serve/parent.rs",
         "src/server/dev_hooks.rs",
         "src/server/faults.rs",
         "src/server/mod.rs",
     ];
-    assert_eq!(naming("InjectedFaults"), wired);
-    assert_eq!(naming("NetworkFaults"), ["src/protocol/faults.rs", "src/server/faults.rs"]);
+    assert_eq!(files_mentioning("InjectedFaults"), expected_files);
+    assert_eq!(
+        files_mentioning("NetworkFaults"),
+        ["src/protocol/faults.rs", "src/server/faults.rs"]
+    );
 }
 
 #[test]
 fn every_rule_reports_its_violations() {
     let bad = [
-        ("src/mesh/a.rs", "fn f() { crate :: http::run() }", "mesh must not look at http"),
-        ("src/rest/a.rs", "use super::super::{mesh::{a, b}};", "rest must not look at mesh"),
+        ("src/mesh/a.rs", "fn f() { crate :: http::run() }", "mesh must not depend on http"),
+        ("src/rest/a.rs", "use super::super::{mesh::{a, b}};", "rest must not depend on mesh"),
         (
             "src/mesh/a.rs",
             "use crate::system::Tasks;\n#[cfg(test)]\nmod tests {}",
-            "mesh must not look at system",
+            "mesh must not depend on system",
         ),
-        ("src/cellar/a.rs", "fn f() {}", "`cellar` is no layer"),
-        ("src/mesh/a.rs", "use a3_node::Node;", "a3_node is used in http"),
-        ("src/http/a.rs", "fn f(s: tonic::Status) {}", "tonic is used in mesh only"),
-        ("src/server.rs", "use axum::Router;", "axum is used in http only"),
+        ("src/cellar/a.rs", "fn f() {}", "`cellar` is not a known layer"),
+        ("src/mesh/a.rs", "use a3_node::Node;", "a3_node may be used in http"),
+        ("src/http/a.rs", "fn f(s: tonic::Status) {}", "tonic may be used in mesh only"),
+        ("src/server.rs", "use axum::Router;", "axum may be used in http only"),
         ("src/node/a.rs", "fn f() { tracing::warn!(%e); }", "log with `a3_ports::log`"),
-        ("src/node/a.rs", "use std::collections::HashMap;", "node does without HashMap"),
-        ("src/node/a.rs", "fn f() { std::fs::read(p); }", "node does without std::fs"),
+        ("src/node/a.rs", "use std::collections::HashMap;", "node must not use HashMap"),
+        ("src/node/a.rs", "fn f() { std::fs::read(p); }", "node must not use std::fs"),
         ("src/node/a.rs", "async fn f() { tokio::select! { _ = a => {} } }", "without `biased;`"),
     ];
+
     for (path, code, complaint) in bad {
         let found = violations(path, &format!("//! A sample.\n{code}\n"));
         assert!(found.iter().any(|f| f.contains(complaint)), "{path}: {code}\ngave {found:?}");
         assert_eq!(found.len(), 1, "{found:?}");
     }
+
     assert_eq!(violations("src/node/a.rs", "fn f() {}\n").len(), 1, "no //!");
     assert_eq!(missing_in_map("//! `types` only.\npub mod types;\npub mod attic;\n").len(), 1);
 }
@@ -271,6 +310,7 @@ async fn g() { tokio::select! { biased; _ = a => {} } }
 use crate::metrics;
 "##;
     assert_eq!(violations("src/node/a.rs", fine), Vec::<String>::new());
+
     for (path, code) in [
         ("src/storage/a.rs", "use rusqlite::Connection;"),
         ("src/mesh/a.rs", "#[cfg(test)]\nmod tests { use crate::system::Tasks; }"),

@@ -7,7 +7,7 @@ use regex::Regex;
 
 use crate::files;
 
-/// Returns the names by which links address the headings of a page.
+/// Returns the link anchor of each heading on a page.
 fn anchors(page: &str) -> Vec<String> {
     let headings = page.lines().filter_map(|line| line.strip_prefix('#'));
     let anchor = |heading: &str| {
@@ -18,7 +18,7 @@ fn anchors(page: &str) -> Vec<String> {
     headings.map(anchor).collect()
 }
 
-fn faults(root: &Path, path: &str, text: &str) -> Vec<String> {
+fn broken_links(root: &Path, path: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for link in Regex::new(r"\]\(([^)\s:#]*)#?([^)\s:]*)\)").unwrap().captures_iter(text) {
         let file = match &link[1] {
@@ -31,8 +31,9 @@ fn faults(root: &Path, path: &str, text: &str) -> Vec<String> {
             found.push(format!("{path}: {} leads nowhere", &link[0][1..]));
         }
     }
+
     for source in Regex::new(r"`(\w+/[\w/]+\.rs)`").unwrap().captures_iter(text) {
-        if !["", "src"].iter().any(|folder| root.join(folder).join(&source[1]).exists()) {
+        if !["", "src"].iter().any(|dir| root.join(dir).join(&source[1]).exists()) {
             found.push(format!("{path}: there is no {}", &source[1]));
         }
     }
@@ -43,20 +44,25 @@ fn faults(root: &Path, path: &str, text: &str) -> Vec<String> {
 fn pages_follow_their_rules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut pages = files(root, "docs", ".md");
-    for folder in ["tests/released", "tests/system"] {
-        pages.extend(files(root, folder, ".md"));
+    for dir in ["tests/released", "tests/system"] {
+        pages.extend(files(root, dir, ".md"));
     }
     for path in ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "src/lib.rs"] {
         pages.push((path.to_owned(), fs::read_to_string(root.join(path)).unwrap()));
     }
-    let found: Vec<_> = pages.iter().flat_map(|(path, text)| faults(root, path, text)).collect();
+
+    let found: Vec<_> =
+        pages.iter().flat_map(|(path, text)| broken_links(root, path, text)).collect();
     assert!(found.is_empty(), "{} rules broken:\n{}", found.len(), found.join("\n"));
 }
 
 #[test]
 fn broken_links_and_paths_are_found() {
     let page = "[a](limits.md#nodes) [b](limits.md#none) [c](none.md) [d](https://a/b) `no/ne.rs`";
-    assert_eq!(faults(Path::new(env!("CARGO_MANIFEST_DIR")), "docs/limits.md", page).len(), 3);
+    assert_eq!(
+        broken_links(Path::new(env!("CARGO_MANIFEST_DIR")), "docs/limits.md", page).len(),
+        3
+    );
 }
 
 /// Removes indentation, so that a method can be quoted without its `impl` block.

@@ -1,14 +1,14 @@
-//! A server that takes the place of a node, and records its requests.
+//! A fake node that records the requests it receives.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, channel};
 
-/// A prepared response: request line, status and body. If a request has several, each is sent once,
-/// and the last one repeats.
+/// A canned response: the request line to match, the status and the body. If several match a
+/// request, they are sent in order, and the last one repeats.
 pub(crate) type Scene = (&'static str, u16, &'static str);
 
-/// The body of the response to a request without a scene.
+/// The response body for a request that matches no stub.
 pub(crate) const NONE: &str =
     r#"{"title":"No topology change is in progress","code":"no-such-change"}"#;
 
@@ -19,8 +19,10 @@ pub(crate) struct Request {
 
 impl Request {
     fn read(stream: &TcpStream) -> io::Result<Self> {
-        let (mut reader, mut head) = (BufReader::new(stream), String::new());
+        let mut reader = BufReader::new(stream);
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") && reader.read_line(&mut head)? > 0 {}
+
         let mut request = Self { head, body: Vec::new() };
         request.body = vec![0; request.header("content-length").map_or(0, |n| n.parse().unwrap())];
         reader.read_exact(&mut request.body)?;
@@ -50,12 +52,12 @@ pub(crate) struct FakeNode {
 }
 
 impl FakeNode {
-    /// Starts a server that sends prepared responses.
+    /// Starts a server that sends canned responses.
     pub(crate) fn start(scenes: &[Scene]) -> Self {
         let mut scenes = scenes.to_vec();
         Self::responding(move |request| {
-            let mut fitting = (0..scenes.len()).filter(|at| scenes[*at].0 == request.line());
-            let (_, status, body) = match (fitting.next(), fitting.next()) {
+            let mut matching = (0..scenes.len()).filter(|at| scenes[*at].0 == request.line());
+            let (_, status, body) = match (matching.next(), matching.next()) {
                 (Some(at), Some(_)) => scenes.remove(at),
                 (Some(at), None) => scenes[at],
                 (None, _) => ("", 404, NONE),
@@ -70,16 +72,18 @@ impl FakeNode {
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (record, requests) = channel();
+
+        let (recorder, requests) = channel();
         std::thread::spawn(move || {
             for mut stream in listener.incoming().map(Result::unwrap) {
-                // A client that disconnects ends its connection, and not the server.
+                // Keep serving if a client disconnects in the middle of a request.
                 let Ok(request) = Request::read(&stream) else { continue };
                 let text = format!("{} {}", request.line(), String::from_utf8_lossy(&request.body));
-                let _ = record.send(text.trim_end().to_owned());
+                let _ = recorder.send(text.trim_end().to_owned());
                 let _ = stream.write_all(&respond(&request));
             }
         });
+
         Self { address, requests }
     }
 

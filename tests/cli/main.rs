@@ -1,4 +1,4 @@
-//! The command line as a process: its exit codes, stdout and stderr.
+//! Runs the CLI as a process, and checks its exit code, stdout and stderr.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod dev;
@@ -24,7 +24,7 @@ use assert_cmd::Command;
 use crate::fake::{FakeNode, Request, response};
 use crate::waiting::{PATIENCE, free_ports};
 
-/// Returns a command that runs the binary without the environment of this test.
+/// Returns a command that runs the binary with an empty environment.
 fn a3(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
     command.env_clear().args(arguments).timeout(PATIENCE);
@@ -44,32 +44,38 @@ fn code_and_output(output: Output) -> (i32, String, String) {
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-/// Starts a cluster of one fake node, which has a map behind `/kv/` with conditions. `keeps`:
-/// whether deleted keys stay deleted.
-fn fake_store(cluster: &'static str, keeps: bool) -> FakeNode {
-    let mut kept = Kept::default();
-    FakeNode::responding(move |request| serve(request, cluster, &mut kept, keeps))
+/// Starts a fake single-node cluster that serves `/kv/` from a map and supports conditions. Unless
+/// `applies_deletes` is set, it acknowledges deletes without applying them.
+fn fake_store(cluster: &'static str, applies_deletes: bool) -> FakeNode {
+    let mut store = FakeStore::default();
+    FakeNode::responding(move |request| serve(request, cluster, &mut store, applies_deletes))
 }
 
-/// The values by path, each with its version, and the number of versions.
 #[derive(Default)]
-struct Kept {
+struct FakeStore {
+    /// Each path's value and version.
     values: BTreeMap<String, (Vec<u8>, String)>,
-    versions: u64,
+    write_count: u64,
 }
 
-fn serve(request: &Request, cluster: &str, kept: &mut Kept, keeps: bool) -> Vec<u8> {
+fn serve(
+    request: &Request,
+    cluster: &str,
+    store: &mut FakeStore,
+    applies_deletes: bool,
+) -> Vec<u8> {
     let (method, path) = request.line().split_once(' ').unwrap_or_default();
-    let now = kept.values.get(path).map(|(_, version)| version.clone());
+    let current_version = store.values.get(path).map(|(_, version)| version.clone());
     let wanted = request.header("if-match").map(|tag| tag.trim_matches('"').to_owned());
-    let refused = (request.header("if-none-match").is_some() && now.is_some())
-        || (wanted.is_some() && wanted != now);
+    let condition_failed = (request.header("if-none-match").is_some() && current_version.is_some())
+        || (wanted.is_some() && wanted != current_version);
+
     let receipt = |version: &str| {
         format!(r#"{{"message":"stored","version":"{version}","acked":["n1","n2"],"hinted":{{"n3":"n1"}}}}"#)
             .into_bytes()
     };
-    let mut version = now.unwrap_or_default();
-    let (status, answer) = match (method, kept.values.get(path)) {
+    let mut version = current_version.unwrap_or_default();
+    let (status, body) = match (method, store.values.get(path)) {
         ("GET", _) if path == "/cluster" => {
             let member = serde_json::json!({"id": "n1", "http_address": request.header("host")});
             let view = serde_json::json!({"node": "n1", "cluster_id": cluster, "members": [member]});
@@ -88,30 +94,31 @@ fn serve(request: &Request, cluster: &str, kept: &mut Kept, keeps: bool) -> Vec<
         ("PUT", _) if path.ends_with("full") => {
             (503, br#"{"title":"Unavailable","outcome":"not_applied","required":2,"acked":[]}"#.to_vec())
         }
-        _ if refused => (412, br#"{"title":"False","code":"precondition-failed","outcome":"not_applied"}"#.to_vec()),
+        _ if condition_failed => (412, br#"{"title":"False","code":"precondition-failed","outcome":"not_applied"}"#.to_vec()),
         ("PUT", _) => {
-            kept.versions += 1;
-            version = format!("v{}", kept.versions);
-            kept.values.insert(path.to_owned(), (request.body.clone(), version.clone()));
+            store.write_count += 1;
+            version = format!("v{}", store.write_count);
+            store.values.insert(path.to_owned(), (request.body.clone(), version.clone()));
             (201, receipt(&version))
         }
         // The path becomes the version, so that a test sees it in the output.
         ("PATCH", _) => (200, receipt(path)),
         ("DELETE", _) => {
-            if keeps {
-                kept.values.remove(path);
+            if applies_deletes {
+                store.values.remove(path);
             }
             (200, receipt("v0"))
         }
         (_, Some((value, _))) => (200, value.clone()),
         (_, None) => (404, br#"{"title":"Key not found","code":"no-such-key"}"#.to_vec()),
     };
-    response(status, &format!("A3-Version: {version}\r\nETag: \"{version}\"\r\n"), &answer)
+
+    response(status, &format!("A3-Version: {version}\r\nETag: \"{version}\"\r\n"), &body)
 }
 
 #[test]
 fn invalid_command_line_exits_with_2_and_a_suggestion() {
-    for wrong in [
+    for arguments in [
         &["prt"][..],
         &["put"],
         &["serve", "--http-prot", "1"],
@@ -145,10 +152,11 @@ fn invalid_command_line_exits_with_2_and_a_suggestion() {
         &["replace"],
         &["replace", "n3", "--node-num", "4", "--seeds", "127.0.0.1:1"],
     ] {
-        let (code, stdout, stderr) = run(wrong);
-        assert_eq!((code, stdout.as_str()), (2, ""), "{wrong:?}: {stderr}");
+        let (code, stdout, stderr) = run(arguments);
+        assert_eq!((code, stdout.as_str()), (2, ""), "{arguments:?}: {stderr}");
         assert!(!stderr.is_empty());
     }
+
     assert!(run(&["serve", "--http-prot", "1"]).2.contains("--http-port"));
 }
 
@@ -158,7 +166,8 @@ fn invalid_settings_exit_with_78_and_start_nothing() {
     let file = dir.path().join("a3.toml");
     std::fs::write(&file, "weight = 1\nreplicaton_factor = 3\n").unwrap();
     let file = file.to_str().unwrap();
-    for (command, wanted) in [
+
+    for (mut command, wanted) in [
         (a3(&["serve", "--gc-grace", "24"]), "--gc-grace is \"24\""),
         (
             a3(&["serve", "--config", file]),
@@ -171,12 +180,12 @@ fn invalid_settings_exit_with_78_and_start_nothing() {
         (a3(&["join", "--node-num", "4"]), "a3 join: SEEDS must be set"),
         (a3(&["replace", "n4"]), "a3 replace: SEEDS must be set"),
     ] {
-        let mut command = command;
         let (code, stdout, stderr) =
             code_and_output(command.current_dir(dir.path()).output().unwrap());
         assert_eq!((code, stdout.as_str()), (78, ""), "{stderr}");
         assert!(stderr.contains(wanted), "{stderr}");
     }
+
     assert!(!dir.path().join("data").exists());
 }
 
@@ -188,6 +197,7 @@ fn config_prints_each_value_with_its_source() {
     );
     assert_eq!(code, 0);
     assert!(stderr.contains("did you mean REPLICATION_FACTOR?"));
+
     let rows: Vec<serde_json::Value> = serde_json::from_str(&stdout).unwrap();
     let row = |name: &str| {
         let row = rows.iter().find(|r| r["name"] == name).unwrap();
@@ -208,16 +218,18 @@ fn commands_exit_with_69_if_no_node_listens() {
         assert_eq!((code, stdout.as_str()), (69, ""), "{command}: {stderr}");
         assert!(stderr.contains("cannot connect"));
     }
+
     let (code, _, stderr) = run(&["health", "--ready", "--wait", "200ms", "--host", &free]);
     assert_eq!(code, 69, "{stderr}");
     assert_eq!(run(&["smoke", "--hosts", &free]).0, 1);
 }
 
-/// A paused node behaves like this: the system accepts the connection, and no response arrives.
+/// Imitates a paused node: the kernel accepts the connection, but no response arrives.
 #[test]
 fn commands_exit_with_69_if_the_node_hangs() {
-    let hangs = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = hangs.local_addr().unwrap().to_string();
+    let silent_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent_listener.local_addr().unwrap().to_string();
+
     for command in [&["status"][..], &["health"], &["health", "--ready", "--wait", "1s"]] {
         let arguments = [command, &["--host", &address]].concat();
         let hung = a3(&arguments).output().unwrap();
@@ -232,19 +244,24 @@ fn commands_exit_with_69_if_the_node_hangs() {
 #[test]
 fn put_and_get_preserve_every_byte() {
     let node = fake_store("c", true);
-    let every: Vec<u8> = (0..=255).collect();
-    let put =
-        a3(&["put", "a/b %", "--host", &node.address]).write_stdin(every.clone()).output().unwrap();
+    let all_bytes: Vec<u8> = (0..=255).collect();
+
+    let put = a3(&["put", "a/b %", "--host", &node.address])
+        .write_stdin(all_bytes.clone())
+        .output()
+        .unwrap();
     assert_eq!(
         code_and_output(put),
         (0, "stored version v1 on n1, n2, hint stored on n1 for n3\n".into(), String::new())
     );
     let get = a3(&["get", "a/b %", "--host", &node.address]).output().unwrap();
-    assert_eq!((get.status.code(), get.stdout), (Some(0), every));
+    assert_eq!((get.status.code(), get.stdout), (Some(0), all_bytes));
+
     assert_eq!(node.run(&["put", "k", ""]).0, 0);
     assert_eq!(node.run(&["get", "k"]), (0, String::new(), String::new()));
     assert_eq!(node.run(&["put", "k", "-1"]).0, 0);
     assert_eq!(node.run(&["get", "k"]).1, "-1");
+
     assert_eq!(node.run(&["delete", "k"]).0, 0);
     assert_eq!(node.run(&["get", "k"]), (3, String::new(), "a3: Key not found\n".into()));
 }
@@ -259,11 +276,13 @@ fn failed_condition_exits_with_4() {
         stderr,
         "a3: False\n  outcome: not_applied (nothing was written)\n  to learn more: a3 explain condition\n"
     );
+
     assert_eq!(node.run(&["put", "k", "2", "--if-match", "v9"]).0, 4);
     assert_eq!(node.run(&["put", "k", "2", "--if-match", "v1"]).0, 0);
     assert_eq!(node.run(&["get", "k", "--etag"]).1, "v2\n");
     assert_eq!(node.run(&["get", "k", "--if-match", "v1"]).0, 4);
     assert_eq!(node.run(&["get", "k", "--if-match", "\"v2\""]).1, "2");
+
     assert_eq!(node.run(&["delete", "k", "--if-match", "v1"]).0, 4);
     assert_eq!(node.run(&["delete", "k", "--if-match", "v2"]).0, 0);
 }
@@ -275,6 +294,7 @@ fn keys_are_listed_page_by_page() {
         "there may be more keys: list all with --all, or continue with --after KEY\n".to_owned();
     assert_eq!(node.run(&["ls", "--limit", "1"]), (0, "a\n".into(), more));
     assert_eq!(node.run(&["ls", "--limit", "2"]), (0, "a\nb\n".into(), String::new()));
+
     let (code, stdout, _) = node.run(&["ls", "--all", "-o", "json"]);
     let page: serde_json::Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(
@@ -304,29 +324,32 @@ fn errors_are_printed_with_their_outcome() {
         stderr,
         "a3: Unavailable\n  outcome: not_applied (nothing was written)\n  required: 2, acked: none\n"
     );
+
     let (code, _, stderr) = node.run(&["health", "--ready"]);
     assert_eq!((code, stderr.as_str()), (69, "a3: Not ready\n  joined: n2 is missing\n"));
 }
 
 #[test]
 fn smoke_passes_only_in_a_healthy_cluster() {
-    let well = fake_store("c", true);
-    let (code, stdout, _) = well.run(&["smoke"]);
+    let healthy = fake_store("c", true);
+    let (code, stdout, _) = healthy.run(&["smoke"]);
     assert_eq!((code, stdout.lines().last()), (0, Some("all is well")));
     assert_eq!(stdout.lines().filter(|l| l.starts_with("ok ")).count(), 8, "{stdout}");
-    let forgetful = fake_store("c", false);
-    let (code, stdout, _) = forgetful.run(&["smoke"]);
+
+    let ignores_deletes = fake_store("c", false);
+    let (code, stdout, _) = ignores_deletes.run(&["smoke"]);
     assert_eq!(code, 1);
     assert!(stdout.contains("FAIL  gone at n1: the key still has a value"), "{stdout}");
+
     let foreign = fake_store("d", true);
     let (code, stdout, _) =
-        run(&["smoke", "--hosts", &format!("{},{}", well.address, foreign.address)]);
+        run(&["smoke", "--hosts", &format!("{},{}", healthy.address, foreign.address)]);
     assert_eq!(code, 1);
     assert!(stdout.contains("this node belongs to cluster d"), "{stdout}");
 }
 
-/// Runs `a3 bench` for ever longer times, until a run has more than `operations`. No run may have
-/// an error. Returns the stderr of the last run.
+/// Runs `a3 bench` for longer and longer, until a run completes more than `operations`. Asserts
+/// that no run has errors, and returns the stderr of the last one.
 fn bench_beyond(operations: u64, arguments: &[&str]) -> String {
     let enough = ["0.3", "3", "30"].into_iter().find_map(|seconds| {
         let (code, stdout, stderr) =
@@ -335,6 +358,7 @@ fn bench_beyond(operations: u64, arguments: &[&str]) -> String {
         assert_eq!(report["errors"], serde_json::json!({}), "{arguments:?}: {stderr}");
         (report["operations"].as_u64().unwrap() > operations).then_some((code, stderr))
     });
+
     let (code, stderr) = enough.expect("operations complete");
     assert_eq!(code, 0, "{arguments:?}: {stderr}");
     stderr
@@ -366,6 +390,7 @@ fn bench_raises_its_limit_of_files_or_names_it() {
         let line = format!("ulimit {limit} 32; \"$0\" {bench} --hosts {} 2>&1", node.address);
         let mut shell = Command::new("/bin/sh");
         shell.env_clear().args(["-c", &line, env!("CARGO_BIN_EXE_a3")]);
+
         let (code, text, _) = code_and_output(shell.output().unwrap());
         assert_eq!((code == 2, text.contains("ulimit -n")), (is_refused, is_refused), "{text}");
         assert!(!text.contains("uncategorized"), "{text}");
@@ -375,10 +400,11 @@ fn bench_raises_its_limit_of_files_or_names_it() {
 #[test]
 fn bench_uses_etags_for_conditional_writes() {
     let node = fake_store("c", true);
-    // The keys of an earlier run already exist. This is not an error.
+    // Keys left over from an earlier run must not count as errors.
     for key in ["0000000000", "0000000001"] {
         assert_eq!(node.run(&["put", &format!("bench-{key}"), "x"]).0, 0);
     }
+
     for (op, connections) in [("cas", "2"), ("cas-hot", "1")] {
         let arguments = [
             "bench",
@@ -402,15 +428,14 @@ fn dev_starts_nothing_if_a_port_is_in_use() {
     // The mesh ports must differ from the REST port, which `a3 dev` checks first.
     let mesh = if port.starts_with('1') { "20000" } else { "10000" };
     let temporary = tempfile::tempdir().unwrap();
+
     let mut command = a3(&["dev", "--nodes", "1", "--base-port", &port, "--mesh-base-port", mesh]);
     let (code, stdout, stderr) =
         code_and_output(command.env("TMPDIR", temporary.path()).output().unwrap());
+
     assert_eq!((code, stdout.as_str()), (1, ""));
-    assert!(
-        stderr.contains(&format!("n1 cannot listen on port {port}"))
-            && stderr.contains("--base-port"),
-        "{stderr}"
-    );
+    assert!(stderr.contains(&format!("n1 cannot listen on port {port}")), "{stderr}");
+    assert!(stderr.contains("--base-port"), "{stderr}");
     assert_eq!(std::fs::read_dir(temporary.path()).unwrap().count(), 0);
 }
 
@@ -418,6 +443,7 @@ fn dev_starts_nothing_if_a_port_is_in_use() {
 fn completions_contain_the_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let (code, stdout, _) = run(&["completions", shell]);
-        assert!(code == 0 && stdout.contains("smoke"), "{shell}");
+        assert_eq!(code, 0, "{shell}");
+        assert!(stdout.contains("smoke"), "{shell}");
     }
 }

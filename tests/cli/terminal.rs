@@ -1,4 +1,4 @@
-//! A command on a terminal of 80 columns and 24 rows.
+//! Runs a command in an 80x24 pseudoterminal.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -24,17 +24,18 @@ pub(super) struct Terminal {
     keyboard: File,
     output: Receiver<Vec<u8>>,
     printed: Vec<u8>,
-    /// The length of the text up to which the test has read.
+    /// How many bytes of the output the test has consumed.
     read: usize,
 }
 
 impl Terminal {
-    /// Runs a line of the shell. `home` is its working directory, and has its temporary files.
+    /// Runs a shell command, with `home` as both its working and its temporary directory.
     #[expect(clippy::disallowed_methods, reason = "a read of the terminal has no timeout")]
     pub(super) fn start(home: &Path, line: &str) -> Self {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
         fcntl_setfd(&master, FdFlags::CLOEXEC).unwrap();
         grantpt(&master).and_then(|()| unlockpt(&master)).unwrap();
+
         let name = ptsname(&master, Vec::new()).unwrap();
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let open = || rustix::fs::open(OsStr::from_bytes(name.as_bytes()), flags, Mode::empty());
@@ -42,24 +43,29 @@ impl Terminal {
         let input = open().unwrap();
         let size = Winsize { ws_row: ROWS, ws_col: COLUMNS, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&input, size).unwrap();
-        let programs = Path::new(env!("CARGO_BIN_EXE_a3")).parent().unwrap().display();
+
+        let binary_dir = Path::new(env!("CARGO_BIN_EXE_a3")).parent().unwrap().display();
         let mut command = Command::new("/bin/sh");
         command.args(["-c", &format!("exec {line}")]).current_dir(home).env_clear();
-        command.env("PATH", format!("{programs}:/usr/bin:/bin")).env("TMPDIR", home);
+        command.env("PATH", format!("{binary_dir}:/usr/bin:/bin")).env("TMPDIR", home);
         command.env("NO_COLOR", "1").env("REQUEST_TIMEOUT", "10s");
         command.stdin(input).stdout(open().unwrap()).stderr(open().unwrap());
-        let (child, keyboard) = (command.spawn().unwrap(), File::from(master));
-        let ((sender, output), mut screen) = (channel(), keyboard.try_clone().unwrap());
+        let child = command.spawn().unwrap();
+
+        let keyboard = File::from(master);
+        let mut screen = keyboard.try_clone().unwrap();
+        let (sender, output) = channel();
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(count @ 1..) = screen.read(&mut bytes) {
                 let _ = sender.send(bytes[..count].to_vec());
             }
         });
+
         Self { child, keyboard, output, printed: Vec::new(), read: 0 }
     }
 
-    /// Runs a line that must succeed and fit, and returns its output.
+    /// Runs a command and returns its output. It must succeed and fit the terminal's width.
     pub(super) fn run(home: &Path, line: &str) -> String {
         let (code, text) = Self::start(home, line).finish();
         assert_eq!(code, 0, "{line}:\n{text}");
@@ -77,7 +83,7 @@ impl Terminal {
         received.map(|bytes| self.printed.extend(bytes)).is_ok()
     }
 
-    /// Returns the new output up to the end of this text.
+    /// Waits for `wanted`, and returns the unread output up to and including it.
     pub(super) fn until(&mut self, wanted: &str) -> String {
         loop {
             let text = self.text();
@@ -109,12 +115,13 @@ impl Terminal {
         (self.child.wait().unwrap().code().unwrap(), self.text())
     }
 
-    /// Does the same, and checks that the terminal had to break no line.
+    /// Like [`Self::exit`], but also asserts that no line is wider than the terminal.
     pub(super) fn finish(&mut self) -> (i32, String) {
         let (code, text) = self.exit();
-        // A line of progress begins by erasing the last one.
+
+        // Each progress update begins by erasing the previous one.
         for line in text.lines().flat_map(|line| line.split("\x1b[K")) {
-            // A path is never broken, and temporary ones are long on macOS.
+            // Paths are never wrapped, and temporary paths are long on macOS.
             let is_path = line.trim_start().starts_with('/') && !line.trim().contains(' ');
             assert!(
                 is_path || line.chars().count() <= COLUMNS.into(),

@@ -1,5 +1,5 @@
-//! An HTTP/1.1 client of one node, and its responses.
-#![allow(dead_code, reason = "each test uses a part")]
+//! An HTTP/1.1 client for one node, with assertions on its responses.
+#![allow(dead_code, reason = "no test binary uses every helper")]
 
 use std::error::Error;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
@@ -29,7 +29,7 @@ impl Client {
         }
     }
 
-    /// Sends a request. The path stays as it is, without encoding or normalization.
+    /// Sends a request. The path is sent verbatim, without encoding or normalization.
     pub(crate) async fn ask(
         &self,
         method: &str,
@@ -52,14 +52,15 @@ impl Client {
         let request =
             Request::builder().method(method).uri(format!("http://{}{path}", self.address));
         let request = headers.iter().fold(request, |r, (name, value)| r.header(*name, *value));
+
         let answer = self.http.request(request.body(Full::new(body.into())).unwrap()).await?;
         let (parts, body) = answer.into_parts();
         let body = body.collect().await?.to_bytes();
         Ok(Answer { status: parts.status.as_u16(), headers: parts.headers, body })
     }
 
-    /// Returns a response whose body is not yet read.
-    pub(crate) async fn open(&self, path: &str, headers: Headers<'_>) -> Response<Incoming> {
+    /// Sends a GET without reading the response body, so that the caller can stream it.
+    pub(crate) async fn open(&self, path: &str, headers: Headers<'_>) -> hyper::Response<Incoming> {
         let request = Request::builder().uri(format!("http://{}{path}", self.address));
         let request = headers.iter().fold(request, |r, (name, value)| r.header(*name, *value));
         self.http.request(request.body(Full::default()).unwrap()).await.unwrap()
@@ -105,8 +106,8 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap()
     }
 
-    /// Checks that the response is this problem, with matching members and headers. Returns the
-    /// problem.
+    /// Asserts that the response is a well-formed problem with this status and code, and returns
+    /// its body.
     #[track_caller]
     pub(crate) fn problem(&self, status: u16, code: &str) -> Value {
         assert_eq!(
@@ -114,22 +115,24 @@ impl Answer {
             (status, Some("application/problem+json")),
             "{self:?}"
         );
+
         let problem: Value = serde_json::from_slice(&self.body).unwrap();
         assert_eq!(problem["code"], code, "{problem}");
         assert_eq!(problem["status"], status, "{problem}");
         assert_eq!(problem["type"], format!("/problems/{code}"), "{problem}");
         assert_eq!(problem["request_id"].as_str(), self.header("x-request-id"), "{problem}");
-        for member in ["title", "detail"] {
+        for field in ["title", "detail"] {
             assert!(
-                problem[member].as_str().is_some_and(|text| !text.is_empty()),
-                "{member}: {problem}"
+                problem[field].as_str().is_some_and(|text| !text.is_empty()),
+                "{field}: {problem}"
             );
         }
+
         assert_eq!(self.header("retry-after").is_some(), status == 503, "{self:?}");
         problem
     }
 
-    /// Checks that the response is this receipt. Returns the receipt.
+    /// Asserts that the response is a receipt with this status and message, and returns its body.
     #[track_caller]
     pub(crate) fn receipt(&self, status: u16, message: &str) -> Value {
         assert_eq!(self.status, status, "{self:?}");
@@ -139,6 +142,7 @@ impl Answer {
             (&true.into(), &message.into()),
             "{receipt}"
         );
+
         let version = receipt["version"].as_str().unwrap();
         assert_eq!(self.header("a3-version"), Some(version), "{self:?}");
         assert_eq!(self.header("etag"), Some(format!("\"{version}\"").as_str()), "{self:?}");

@@ -24,30 +24,37 @@ async fn single_node_is_restored_from_its_backup() {
     let mut node = Node::new(1, dir.path().join("node1"), &[]);
     node.start();
     node.ready().await;
+
     assert_eq!(node.ask("PUT", "/kv/name", "anas").await.status, 201);
     let condition = [("if-none-match", "*")];
     assert_eq!(node.ask_with("PUT", "/kv/once", &condition, "first").await.status, 201);
     assert_eq!(node.ask("PUT", "/kv/gone", "x").await.status, 201);
     assert_eq!(node.ask("DELETE", "/kv/gone", "").await.status, 200);
 
-    let taken = a3(&node, &["backup", "-o", "json"]);
-    assert!(taken.status.success(), "{}", text(&taken.stderr));
-    let report: serde_json::Value = serde_json::from_slice(&taken.stdout).unwrap();
+    let backup = a3(&node, &["backup", "-o", "json"]);
+    assert!(backup.status.success(), "{}", text(&backup.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&backup.stdout).unwrap();
     let file = report["file"].as_str().unwrap().to_owned();
     assert!(file.starts_with("a3-n1-") && file.ends_with(".db"), "{file}");
     let path = dir.path().join(&file);
     assert_eq!(report["bytes"], path.metadata().unwrap().len());
-    let left: Vec<_> =
+
+    let file_names: Vec<_> =
         std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-    assert!(left.iter().all(|name| !name.to_string_lossy().ends_with(".part")), "{left:?}");
+    assert!(
+        file_names.iter().all(|name| !name.to_string_lossy().ends_with(".part")),
+        "{file_names:?}"
+    );
     let metrics = text(&node.ask("GET", "/metrics", "").await.body);
     assert!(metrics.contains("a3_backups_total{result=\"done\"} 1"), "{metrics}");
 
     assert_eq!(node.ask("PUT", "/kv/later", "lost").await.status, 201);
     let lost = node.ask_with("PUT", "/kv/once", &[("if-match", "*")], "lost").await.json();
+
     let data = node.dir.display().to_string();
     let refused = a3(&node, &["restore", &file, "--data-dir", &data]);
     assert_eq!(refused.status.code(), Some(78), "{}", text(&refused.stderr));
+
     node.kill().await;
     std::fs::remove_dir_all(&node.dir).unwrap();
     let other = a3(&node, &["restore", &file, "--data-dir", &data, "--node-num", "2"]);
@@ -56,6 +63,7 @@ async fn single_node_is_restored_from_its_backup() {
         "{}",
         text(&other.stderr)
     );
+
     let restored = a3(&node, &["restore", &file, "--data-dir", &data]);
     assert!(restored.status.success(), "{}", text(&restored.stderr));
     assert!(text(&restored.stdout).contains("a3 serve"), "{}", text(&restored.stdout));
@@ -65,11 +73,13 @@ async fn single_node_is_restored_from_its_backup() {
     assert_eq!(node.ask("GET", "/kv/name", "").await.body, "anas");
     assert_eq!(node.ask("GET", "/kv/gone", "?consistency=linearizable").await.status, 404);
     assert_eq!(node.ask("GET", "/kv/later", "").await.status, 404);
-    // The restored register remembers the key: it cannot be created again, and it can be changed.
+
+    // The restored register remembers the key, so it can be updated but not created again.
     assert_eq!(node.ask_with("PUT", "/kv/once", &condition, "second").await.status, 412);
     let third = node.ask_with("PUT", "/kv/once", &[("if-match", "*")], "third").await.json();
     assert!(third["version"].as_str() > lost["version"].as_str(), "{third} after {lost}");
     assert_eq!(node.ask("PUT", "/kv/name", "again").await.status, 200);
+
     let cluster = node.ask("GET", "/cluster", "").await.json();
     assert_eq!(cluster["epoch"], 2);
     eventually("the cluster is healthy", async || {

@@ -39,15 +39,16 @@ impl Key {
     pub(crate) async fn get(&self, node: &Node, query: &str) -> Answer {
         let acked = self.acked;
         let answer = node.ask("GET", &self.path(query), "").await;
+
         let text = String::from_utf8_lossy(&answer.body).into_owned();
         match answer.status {
             200 => {
                 let number = text
                     .strip_prefix(&format!("{} ", self.name))
                     .and_then(|n| n.parse::<u64>().ok());
-                let right = number.is_some_and(|n| (acked..=self.sent).contains(&n));
+                let is_valid = number.is_some_and(|n| (acked..=self.sent).contains(&n));
                 assert!(
-                    right,
+                    is_valid,
                     "{} at {}: {text:?}, acknowledged {acked}, sent {}",
                     self.name, node.name, self.sent
                 );
@@ -65,8 +66,8 @@ impl Key {
 
 pub(crate) struct Load {
     pub(crate) keys: Vec<Key>,
-    going: AtomicBool,
-    done: AtomicU64,
+    running: AtomicBool,
+    completed: AtomicU64,
 }
 
 impl Load {
@@ -74,8 +75,8 @@ impl Load {
         let key = |n| Key { name: format!("key-{n}"), sent: 0, acked: 0 };
         Self {
             keys: (0..KEYS).map(key).collect(),
-            going: AtomicBool::new(true),
-            done: AtomicU64::new(0),
+            running: AtomicBool::new(true),
+            completed: AtomicU64::new(0),
         }
     }
 
@@ -83,26 +84,28 @@ impl Load {
         self.keys.iter().map(|key| key.acked).sum()
     }
 
-    /// Writes and reads at these nodes until `meanwhile` ends. `meanwhile` can see how many
-    /// requests have ended. Returns the requests that failed.
+    /// Writes and reads through `nodes` until `meanwhile` returns, and lists the failed requests.
     pub(crate) async fn run(
         &mut self,
         nodes: &[&Node],
         meanwhile: impl AsyncFnOnce(&Progress<'_>),
     ) -> Vec<String> {
-        let Self { keys, going, done } = self;
-        going.store(true, Ordering::Relaxed);
-        let (going, done) = (&*going, &*done);
+        let Self { keys, running, completed } = self;
+        running.store(true, Ordering::Relaxed);
+        let running = &*running;
+        let completed = &*completed;
+
         let clients = keys.chunks_mut(KEYS.div_ceil(CLIENTS)).map(async |keys| {
             let mut failed = Vec::new();
-            for turn in 0.. {
-                for (at, key) in keys.iter_mut().enumerate() {
-                    if !going.load(Ordering::Relaxed) {
+            for round in 0.. {
+                for (index, key) in keys.iter_mut().enumerate() {
+                    if !running.load(Ordering::Relaxed) {
                         return failed;
                     }
-                    let node = nodes[(turn + at) % nodes.len()];
+
+                    let node = nodes[(round + index) % nodes.len()];
                     for answer in [key.put(node).await, key.get(node, "").await] {
-                        done.fetch_add(1, Ordering::Relaxed);
+                        completed.fetch_add(1, Ordering::Relaxed);
                         if !answer.ok() {
                             failed.push(format!("{} at {}: {answer:?}", key.name, node.name));
                         }
@@ -111,24 +114,25 @@ impl Load {
             }
             failed
         });
+
         let meanwhile = async {
-            meanwhile(&Progress(done)).await;
-            going.store(false, Ordering::Relaxed);
+            meanwhile(&Progress(completed)).await;
+            running.store(false, Ordering::Relaxed);
         };
         let (failed, ()) = tokio::join!(join_all(clients), meanwhile);
         failed.concat()
     }
 }
 
-/// The number of requests that have ended.
+/// Counts completed requests.
 pub(crate) struct Progress<'a>(&'a AtomicU64);
 
 impl Progress<'_> {
-    /// Waits until this many more requests have ended.
-    pub(crate) async fn more(&self, requests: u64) {
-        let until = self.0.load(Ordering::Relaxed) + requests;
+    /// Waits until `requests` more requests have completed.
+    pub(crate) async fn wait_for(&self, requests: u64) {
+        let target = self.0.load(Ordering::Relaxed) + requests;
         eventually("the load continues", async || {
-            (self.0.load(Ordering::Relaxed) >= until).then_some(())
+            (self.0.load(Ordering::Relaxed) >= target).then_some(())
         })
         .await;
     }

@@ -1,5 +1,5 @@
 //! Clusters of real processes, whose nodes are killed, restarted and misconfigured.
-//! `tests/system/run faults` tests the same at greater length.
+//! `tests/system/run faults` covers the same ground more thoroughly.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod backup;
@@ -34,23 +34,24 @@ async fn killed_node_receives_missed_writes_after_its_restart() {
     let [first, second, victim] = &mut cluster.nodes[..] else { panic!("three nodes") };
     let failed = load
         .run(&[first, second], async |progress| {
-            progress.more(100).await;
+            progress.wait_for(100).await;
             victim.kill().await;
-            progress.more(200).await;
+            progress.wait_for(200).await;
         })
         .await;
     assert_eq!(failed, [] as [&str; 0], "the other two nodes serve every request");
 
-    let mut homes = Vec::new();
+    let mut victim_keys = Vec::new();
     for key in &mut load.keys {
         let receipt = key.put(first).await.json();
         if receipt["replicas"].as_array().unwrap().contains(&"n3".into()) {
             assert!(receipt["hinted"]["n3"].is_string(), "{receipt}");
             assert_eq!(receipt["strict"], false, "{receipt}");
-            homes.push(key);
+            victim_keys.push(key);
         }
     }
-    let refused = first.ask("PUT", &homes[0].path("?consistency=all"), "x").await;
+
+    let refused = first.ask("PUT", &victim_keys[0].path("?consistency=all"), "x").await;
     let refused = refused.problem(503, "unavailable");
     assert_eq!(refused["outcome"], "not_applied");
     assert!(refused["failed"].as_array().unwrap().iter().any(|f| f["node"] == "n3"), "{refused:?}");
@@ -60,8 +61,9 @@ async fn killed_node_receives_missed_writes_after_its_restart() {
     for node in [&*first, &*second] {
         node.healthy().await;
     }
+
     assert_eq!((first.stop().await, second.stop().await), (0, 0));
-    for key in homes {
+    for key in victim_keys {
         let answer = key.get(victim, "?consistency=one").await;
         assert_eq!(
             answer.body,
@@ -80,17 +82,21 @@ async fn acknowledged_writes_survive_a_kill_of_all_nodes() {
         // The clients borrow the nodes, so the processes are killed by their ids.
         let nodes: Vec<&Node> = cluster.nodes.iter().collect();
         load.run(&nodes, async |progress| {
-            progress.more(200).await;
-            nodes.iter().for_each(|node| node.kill_now());
-            progress.more(20).await;
+            progress.wait_for(200).await;
+            for node in &nodes {
+                node.kill_now();
+            }
+            progress.wait_for(20).await;
         })
         .await;
         assert!(load.acked() > before);
+
         for node in &mut cluster.nodes {
             node.kill().await;
             node.start();
         }
         cluster.healthy().await;
+
         for node in &cluster.nodes {
             for key in &load.keys {
                 let answer = key.get(node, "").await;
@@ -107,26 +113,24 @@ async fn request_id_appears_in_the_logs_of_all_nodes() {
     let plain = [("x-request-id", "a-plain-write"), ("traceparent", parent)];
     let condition =
         [("x-request-id", "a-condition"), ("traceparent", parent), ("if-none-match", "*")];
+
     for key in 0..16 {
-        // Some of the 16 keys have their home replicas on other nodes, and other nodes decide some
-        // of the conditions.
+        // With 16 keys, some are stored on other nodes, and some conditions are evaluated there.
         for (name, headers) in [("plain", &plain[..]), ("condition", &condition[..])] {
             let answer =
                 cluster.nodes[0].ask_with("PUT", &format!("/kv/{name}-{key}"), headers, "x").await;
             assert_eq!(answer.status, 201, "{answer:?}");
         }
     }
-    let lines = [
-        (1, "replicate from n1 stored"),
-        (2, "replicate from n1 stored"),
-        (1, "write to "),
-        (2, "write to "),
+
+    let expected_lines = [
+        (1, "a-plain-write", "replicate from n1 stored"),
+        (2, "a-plain-write", "replicate from n1 stored"),
+        (1, "a-condition", "write to "),
+        (2, "a-condition", "write to "),
     ];
-    for (node, line) in lines {
-        let (node, name) = (
-            &cluster.nodes[node],
-            if line == "write to " { "a-condition" } else { "a-plain-write" },
-        );
+    for (index, name, line) in expected_lines {
+        let node = &cluster.nodes[index];
         eventually(&format!("{name} in a line of {}: {line}", node.name), async || {
             let log_text = node.log_text();
             let mut lines = log_text.lines().filter(|l| l.contains(line));
@@ -151,17 +155,17 @@ async fn misconfigured_nodes_exit_with_78() {
         Node::new(number, dir, &settings)
     };
 
-    let same = cluster.dir.path().join("twin");
-    std::os::unix::fs::symlink(&cluster.nodes[1].dir, &same).unwrap();
-    let mut twin = member(2, same);
+    let shared_dir = cluster.dir.path().join("twin");
+    std::os::unix::fs::symlink(&cluster.nodes[1].dir, &shared_dir).unwrap();
+    let mut twin = member(2, shared_dir);
     twin.start();
-    assert_eq!(twin.ended().await, 78);
+    assert_eq!(twin.wait_for_exit().await, 78);
     assert!(twin.log_text().contains("another process"), "{}", twin.log_text());
 
-    let mut double = member(2, cluster.dir.path().join("double"));
-    double.start();
-    assert_eq!(double.ended().await, 78);
-    assert!(double.log_text().contains("has n2 as instance"), "{}", double.log_text());
+    let mut duplicate = member(2, cluster.dir.path().join("double"));
+    duplicate.start();
+    assert_eq!(duplicate.wait_for_exit().await, 78);
+    assert!(duplicate.log_text().contains("has n2 as instance"), "{}", duplicate.log_text());
 
     let mut foreign = Node::new(4, cluster.dir.path().join("foreign"), &[]);
     foreign.start();
@@ -169,7 +173,7 @@ async fn misconfigured_nodes_exit_with_78() {
     assert_eq!(foreign.stop().await, 0);
     foreign.set("SEEDS", seeds);
     foreign.start();
-    assert_eq!(foreign.ended().await, 78);
+    assert_eq!(foreign.wait_for_exit().await, 78);
     assert!(
         foreign.log_text().lines().last().unwrap().contains("needs an empty data directory"),
         "{}",
@@ -181,7 +185,7 @@ async fn misconfigured_nodes_exit_with_78() {
     }
 }
 
-/// The log of this node is on a full disk. Only Linux has a device for that.
+/// The node logs to `/dev/full`, which only Linux provides.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn node_works_while_its_log_cannot_be_written() {
@@ -190,27 +194,32 @@ async fn node_works_while_its_log_cannot_be_written() {
     node.log = "/dev/full".into();
     node.start();
     node.ready().await;
+
     assert_eq!(node.ask("PUT", "/kv/name", "anas").await.status, 201);
     assert_eq!(node.ask("GET", "/kv/name", "").await.body, "anas");
     assert_eq!(node.stop().await, 0);
+
     node.set("NODE_NUM", "2".into());
     node.start();
-    assert_eq!(node.ended().await, 78, "the directory is another node's");
+    assert_eq!(node.wait_for_exit().await, 78, "the directory is another node's");
 }
 
 #[tokio::test]
 async fn second_stop_signal_does_not_wait_for_clients() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(1, dir.path().join("node1"), &[]);
-    // Under `nohup`, the node would inherit that SIGHUP is ignored. A handler is not inherited.
+
+    // Under `nohup`, the node would inherit an ignored SIGHUP. Installing a handler prevents that.
     let _handler = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
-    // Elsewhere, a node handles SIGHUP only on a terminal.
+    // On other systems, a node handles SIGHUP only when attached to a terminal.
     let hang_up = if cfg!(target_os = "linux") { Signal::HUP } else { Signal::TERM };
-    for (first, then) in
+
+    for (first, later_signals) in
         [(Signal::TERM, &[Signal::TERM][..]), (hang_up, &[Signal::INT]), (Signal::INT, &[])]
     {
         node.start();
         node.ready().await;
+
         let mut client = TcpStream::connect(&node.http).await.unwrap();
         client
             .write_all(b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nhalf")
@@ -222,23 +231,36 @@ async fn second_stop_signal_does_not_wait_for_clients() {
             metrics.lines().any(|line| line == "a3_http_requests_in_flight 2").then_some(())
         })
         .await;
+
         let stops = |node: &Node| node.log_text().matches("stopping").count();
         let before = stops(&node);
         node.signal(first);
-        // A signal to a process and its group arrives twice, and still requests one stop.
+        // A signal sent to both a process and its group arrives twice, but must count only once.
         node.signal(first);
         // Wait until the node has handled this signal. A busy machine could merge it with the next
         // one.
         eventually("the node is stopping", async || (stops(&node) > before).then_some(())).await;
-        for signal in then {
+        for signal in later_signals {
             // Signals in quick succession count as one.
             sleep(Duration::from_millis(500)).await;
             node.signal(*signal);
         }
-        assert_eq!(node.ended().await, 0, "the store was closed cleanly\n{}", node.log_text());
+
+        assert_eq!(
+            node.wait_for_exit().await,
+            0,
+            "the store was closed cleanly\n{}",
+            node.log_text()
+        );
         let waited = node.log_text().contains("closed the remaining client connections");
-        assert_eq!(waited, then.is_empty(), "{first:?} {then:?}: {}", node.log_text());
+        assert_eq!(
+            waited,
+            later_signals.is_empty(),
+            "{first:?} {later_signals:?}: {}",
+            node.log_text()
+        );
     }
+
     let log_text = node.log_text();
     assert_eq!(log_text.matches("second shutdown signal").count(), 2, "{log_text}");
     assert_eq!(

@@ -1,5 +1,5 @@
-//! Nodes as processes of the real program, on free loopback ports. They end with the test, even if
-//! it is killed, because the pipe on their stdin closes.
+//! Runs nodes as real processes on free loopback ports. They exit along with the test, even if it
+//! is killed, because their stdin pipe closes.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
     pub(crate) mesh: String,
-    /// The file for its stderr.
+    /// The file that receives the node's stderr.
     pub(crate) log: PathBuf,
     pub(crate) http: String,
     settings: Vec<(&'static str, String)>,
@@ -30,11 +30,11 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Returns a node that is not yet started.
+    /// Configures a node without starting it.
     pub(crate) fn new(number: u16, dir: PathBuf, settings: &[(&'static str, String)]) -> Self {
         let http = free_ports();
         let mesh = http + 1;
-        let own = [
+        let base_settings = [
             ("NODE_NUM", number.to_string()),
             ("HTTP_PORT", http.to_string()),
             ("GRPC_PORT", mesh.to_string()),
@@ -42,13 +42,14 @@ impl Node {
             // A busy machine must not cause timeouts.
             ("REQUEST_TIMEOUT", "10s".to_owned()),
         ];
+
         Self {
             name: format!("n{number}"),
             log: dir.with_extension("log"),
             dir,
             mesh: format!("127.0.0.1:{mesh}"),
             http: format!("127.0.0.1:{http}"),
-            settings: own.into_iter().chain(settings.iter().cloned()).collect(),
+            settings: base_settings.into_iter().chain(settings.iter().cloned()).collect(),
             client: Client::new(&format!("127.0.0.1:{http}")),
             process: None,
         }
@@ -60,7 +61,7 @@ impl Node {
         self.settings.push((name, value));
     }
 
-    /// Gives a setting its default for the next start.
+    /// Restores a setting's default for the next start.
     pub(crate) fn unset(&mut self, name: &'static str) {
         self.settings.retain(|(n, _)| *n != name);
     }
@@ -80,29 +81,28 @@ impl Node {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Waits until the log has a line with `part`, and returns all such lines. Lines are written in
-    /// order, so all earlier ones are in the log then.
+    /// Waits until a log line contains `part`, and returns all such lines. The log is written in
+    /// order, so every earlier line is present by then.
     pub(crate) async fn logged(&self, part: &str) -> Vec<String> {
         eventually(&format!("{} logs {part}", self.name), async || {
             let log = self.log_text();
-            let whole = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
-            let lines: Vec<_> = whole.filter(|l| l.contains(part)).map(str::to_owned).collect();
+            let complete_lines = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+            let lines: Vec<_> =
+                complete_lines.filter(|l| l.contains(part)).map(str::to_owned).collect();
             (!lines.is_empty()).then_some(lines)
         })
         .await
     }
 
-    /// Waits until the process ends, and returns its exit code.
-    pub(crate) async fn ended(&mut self) -> i32 {
+    /// Waits for the process to exit, and returns its exit code.
+    pub(crate) async fn wait_for_exit(&mut self) -> i32 {
         let mut process = self.process.take().unwrap();
-        // Waiting would close the pipe on stdin, and this alone would end the node.
+        // `wait` closes stdin, which by itself would make the node exit.
         let _pipe = process.stdin.take();
-        let status = timeout(PATIENCE, process.wait()).await;
-        status
-            .unwrap_or_else(|_| panic!("{} still runs:\n{}", self.name, self.log_text()))
-            .unwrap()
-            .code()
-            .unwrap()
+        let Ok(status) = timeout(PATIENCE, process.wait()).await else {
+            panic!("{} is still running:\n{}", self.name, self.log_text());
+        };
+        status.unwrap().code().unwrap()
     }
 
     /// Kills the process with SIGKILL.
@@ -110,7 +110,7 @@ impl Node {
         self.process.take().unwrap().kill().await.unwrap();
     }
 
-    /// Sends SIGKILL, and does not wait for the process to end.
+    /// Sends SIGKILL without waiting for the process to exit.
     pub(crate) fn kill_now(&self) {
         self.signal(Signal::KILL);
     }
@@ -118,7 +118,7 @@ impl Node {
     /// Sends SIGTERM, and returns the exit code.
     pub(crate) async fn stop(&mut self) -> i32 {
         self.signal(Signal::TERM);
-        self.ended().await
+        self.wait_for_exit().await
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -188,12 +188,16 @@ impl Cluster {
             )
         };
         let mut nodes: Vec<Node> = (1..=3).map(node).collect();
+
         let seeds = nodes.iter().map(|n| n.mesh.clone()).collect::<Vec<_>>().join(",");
         for node in &mut nodes {
             node.set("SEEDS", seeds.clone());
-            settings.iter().for_each(|(name, value)| node.set(name, value.clone()));
+            for (name, value) in settings {
+                node.set(name, value.clone());
+            }
             node.start();
         }
+
         let cluster = Self { nodes, dir };
         cluster.healthy().await;
         cluster

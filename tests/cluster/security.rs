@@ -237,7 +237,7 @@ async fn open_cluster_gets_tls_node_by_node_under_load() {
                 assert_eq!(node.stop().await, 0);
                 node.start();
                 node.ready().await;
-                progress.more(50).await;
+                progress.wait_for(50).await;
             });
             failed.extend(meanwhile.await.into_iter().map(|f| format!("restart {number}: {f}")));
             cluster.healthy().await;

@@ -17,7 +17,7 @@ use a3_types::{
 };
 use uuid::Uuid;
 
-use crate::spec::{Asks, Change, Conditional, Op, Said};
+use crate::spec::{Change, Conditional, Op, Outcome, Precondition};
 
 /// No value expires in these tests.
 const NOW: Hlc = Hlc(1);
@@ -27,27 +27,27 @@ pub(crate) type Message = (NodeNum, ReplicaRequest);
 
 /// The current activity of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Doing {
+enum Phase {
     /// The client is idle, or it has finished all its operations.
-    Nothing,
+    Idle,
     Proposing(Box<ProposerMachine>),
     /// Writes the accepted state to the rows, where reads see it.
     Committing(Box<ProposerMachine>, Box<WriteMachine>),
     /// Waits between two ballots.
     Pausing(Box<ProposerMachine>),
-    /// Reads for a read, or for the first round of a write.
+    /// Performs a read, or the first round of a write.
     Reading(Box<ReadMachine>, Op),
-    /// Writes for a read repair, or for the second round of a write. Then it returns this result.
-    Writing(Box<WriteMachine>, Said),
+    /// Performs a read repair or the second round of a write, and then returns the given result.
+    Writing(Box<WriteMachine>, Outcome),
 }
 
 /// The result of a step.
 #[derive(Debug)]
-pub(crate) enum Came {
+pub(crate) enum StepResult {
     Nothing,
-    Said(Said),
+    Outcome(Outcome),
     /// `None` is an unknown result.
-    SaidBoth([Option<Said>; 2]),
+    Outcomes([Option<Outcome>; 2]),
     /// The result is unknown, and the operation stays in progress for the rest of the run.
     Unknown,
 }
@@ -57,20 +57,20 @@ pub(crate) struct Client {
     me: u16,
     placement: Arc<Placement>,
     /// The number of operations that were started.
-    pub(crate) begun: usize,
-    doing: Doing,
+    pub(crate) started_ops: usize,
+    phase: Phase,
     ballots_left: u32,
     /// A ballot that replicas promised during the last operation.
     unused_ballot: Option<Ballot>,
-    /// The current operation, until its first message arrives. Nothing reveals an earlier start.
-    pub(crate) unheard: Option<Op>,
+    /// The current operation, until its first message arrives. An earlier start is unobservable.
+    pub(crate) unrecorded_op: Option<Op>,
     /// Whether no message of the current round has arrived.
-    fresh: bool,
+    at_round_start: bool,
     /// Messages of the current round without a reply.
-    pub(crate) open: Vec<Message>,
+    pub(crate) in_flight: Vec<Message>,
     /// Messages of earlier rounds, which may still arrive.
     pub(crate) late: Vec<Message>,
-    /// The last record that the client received. Its next condition may name this record.
+    /// The last record that the client received, which its next condition may refer to.
     seen: Option<(u8, Version)>,
     /// The newest version that was reported as applied.
     pub(crate) applied: Option<Version>,
@@ -107,19 +107,17 @@ fn tick(clock: &mut Hlc) -> Hlc {
 
 impl Client {
     pub(crate) fn new(me: u16, placement: Arc<Placement>, seen: Option<(u8, Version)>) -> Self {
-        let doing = Doing::Nothing;
-        let (open, late) = (Vec::new(), Vec::new());
         Self {
             me,
             placement,
-            begun: 0,
-            doing,
+            started_ops: 0,
+            phase: Phase::Idle,
             ballots_left: 0,
             unused_ballot: None,
-            unheard: None,
-            fresh: false,
-            open,
-            late,
+            unrecorded_op: None,
+            at_round_start: false,
+            in_flight: Vec::new(),
+            late: Vec::new(),
             seen,
             applied: None,
             created: None,
@@ -127,11 +125,11 @@ impl Client {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.doing == Doing::Nothing
+        self.phase == Phase::Idle
     }
 
     pub(crate) fn is_pausing(&self) -> bool {
-        matches!(self.doing, Doing::Pausing(_))
+        matches!(self.phase, Phase::Pausing(_))
     }
 
     pub(crate) fn has_ballots_left(&self) -> bool {
@@ -139,10 +137,10 @@ impl Client {
     }
 
     /// Whether a timeout would change the state of the client.
-    pub(crate) fn may_lose_patience(&self) -> bool {
-        match &self.doing {
-            Doing::Proposing(_) | Doing::Committing(..) => true,
-            Doing::Reading(machine, _) => {
+    pub(crate) fn can_time_out(&self) -> bool {
+        match &self.phase {
+            Phase::Proposing(_) | Phase::Committing(..) => true,
+            Phase::Reading(machine, _) => {
                 machine.copies().len() + machine.failed().len()
                     < self.placement.home_replicas().len()
             }
@@ -150,64 +148,72 @@ impl Client {
         }
     }
 
-    /// Whether a timeout may lead to a new result. This restricts [`Client::may_lose_patience`] to
+    /// Whether a timeout may lead to a new result. This restricts [`Client::can_time_out`] to
     /// the start of a round: a later timeout has the same effect, because sent messages may still
     /// arrive. A ballot without promises acts as if it had never started.
-    pub(crate) fn may_lose_patience_at_once(&self) -> bool {
-        let prepares = self.open.iter().any(|(_, m)| matches!(m, ReplicaRequest::Prepare { .. }));
-        self.fresh && !prepares && self.may_lose_patience()
+    pub(crate) fn can_time_out_at_round_start(&self) -> bool {
+        let prepares =
+            self.in_flight.iter().any(|(_, m)| matches!(m, ReplicaRequest::Prepare { .. }));
+        self.at_round_start && !prepares && self.can_time_out()
     }
 
-    /// Returns the planned operation. Its condition names the value that the client last saw, or
-    /// requires that there is none.
+    /// Fills in a planned operation's condition with the value that the client last saw. If it saw
+    /// none, the condition requires the key to be absent.
     pub(crate) fn op(&self, planned: Op) -> Op {
         match planned {
-            Op::Propose(Conditional { asks: Asks::Is(_), change, key: None }) => {
-                let asks = self.seen.map_or(Asks::Absent, |(seen, _)| Asks::Is(seen));
-                Op::Propose(Conditional { asks, change, key: None })
+            Op::Propose(Conditional { precondition: Precondition::Is(_), change, key: None }) => {
+                let precondition =
+                    self.seen.map_or(Precondition::Absent, |(seen, _)| Precondition::Is(seen));
+                Op::Propose(Conditional { precondition, change, key: None })
             }
             other => other,
         }
     }
 
-    /// Starts an operation.
-    pub(crate) fn start(&mut self, op: Op, ballots: u32, clock: &mut Hlc) -> Came {
-        self.begun += 1;
-        self.unheard = Some(op);
+    pub(crate) fn start(&mut self, op: Op, ballots: u32, clock: &mut Hlc) -> StepResult {
+        self.started_ops += 1;
+        self.unrecorded_op = Some(op);
         self.ballots_left = ballots;
+
         let proposals = match op {
             Op::Propose(write) => vec![self.proposal(write)],
             Op::Both(first, second) => vec![self.proposal(first), self.proposal(second)],
             Op::Read | Op::Write(_) => {
                 let mut machine =
                     ReadMachine::new(Arc::clone(&self.placement), Level::Linearizable, NOW, false);
-                let asks = machine.start(&ClusterHealthView::new(NodeNum(self.me % 3)), &|_| {
-                    Reachability::Reachable
-                });
-                self.doing = Doing::Reading(Box::new(machine), op);
-                self.fresh = true;
-                self.read(&asks);
-                return Came::Nothing;
+                let requests = machine
+                    .start(&ClusterHealthView::new(NodeNum(self.me % 3)), &|_| {
+                        Reachability::Reachable
+                    });
+                self.phase = Phase::Reading(Box::new(machine), op);
+                self.at_round_start = true;
+                self.read(&requests);
+                return StepResult::Nothing;
             }
         };
+
         let placement = Arc::clone(&self.placement);
         let machine =
             ProposerMachine::new(placement, key(), proposals, Version::default(), Some(1));
-        self.doing = Doing::Pausing(Box::new(machine));
+        self.phase = Phase::Pausing(Box::new(machine));
         self.prepare(clock)
     }
 
-    fn proposal(&self, Conditional { asks, change, key: idempotency }: Conditional) -> Proposal {
+    fn proposal(
+        &self,
+        Conditional { precondition, change, key: idempotency }: Conditional,
+    ) -> Proposal {
         let any = Some(EntityTags::Any);
-        let condition = match (asks, self.seen) {
-            (Asks::Absent, _) => Condition { if_none_match: any, ..Condition::default() },
-            (Asks::Present, _) => Condition { if_match: any, ..Condition::default() },
-            (Asks::Is(_), seen) => {
+        let condition = match (precondition, self.seen) {
+            (Precondition::Absent, _) => Condition { if_none_match: any, ..Condition::default() },
+            (Precondition::Present, _) => Condition { if_match: any, ..Condition::default() },
+            (Precondition::Is(_), seen) => {
                 let tags = EntityTags::Of(seen.iter().map(|(_, version)| *version).collect());
                 Condition { if_match: Some(tags), ..Condition::default() }
             }
-            (Asks::Nothing, _) => Condition::default(),
+            (Precondition::Nothing, _) => Condition::default(),
         };
+
         let edit = match change {
             Change::Set(value) => Edit::Write(NewContent::value(value.to_string())),
             Change::Delete => Edit::Write(NewContent::Tombstone),
@@ -216,15 +222,19 @@ impl Client {
                 Edit::Update { update: Update::Add(addition), ttl: None }
             }
         };
-        let op = OpId(Uuid::from_u128(u128::from(self.me) << 32 | self.begun as u128));
+
+        let op = OpId(Uuid::from_u128(u128::from(self.me) << 32 | self.started_ops as u128));
         let idempotency = idempotency.map(|k| IdempotencyId { key: k.into(), request: k.into() });
         Proposal { key: key(), condition, edit, op, idempotency }
     }
 
     /// Starts the next ballot.
-    pub(crate) fn prepare(&mut self, clock: &mut Hlc) -> Came {
-        let Doing::Pausing(mut machine) = self.end_round() else { panic!("it does not pause") };
+    pub(crate) fn prepare(&mut self, clock: &mut Hlc) -> StepResult {
+        let Phase::Pausing(mut machine) = self.end_round() else {
+            panic!("the client is not paused")
+        };
         self.ballots_left -= 1;
+
         let mut new = || Ballot { hlc: tick(clock), writer: Writer(self.me.into()) };
         let reachable = |_| Reachability::Reachable;
         let first = new();
@@ -239,144 +249,153 @@ impl Client {
     pub(crate) fn on_answer(
         &mut self,
         from: NodeNum,
-        answer: ReplicaResult,
+        reply: ReplicaResult,
         clock: &mut Hlc,
-    ) -> Came {
-        self.fresh = false;
-        match std::mem::replace(&mut self.doing, Doing::Nothing) {
-            Doing::Proposing(mut machine) => {
+    ) -> StepResult {
+        self.at_round_start = false;
+        match std::mem::replace(&mut self.phase, Phase::Idle) {
+            Phase::Proposing(mut machine) => {
                 let step = machine.on_answer(
                     from,
-                    answer,
+                    reply,
                     MedianTime { earlier: NOW, later: NOW },
                     &|_| Reachability::Reachable,
                 );
                 self.step(machine, step)
             }
-            Doing::Committing(machine, mut write) => {
-                write.on_write(from, &answer, &|_| Reachability::Reachable);
+            Phase::Committing(machine, mut write) => {
+                write.on_write(from, &reply, &|_| Reachability::Reachable);
                 self.commit(machine, write)
             }
-            Doing::Reading(mut machine, op) => {
-                let asks = machine.on_answer(from, answer, &|_| Reachability::Reachable);
-                self.doing = Doing::Reading(machine, op);
-                self.read(&asks);
-                self.found(clock)
+            Phase::Reading(mut machine, op) => {
+                let requests = machine.on_answer(from, reply, &|_| Reachability::Reachable);
+                self.phase = Phase::Reading(machine, op);
+                self.read(&requests);
+                self.continue_read(clock)
             }
-            Doing::Writing(mut machine, said) => {
-                machine.on_write(from, &answer, &|_| Reachability::Reachable);
-                self.written(machine, said)
+            Phase::Writing(mut machine, outcome) => {
+                machine.on_write(from, &reply, &|_| Reachability::Reachable);
+                self.continue_write(machine, outcome)
             }
-            Doing::Nothing | Doing::Pausing(_) => panic!("nothing was asked"),
+            Phase::Idle | Phase::Pausing(_) => panic!("received a reply without a request"),
         }
     }
 
     /// Handles a timeout. The round of a register operation fails, and a read asks other replicas.
-    pub(crate) fn lose_patience(&mut self, clock: &mut Hlc) -> Came {
-        if let Doing::Reading(machine, _) = &mut self.doing {
-            let silent: Vec<_> = self.open.iter().map(|(n, _)| *n).collect();
-            let asks = machine.on_silence(&silent, &|_| Reachability::Reachable);
-            self.read(&asks);
-            return self.found(clock);
+    pub(crate) fn time_out(&mut self, clock: &mut Hlc) -> StepResult {
+        if let Phase::Reading(machine, _) = &mut self.phase {
+            let silent: Vec<_> = self.in_flight.iter().map(|(n, _)| *n).collect();
+            let requests = machine.on_silence(&silent, &|_| Reachability::Reachable);
+            self.read(&requests);
+            return self.continue_read(clock);
         }
-        let silent = self.open.clone();
+
+        let silent = self.in_flight.clone();
         for (node, _) in silent {
-            if matches!(self.doing, Doing::Proposing(_) | Doing::Committing(..)) {
-                let came = self.on_answer(node, Err(a3_types::PeerError::TimedOut), clock);
-                if !matches!(came, Came::Nothing) {
-                    return came;
+            if matches!(self.phase, Phase::Proposing(_) | Phase::Committing(..)) {
+                let result = self.on_answer(node, Err(a3_types::PeerError::TimedOut), clock);
+                if !matches!(result, StepResult::Nothing) {
+                    return result;
                 }
             }
         }
-        Came::Nothing
+        StepResult::Nothing
     }
 
     /// Ends the operation at its deadline.
-    pub(crate) fn give_up(&mut self) -> Came {
-        let Doing::Pausing(machine) = self.end_round() else { panic!("it does not pause") };
+    pub(crate) fn give_up(&mut self) -> StepResult {
+        let Phase::Pausing(machine) = self.end_round() else { panic!("the client is not paused") };
         self.conclude(machine.give_up())
     }
 
-    // ----------------------------------------------------------------------------------- internals
-
     /// Ends the round, and keeps its accepts and writes as late messages. Late reads change
     /// nothing, and late prepares can only preempt a ballot. Both are dropped.
-    fn end_round(&mut self) -> Doing {
-        let lasts = |m: &Message| {
+    fn end_round(&mut self) -> Phase {
+        let outlives_round = |m: &Message| {
             matches!(m.1, ReplicaRequest::Accept { .. } | ReplicaRequest::Write { .. })
         };
-        self.late.extend(self.open.drain(..).filter(lasts));
-        std::mem::replace(&mut self.doing, Doing::Nothing)
+        self.late.extend(self.in_flight.drain(..).filter(outlives_round));
+        std::mem::replace(&mut self.phase, Phase::Idle)
     }
 
-    fn step(&mut self, machine: Box<ProposerMachine>, step: ProposerStep) -> Came {
+    fn step(&mut self, machine: Box<ProposerMachine>, step: ProposerStep) -> StepResult {
         if step != ProposerStep::Wait {
             self.end_round();
         }
+
         match step {
-            ProposerStep::Wait => self.doing = Doing::Proposing(machine),
+            ProposerStep::Wait => self.phase = Phase::Proposing(machine),
             ProposerStep::Send { to, request } => {
-                self.open = to.iter().map(|n| (*n, request.clone())).collect();
-                self.fresh = true;
-                self.doing = Doing::Proposing(machine);
+                self.in_flight = to.iter().map(|n| (*n, request.clone())).collect();
+                self.at_round_start = true;
+                self.phase = Phase::Proposing(machine);
             }
             ProposerStep::Write { record, have } => {
                 let write = self.send_write(record, &have);
                 return self.commit(machine, write);
             }
-            ProposerStep::Remember { .. } => panic!("so few results stay in the register"),
-            ProposerStep::BackOff { .. } => self.doing = Doing::Pausing(machine),
+            ProposerStep::Remember { .. } => panic!("all results should fit in the register"),
+            ProposerStep::BackOff { .. } => self.phase = Phase::Pausing(machine),
             ProposerStep::Done(verdicts) => {
                 self.unused_ballot = machine.unused_ballot();
                 return self.conclude(verdicts);
             }
         }
-        Came::Nothing
+        StepResult::Nothing
     }
 
     fn send_write(&mut self, record: Record, have: &[NodeNum]) -> Box<WriteMachine> {
         let level = Level::Linearizable;
-        self.fresh = true;
+        self.at_round_start = true;
         let mut write = WriteMachine::write_back(Arc::clone(&self.placement), level, &record, have);
-        for ask in write.start(&|_| Reachability::Reachable) {
-            if let WriteToSend::Write { to } = ask {
-                self.open.push((to, ReplicaRequest::Write { key: key(), record: record.clone() }));
+        for request in write.start(&|_| Reachability::Reachable) {
+            if let WriteToSend::Write { to } = request {
+                self.in_flight
+                    .push((to, ReplicaRequest::Write { key: key(), record: record.clone() }));
             }
         }
         Box::new(write)
     }
 
-    fn commit(&mut self, mut machine: Box<ProposerMachine>, write: Box<WriteMachine>) -> Came {
+    fn commit(
+        &mut self,
+        mut machine: Box<ProposerMachine>,
+        write: Box<WriteMachine>,
+    ) -> StepResult {
         let written = match write.state() {
             WriteState::Met => Ok(write.acked().collect()),
             WriteState::Failed => Err(write.failed()),
             WriteState::Waiting | WriteState::Restamp { .. } => {
-                self.doing = Doing::Committing(machine, write);
-                return Came::Nothing;
+                self.phase = Phase::Committing(machine, write);
+                return StepResult::Nothing;
             }
         };
+
         let step = machine.on_written(written);
         self.step(machine, step)
     }
 
-    fn read(&mut self, asks: &[ReadToSend]) {
+    fn read(&mut self, requests: &[ReadToSend]) {
         let request = |a: &ReadToSend| {
             (a.to, ReplicaRequest::Read { key: key(), part: a.part, hints: a.hints })
         };
-        self.open.extend(asks.iter().map(request));
+        self.in_flight.extend(requests.iter().map(request));
     }
 
-    /// Continues once a read has enough replies. A read repairs copies that differ, and a write
-    /// takes a version above the one that it found.
-    fn found(&mut self, clock: &mut Hlc) -> Came {
-        let Doing::Reading(machine, op) = &self.doing else { panic!("it does not read") };
+    /// Continues once a read has enough replies. A read repairs stale replicas, while a write picks
+    /// a version above the one that it found.
+    fn continue_read(&mut self, clock: &mut Hlc) -> StepResult {
+        let Phase::Reading(machine, op) = &self.phase else { panic!("the client is not reading") };
         if machine.state() == QuorumState::Waiting {
-            return Came::Nothing;
+            return StepResult::Nothing;
         }
-        let (machine, op) = (machine.clone(), *op);
+
+        let machine = machine.clone();
+        let op = *op;
         self.end_round();
+
         match (op, machine.state()) {
-            (_, QuorumState::Failed) => Came::Unknown,
+            (_, QuorumState::Failed) => StepResult::Unknown,
             (Op::Write(value), _) => {
                 let version = Version::plain(tick(clock), Writer(self.me.into()));
                 assert!(
@@ -384,74 +403,79 @@ impl Client {
                     "the clock observes what it reads"
                 );
                 let write = self.send_write(record(version, Some(value)), &[]);
-                self.written(write, Said::Written)
+                self.continue_write(write, Outcome::Written)
             }
             _ => {
                 let found = machine.record().cloned();
                 let value = value_of(found.as_ref());
-                self.note(found.as_ref());
-                match found.filter(|_| machine.needs_repair()) {
-                    None => Came::Said(Said::Found(value)),
-                    Some(record) => {
+                self.remember(found.as_ref());
+
+                match found {
+                    Some(record) if machine.needs_repair() => {
                         let write = self.send_write(record, &machine.up_to_date());
-                        self.written(write, Said::Found(value))
+                        self.continue_write(write, Outcome::Found(value))
                     }
+                    _ => StepResult::Outcome(Outcome::Found(value)),
                 }
             }
         }
     }
 
-    fn written(&mut self, machine: Box<WriteMachine>, said: Said) -> Came {
+    fn continue_write(&mut self, machine: Box<WriteMachine>, outcome: Outcome) -> StepResult {
         match machine.state() {
             WriteState::Met => {
                 self.end_round();
-                Came::Said(said)
+                StepResult::Outcome(outcome)
             }
-            WriteState::Failed => Came::Unknown,
+            WriteState::Failed => StepResult::Unknown,
             WriteState::Waiting | WriteState::Restamp { .. } => {
-                self.doing = Doing::Writing(machine, said);
-                Came::Nothing
+                self.phase = Phase::Writing(machine, outcome);
+                StepResult::Nothing
             }
         }
     }
 
-    fn note(&mut self, record: Option<&Record>) {
+    fn remember(&mut self, record: Option<&Record>) {
         let value = value_of(record);
         self.seen = record.and_then(|r| value.map(|v| (v, r.version)));
     }
 
-    fn conclude(&mut self, verdicts: Vec<Verdict>) -> Came {
+    fn conclude(&mut self, verdicts: Vec<Verdict>) -> StepResult {
         self.end_round();
         self.ballots_left = 0;
-        match verdicts.into_iter().map(|verdict| self.said(verdict)).collect::<Vec<_>>()[..] {
-            [Some(said)] => Came::Said(said),
-            [first, second] => Came::SaidBoth([first, second]),
-            _ => Came::Unknown,
+
+        let outcomes: Vec<_> = verdicts.into_iter().map(|verdict| self.outcome(verdict)).collect();
+        match outcomes[..] {
+            [Some(outcome)] => StepResult::Outcome(outcome),
+            [first, second] => StepResult::Outcomes([first, second]),
+            _ => StepResult::Unknown,
         }
     }
 
     /// Returns `None` if the result is unknown.
-    fn said(&mut self, verdict: Verdict) -> Option<Said> {
+    fn outcome(&mut self, verdict: Verdict) -> Option<Outcome> {
         Some(match verdict {
             Verdict::Applied { version, created, value, .. } => {
                 self.applied = self.applied.max(Some(version));
-                self.created = created.then_some(version).or(self.created);
-                let added = value.map(|sum| Said::Added { created, sum: number(&sum) });
-                added.unwrap_or(Said::Applied { created })
+                if created {
+                    self.created = Some(version);
+                }
+                let added = value.map(|sum| Outcome::Added { created, sum: number(&sum) });
+                added.unwrap_or(Outcome::Applied { created })
             }
             Verdict::Unfit { error: UpdateError::OutOfRange { counter }, .. } => {
-                Said::OutOfRange(counter.try_into().unwrap())
+                Outcome::OutOfRange(counter.try_into().unwrap())
             }
             Verdict::Unfit { error, .. } => panic!("{error}"),
             Verdict::ConditionFailed { current } => {
-                self.note(current.as_ref());
-                Said::Failed(value_of(current.as_ref()))
+                self.remember(current.as_ref());
+                Outcome::Failed(value_of(current.as_ref()))
             }
-            Verdict::FailedBefore { .. } => Said::FailedBefore,
+            Verdict::FailedBefore { .. } => Outcome::FailedBefore,
             Verdict::KeyReused
             | Verdict::Conflict
             | Verdict::Exhausted
-            | Verdict::Unavailable { .. } => Said::Not,
+            | Verdict::Unavailable { .. } => Outcome::NotApplied,
             Verdict::Unknown { .. } => return None,
         })
     }

@@ -1,29 +1,29 @@
 //! Exhaustive searches of small cases.
 //!
-//! One more ballot or client makes ten times as many states. Each case was chosen for the faults
-//! that it finds: planted in the code, each of these faults makes its case fail. The ignored cases
-//! take minutes: `cargo test --release --test register -- --ignored`.
+//! Each extra ballot or client multiplies the number of states by ten. Every case was chosen for
+//! the bugs that it finds, and fails if one of them is planted in the code. The ignored cases take
+//! minutes: `cargo test --release --test register -- --ignored`.
 
 use stateright::{Checker, Model};
 
-use crate::spec::{Asks, Change, Conditional, Op};
+use crate::spec::{Change, Conditional, Op, Precondition};
 use crate::world::World;
 
-fn write_if(asks: Asks, value: u8) -> Conditional {
-    Conditional { asks, change: Change::Set(value), key: None }
+fn write_if(precondition: Precondition, value: u8) -> Conditional {
+    Conditional { precondition, change: Change::Set(value), key: None }
 }
 
-fn propose(asks: Asks, value: u8) -> Op {
-    Op::Propose(write_if(asks, value))
+fn propose(precondition: Precondition, value: u8) -> Op {
+    Op::Propose(write_if(precondition, value))
 }
 
 fn add_up_to(max: u8) -> Conditional {
-    Conditional { asks: Asks::Nothing, change: Change::AddUpTo(max), key: None }
+    Conditional { precondition: Precondition::Nothing, change: Change::AddUpTo(max), key: None }
 }
 
 /// Searches all states. Each client has its operations, and a number of ballots for each of them.
-fn search(stored: Option<u8>, plans: Vec<(Vec<Op>, u32)>) {
-    let found = World { stored, plans, lean: true }.checker().spawn_dfs().join();
+fn search(initial_value: Option<u8>, plans: Vec<(Vec<Op>, u32)>) {
+    let found = World { initial_value, plans, prune: true }.checker().spawn_dfs().join();
     println!(
         "{} steps, {} states, {} deep",
         found.state_count(),
@@ -36,18 +36,30 @@ fn search(stored: Option<u8>, plans: Vec<(Vec<Op>, u32)>) {
 /// Finds:
 ///
 /// - promises that are lost or not requested
-/// - conditions judged on rows alone
-/// - a result before a majority has the write
-/// - a repeated proposal although the first one may have been accepted
+/// - conditions that are evaluated against rows alone
+/// - a result that is returned before a majority has the write
+/// - a proposal that is retried even though the first attempt may have been accepted
 #[test]
 fn two_creates_have_one_winner() {
-    search(None, vec![(vec![propose(Asks::Absent, 1)], 2), (vec![propose(Asks::Absent, 2)], 1)]);
+    search(
+        None,
+        vec![
+            (vec![propose(Precondition::Absent, 1)], 2),
+            (vec![propose(Precondition::Absent, 2)], 1),
+        ],
+    );
 }
 
 /// Finds: a proposer that forgets, after its second accept, what others built on its first one.
 #[test]
 fn third_ballot_respects_writes_based_on_earlier_ones() {
-    search(None, vec![(vec![propose(Asks::Absent, 1)], 3), (vec![propose(Asks::Present, 2)], 1)]);
+    search(
+        None,
+        vec![
+            (vec![propose(Precondition::Absent, 1)], 3),
+            (vec![propose(Precondition::Present, 2)], 1),
+        ],
+    );
 }
 
 /// Finds: a version that supersedes a plain write which the condition did not see.
@@ -55,29 +67,35 @@ fn third_ballot_respects_writes_based_on_earlier_ones() {
 fn create_is_linearizable_with_a_concurrent_plain_write() {
     search(
         None,
-        vec![(vec![Op::Read, propose(Asks::Absent, 1), Op::Read], 1), (vec![Op::Write(2)], 0)],
+        vec![
+            (vec![Op::Read, propose(Precondition::Absent, 1), Op::Read], 1),
+            (vec![Op::Write(2)], 0),
+        ],
     );
 }
 
 /// Finds: reads without read repair.
 #[test]
 fn second_read_never_returns_an_older_value() {
-    search(Some(50), vec![(vec![propose(Asks::Present, 1)], 1), (vec![Op::Read, Op::Read], 0)]);
+    search(
+        Some(50),
+        vec![(vec![propose(Precondition::Present, 1)], 1), (vec![Op::Read, Op::Read], 0)],
+    );
 }
 
 /// Finds: the result of an `Idempotency-Key` that is lost with the state of its accept.
 #[test]
 fn request_repeated_at_another_node_is_applied_once() {
-    let keyed = Op::Propose(Conditional { key: Some(1), ..write_if(Asks::Absent, 1) });
+    let keyed = Op::Propose(Conditional { key: Some(1), ..write_if(Precondition::Absent, 1) });
     search(None, vec![(vec![keyed], 2), (vec![keyed], 1)]);
 }
 
-/// Finds: a rejection that rests on the write before it in its ballot, although that write is lost.
+/// Finds: a rejection based on an earlier write in the same ballot, even though that write is lost.
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
 fn creates_that_share_a_ballot_have_one_winner_with_a_third() {
-    let both = Op::Both(write_if(Asks::Absent, 1), write_if(Asks::Absent, 2));
-    search(None, vec![(vec![both], 2), (vec![propose(Asks::Absent, 3)], 1)]);
+    let both = Op::Both(write_if(Precondition::Absent, 1), write_if(Precondition::Absent, 2));
+    search(None, vec![(vec![both], 2), (vec![propose(Precondition::Absent, 3)], 1)]);
 }
 
 /// Two additions share a ballot, and a third one may come before or after them.
@@ -108,13 +126,19 @@ fn one_of_three_additions_reaches_the_bound() {
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
 fn write_with_a_failed_condition_never_appears_later() {
-    let writes_and_creates = vec![Op::Write(2), propose(Asks::Absent, 3)];
-    search(None, vec![(vec![propose(Asks::Present, 1)], 2), (writes_and_creates, 1)]);
+    let writes_and_creates = vec![Op::Write(2), propose(Precondition::Absent, 3)];
+    search(None, vec![(vec![propose(Precondition::Present, 1)], 2), (writes_and_creates, 1)]);
 }
 
 /// 2.9 million steps.
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
 fn two_creates_with_two_ballots_each_have_one_winner() {
-    search(None, vec![(vec![propose(Asks::Absent, 1)], 2), (vec![propose(Asks::Absent, 2)], 2)]);
+    search(
+        None,
+        vec![
+            (vec![propose(Precondition::Absent, 1)], 2),
+            (vec![propose(Precondition::Absent, 2)], 2),
+        ],
+    );
 }

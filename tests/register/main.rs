@@ -3,7 +3,7 @@
 //!
 //! [`world`] simulates three replicas, a few clients, and every message in flight. [`spec`] is the
 //! sequential register that clients expect. [`exhaustive`] searches every state of small cases, and
-//! [`chance`] walks at random through larger ones.
+//! [`chance`] takes random walks through larger ones.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 

@@ -4,7 +4,7 @@ use stateright::semantics::SequentialSpec;
 
 /// The condition of a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Asks {
+pub(crate) enum Precondition {
     Nothing,
     Absent,
     Present,
@@ -24,7 +24,7 @@ pub(crate) enum Op {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Conditional {
-    pub(crate) asks: Asks,
+    pub(crate) precondition: Precondition,
     pub(crate) change: Change,
     /// The `Idempotency-Key`.
     pub(crate) key: Option<u8>,
@@ -39,7 +39,7 @@ pub(crate) enum Change {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Said {
+pub(crate) enum Outcome {
     Found(Option<u8>),
     Written,
     Applied {
@@ -53,76 +53,81 @@ pub(crate) enum Said {
     OutOfRange(u8),
     /// 412, with the current value.
     Failed(Option<u8>),
-    /// 412, repeated for an `Idempotency-Key`.
+    /// A 412 that is replayed for an `Idempotency-Key`.
     FailedBefore,
     /// Certainly not applied: 409, 422 or 503.
-    Not,
+    NotApplied,
 }
 
 /// The state of the key: its value, and the result of each `Idempotency-Key`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Spec {
     pub(crate) value: Option<u8>,
-    pub(crate) answered: Vec<(u8, Said)>,
+    pub(crate) results: Vec<(u8, Outcome)>,
 }
 
 impl Spec {
-    fn propose(&mut self, asks: Asks, change: Change) -> Said {
-        let holds = match asks {
-            Asks::Nothing => true,
-            Asks::Absent => self.value.is_none(),
-            Asks::Present => self.value.is_some(),
-            Asks::Is(value) => self.value == Some(value),
+    fn propose(&mut self, precondition: Precondition, change: Change) -> Outcome {
+        let holds = match precondition {
+            Precondition::Nothing => true,
+            Precondition::Absent => self.value.is_none(),
+            Precondition::Present => self.value.is_some(),
+            Precondition::Is(value) => self.value == Some(value),
         };
         if !holds {
-            return Said::Failed(self.value);
+            return Outcome::Failed(self.value);
         }
-        let (created, counter) = (self.value.is_none(), self.value.unwrap_or(0));
-        let (value, said) = match change {
-            Change::Set(value) => (Some(value), Said::Applied { created }),
-            Change::Delete => (None, Said::Applied { created }),
-            Change::AddUpTo(max) if counter >= max => return Said::OutOfRange(counter),
-            Change::AddUpTo(_) => (Some(counter + 1), Said::Added { created, sum: counter + 1 }),
+
+        let created = self.value.is_none();
+        let counter = self.value.unwrap_or(0);
+        let (value, outcome) = match change {
+            Change::Set(value) => (Some(value), Outcome::Applied { created }),
+            Change::Delete => (None, Outcome::Applied { created }),
+            Change::AddUpTo(max) if counter >= max => return Outcome::OutOfRange(counter),
+            Change::AddUpTo(_) => (Some(counter + 1), Outcome::Added { created, sum: counter + 1 }),
         };
         self.value = value;
-        said
+        outcome
     }
 }
 
 impl SequentialSpec for Spec {
     type Op = Op;
-    type Ret = Said;
+    type Ret = Outcome;
 
-    fn invoke(&mut self, op: &Op) -> Said {
+    fn invoke(&mut self, op: &Op) -> Outcome {
         match *op {
-            Op::Read => Said::Found(self.value),
+            Op::Read => Outcome::Found(self.value),
             Op::Write(value) => {
                 self.value = Some(value);
-                Said::Written
+                Outcome::Written
             }
-            Op::Both(..) => panic!("the history has them as two operations"),
-            Op::Propose(Conditional { asks, change, key }) => {
-                let before = self.answered.iter().find(|(k, _)| Some(*k) == key);
-                if let Some((_, said)) = before {
-                    return if matches!(said, Said::Failed(_)) {
-                        Said::FailedBefore
+            Op::Both(..) => panic!("the history records `Both` as two operations"),
+            Op::Propose(Conditional { precondition, change, key }) => {
+                let before = self.results.iter().find(|(k, _)| Some(*k) == key);
+                if let Some((_, outcome)) = before {
+                    return if matches!(outcome, Outcome::Failed(_)) {
+                        Outcome::FailedBefore
                     } else {
-                        *said
+                        *outcome
                     };
                 }
-                let said = self.propose(asks, change);
-                self.answered.extend(key.map(|key| (key, said)));
-                said
+
+                let outcome = self.propose(precondition, change);
+                self.results.extend(key.map(|key| (key, outcome)));
+                outcome
             }
         }
     }
 
-    fn is_valid_step(&mut self, op: &Op, said: &Said) -> bool {
-        match said {
-            Said::Not => true,
+    fn is_valid_step(&mut self, op: &Op, outcome: &Outcome) -> bool {
+        match outcome {
+            Outcome::NotApplied => true,
             // An operation may also find its own earlier result.
-            Said::FailedBefore => matches!(self.invoke(op), Said::Failed(_) | Said::FailedBefore),
-            said => self.invoke(op) == *said,
+            Outcome::FailedBefore => {
+                matches!(self.invoke(op), Outcome::Failed(_) | Outcome::FailedBefore)
+            }
+            outcome => self.invoke(op) == *outcome,
         }
     }
 }

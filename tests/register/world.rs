@@ -5,9 +5,9 @@
 //! loses messages.
 //!
 //! The model omits events that cannot lead to a new result:
-//! - A reply arrives at once. A client does nothing with it before the last reply of the round.
-//! - A message that would change nothing at its replica is dropped. Promises and rows only grow, so
-//!   the message never gets an effect. This covers duplicate accepts and writes.
+//! - A reply arrives immediately, since a client does not act until the round's last reply.
+//! - A message that would not change its replica is dropped. Promises and rows only grow, so it
+//!   could never take effect later. This covers duplicate accepts and writes.
 //! - A new ballot is higher than all earlier ones. A lower ballot acts like one with late messages.
 
 use std::collections::BTreeSet;
@@ -23,20 +23,20 @@ use a3_types::{
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester};
 use stateright::{Model, Property};
 
-use crate::client::{Came, Client, Message, record};
+use crate::client::{Client, Message, StepResult, record};
 use crate::spec::{Op, Spec};
 
 const REPLICAS: u16 = 3;
 
 /// A replica: one row, and its register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Cell {
+pub(crate) struct Replica {
     pub(crate) row: Option<Record>,
     register: Register,
 }
 
-impl Cell {
-    fn on(&mut self, request: &ReplicaRequest) -> ReplicaReply {
+impl Replica {
+    fn handle(&mut self, request: &ReplicaRequest) -> ReplicaReply {
         let reply = self.reply_to(request);
         if let (Some(accepted), Some(row)) = (&mut self.register.accepted, &self.row)
             && let Some(stub) =
@@ -56,7 +56,7 @@ impl Cell {
             ReplicaRequest::Read {
                 part: ReadPart::Version | ReadPart::Confirmation(_), ..
             } => ReplicaReply::Version { seen: self.seen(), floor },
-            ReplicaRequest::Write { record, .. } => match (self.writes(record), self.seen()) {
+            ReplicaRequest::Write { record, .. } => match (self.write_rule(record), self.seen()) {
                 (WriteRule::Superseded, Some(by)) => ReplicaReply::Superseded { by },
                 (_, replaced) => {
                     self.row = Some(record.clone());
@@ -68,10 +68,9 @@ impl Cell {
                     Err(promised) => ReplicaReply::Preempted { promised },
                     Ok(()) => {
                         self.register.promised = *ballot;
-                        let (accepted, record) = (self.register.accepted.clone(), self.row.clone());
                         ReplicaReply::Promised(Box::new(Promise {
-                            accepted,
-                            record,
+                            accepted: self.register.accepted.clone(),
+                            record: self.row.clone(),
                             floor,
                             results: Default::default(),
                         }))
@@ -91,7 +90,7 @@ impl Cell {
                 }
             }
             ReplicaRequest::Hint { .. } | ReplicaRequest::Remember { .. } => {
-                panic!("no hints here, and few results")
+                panic!("the model sends neither hints nor evicted results")
             }
         }
     }
@@ -104,11 +103,11 @@ impl Cell {
         self.row.as_ref().map(|r| RecordSummary::of(r, Hlc(1)))
     }
 
-    fn writes(&self, record: &Record) -> WriteRule {
+    fn write_rule(&self, record: &Record) -> WriteRule {
         write(self.row.as_ref(), &Floor::default(), record)
     }
 
-    fn outbids(&self, request: &ReplicaRequest) -> bool {
+    fn preempts(&self, request: &ReplicaRequest) -> bool {
         match request {
             ReplicaRequest::Prepare { ballot, .. } => {
                 prepare(self.register.promised, self.last_ballot(), Ballot::default(), *ballot)
@@ -124,9 +123,11 @@ impl Cell {
     /// Whether the message would change nothing.
     fn ignores(&self, request: &ReplicaRequest) -> bool {
         match request {
-            ReplicaRequest::Write { record, .. } => self.writes(record) == WriteRule::Superseded,
+            ReplicaRequest::Write { record, .. } => {
+                self.write_rule(record) == WriteRule::Superseded
+            }
             ReplicaRequest::Accept { accepted, .. } => {
-                self.last_ballot() == Some(accepted.ballot) || self.outbids(request)
+                self.last_ballot() == Some(accepted.ballot) || self.preempts(request)
             }
             _ => false,
         }
@@ -140,48 +141,48 @@ pub(crate) enum Action {
     Start(usize),
     /// A message of the current round arrives, and its reply returns.
     Arrive(usize, usize),
-    /// A message arrives, its reply is lost, and the message will arrive again. A search omits
-    /// this.
-    Repeat(usize, usize),
+    /// A message arrives but its reply is lost, so it will be delivered again. Exhaustive searches
+    /// omit this action.
+    Duplicate(usize, usize),
     /// A message of an earlier round arrives.
     ArriveLate(usize, usize),
     /// The client stops waiting for the missing replies.
-    LosePatience(usize),
+    TimeOut(usize),
     /// The client starts its next ballot.
     Retry(usize),
 }
 
-/// The state of the whole world.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct State {
-    pub(crate) cells: Vec<Cell>,
+    pub(crate) replicas: Vec<Replica>,
     pub(crate) clients: Vec<Client>,
     clock: Hlc,
-    /// How many replicas have received a message. The lowest numbers come first.
+    /// How many replicas have received a message. Replicas are first contacted in numeric order.
     touched: u16,
     history: LinearizabilityTester<usize, Spec>,
 }
 
 impl State {
-    /// Whether this message may have a new effect now. If a higher ballot is promised, the message
-    /// acts like a lost one. Replicas without any message are alike, so only the first of them may
-    /// receive one.
+    /// Whether delivering this message could lead to a new state. If a higher ballot has been
+    /// promised, it is equivalent to a lost message. Untouched replicas are interchangeable, so
+    /// only the first of them may receive one.
     fn may_arrive(&self, (to, request): &Message) -> bool {
-        to.0 <= self.touched && !self.cells[usize::from(to.0)].outbids(request)
+        to.0 <= self.touched && !self.replicas[usize::from(to.0)].preempts(request)
     }
 
     pub(crate) fn is_linearizable(&self) -> bool {
         self.history.is_consistent()
     }
 
-    /// Whether each version has one content, in rows and in writes in flight.
+    /// Whether records with the same version are identical, both in rows and in flight.
     pub(crate) fn is_unambiguous(&self) -> bool {
-        let sent = self.clients.iter().flat_map(|c| c.open.iter().chain(&c.late));
+        let sent = self.clients.iter().flat_map(|c| c.in_flight.iter().chain(&c.late));
         let written = sent.filter_map(|(_, m)| {
             if let ReplicaRequest::Write { record, .. } = m { Some(record) } else { None }
         });
         let mut all: Vec<_> =
-            written.chain(self.cells.iter().filter_map(|c| c.row.as_ref())).collect();
+            written.chain(self.replicas.iter().filter_map(|c| c.row.as_ref())).collect();
+
         all.sort_by_key(|r| r.version);
         all.windows(2).all(|two| two[0].version != two[1].version || two[0] == two[1])
     }
@@ -189,15 +190,19 @@ impl State {
     /// Whether a majority has every write that was reported as applied, or a newer one.
     pub(crate) fn is_durable(&self) -> bool {
         self.clients.iter().filter_map(|c| c.applied).all(|version| {
-            let holds = |c: &&Cell| c.row.as_ref().is_some_and(|r| r.version >= version);
-            self.cells.iter().filter(holds).count() >= majority(self.cells.len())
+            let holds = |c: &&Replica| c.row.as_ref().is_some_and(|r| r.version >= version);
+            self.replicas.iter().filter(holds).count() >= majority(self.replicas.len())
         })
     }
 }
 
 /// Records the start of an operation when its first message arrives.
-fn hear(history: &mut LinearizabilityTester<usize, Spec>, c: usize, client: &mut Client) {
-    let ops = match client.unheard.take() {
+fn record_invocation(
+    history: &mut LinearizabilityTester<usize, Spec>,
+    c: usize,
+    client: &mut Client,
+) {
+    let ops = match client.unrecorded_op.take() {
         Some(Op::Both(first, second)) => vec![Op::Propose(first), Op::Propose(second)],
         op => Vec::from_iter(op),
     };
@@ -206,7 +211,7 @@ fn hear(history: &mut LinearizabilityTester<usize, Spec>, c: usize, client: &mut
     }
 }
 
-/// Returns the names of a client's first and second operation in the history.
+/// Returns the history's thread IDs for a client's two concurrent operations.
 fn threads_of(c: usize) -> [usize; 2] {
     [2 * c, 2 * c + 1]
 }
@@ -215,12 +220,12 @@ fn threads_of(c: usize) -> [usize; 2] {
 #[derive(Clone, Debug)]
 pub(crate) struct World {
     /// The initial value of the key.
-    pub(crate) stored: Option<u8>,
+    pub(crate) initial_value: Option<u8>,
     /// The operations of each client, and the number of ballots that it may use for each operation.
     pub(crate) plans: Vec<(Vec<Op>, u32)>,
     /// Whether to omit events that cannot lead to a new result. Searches do, and random walks do
     /// not.
-    pub(crate) lean: bool,
+    pub(crate) prune: bool,
 }
 
 impl World {
@@ -229,56 +234,65 @@ impl World {
         Arc::new(Placement { write_sets: [set].into_iter().collect(), ..Placement::default() })
     }
 
-    pub(crate) fn begin(&self) -> State {
+    pub(crate) fn initial_state(&self) -> State {
         let version = Version::plain(Hlc(1), Writer(99));
-        let row = self.stored.map(|v| record(version, Some(v)));
-        let cells = vec![Cell { row, ..Cell::default() }; REPLICAS.into()];
-        let seen = self.stored.map(|v| (v, version));
+        let row = self.initial_value.map(|v| record(version, Some(v)));
+        let replicas = vec![Replica { row, ..Replica::default() }; REPLICAS.into()];
+
+        let seen = self.initial_value.map(|v| (v, version));
         let placement = Self::placement();
         let clients = (0..self.plans.len())
             .map(|c| Client::new(c as u16, Arc::clone(&placement), seen))
             .collect();
-        let spec = Spec { value: self.stored, ..Spec::default() };
+
+        let spec = Spec { value: self.initial_value, ..Spec::default() };
         let mut state = State {
-            cells,
+            replicas,
             clients,
             clock: Hlc(1),
             touched: 0,
             history: LinearizabilityTester::new(spec),
         };
+
         for c in 0..self.plans.len() {
             state = self.next(&state, Action::Start(c));
         }
         state
     }
 
-    pub(crate) fn possible(&self, state: &State) -> Vec<Action> {
+    pub(crate) fn possible_actions(&self, state: &State) -> Vec<Action> {
         let mut actions = Vec::new();
         let is_over = |(client, (plan, _)): (&Client, &(Vec<Op>, u32))| {
-            client.is_idle() && client.begun >= plan.len()
+            client.is_idle() && client.started_ops >= plan.len()
         };
-        if self.lean && state.clients.iter().zip(&self.plans).all(is_over) {
+        if self.prune && state.clients.iter().zip(&self.plans).all(is_over) {
             return actions;
         }
+
         for (c, (client, (plan, _))) in state.clients.iter().zip(&self.plans).enumerate() {
-            if client.is_idle() && client.begun < plan.len() {
+            if client.is_idle() && client.started_ops < plan.len() {
                 actions.push(Action::Start(c));
             }
-            let may = |message: &&Message| !self.lean || state.may_arrive(message);
-            let arriving = |messages: &[Message]| {
-                (0..messages.len()).filter(|m| may(&&messages[*m])).collect::<Vec<_>>()
+
+            let deliverable = |messages: &[Message]| -> Vec<usize> {
+                (0..messages.len())
+                    .filter(|m| !self.prune || state.may_arrive(&messages[*m]))
+                    .collect()
             };
-            actions.extend(arriving(&client.open).into_iter().map(|m| Action::Arrive(c, m)));
-            if !self.lean {
-                actions.extend((0..client.open.len()).map(|m| Action::Repeat(c, m)));
+            actions
+                .extend(deliverable(&client.in_flight).into_iter().map(|m| Action::Arrive(c, m)));
+            if !self.prune {
+                actions.extend((0..client.in_flight.len()).map(|m| Action::Duplicate(c, m)));
             }
-            actions.extend(arriving(&client.late).into_iter().map(|m| Action::ArriveLate(c, m)));
-            if if self.lean {
-                client.may_lose_patience_at_once()
+            actions.extend(deliverable(&client.late).into_iter().map(|m| Action::ArriveLate(c, m)));
+
+            let can_time_out = if self.prune {
+                client.can_time_out_at_round_start()
             } else {
-                client.may_lose_patience()
-            } {
-                actions.push(Action::LosePatience(c));
+                client.can_time_out()
+            };
+            if can_time_out {
+                actions.push(Action::TimeOut(c));
             }
             if client.is_pausing() {
                 actions.push(Action::Retry(c));
@@ -287,70 +301,75 @@ impl World {
         actions
     }
 
-    /// Ends the operation of a paused client without ballots left. In a search, the only client
-    /// with ballots left continues at once, because a pause only affects which ballot is higher.
-    fn pause(&self, clients: &mut [Client], c: usize, clock: &mut Hlc) -> Option<Came> {
+    /// Makes a paused client give up if it has no ballots left. In a search, the last client with
+    /// ballots retries immediately, because a pause only affects which ballot is higher.
+    fn pause(&self, clients: &mut [Client], c: usize, clock: &mut Hlc) -> Option<StepResult> {
         if !clients[c].is_pausing() {
             return None;
         }
         if !clients[c].has_ballots_left() {
             return Some(clients[c].give_up());
         }
+
         let mut others = clients.iter().zip(&self.plans).enumerate().filter(|(o, _)| *o != c);
-        let alone = !others
-            .any(|(_, (other, (plan, _)))| other.has_ballots_left() || other.begun < plan.len());
-        (self.lean && alone).then(|| clients[c].prepare(clock))
+        let alone = !others.any(|(_, (other, (plan, _)))| {
+            other.has_ballots_left() || other.started_ops < plan.len()
+        });
+        (self.prune && alone).then(|| clients[c].prepare(clock))
     }
 
     pub(crate) fn next(&self, last: &State, action: Action) -> State {
         let mut state = last.clone();
-        let State { cells, clients, clock, touched, history } = &mut state;
-        let (c, came) = match action {
+        let State { replicas, clients, clock, touched, history } = &mut state;
+
+        let (c, result) = match action {
             Action::Start(c) => {
                 let (plan, ballots) = &self.plans[c];
-                let op = clients[c].op(plan[clients[c].begun]);
+                let op = clients[c].op(plan[clients[c].started_ops]);
                 (c, clients[c].start(op, *ballots, clock))
             }
             Action::Arrive(c, m) => {
-                let (to, request) = clients[c].open.remove(m);
-                hear(history, c, &mut clients[c]);
+                let (to, request) = clients[c].in_flight.remove(m);
+                record_invocation(history, c, &mut clients[c]);
                 *touched = (*touched).max(to.0 + 1);
-                let reply = cells[usize::from(to.0)].on(&request);
+                let reply = replicas[usize::from(to.0)].handle(&request);
                 (c, clients[c].on_answer(to, Ok(reply), clock))
             }
-            Action::Repeat(c, m) => {
-                hear(history, c, &mut clients[c]);
-                let (to, request) = &clients[c].open[m];
-                cells[usize::from(to.0)].on(request);
-                (c, Came::Nothing)
+            Action::Duplicate(c, m) => {
+                record_invocation(history, c, &mut clients[c]);
+                let (to, request) = &clients[c].in_flight[m];
+                replicas[usize::from(to.0)].handle(request);
+                (c, StepResult::Nothing)
             }
             Action::ArriveLate(c, m) => {
                 let (to, request) = clients[c].late.remove(m);
                 *touched = (*touched).max(to.0 + 1);
-                cells[usize::from(to.0)].on(&request);
-                (c, Came::Nothing)
+                replicas[usize::from(to.0)].handle(&request);
+                (c, StepResult::Nothing)
             }
-            Action::LosePatience(c) => (c, clients[c].lose_patience(clock)),
+            Action::TimeOut(c) => (c, clients[c].time_out(clock)),
             Action::Retry(c) => (c, clients[c].prepare(clock)),
         };
-        let came = self.pause(clients, c, clock).unwrap_or(came);
-        let results = match came {
-            Came::Nothing => Vec::new(),
-            Came::Said(said) => vec![Some(said)],
-            Came::SaidBoth(both) => both.to_vec(),
-            Came::Unknown => vec![None],
+
+        let result = self.pause(clients, c, clock).unwrap_or(result);
+        let results = match result {
+            StepResult::Nothing => Vec::new(),
+            StepResult::Outcome(outcome) => vec![Some(outcome)],
+            StepResult::Outcomes(both) => both.to_vec(),
+            StepResult::Unknown => vec![None],
         };
-        for (thread, said) in threads_of(c).into_iter().zip(results) {
-            if let Some(said) = said {
-                hear(history, c, &mut clients[c]);
-                history.on_return(thread, said).unwrap();
+        for (thread, outcome) in threads_of(c).into_iter().zip(results) {
+            if let Some(outcome) = outcome {
+                record_invocation(history, c, &mut clients[c]);
+                history.on_return(thread, outcome).unwrap();
             } else {
                 // The operation stays in progress for the rest of the run.
-                clients[c].begun = usize::MAX;
+                clients[c].started_ops = usize::MAX;
             }
         }
+
         for client in clients {
-            client.late.retain(|(to, request)| !cells[usize::from(to.0)].ignores(request));
+            client.late.retain(|(to, request)| !replicas[usize::from(to.0)].ignores(request));
         }
         state
     }
@@ -361,11 +380,11 @@ impl Model for World {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![self.begin()]
+        vec![self.initial_state()]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        actions.extend(self.possible(state));
+        actions.extend(self.possible_actions(state));
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
@@ -381,7 +400,7 @@ impl Model for World {
             }),
             Property::always("one creator", |world: &Self, state: &State| {
                 let created: BTreeSet<_> = state.clients.iter().filter_map(|c| c.created).collect();
-                created.len() <= usize::from(world.stored.is_none())
+                created.len() <= usize::from(world.initial_value.is_none())
             }),
         ]
     }

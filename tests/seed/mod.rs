@@ -1,18 +1,20 @@
-//! The drawn inputs of tests that do not use proptest. They follow its seed, `PROPTEST_RNG_SEED`,
+//! Random seeds for tests that do not use proptest. They are derived from `PROPTEST_RNG_SEED`,
 //! which `.cargo/config.toml` sets.
 
 use std::cell::Cell;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Returns the next seed of this test. It does not depend on the other tests that run.
+/// Returns the current test's next seed, regardless of which other tests are running.
 pub(crate) fn next_seed() -> u64 {
-    thread_local!(static DRAWN: Cell<u64> = const { Cell::new(0) });
+    thread_local!(static SEED_COUNT: Cell<u64> = const { Cell::new(0) });
     let seed = std::env::var("PROPTEST_RNG_SEED").unwrap_or_default();
-    // Each test has a thread with its name.
-    let (test, count) = (std::thread::current(), DRAWN.replace(DRAWN.get() + 1));
+    let count = SEED_COUNT.replace(SEED_COUNT.get() + 1);
     if count == 0 {
-        println!("PROPTEST_RNG_SEED={seed} draws the inputs of this test");
+        println!("to reproduce this test's inputs, set PROPTEST_RNG_SEED={seed}");
     }
+
+    // The test runner names each thread after its test.
+    let test = std::thread::current();
     xxh3_64(format!("{seed} {} {count}", test.name().unwrap_or_default()).as_bytes())
 }

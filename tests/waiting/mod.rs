@@ -1,5 +1,5 @@
-//! Waiting for a state, and free ports, for all tests of the program.
-#![allow(dead_code, reason = "each test uses a part")]
+//! Polling and port allocation, shared by the integration tests.
+#![allow(dead_code, reason = "no test binary uses every helper")]
 
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -7,40 +7,42 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// A timeout that is longer than any state takes, even on a busy machine.
+/// Long enough that only a real hang exceeds it, even on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
-/// The number of ports that [`free_ports`] returns.
+/// The size of the port range that [`free_ports`] finds.
 pub(crate) const PORTS: u16 = 16;
 
-/// Calls `attempt` until it returns a result.
+/// Calls `attempt` until it returns `Some`, and panics on timeout.
 pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let until = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + PATIENCE;
     loop {
-        let began = Instant::now();
-        if let Some(answer) = attempt().await {
-            return answer;
+        let started_at = Instant::now();
+        if let Some(value) = attempt().await {
+            return value;
         }
-        assert!(Instant::now() < until, "{what}: not in time");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+
         // The nodes may share this thread, so the attempts must leave them most of its time.
-        sleep((began.elapsed() * 3).clamp(Duration::from_millis(20), Duration::from_secs(1))).await;
+        sleep((started_at.elapsed() * 3).clamp(Duration::from_millis(20), Duration::from_secs(1)))
+            .await;
     }
 }
 
-/// Like [`eventually`], for an attempt that runs a program, and says why it has failed.
+/// The blocking form of [`eventually`]. On timeout, it reports the last attempt's error.
 #[expect(clippy::disallowed_methods, reason = "these tests have no runtime")]
 pub(crate) fn eventually_ok<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let until = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         match attempt() {
             Ok(found) => return found,
-            Err(why) => assert!(Instant::now() < until, "{what}: {why}"),
+            Err(reason) => assert!(Instant::now() < deadline, "{what}: {reason}"),
         }
         std::thread::sleep(Duration::from_millis(300));
     }
 }
 
-/// Returns the first of [`PORTS`] free ports. They are below those of the system checks, and below
-/// the range that the system uses for outgoing connections.
+/// Returns the first of [`PORTS`] consecutive free ports. They lie below both the ports that the
+/// system checks use and the ephemeral range.
 pub(crate) fn free_ports() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 10_000 + (std::process::id() % 400) as u16 * PORTS;
@@ -48,7 +50,8 @@ pub(crate) fn free_ports() -> u16 {
     candidates.take(300).find(|port| are_free(*port)).unwrap()
 }
 
-/// Binding would be a race: a process that another thread starts keeps the socket for a moment.
+/// Probes the ports by connecting. Binding would be racy, because a process spawned by another
+/// thread briefly inherits the socket.
 pub(crate) fn are_free(first: u16) -> bool {
     (first..first + PORTS).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err())
 }
