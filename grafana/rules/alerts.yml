@@ -11,14 +11,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.instance }} is down'
-          description: 'Prometheus has failed to scrape {{ $labels.instance }} for a minute. Fallbacks take its writes and store hints.'
+          description: 'Prometheus has failed to scrape {{ $labels.instance }} for a minute. Fallbacks are storing its writes as hints.'
           runbook_url: docs/runbooks/node-down.md
       - alert: A3NodeMissing
         expr: job:a3_nodes_missing:count{job="a3"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: 'A member is missing from the targets'
+          summary: 'A member is missing from the scrape targets'
           description: 'The cluster has more members than Prometheus has targets. A pod has no address, or the list of targets is incomplete.'
           runbook_url: docs/runbooks/node-missing.md
       - alert: A3ClusterSilent
@@ -26,16 +26,16 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: 'No node reports metrics'
-          description: 'Prometheus has had no metrics of any node for a minute. The whole cluster may be down.'
+          summary: 'No node is reporting metrics'
+          description: 'Prometheus has received no metrics from any node for a minute. The whole cluster may be down.'
           runbook_url: docs/runbooks/cluster-silent.md
       - alert: A3NodeNotReady
         expr: a3_node_ready{job="a3"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} is up and not ready'
-          description: '{{ $labels.instance }} has not served clients for two minutes although its process runs.'
+          summary: '{{ $labels.instance }} is up but not ready'
+          description: '{{ $labels.instance }} has not served clients for two minutes even though its process is running.'
           runbook_url: docs/runbooks/node-not-ready.md
       - alert: A3SlotsLost
         expr: max by (job) (a3_ring_slots{job="a3", health="lost"}) > 0
@@ -50,8 +50,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 'Fallbacks serve some keys'
-          description: 'For ten minutes some slots have had fewer than a majority of their home replicas. Fallbacks serve them, so linearizable requests and conditional writes for their keys fail.'
+          summary: 'Some keys are being served by fallbacks'
+          description: 'For ten minutes, some slots have had fewer than a majority of their home replicas. Fallbacks serve them, so linearizable requests and conditional writes for their keys fail.'
           runbook_url: docs/runbooks/slots-stood-in.md
   - name: a3-service
     rules:
@@ -60,32 +60,32 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: 'More than 1 % of the operations fail'
-          description: 'For five minutes more than 1 % of the operations have failed.'
+          summary: 'More than 1% of operations are failing'
+          description: 'The operation failure rate has been above 1% for five minutes.'
           runbook_url: docs/runbooks/operations-failing.md
       - alert: A3WritesUnknown
         expr: sum by (job) (rate(a3_write_failures_total{job="a3", outcome="unknown"}[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The outcome of writes is unknown'
-          description: 'For five minutes more than one write in ten seconds has failed with an unknown outcome.'
+          summary: 'Writes are failing with an unknown outcome'
+          description: 'For five minutes, more than one write every ten seconds has failed with an unknown outcome.'
           runbook_url: docs/runbooks/writes-unknown.md
       - alert: A3LatencyHigh
         expr: job_operation:a3_operation_duration_seconds:p99_rate5m{job="a3"} > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 'The p99 of {{ $labels.operation }} is over 250 ms'
-          description: 'For ten minutes 1 % of the operations of this kind have taken longer than 250 ms.'
+          summary: 'The p99 latency of {{ $labels.operation }} is over 250 ms'
+          description: 'For ten minutes, the slowest 1% of these operations have taken longer than 250 ms.'
           runbook_url: docs/runbooks/latency-high.md
       - alert: A3RequestsShed
         expr: sum by (job, instance) (rate(a3_http_requests_shed_total{job="a3"}[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} sheds requests'
-          description: '{{ $labels.instance }} has too many requests in progress, and rejects more with 503 and Retry-After.'
+          summary: '{{ $labels.instance }} is shedding load'
+          description: '{{ $labels.instance }} has too many requests in progress, and is rejecting new ones with 503 and Retry-After.'
           runbook_url: docs/runbooks/requests-shed.md
   - name: a3-healing
     rules:
@@ -95,14 +95,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Hints on {{ $labels.instance }} are over an hour old'
-          description: '{{ $labels.instance }} stores hints that could not be delivered for more than an hour. After HINT_WINDOW (3 h) those that no write counted are dropped.'
+          description: '{{ $labels.instance }} has been unable to deliver some hints for more than an hour. After HINT_WINDOW (3 h), hints that did not count toward a write quorum are dropped.'
           runbook_url: docs/runbooks/hints-old.md
       - alert: A3HintsDropped
         expr: sum by (job, instance) (increase(a3_hints_dropped_total{job="a3"}[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} drops hints'
-          description: 'Hints on {{ $labels.instance }} became older than HINT_WINDOW and were dropped. Anti-entropy has to repair those copies.'
+          summary: '{{ $labels.instance }} is dropping hints'
+          description: 'Hints on {{ $labels.instance }} outlived HINT_WINDOW and were dropped. Anti-entropy has to repair those copies.'
           runbook_url: docs/runbooks/hints-dropped.md
       - alert: A3AntiEntropyStalled
         expr: >-
@@ -111,8 +111,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The nodes do not compare their copies'
-          description: 'No node has completed an anti-entropy round for ten minutes. A round every 30 s is usual.'
+          summary: 'Anti-entropy has stalled'
+          description: 'No node has completed an anti-entropy round for ten minutes. A round normally runs every 30 s.'
           runbook_url: docs/runbooks/anti-entropy-stalled.md
       - alert: A3AntiEntropyFailing
         expr: >-
@@ -121,8 +121,8 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: 'Most rounds of anti-entropy fail on {{ $labels.instance }}'
-          description: 'For a quarter of an hour more than half of the rounds that {{ $labels.instance }} started have failed.'
+          summary: 'Most anti-entropy rounds are failing on {{ $labels.instance }}'
+          description: 'For 15 minutes, more than half of the rounds that {{ $labels.instance }} started have failed.'
           runbook_url: docs/runbooks/anti-entropy-failing.md
       - alert: A3ScrubOverdue
         expr: job_instance:a3_scrub_last_success:age_seconds{job="a3"} > 2 * 86400
@@ -130,15 +130,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has not verified its rows for two days'
-          description: 'The scrub of {{ $labels.instance }}, which reads every row and checks it, is due once a day and has not completed for two days.'
+          description: 'The daily scrub, which verifies every row on {{ $labels.instance }}, has not completed for two days.'
           runbook_url: docs/runbooks/scrub-overdue.md
       - alert: A3TombstonesWait
         expr: a3_tombstones_waiting_members{job="a3"} > 0 and a3_tombstones_oldest_age_seconds{job="a3"} > 2 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: 'Tombstones on {{ $labels.instance }} wait for a member'
-          description: '{{ $labels.instance }} has tombstones that are two days old, twice GC_GRACE (24 h). It waits for {{ $value }} of the members before it may purge them. GET /tombstones lists the reasons.'
+          summary: 'A member is blocking the tombstone purge on {{ $labels.instance }}'
+          description: '{{ $labels.instance }} has tombstones that are two days old, twice GC_GRACE (24 h). It is waiting for {{ $value }} of the members before it can purge them. GET /tombstones lists the reasons.'
           runbook_url: docs/runbooks/tombstones-wait.md
   - name: a3-storage
     rules:
@@ -154,46 +154,46 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has lost its database'
-          description: 'The database of {{ $labels.instance }} was lost or damaged when it last started. It was set aside, and the node transfers all its slots again.'
+          description: '{{ $labels.instance }} found its database missing or corrupt at startup. It was set aside, and the node is fetching all its slots again.'
           runbook_url: docs/runbooks/database-set-aside.md
       - alert: A3VersionConflicts
         expr: sum by (job, instance) (increase(a3_store_version_conflicts_total{job="a3"}[1h])) > 0
         labels: {severity: critical}
         annotations:
-          summary: 'Two records of one version on {{ $labels.instance }}'
-          description: '{{ $labels.instance }} found two records with equal versions and different contents. This must not happen unless files were restored.'
+          summary: 'Conflicting records with the same version on {{ $labels.instance }}'
+          description: '{{ $labels.instance }} found two records with the same version but different contents. This should never happen unless files were restored.'
           runbook_url: docs/runbooks/version-conflicts.md
       - alert: A3StoreNotWritable
         expr: a3_store_writable{job="a3"} == 0
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.instance }} rejects writes'
-          description: 'The store of {{ $labels.instance }} does not write: its disk is full, or a write or sync failed.'
+          summary: '{{ $labels.instance }} is rejecting writes'
+          description: '{{ $labels.instance }} cannot write to its store: its disk is full, or a write or sync failed.'
           runbook_url: docs/runbooks/store-not-writable.md
       - alert: A3NodeSick
         expr: a3_node_sick{job="a3", cause!="disk-full"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} is sick: {{ $labels.cause }}'
-          description: '{{ $labels.instance }} is alive, but cannot do all of its work. The others go on without it as far as the number of copies allows.'
+          summary: '{{ $labels.instance }} is degraded: {{ $labels.cause }}'
+          description: '{{ $labels.instance }} is alive, but cannot do all of its work. The other nodes work around it as far as the replication factor allows.'
           runbook_url: docs/runbooks/node-sick.md
       - alert: A3DiskFilling
         expr: a3_store_disk_free_bytes{job="a3"} < 2147483648 or predict_linear(a3_store_disk_free_bytes{job="a3"}[1h], 4 * 3600) < 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The disk of {{ $labels.instance }} fills up'
-          description: 'The disk of {{ $labels.instance }} has less than 2 GiB left, or will be full within four hours if it goes on like this.'
+          summary: '{{ $labels.instance }} is running out of disk space'
+          description: 'The disk on {{ $labels.instance }} has less than 2 GiB left, or will be full within four hours at the current rate.'
           runbook_url: docs/runbooks/disk-filling.md
       - alert: A3WalLarge
         expr: a3_store_wal_bytes{job="a3"} > 300000000
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: 'The write-ahead log of {{ $labels.instance }} is over its limit'
-          description: 'The write-ahead log of {{ $labels.instance }} has been over 300 MB for a quarter of an hour; its limit is 256 MiB.'
+          summary: 'The write-ahead log on {{ $labels.instance }} is over its limit'
+          description: 'The write-ahead log on {{ $labels.instance }} has been over 300 MB for 15 minutes; its limit is 256 MiB.'
           runbook_url: docs/runbooks/wal-large.md
   - name: a3-clocks
     rules:
@@ -202,14 +202,14 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: 'The clock of {{ $labels.instance }} is off'
-          description: 'The wall clock of {{ $labels.instance }} is more than 30 s off the median of the clocks that it knows. Beyond CLOCK_SKEW_MAX (5 min) it rejects writes.'
+          summary: 'The clock on {{ $labels.instance }} is skewed'
+          description: 'The wall clock on {{ $labels.instance }} is more than 30 s away from the cluster median. Beyond CLOCK_SKEW_MAX (5 min), the node rejects writes.'
           runbook_url: docs/runbooks/clock-skew.md
       - alert: A3StampsRefused
         expr: sum by (job, instance) (increase(a3_clock_stamps_refused_total{job="a3"}[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} rejects timestamps'
+          summary: '{{ $labels.instance }} is rejecting timestamps from the future'
           description: '{{ $labels.instance }} rejected records whose timestamps were more than CLOCK_SKEW_MAX (5 min) ahead of its clock.'
           runbook_url: docs/runbooks/stamps-refused.md
   - name: a3-membership
@@ -220,7 +220,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The nodes have different topologies'
-          description: 'For five minutes nodes have had topologies of different epochs. A brief difference is usual.'
+          description: 'Nodes have disagreed on the topology epoch for five minutes. They normally converge quickly.'
           runbook_url: docs/runbooks/epochs-differ.md
       - alert: A3MeshPeerDisconnected
         expr: >-
@@ -230,14 +230,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} cannot reach {{ $labels.peer }}'
-          description: 'For five minutes {{ $labels.instance }} has had no stream to {{ $labels.peer }}, although Prometheus scrapes every node.'
+          description: 'For five minutes, {{ $labels.instance }} has been disconnected from {{ $labels.peer }}, even though Prometheus can scrape every node.'
           runbook_url: docs/runbooks/mesh-peer-disconnected.md
       - alert: A3MemberFlapping
         expr: sum by (job, instance) (increase(a3_gossip_renewals_total{job="a3"}[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} is reported as down while it runs'
-          description: 'Other nodes have reported {{ $labels.instance }} as down more than three times in 15 minutes, although it runs.'
+          summary: '{{ $labels.instance }} is flapping between up and down'
+          description: 'Other nodes have reported {{ $labels.instance }} as down more than three times in 15 minutes, even though it is running.'
           runbook_url: docs/runbooks/member-flapping.md
   - name: a3-process
     rules:
@@ -246,14 +246,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} runs out of file descriptors'
-          description: '{{ $labels.instance }} has used more than 80 % of its file descriptors for five minutes.'
+          summary: '{{ $labels.instance }} is running out of file descriptors'
+          description: '{{ $labels.instance }} has used more than 80% of its file descriptors for five minutes.'
           runbook_url: docs/runbooks/file-descriptors-low.md
       - alert: A3CertificateExpires
         expr: (a3_tls_certificate_expiry_timestamp_seconds{job="a3"} > 0) - time() < 14 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: 'The certificate of {{ $labels.instance }} expires'
-          description: 'The certificate from TLS_CERT of {{ $labels.instance }} expires within 14 days, or has expired.'
+          summary: 'The TLS certificate on {{ $labels.instance }} is about to expire'
+          description: 'The TLS_CERT certificate on {{ $labels.instance }} expires within 14 days, or has expired.'
           runbook_url: docs/runbooks/certificate-expires.md

@@ -15,7 +15,7 @@ tests:
           - exp_labels: {severity: critical, job: a3, instance: n1}
             exp_annotations:
               summary: 'n1 is down'
-              description: 'Prometheus has failed to scrape n1 for a minute. Fallbacks take its writes and store hints.'
+              description: 'Prometheus has failed to scrape n1 for a minute. Fallbacks are storing its writes as hints.'
               runbook_url: docs/runbooks/node-down.md
   - name: A3NodeDown stays quiet
     interval: 1m
@@ -37,7 +37,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a3}
             exp_annotations:
-              summary: 'A member is missing from the targets'
+              summary: 'A member is missing from the scrape targets'
               description: 'The cluster has more members than Prometheus has targets. A pod has no address, or the list of targets is incomplete.'
               runbook_url: docs/runbooks/node-missing.md
       - eval_time: 9m
@@ -73,8 +73,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a3}
             exp_annotations:
-              summary: 'No node reports metrics'
-              description: 'Prometheus has had no metrics of any node for a minute. The whole cluster may be down.'
+              summary: 'No node is reporting metrics'
+              description: 'Prometheus has received no metrics from any node for a minute. The whole cluster may be down.'
               runbook_url: docs/runbooks/cluster-silent.md
   - name: A3ClusterSilent fires if all fixed targets are down
     interval: 1m
@@ -87,8 +87,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a3}
             exp_annotations:
-              summary: 'No node reports metrics'
-              description: 'Prometheus has had no metrics of any node for a minute. The whole cluster may be down.'
+              summary: 'No node is reporting metrics'
+              description: 'Prometheus has received no metrics from any node for a minute. The whole cluster may be down.'
               runbook_url: docs/runbooks/cluster-silent.md
   - name: A3ClusterSilent stays quiet
     interval: 1m
@@ -109,8 +109,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 is up and not ready'
-              description: 'n1 has not served clients for two minutes although its process runs.'
+              summary: 'n1 is up but not ready'
+              description: 'n1 has not served clients for two minutes even though its process is running.'
               runbook_url: docs/runbooks/node-not-ready.md
   - name: A3NodeNotReady stays quiet
     interval: 1m
@@ -153,8 +153,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3}
             exp_annotations:
-              summary: 'Fallbacks serve some keys'
-              description: 'For ten minutes some slots have had fewer than a majority of their home replicas. Fallbacks serve them, so linearizable requests and conditional writes for their keys fail.'
+              summary: 'Some keys are being served by fallbacks'
+              description: 'For ten minutes, some slots have had fewer than a majority of their home replicas. Fallbacks serve them, so linearizable requests and conditional writes for their keys fail.'
               runbook_url: docs/runbooks/slots-stood-in.md
   - name: A3SlotsStoodIn stays quiet
     interval: 1m
@@ -175,8 +175,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a3}
             exp_annotations:
-              summary: 'More than 1 % of the operations fail'
-              description: 'For five minutes more than 1 % of the operations have failed.'
+              summary: 'More than 1% of operations are failing'
+              description: 'The operation failure rate has been above 1% for five minutes.'
               runbook_url: docs/runbooks/operations-failing.md
   - name: A3OperationsFailing stays quiet
     interval: 1m
@@ -197,8 +197,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3}
             exp_annotations:
-              summary: 'The outcome of writes is unknown'
-              description: 'For five minutes more than one write in ten seconds has failed with an unknown outcome.'
+              summary: 'Writes are failing with an unknown outcome'
+              description: 'For five minutes, more than one write every ten seconds has failed with an unknown outcome.'
               runbook_url: docs/runbooks/writes-unknown.md
   - name: A3WritesUnknown stays quiet
     interval: 1m
@@ -221,8 +221,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, operation: put}
             exp_annotations:
-              summary: 'The p99 of put is over 250 ms'
-              description: 'For ten minutes 1 % of the operations of this kind have taken longer than 250 ms.'
+              summary: 'The p99 latency of put is over 250 ms'
+              description: 'For ten minutes, the slowest 1% of these operations have taken longer than 250 ms.'
               runbook_url: docs/runbooks/latency-high.md
   - name: A3LatencyHigh stays quiet
     interval: 1m
@@ -244,8 +244,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 sheds requests'
-              description: 'n1 has too many requests in progress, and rejects more with 503 and Retry-After.'
+              summary: 'n1 is shedding load'
+              description: 'n1 has too many requests in progress, and is rejecting new ones with 503 and Retry-After.'
               runbook_url: docs/runbooks/requests-shed.md
   - name: A3RequestsShed stays quiet
     interval: 1m
@@ -266,7 +266,7 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'Hints on n1 are over an hour old'
-              description: 'n1 stores hints that could not be delivered for more than an hour. After HINT_WINDOW (3 h) those that no write counted are dropped.'
+              description: 'n1 has been unable to deliver some hints for more than an hour. After HINT_WINDOW (3 h), hints that did not count toward a write quorum are dropped.'
               runbook_url: docs/runbooks/hints-old.md
   - name: A3HintsOld stays quiet
     interval: 1m
@@ -286,8 +286,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 drops hints'
-              description: 'Hints on n1 became older than HINT_WINDOW and were dropped. Anti-entropy has to repair those copies.'
+              summary: 'n1 is dropping hints'
+              description: 'Hints on n1 outlived HINT_WINDOW and were dropped. Anti-entropy has to repair those copies.'
               runbook_url: docs/runbooks/hints-dropped.md
   - name: A3HintsDropped stays quiet
     interval: 1m
@@ -309,8 +309,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3}
             exp_annotations:
-              summary: 'The nodes do not compare their copies'
-              description: 'No node has completed an anti-entropy round for ten minutes. A round every 30 s is usual.'
+              summary: 'Anti-entropy has stalled'
+              description: 'No node has completed an anti-entropy round for ten minutes. A round normally runs every 30 s.'
               runbook_url: docs/runbooks/anti-entropy-stalled.md
   - name: A3AntiEntropyStalled stays quiet
     interval: 1m
@@ -333,8 +333,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'Most rounds of anti-entropy fail on n1'
-              description: 'For a quarter of an hour more than half of the rounds that n1 started have failed.'
+              summary: 'Most anti-entropy rounds are failing on n1'
+              description: 'For 15 minutes, more than half of the rounds that n1 started have failed.'
               runbook_url: docs/runbooks/anti-entropy-failing.md
   - name: A3AntiEntropyFailing stays quiet
     interval: 1m
@@ -377,7 +377,7 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'n1 has lost its database'
-              description: 'The database of n1 was lost or damaged when it last started. It was set aside, and the node transfers all its slots again.'
+              description: 'n1 found its database missing or corrupt at startup. It was set aside, and the node is fetching all its slots again.'
               runbook_url: docs/runbooks/database-set-aside.md
   - name: A3DatabaseSetAside stays quiet
     interval: 1m
@@ -397,8 +397,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a3, instance: n1}
             exp_annotations:
-              summary: 'Two records of one version on n1'
-              description: 'n1 found two records with equal versions and different contents. This must not happen unless files were restored.'
+              summary: 'Conflicting records with the same version on n1'
+              description: 'n1 found two records with the same version but different contents. This should never happen unless files were restored.'
               runbook_url: docs/runbooks/version-conflicts.md
   - name: A3VersionConflicts stays quiet
     interval: 1m
@@ -418,8 +418,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 rejects writes'
-              description: 'The store of n1 does not write: its disk is full, or a write or sync failed.'
+              summary: 'n1 is rejecting writes'
+              description: 'n1 cannot write to its store: its disk is full, or a write or sync failed.'
               runbook_url: docs/runbooks/store-not-writable.md
   - name: A3StoreNotWritable stays quiet
     interval: 1m
@@ -439,8 +439,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1, cause: slow}
             exp_annotations:
-              summary: 'n1 is sick: slow'
-              description: 'n1 is alive, but cannot do all of its work. The others go on without it as far as the number of copies allows.'
+              summary: 'n1 is degraded: slow'
+              description: 'n1 is alive, but cannot do all of its work. The other nodes work around it as far as the replication factor allows.'
               runbook_url: docs/runbooks/node-sick.md
   - name: A3NodeSick stays quiet
     interval: 1m
@@ -461,8 +461,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'The disk of n1 fills up'
-              description: 'The disk of n1 has less than 2 GiB left, or will be full within four hours if it goes on like this.'
+              summary: 'n1 is running out of disk space'
+              description: 'The disk on n1 has less than 2 GiB left, or will be full within four hours at the current rate.'
               runbook_url: docs/runbooks/disk-filling.md
   - name: A3DiskFilling stays quiet
     interval: 1m
@@ -482,8 +482,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'The write-ahead log of n1 is over its limit'
-              description: 'The write-ahead log of n1 has been over 300 MB for a quarter of an hour; its limit is 256 MiB.'
+              summary: 'The write-ahead log on n1 is over its limit'
+              description: 'The write-ahead log on n1 has been over 300 MB for 15 minutes; its limit is 256 MiB.'
               runbook_url: docs/runbooks/wal-large.md
   - name: A3WalLarge stays quiet
     interval: 1m
@@ -503,8 +503,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'The clock of n1 is off'
-              description: 'The wall clock of n1 is more than 30 s off the median of the clocks that it knows. Beyond CLOCK_SKEW_MAX (5 min) it rejects writes.'
+              summary: 'The clock on n1 is skewed'
+              description: 'The wall clock on n1 is more than 30 s away from the cluster median. Beyond CLOCK_SKEW_MAX (5 min), the node rejects writes.'
               runbook_url: docs/runbooks/clock-skew.md
   - name: A3ClockSkew stays quiet
     interval: 1m
@@ -524,7 +524,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 rejects timestamps'
+              summary: 'n1 is rejecting timestamps from the future'
               description: 'n1 rejected records whose timestamps were more than CLOCK_SKEW_MAX (5 min) ahead of its clock.'
               runbook_url: docs/runbooks/stamps-refused.md
   - name: A3StampsRefused stays quiet
@@ -547,7 +547,7 @@ tests:
           - exp_labels: {severity: warning, job: a3}
             exp_annotations:
               summary: 'The nodes have different topologies'
-              description: 'For five minutes nodes have had topologies of different epochs. A brief difference is usual.'
+              description: 'Nodes have disagreed on the topology epoch for five minutes. They normally converge quickly.'
               runbook_url: docs/runbooks/epochs-differ.md
   - name: A3EpochsDiffer stays quiet
     interval: 1m
@@ -571,7 +571,7 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1, peer: n2}
             exp_annotations:
               summary: 'n1 cannot reach n2'
-              description: 'For five minutes n1 has had no stream to n2, although Prometheus scrapes every node.'
+              description: 'For five minutes, n1 has been disconnected from n2, even though Prometheus can scrape every node.'
               runbook_url: docs/runbooks/mesh-peer-disconnected.md
   - name: A3MeshPeerDisconnected stays quiet
     interval: 1m
@@ -593,8 +593,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 is reported as down while it runs'
-              description: 'Other nodes have reported n1 as down more than three times in 15 minutes, although it runs.'
+              summary: 'n1 is flapping between up and down'
+              description: 'Other nodes have reported n1 as down more than three times in 15 minutes, even though it is running.'
               runbook_url: docs/runbooks/member-flapping.md
   - name: A3MemberFlapping stays quiet
     interval: 1m
@@ -615,8 +615,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'n1 runs out of file descriptors'
-              description: 'n1 has used more than 80 % of its file descriptors for five minutes.'
+              summary: 'n1 is running out of file descriptors'
+              description: 'n1 has used more than 80% of its file descriptors for five minutes.'
               runbook_url: docs/runbooks/file-descriptors-low.md
   - name: A3FileDescriptorsLow stays quiet
     interval: 1m
@@ -637,8 +637,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'The certificate of n1 expires'
-              description: 'The certificate from TLS_CERT of n1 expires within 14 days, or has expired.'
+              summary: 'The TLS certificate on n1 is about to expire'
+              description: 'The TLS_CERT certificate on n1 expires within 14 days, or has expired.'
               runbook_url: docs/runbooks/certificate-expires.md
   - name: A3CertificateExpires stays quiet
     interval: 1m

@@ -16,7 +16,7 @@ tests:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
               summary: 'n1 has not verified its rows for two days'
-              description: 'The scrub of n1, which reads every row and checks it, is due once a day and has not completed for two days.'
+              description: 'The daily scrub, which verifies every row on n1, has not completed for two days.'
               runbook_url: docs/runbooks/scrub-overdue.md
   - name: A3ScrubOverdue stays quiet
     interval: 10m
@@ -38,8 +38,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a3, instance: n1}
             exp_annotations:
-              summary: 'Tombstones on n1 wait for a member'
-              description: 'n1 has tombstones that are two days old, twice GC_GRACE (24 h). It waits for 1 of the members before it may purge them. GET /tombstones lists the reasons.'
+              summary: 'A member is blocking the tombstone purge on n1'
+              description: 'n1 has tombstones that are two days old, twice GC_GRACE (24 h). It is waiting for 1 of the members before it can purge them. GET /tombstones lists the reasons.'
               runbook_url: docs/runbooks/tombstones-wait.md
   - name: A3TombstonesWait stays quiet
     interval: 10m
