@@ -1,4 +1,4 @@
-"""The simulator's program, for `run-seeds` and `run-plants`: how it is built and run."""
+"""Builds and runs the simulator for `run-seeds` and `run-plants`."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def build(tree: pathlib.Path = ROOT, *options: str | os.PathLike[str],
 
 def run(simulator: str, tree: pathlib.Path, first: int, end: int,
         kind: str | None = None) -> subprocess.CompletedProcess[str]:
-    """Runs the seeds from `first` to `end`, without the last one. `kind` selects among them."""
+    """Runs the seeds in `range(first, end)`, optionally only those of one `kind`."""
     environment = {**os.environ, "SIM_SEEDS": f"{first}..{end}"}
     if kind:
         environment["SIM_ONLY"] = kind

@@ -1,4 +1,4 @@
-"""What pytest needs to know of the system checks: their options, their names, and that a skip needs leave."""
+"""Configures pytest for the system checks: their options, their names, and which of them may be skipped."""
 
 import argparse
 import multiprocessing
@@ -41,7 +41,7 @@ def release(request: pytest.FixtureRequest, tmp_path: pathlib.Path) -> Release:
 def name_of(item: pytest.Item) -> tuple[str, str]:
     """The check and the case: `test_upgrade.py::test_too_late[0.2.0]` is `upgrade too-late:0.2.0`.
 
-    A function with the name of its file adds nothing to its parameter: `faults kill`.
+    If a function is named after its file, the case is just its parameter: `faults kill`.
     """
     function, _, parameter = item.name.removesuffix("]").partition("[")
     check, case = (name.removeprefix("test_").replace("_", "-") for name in (item.path.stem, function))
@@ -86,7 +86,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """A green run must mean that its cases ran. So a skipped case fails, unless A3_MAY_SKIP names it."""
+    """Fails a skipped case unless A3_MAY_SKIP lists it, so that a green run means that every case ran."""
     report = yield
     if report.skipped and not any(has_name(item, name) for name in os.environ.get("A3_MAY_SKIP", "").split(",")):
         why = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longrepr
@@ -115,6 +115,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def pytest_sessionfinish() -> None:
-    """After SIGTERM, a case may still run."""
+    """Cleans up, because a case may still be running after SIGTERM."""
     for case in multiprocessing.active_children():
         case.terminate()

@@ -1,4 +1,4 @@
-"""`bad_disk.py FOLDER MOUNT` shows a folder through FUSE. Reading a page that contains `unreadable` fails with EIO."""
+"""`bad_disk.py DIR MOUNT` mirrors a directory through FUSE. Reading a page that contains `unreadable` fails with EIO."""
 
 import errno
 import importlib
@@ -6,7 +6,7 @@ import os
 import sys
 from typing import Any
 
-# Only the Python that runs this file has the package.
+# The package is installed only for the interpreter that runs this file.
 fuse = importlib.import_module("mfusepy")
 FOLDER, MOUNT = map(os.path.abspath, sys.argv[1:])
 
@@ -16,7 +16,7 @@ def fields(result: object, prefix: str, names: str) -> dict[str, Any]:
 
 
 class BadDisk:
-    """The operations that a node needs."""
+    """The file system operations that a node needs."""
 
     use_ns = True
 

@@ -1,4 +1,4 @@
-"""A container with a running systemd. It starts as a copy of this system, without its services. All changes disappear with it."""
+"""A disposable container that runs systemd. It starts as a copy of the host, without the host's services."""
 
 import contextlib
 import os
@@ -7,8 +7,8 @@ import tempfile
 
 from cluster import Failed, Skipped, debian, run, spawn, system_packages, wait_until
 
-# systemd-nspawn cannot start from `/` itself, so it gets an overlay. It shows other file systems as empty folders. `policy-rc.d`
-# forbids packages to start services, which is usual in images.
+# systemd-nspawn cannot boot from `/` itself, so it uses an overlay, in which other file systems appear as empty directories.
+# Many images have a `policy-rc.d` that stops packages from starting services, so it is removed.
 START = """set -e
 echo 0 > "$1/cgroup.procs"
 shift
@@ -18,13 +18,13 @@ mount -t overlay overlay -o "lowerdir=/,upperdir=$0/upper,workdir=$0/work" "$0/r
 rm -rf "$0/root/var/lib/a3" "$0/root/etc/a3" "$0"/root/etc/systemd/system/*.wants "$0/root/usr/sbin/policy-rc.d"
 exec systemd-nspawn --quiet --directory "$0/root" --boot --private-network --register=no --keep-unit --link-journal=no --console=pipe "$@"
 """
-# All processes of the container end when `unshare` ends.
+# Every process in the container dies when `unshare` exits.
 NAMESPACES = ("unshare", "--mount", "--propagation", "private", "--pid", "--fork", "--kill-child", "--mount-proc")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class Container:
-    """It has the programs of this system, but no network and no files of a3.
+    """A container with the host's programs, but without a network or any a3 files.
 
     Raises `Skipped` if this machine cannot start it.
     """
@@ -40,7 +40,7 @@ class Container:
         self.folder = pathlib.Path(tempfile.mkdtemp(prefix="a3-container-"))
         log = self.folder.with_suffix(".log")
         command = [*NAMESPACES, "sh", "-c", START, str(self.folder), str(self.group), *options]
-        # The container manages its own control groups, in the only hierarchy that new versions of systemd know.
+        # The container manages its own cgroups, in the only hierarchy that recent versions of systemd support.
         self.process = spawn(command, log, {**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"})
         try:
             wait_until("systemd", self._has_started, 120)
@@ -68,7 +68,7 @@ class Container:
         return run(*self.command(*command))
 
     def path(self, path: str) -> pathlib.Path:
-        """Where this system sees a file of the container."""
+        """Translates a path in the container to a path on the host."""
         return pathlib.Path(f"/proc/{_child(self.process.pid)}/root{self.folder}/root{path}")
 
     def close(self) -> None:
@@ -77,14 +77,14 @@ class Container:
         self.folder.rmdir()
         self.packages.close()
         wait_until("the end of the container's processes", lambda: "populated 0" in (self.group / "cgroup.events").read_text(), 60)
-        # If a machine has both versions of control groups, systemd repeats its groups in the old hierarchy.
+        # On a host with both cgroup versions, systemd mirrors its groups in the v1 hierarchy.
         for group in (self.group, str(self.group).replace("/unified/", "/systemd/", 1)):
             for folder, _, _ in os.walk(group, topdown=False):
                 os.rmdir(folder)
 
 
 def _new_control_group() -> pathlib.Path:
-    """With `--keep-unit`, a container stays in the group where it starts. Two in one group would share the groups of their services."""
+    """Creates a cgroup for one container. With `--keep-unit`, containers in the same group would share their services' groups."""
     try:
         mount = run("findmnt", "--types", "cgroup2", "--first-only", "--noheadings", "--output", "TARGET").strip()
         ours = pathlib.Path("/proc/self/cgroup").read_text().rpartition("0::")[2].strip()

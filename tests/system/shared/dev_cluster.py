@@ -1,4 +1,4 @@
-"""An `a3 dev` on free ports, in a directory of its own."""
+"""Runs `a3 dev` on free ports, in its own directory."""
 
 import contextlib
 import json

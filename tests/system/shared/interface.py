@@ -1,7 +1,7 @@
-"""The public interface of a program: commands with their flags, settings, metrics and REST operations.
+"""A binary's public interface: its commands and flags, settings, metrics and REST operations.
 
-`read` returns it in the form of a release's file `interface-*.json`. `names` lists everything in that form as text. So the
-difference of two lists is what one program has and the other lacks.
+`read` returns it in the format of a release's `interface-*.json`. `names` flattens that into a set of strings, so that two
+binaries can be compared with a set difference.
 """
 
 import json
@@ -15,7 +15,7 @@ Interface = dict[str, Any]
 
 
 def read(program: str, nodes: Iterable[Node]) -> Interface:
-    """The interface of a program, and of running nodes of it: most metrics appear only once they have a value."""
+    """Reads a binary's interface. This needs running nodes, because most metrics appear only once they have a value."""
     nodes = list(nodes)
     return {
         "commands": dict(commands(program)),
@@ -26,7 +26,7 @@ def read(program: str, nodes: Iterable[Node]) -> Interface:
 
 
 def names(interface: Interface) -> set[str]:
-    """One text for each thing that a script or a dashboard may use."""
+    """Returns one string for each item that a script or dashboard may depend on."""
     found = {f"setting {name}" for name in interface["settings"]}
     for command, flags in interface["commands"].items():
         found |= {f"command a3 {command}"} | {f"flag {flag} of a3 {command}" for flag in flags}
@@ -45,7 +45,7 @@ def names(interface: Interface) -> set[str]:
 
 
 def commands(program: str, *command: str) -> Iterator[tuple[str, list[str]]]:
-    """A command and all below it, each with its long flags, as `--help` lists them."""
+    """Yields a command and all its subcommands, each with the long flags that `--help` lists."""
     text = run(program, *command, "--help")
     yield " ".join(command), re.findall(r"^ +(?:-\w, )?(--[\w-]+)", text, re.MULTILINE)
     # A command and its description, below any heading.
@@ -55,7 +55,7 @@ def commands(program: str, *command: str) -> Iterator[tuple[str, list[str]]]:
 
 
 def metrics(text: str) -> Iterator[str]:
-    """Each metric of a page in the Prometheus format, with the names of its labels."""
+    """Yields each metric in a Prometheus scrape, with its label names."""
     for name, labels in re.findall(r"^(\w+)(\{.*\})? ", text, re.MULTILINE):
         keys = re.findall(r'(\w+)="', labels)
         yield f"{name}{{{','.join(keys)}}}" if keys else name
@@ -80,7 +80,7 @@ def operations(description: dict[str, Any]) -> dict[str, Any]:
 
 
 def members(schema: dict[str, Any], schemas: dict[str, Any], above: tuple[str, ...] = ()) -> set[str]:
-    """The members of the JSON that a schema describes; those of inner objects have a path with dots."""
+    """Returns the JSON fields that a schema describes, with dotted paths for nested fields."""
     found: set[str] = set()
     reference = schema.get("$ref", "").rpartition("/")[2]
     if reference and reference not in above:

@@ -1,4 +1,4 @@
-"""nginx before the nodes."""
+"""Runs nginx as a reverse proxy in front of the nodes."""
 
 import os
 import pathlib
@@ -18,12 +18,12 @@ http {{
 
 
 def install() -> str:
-    """Returns the program. A case that leaves the network calls this first."""
+    """Returns the path of nginx. Call this before a case gives up network access."""
     return str(unpacked("nginx", "nginx"))
 
 
 def start(cluster: Cluster, servers: str, port: int) -> None:
-    """Starts nginx with these servers, and waits for their port. It compresses texts."""
+    """Starts nginx with these server blocks and text compression, and waits until it listens on `port`."""
     settings = os.path.join(cluster.folder, "nginx.conf")
     with open(settings, "w") as file:
         file.write(SETTINGS.format(folder=cluster.folder, servers=servers))
@@ -32,13 +32,13 @@ def start(cluster: Cluster, servers: str, port: int) -> None:
 
 
 def before(cluster: Cluster, node: Node) -> int:
-    """Starts nginx before a node, with its default timeouts and buffers. Returns its port."""
+    """Starts nginx in front of a node, with default timeouts and buffers. Returns its port."""
     port: int = free_ports(1)[0]
     start(cluster, f"server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {node.url}; }} }}", port)
     return port
 
 
 def of_the_docs(places: dict[str, str]) -> str:
-    """Returns the configuration of docs/proxies.md, with other addresses and files."""
+    """Returns the configuration from docs/proxies.md, with its addresses and paths replaced."""
     servers = pathlib.Path(ROOT, "docs", "proxies.md").read_text().split("```nginx")[1].split("```")[0]
     return re.sub("|".join(map(re.escape, places)), lambda found: places[found[0]], servers)

@@ -19,7 +19,7 @@ def build(*arguments: str) -> list[pathlib.Path]:
 
 
 def python_app(folder: pathlib.Path, *packages: str, clients: pathlib.Path = CLIENTS) -> str:
-    """Returns the Python of a new environment that has the client, and these packages of PyPI."""
+    """Creates a virtual environment with the client and the given PyPI packages, and returns its interpreter."""
     builder = python_with("build", "build==1.6.1", "setuptools==84.2.1")
     python = str(folder.resolve() / "venv" / "bin" / "python")
     run(sys.executable, "-m", "venv", "--without-pip", str(folder / "venv"))
@@ -32,7 +32,7 @@ def python_app(folder: pathlib.Path, *packages: str, clients: pathlib.Path = CLI
 
 
 def node_app(folder: pathlib.Path, *packages: str, clients: pathlib.Path = CLIENTS) -> None:
-    """Installs the client, and these packages of npm. Their install scripts do not run."""
+    """Installs the client and the given npm packages, without running their install scripts."""
     debian("nodejs", "node")
     debian("npm", "npm")
     folder.mkdir(parents=True, exist_ok=True)

@@ -1,6 +1,6 @@
-"""The examples of a page: its commands, and what it shows as their output.
+"""Extracts the example commands from a documentation page, along with their expected output.
 
-tests/system/shared/pages.py docs/operations/install.md "docker build" prints the command that begins like this, as it stands on the page.
+`tests/system/shared/pages.py docs/operations/install.md "docker build"` prints the command with that prefix verbatim.
 """
 
 import pathlib
@@ -14,11 +14,11 @@ from cluster import ROOT, Failed
 
 # A block of commands, or one command in an HTML comment, which readers do not see.
 BLOCK = re.compile(r"^```(?P<language>\w*)\n(?P<text>.*?)^```$|^<!-- \$ (?P<hidden>.*?) -->$", re.DOTALL | re.MULTILINE)
-# With this line, a page is one section.
+# A page that contains this marker is treated as a single section.
 ONE_SHELL = "<!-- The examples of this page are typed into one shell. -->"
-# With this line above a block, its commands may fail in this way.
+# This marker lists the ways in which the commands of the next block may fail.
 MAY_FAIL = re.compile(r"<!-- may end with exit code (\d+) -->\n\Z")
-# The parts of a shown output that may differ in another run, and the forms of their values.
+# The parts of the expected output that may vary between runs, and the patterns that they must match.
 GAP = r",?\.\.\.,?"
 VARIABLE = {
     "time": (r"\d{4}-\d\d-\d\dT[\d:.]+Z|\d{8}T\d{9}Z", r"\d[\dTZ:.-]+Z"),
@@ -26,7 +26,7 @@ VARIABLE = {
     "size": (r"[\d.]+ [KMG]iB", r"[\d.]+ (?:[KMG]i)?B"),
     "number": (r"\d+\.\d+|\d\d+", r"[\d.]+"),
 }
-# The same id is the same in the whole output. Later commands of the section use the printed id, too.
+# An ID must be consistent throughout the output. Later commands in the section also use the actual ID.
 IDS = {
     "version": (r"[0-9a-f]{16,}(?:-[0-9a-f]+-[0-9a-f]+)?", r"[0-9a-f]{16,}(?:-[0-9a-f]+-[0-9a-f]+)?"),
     "uuid": (r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", r"[0-9a-f-]{36}"),
@@ -37,22 +37,22 @@ PARTS = re.compile(
     + "|".join(f"(?P<{name}>{shown})" for name, (shown, _) in {**IDS, **VARIABLE}.items())
     + r"|(?P<text>\w+|.)"
 )
-# A page may leave out headers of a response.
+# A page may omit response headers.
 OTHER_HEADERS = r"(?:\n[\w-]+:[^\n]*)*?"
 
 
 class Example(NamedTuple):
-    """A command and the output below it. Both are as on the page."""
+    """A command and its expected output, exactly as the page shows them."""
 
     place: str
     command: str
     output: str = ""
-    # The exit codes that the line above its block permits.
+    # The exit codes allowed by the marker above the block.
     exit_codes: tuple[int, ...] = ()
 
 
 def sections(page: pathlib.Path) -> dict[str, list[Example]]:
-    """The examples below each heading of the second level. Those above the first one belong to the title."""
+    """Groups a page's examples by second-level heading. Examples before the first heading go under the title."""
     text = page.read_text()
     found: dict[str, list[Example]] = {}
     for block in BLOCK.finditer(text):
@@ -71,7 +71,7 @@ def sections(page: pathlib.Path) -> dict[str, list[Example]]:
 
 
 def save_files(page: pathlib.Path, folder: pathlib.Path) -> dict[str, list[Example]]:
-    """Saves the files of a page, and returns its commands. A file is a block that has its name in a comment on the first line."""
+    """Saves a page's files and returns its commands. A block counts as a file if it starts with a comment giving its name."""
 
     def save(block: re.Match[str]) -> str:
         if block["hidden"] or block["language"] == "console":
@@ -87,7 +87,7 @@ def save_files(page: pathlib.Path, folder: pathlib.Path) -> dict[str, list[Examp
 
 
 def slug(heading: str) -> str:
-    """A heading as one word of a command line."""
+    """Converts a heading to a single command-line argument."""
     return "-".join(re.findall(r"\w+", heading.lower()))
 
 
@@ -104,12 +104,12 @@ def _examples(page: str, number: int, block: str, exit_codes: tuple[int, ...]) -
 
 
 def _continues(command: str) -> bool:
-    """Whether a shell waits for another line."""
+    """Whether a shell would wait for a continuation line."""
     return command.endswith("\\") or subprocess.run(["bash", "-n", "-c", command], check=False, capture_output=True).returncode != 0
 
 
 def unfit_to_paste(text: str) -> list[str]:
-    """The commands of a page that work in a script of bash, but not at the prompt of zsh, which is the shell of a Mac."""
+    """Returns the commands that work in a bash script, but break when pasted into zsh, the default shell on macOS."""
     commands = re.findall(r"^ {4}\$ (.*)", text, re.MULTILINE)
     for block in BLOCK.finditer(text):
         if block["language"] == "console":
@@ -120,13 +120,13 @@ def unfit_to_paste(text: str) -> list[str]:
 
 
 def _is_unfit(command: str) -> bool:
-    """`#` begins no comment there, `?` and `[a]` must match a file, and `!` recalls a command even in double quotes."""
+    """At a zsh prompt, `#` is not a comment, `?` and `[a]` must match a file, and `!` expands even in double quotes."""
     quoted = re.compile(r"""\\.|'[^']*'|("(?:\\.|[^"\\])*")""", re.DOTALL)
     return bool(re.search(r"(^|\s)#|(?<!\$)\?|\w\[[a-z]", quoted.sub("x", command)) or re.search(r"!\w", quoted.sub(r"\1", command)))
 
 
 def difference(shown: str, printed: str, ids: dict[str, str]) -> str | None:
-    """The place from which on the printed text differs from the shown one. If there is none, adds the printed ids to `ids`."""
+    """Describes where the actual output first differs from the page. If they match, adds the actual IDs to `ids`."""
     shown, printed = shown.strip(), printed.strip()
     pieces: list[str] = []
     names: dict[str, str] = {}
@@ -159,7 +159,7 @@ def difference(shown: str, printed: str, ids: dict[str, str]) -> str | None:
 
 
 def command(page: str, start: str) -> str:
-    """The only command of a page that begins like this."""
+    """Returns the one command on a page that starts with `start`."""
     examples = (example.command for found in sections(pathlib.Path(ROOT, page)).values() for example in found)
     commands = [text for text in examples if text.startswith(start)]
     if len(commands) != 1:

@@ -1,4 +1,4 @@
-"""The texts and colours that Grafana would show in tiles and timelines, from the responses of a Prometheus.
+"""Computes the text and colors that Grafana would show in tiles and timelines, using data from Prometheus.
 
 This module fills in the variables and sends the queries as Grafana does. `panels.mjs` applies the
 reducers, mappings and thresholds of Grafana's library to the responses.
@@ -18,14 +18,14 @@ LIBRARY = (f"@grafana/data@{dashboards.GRAFANA}", "react@18", "react-dom@18", "j
 STEP = 2
 
 Json = dict[str, Any]
-# A text and its colour.
+# A label and its color.
 State = tuple[str, str]
 # The states of each series, by its legend. A tile has one state, and a timeline one for each bar.
 Shown = dict[str, list[State]]
 
 
 class View(NamedTuple):
-    """The dashboards as a user opens them: the time range, and the node of the node dashboard."""
+    """What the user has selected: the time range, and the node to show on the node dashboard."""
 
     begin: float
     end: float
@@ -35,7 +35,7 @@ class View(NamedTuple):
 
 
 def ask(client: Client, path: str, **query: object) -> Any:
-    """The data of a response of Prometheus."""
+    """Queries Prometheus, and returns the response's data."""
     answer = client.ask("GET", path + ("?" + urllib.parse.urlencode(query) if query else ""))
     if not answer.ok:
         raise Failed(f"{query or path}: {answer}")
@@ -43,7 +43,7 @@ def ask(client: Client, path: str, **query: object) -> Any:
 
 
 def options(client: Client, variable: Json, view: View, values: dict[str, str]) -> list[str]:
-    """The values that the menu of a variable offers."""
+    """Returns the values in a variable's drop-down menu."""
     query = dashboards.filled(variable["query"]["query"], **values)
     if found := re.fullmatch(r"label_values\((.+), (\w+)\)", query):
         return ask(client, f"/api/v1/label/{found[2]}/values", start=view.begin, end=view.end, **{"match[]": found[1]})
@@ -67,7 +67,7 @@ def variables(client: Client, dashboard: Json, view: View) -> dict[str, str]:
 
 
 def series(client: Client, target: Json, values: dict[str, str], view: View, is_instant: bool) -> list[tuple[str, list[Any]]]:
-    """The series of a query, each as its legend and its pairs of time and value."""
+    """Runs a query, and returns each series as its legend and its (time, value) pairs."""
     query = dashboards.filled(target["expr"], **values)
     if is_instant:
         result = ask(client, "/api/v1/query", query=query, time=view.end)["result"]
@@ -81,7 +81,7 @@ def series(client: Client, target: Json, values: dict[str, str], view: View, is_
 
 
 def shown(client: Client, found: dict[str, Json], view: View) -> dict[tuple[str, str], Shown]:
-    """All tiles and timelines, by the name of their dashboard and their title."""
+    """Evaluates every tile and timeline, keyed by dashboard name and panel title."""
     inputs = {}
     for name, dashboard in found.items():
         values = variables(client, dashboard, view)

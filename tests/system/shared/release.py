@@ -1,4 +1,4 @@
-"""The releases whose promises must hold: data that each one wrote, its interface, and its program."""
+"""Past releases that we must stay compatible with: the data that each one wrote, its interface, and its binary."""
 
 import functools
 import hashlib
@@ -19,14 +19,14 @@ RELEASED = pathlib.Path(ROOT, "tests", "released")
 
 
 def since(first: str) -> list[str]:
-    """This release and all later ones."""
+    """Returns release `first` and all later ones."""
     versions = list(COMMITS)
     return versions[versions.index(first):]
 
 
 @dataclass
 class Release:
-    """A release, with its data unpacked into a folder."""
+    """A release, with its data unpacked into a directory."""
 
     version: str
     folder: pathlib.Path
@@ -41,7 +41,7 @@ class Release:
         return dict(json.loads((RELEASED / self.version / "interface.json").read_text()))
 
     def expected(self) -> dict[bytes, dict[str, Any]]:
-        """What a GET of each key returns now: a value that has expired since the release is gone."""
+        """What a GET of each key should return today, allowing for values that have expired since the release."""
         now = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime())
         gone = {"status": 404, "etag": None, "type": None, "expires": None, "sha256": None}
         with open(self.path("expected.json")) as file:
@@ -60,7 +60,7 @@ class Release:
 
     @functools.cached_property
     def program(self) -> str:
-        """The file `a3-COMMIT` or `a3-COMMIT.xz` below the folder A3_RELEASES. Without that variable, the commit is built."""
+        """Finds the binary `a3-COMMIT` or `a3-COMMIT.xz` under A3_RELEASES, or builds it if that variable is unset."""
         commit, folder = COMMITS[self.version], os.environ.get("A3_RELEASES")
         if not folder:
             return build(commit)
@@ -74,7 +74,7 @@ class Release:
 
 
 def build(commit: str) -> str:
-    """Builds the program of a commit under target/, and returns its path."""
+    """Builds a commit's binary under target/, and returns its path."""
     tree = os.path.join(WORK, f"release-{commit}")
     if not os.path.exists(os.path.join(tree, "Cargo.toml")):
         os.makedirs(tree, exist_ok=True)
@@ -86,7 +86,7 @@ def build(commit: str) -> str:
 
 
 def record(client: Client, key: bytes) -> dict[str, Any]:
-    """What a GET of a key returns, in the form of `expected.json`."""
+    """Reads a key, and returns the result in the format of `expected.json`."""
     answer = client.ask("GET", "/kv/" + urllib.parse.quote(key, safe=""))
     found = {"status": answer.status, "etag": None, "type": None, "expires": None, "sha256": None}
     if answer.ok:

@@ -1,4 +1,4 @@
-"""The shops of examples/, installed outside the checkout, with workers and customers."""
+"""Runs the example shops outside the checkout, with worker processes and simulated customers."""
 
 import os
 import pathlib
@@ -16,7 +16,7 @@ PRICE = 12
 
 
 class Shop:
-    """Installs a shop into the folder, which becomes the current one."""
+    """Installs a shop into a directory, and makes that the working directory."""
 
     def __init__(self, name: str, folder: pathlib.Path) -> None:
         shutil.copytree(pathlib.Path(ROOT, "examples", name), folder, ignore=LEFT_BY_TOOLS, dirs_exist_ok=True)
@@ -44,7 +44,7 @@ class Worker:
         wait_until("the worker serves", self.front_page, 60)
 
     def front_page(self) -> dict[str, Any]:
-        """Is empty if the request fails."""
+        """Fetches the front page. Returns an empty dict if the request fails."""
         assert self.process.poll() is None, f"a worker has ended:\n{self.log.read_text()[-4000:]}"
         answer = Client(self.port).ask("GET", "/")
         return dict(answer.json()) if answer.ok else {}
@@ -52,7 +52,7 @@ class Worker:
 
 def decided(ports: Sequence[int], method: str, path: str, body: str | None = None, headers: Mapping[str, str] | None = None,
             statuses: list[int] | None = None) -> Answer:
-    """Repeats a request at any of the ports until it has a result. Adds the status of each attempt to `statuses`."""
+    """Retries a request across the ports until it gets a definite result. Appends each attempt's status to `statuses`."""
     def attempt() -> Answer | None:
         answer = Client(random.choice(ports), timeout=5).ask(method, path, body, headers)
         if statuses is not None:
@@ -67,7 +67,7 @@ def log_in(ports: Sequence[int], name: str) -> dict[str, str]:
 
 
 class Customer(threading.Thread):
-    """Buys mugs until it leaves, and sends each order twice."""
+    """Buys mugs until it is stopped, sending each order twice."""
 
     def __init__(self, name: str, workers: Sequence[Worker]) -> None:
         super().__init__(name=name, daemon=True)

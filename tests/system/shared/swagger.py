@@ -1,4 +1,4 @@
-"""Swagger UI as a visitor uses it: the first value, and every example as it stands."""
+"""Drives Swagger UI like a visitor: stores a first value, and runs every example unmodified."""
 
 import json
 from typing import Any, Self
@@ -6,13 +6,13 @@ from typing import Any, Self
 from browser import screenshot
 from cluster import Failed, Node, check
 
-# These operations need an id that the visitor got before. They have no example, and Swagger UI asks for it.
+# These operations need an ID from an earlier response. They have no example, so Swagger UI prompts for one.
 BY_HAND = {"getOperation", "abortOperation", "getOperationEvents", "getTrace", "revokeToken"}
 GUARDED = {"leaveCluster", "changeMember", "changeReplicationFactor", "abortChange", "recoverCluster"}
 
 
 class Operation:
-    """An operation of the page. As a context, it is open."""
+    """An operation on the page. Use it as a context manager to expand it."""
 
     def __init__(self, page: Any, name: str) -> None:
         self.page, self.block = page, page.locator(f'.opblock[id$="-{name}"]')
@@ -29,7 +29,7 @@ class Operation:
         self.block.locator(".opblock-summary-control").click()
 
     def execute(self) -> int:
-        # Swagger UI takes over what was typed after a moment, so a click may come too early.
+        # Swagger UI picks up typed input after a short delay, so a click may come too early.
         self.button.click(delay=400)
         return int(self.status.inner_text().split()[0])
 
@@ -72,7 +72,7 @@ def first_value(page: Any, node: Node) -> None:
 
 
 def examples(page: Any, node: Node) -> None:
-    """Executes every operation untouched."""
+    """Executes every operation with its prefilled values."""
     def topology() -> Any:
         return node.ask("GET", "/cluster").json()["epoch"]
 
@@ -97,7 +97,7 @@ def examples(page: Any, node: Node) -> None:
 
 
 def judge(name: str, status: int, shown: str) -> None:
-    # The right response of getChange is that there is no topology change.
+    # getChange is expected to report that no topology change is in progress.
     if status // 100 != (4 if name == "getChange" else 2) or "can't parse" in shown:
         raise Failed(f"the example of {name} returns {status}: {shown[:600]}")
     if name in ("batch", "importRecords"):

@@ -13,19 +13,19 @@ Panels = dict[tuple[str, str], Shown]
 
 
 class Moments(NamedTuple):
-    """Times in a run, in seconds since 1970."""
+    """The key moments of a run, as Unix timestamps."""
 
     idle: float
     healthy: float
     # The third node has been dead for a minute.
     one_dead: float
-    # `A3NodeDown` fires for it.
+    # `A3NodeDown` is firing for the third node.
     alerted: float
     all_dead: float
 
 
 def differences(panels: Panels, **wanted: dict[str, State]) -> Iterator[str]:
-    """The tiles of each named dashboard that show something else. An empty text matches every text."""
+    """Yields the tiles that differ from `wanted`, in which an empty string matches any text."""
     for dashboard, tiles in wanted.items():
         for title, (text, colour) in tiles.items():
             states = [state for row in panels.get((dashboard, title), {}).values() for state in row]
@@ -34,14 +34,14 @@ def differences(panels: Panels, **wanted: dict[str, State]) -> Iterator[str]:
 
 
 def coloured(panels: Panels, colours: set[str], dashboard: str | None = None) -> Iterator[str]:
-    """The panels that end in one of these colours."""
+    """Yields the panels whose final state has one of these colors."""
     for (name, title), rows in panels.items():
         if dashboard in (None, name) and any(states[-1][1] in colours for states in rows.values()):
             yield f"{name}, {title}: {rows}"
 
 
 def bars(panels: Panels, dashboard: str, title: str, row: str, *wanted: State) -> Iterator[str]:
-    """The row of a timeline, unless it has these states in this order and ends with the last."""
+    """Reports a timeline row unless it passes through the `wanted` states in order and ends in the last one."""
     states = panels[dashboard, title].get(row, [])
     remaining = iter(states)
     if not all(state in remaining for state in wanted) or states[-1] != wanted[-1]:
@@ -49,7 +49,7 @@ def bars(panels: Panels, dashboard: str, title: str, row: str, *wanted: State) -
 
 
 def check_all(client: Client, found: dict[str, Json], nodes: list[str], at: Moments) -> None:
-    """Opens the dashboards at each moment. `nodes` has the label `instance` of the three nodes."""
+    """Checks the dashboards at each moment. `nodes` holds the `instance` labels of the three nodes."""
     first, _, victim = nodes
     version = run(program(), "--version").split()[1]
     wrong: dict[str, list[str]] = {}
