@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 
 use crate::harness::Cluster;
 
-/// Returns the status of each result.
 fn statuses(response: &Value) -> Vec<u64> {
     response["results"]
         .as_array()
@@ -32,6 +31,7 @@ async fn each_operation_returns_the_result_of_a_single_request() {
         {"op": "put", "key_base64": "/w==", "value_base64": "/wA=", "ttl": "1h", "consistency": "all"},
         {"op": "get", "key": "never"},
     ]);
+
     let response = batch(&cluster, 1, ops).await;
     assert_eq!(
         statuses(&response),
@@ -42,6 +42,7 @@ async fn each_operation_returns_the_result_of_a_single_request() {
         (&response["ok"], &response["done"], &response["failed"]),
         (&json!(false), &json!(5), &json!(2))
     );
+
     let results = &response["results"];
     assert_eq!(results[2]["record"]["value"], "2");
     assert_eq!(results[2]["record"]["version"], results[1]["receipt"]["version"]);
@@ -59,11 +60,11 @@ async fn each_operation_returns_the_result_of_a_single_request() {
         (&json!("/w=="), &json!("all"))
     );
 
-    let there = cluster.at(3).get("/kv/%FF").await;
-    assert_eq!((there.status, &there.body[..]), (200, &[0xff, 0][..]));
-    assert!(there.headers.contains_key("a3-expires-at"));
+    let stored = cluster.at(3).get("/kv/%FF").await;
+    assert_eq!((stored.status, &stored.body[..]), (200, &[0xff, 0][..]));
+    assert!(stored.headers.contains_key("a3-expires-at"));
     let expected = results[5]["receipt"]["version"].as_str().unwrap();
-    assert_eq!(there.headers["a3-version"], expected);
+    assert_eq!(stored.headers["a3-version"], expected);
 }
 
 #[tokio::test]
@@ -73,6 +74,7 @@ async fn each_operation_has_its_own_conditions() {
     let response = batch(&cluster, 1, json!([create])).await;
     assert_eq!(statuses(&response), [201]);
     let version = response["results"][0]["receipt"]["version"].clone();
+
     let ops = json!([
         create,
         {"op": "put", "key": "k", "value": "w", "if_none_match": "*"},
@@ -83,6 +85,7 @@ async fn each_operation_has_its_own_conditions() {
     ]);
     let response = batch(&cluster, 2, ops).await;
     assert_eq!(statuses(&response), [201, 412, 304, 412, 200, 404], "{response}");
+
     let results = &response["results"];
     assert_eq!(results[0]["receipt"]["version"], version, "the first result");
     assert_eq!(
@@ -104,15 +107,17 @@ async fn invalid_operation_does_not_affect_the_others() {
         {"op": "put", "key": "c", "value": large},
         {"op": "put", "key": "d", "value": "1"},
     ]);
+
     let response = batch(&cluster, 1, ops).await;
     assert_eq!(statuses(&response), [201, 400, 400, 400, 413, 201], "{response}");
-    let named: Vec<&Value> = response["results"][1]["problem"]["parameters"]
+    let invalid_fields: Vec<&Value> = response["results"][1]["problem"]["parameters"]
         .as_array()
         .unwrap()
         .iter()
         .map(|p| &p["name"])
         .collect();
-    assert_eq!(named, ["ttl", "color"]);
+    assert_eq!(invalid_fields, ["ttl", "color"]);
+
     for (key, status) in [("a", 200), ("b", 404), ("c", 404), ("d", 200)] {
         assert_eq!(cluster.at(2).get(&format!("/kv/{key}")).await.status, status, "{key}");
     }
@@ -128,6 +133,7 @@ async fn invalid_batch_is_rejected_and_writes_nothing() {
         .problem(400, "bad-body");
     node.post("/batch?ttl=1s", r#"{"ops":[]}"#).await.problem(400, "bad-parameters");
     node.post("/batch?consistency=most", r#"{"ops":[]}"#).await.problem(400, "bad-parameters");
+
     let many =
         json!({"ops": vec![json!({"op": "put", "key": "a", "value": "1"}); 1001]}).to_string();
     node.post("/batch", many).await.problem(400, "bad-body");
@@ -135,6 +141,7 @@ async fn invalid_batch_is_rejected_and_writes_nothing() {
         json!({"ops": [{"op": "put", "key": "a", "value": "v".repeat(16 << 20)}]}).to_string();
     node.post("/batch", long).await.problem(413, "body-too-large");
     node.get("/kv/a").await.problem(404, "no-such-key");
+
     let empty = node.post("/batch", r#"{"ops":[]}"#).await;
     assert_eq!((empty.status, &empty.json()["ok"]), (200, &json!(true)));
 }
@@ -152,6 +159,7 @@ async fn batch_accepts_a_thousand_operations() {
         "{}",
         response["message"]
     );
+
     let gets: Vec<Value> =
         (0..1000).map(|n| json!({"op": "get", "key": format!("k{n}")})).collect();
     let response = batch(&cluster, 3, json!(gets)).await;
@@ -167,15 +175,19 @@ async fn batch_limits_the_bytes_that_it_reads() {
     for n in 0..4 {
         cluster.at(1).put(&format!("/kv/k{n}"), value.clone()).await.receipt(201, "stored");
     }
+
     let gets: Vec<Value> = (0..100)
         .map(|n| json!({"op": "get", "key": format!("k{}", n % 4), "consistency": "one"}))
         .collect();
     let response = batch(&cluster, 1, json!(gets)).await;
+
     let statuses = statuses(&response);
     let read = statuses.iter().filter(|status| **status == 200).count();
-    // The four keys are read at once, so up to three more reads may be in progress at the limit.
+    // The four keys are read concurrently, so up to three more reads may be in flight when the
+    // limit is reached.
     assert!((16..20).contains(&read), "{read}");
     assert_eq!(statuses.iter().filter(|status| **status == 413).count(), 100 - read);
+
     let refused =
         response["results"].as_array().unwrap().iter().find(|r| r["status"] == 413).unwrap();
     assert_eq!(
@@ -189,10 +201,12 @@ async fn every_operation_has_an_outcome_after_a_timeout() {
     let mut cluster = Cluster::of_three().await;
     cluster.stop(2).await;
     cluster.stop(3).await;
+
     // Each of these writes uses its whole timeout, and operations on one key run one after the
     // other.
     let puts = json!({"ops": vec![json!({"op": "put", "key": "a", "value": "1", "consistency": "all"}); 3]});
     let response = cluster.at(1).post("/batch?timeout=200ms", puts.to_string()).await.json();
+
     assert_eq!(response["done"], 0);
     for result in response["results"].as_array().unwrap() {
         assert!(matches!(result["status"].as_u64(), Some(503 | 504)), "{result}");

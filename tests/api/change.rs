@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{Answer, Client, names};
+use crate::client::{Client, Response, names};
 use crate::harness::{Cluster, Setup};
 use crate::waiting::eventually;
 
-async fn plan(node: &Client, change: Value) -> Answer {
+async fn plan(node: &Client, change: Value) -> Response {
     node.post("/cluster/plan", change.to_string()).await
 }
 
@@ -14,12 +14,13 @@ async fn plan(node: &Client, change: Value) -> Answer {
 async fn plan_reports_the_moves_and_changes_nothing() {
     let cluster = Cluster::of_three().await;
     let node = cluster.at(1);
-    // Chance decides the slots of keys. With few keys, too few may be in the slots that move.
+    // Keys hash to arbitrary slots, so it takes many to be sure that enough of them move.
     for key in 0..256 {
         node.put(&format!("/kv/{key}?consistency=all"), vec![b'x'; 250])
             .await
             .receipt(201, "stored");
     }
+
     let final_plan = |node: Client, change: Value| async move {
         eventually("the estimate counts the stored bytes", async || {
             let response = plan(&node, change.clone()).await.json();
@@ -29,6 +30,7 @@ async fn plan_reports_the_moves_and_changes_nothing() {
         })
         .await
     };
+
     let joined =
         final_plan(node.clone(), json!({"change": "join", "node": "n4", "zone": "b", "weight": 1}))
             .await;
@@ -37,6 +39,7 @@ async fn plan_reports_the_moves_and_changes_nothing() {
     for (member, value) in expected.as_object().unwrap() {
         assert_eq!(&joined[member], value, "{member}: {joined}");
     }
+
     let members = joined["members"].as_array().unwrap();
     let newcomer = &members[3];
     assert_eq!((&newcomer["node"], &newcomer["zone"]), (&"n4".into(), &"b".into()));
@@ -45,6 +48,7 @@ async fn plan_reports_the_moves_and_changes_nothing() {
         [0, 128, 128, 0]
     );
     assert_eq!(newcomer["bytes_estimate"], joined["bytes_estimate"], "no other member gets slots");
+
     let warnings = names(&joined["warnings"]);
     assert_eq!(
         warnings,
@@ -57,6 +61,7 @@ async fn plan_reports_the_moves_and_changes_nothing() {
         (&left["copies"], &left["copies_ideal"]),
         (&left["members"][1]["given_up"], &left["copies"])
     );
+
     for number in 1..=3 {
         assert_eq!(
             cluster.at(number).get("/cluster").await.json()["epoch"],
@@ -74,15 +79,17 @@ async fn invalid_changes_are_rejected_with_the_reason() {
         let problem = plan(&node, change).await.problem(status, code);
         problem["detail"].as_str().unwrap().to_owned()
     };
+
     assert_eq!(
         refused(json!({"change": "leave", "node": "n9"}), 404, "no-such-member").await,
         "n9 is not a member"
     );
-    let few = refused(json!({"change": "leave", "node": "n1"}), 409, "change-unfit").await;
+    let detail = refused(json!({"change": "leave", "node": "n1"}), 409, "change-unfit").await;
     assert_eq!(
-        few,
+        detail,
         "2 copies of each key need 2 members that can hold slots, but there would be 1"
     );
+
     refused(json!({"change": "join", "node": "n2"}), 409, "change-unfit").await;
     refused(json!({"change": "weight", "node": "n1", "weight": 1}), 409, "change-unfit").await;
     refused(json!({"change": "weight", "node": "n1", "weight": 1001}), 400, "bad-body").await;
@@ -100,6 +107,7 @@ async fn invalid_changes_are_rejected_with_the_reason() {
             .await
             .problem(404, "no-such-member");
     }
+
     node.post("/cluster/members/n1/leave", "").await.problem(409, "change-unfit");
     node.put("/cluster/members/n1", r#"{"weight":2,"zone":"b"}"#).await.problem(400, "bad-body");
     node.put("/cluster/members/n1", r#"{"weight":1}"#).await.problem(409, "change-unfit");
@@ -114,13 +122,14 @@ async fn change_completes_on_every_node() {
     for key in 0..32 {
         cluster.at(1).put(&format!("/kv/{key}?consistency=all"), "v").await.receipt(201, "stored");
     }
-    let begun = cluster.at(2).put("/cluster/replication-factor", r#"{"rf":3}"#).await;
+
+    let accepted = cluster.at(2).put("/cluster/replication-factor", r#"{"rf":3}"#).await;
     assert_eq!(
-        (begun.status, begun.header("location")),
+        (accepted.status, accepted.header("location")),
         (202, Some("/cluster/change")),
-        "{begun:?}"
+        "{accepted:?}"
     );
-    let started = begun.json();
+    let started = accepted.json();
     assert_eq!(
         (&started["change"], &started["slots"]),
         (&"replication-factor".into(), &256.into())
@@ -129,6 +138,7 @@ async fn change_completes_on_every_node() {
         (&started["since"], &started["epoch"], &started["eta_ms"]),
         (&2.into(), &2.into(), &Value::Null)
     );
+
     for number in 1..=3 {
         let node = cluster.at(number);
         eventually("the change is complete", async || {
@@ -149,6 +159,7 @@ async fn change_completes_on_every_node() {
         })
         .await;
     }
+
     let record = cluster.at(3).get("/kv/7?view=record").await.json();
     assert_eq!(record["replicas"].as_array().unwrap().len(), 3, "{record}");
     cluster
@@ -164,13 +175,15 @@ async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
     cluster.all_reachable().await;
     cluster.stop(3).await;
     let node = cluster.at(1);
-    let begun = eventually("three of four members start the change", async || {
-        let begun = node.put("/cluster/members/n3", r#"{"weight":2}"#).await;
-        (begun.status == 202).then(|| begun.json())
+
+    let accepted = eventually("three of four members start the change", async || {
+        let accepted = node.put("/cluster/members/n3", r#"{"weight":2}"#).await;
+        (accepted.status == 202).then(|| accepted.json())
     })
     .await;
-    assert_eq!(begun["member"], "n3");
-    let since = &begun["since"];
+    assert_eq!(accepted["member"], "n3");
+
+    let since = &accepted["since"];
     let waits = eventually("the change reports that it waits for n3", async || {
         let change = node.get("/cluster/change").await.json();
         let waits =
@@ -182,13 +195,15 @@ async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
         (&waits["since"], &waits["change"], &waits["eta_ms"]),
         (since, &"weight".into(), &Value::Null)
     );
+
     let second = plan(&node, json!({"change": "leave", "node": "n1"}))
         .await
         .problem(409, "change-under-way");
     assert!(second["detail"].as_str().unwrap().contains("n3 gets another weight"), "{second}");
 
     let ring = node.get("/cluster/ring").await.json();
-    let (moving, slots) = (&ring["moving"], ring["slots"].as_array().unwrap());
+    let moving = &ring["moving"];
+    let slots = ring["slots"].as_array().unwrap();
     assert_eq!((&moving["since"], &moving["text"]), (since, &"n3 gets another weight".into()));
     let moves: Vec<&Value> = slots.iter().filter(|slot| slot.get("before").is_some()).collect();
     assert_eq!(moving["slots"], moves.len());
@@ -198,8 +213,8 @@ async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
             .all(|slot| names(&slot["before"]).len() == 3 && slot["before"] != slot["replicas"])
     );
 
-    let back = node.delete("/cluster/change").await;
-    assert_eq!((back.status, &back.json()["since"]), (200, since), "{back:?}");
+    let aborted = node.delete("/cluster/change").await;
+    assert_eq!((aborted.status, &aborted.json()["since"]), (200, since), "{aborted:?}");
     node.delete("/cluster/change").await.problem(404, "no-such-change");
     let ring = node.get("/cluster/ring").await.json();
     assert_eq!((&ring["members"][2]["weight"], &ring["moving"]), (&1.into(), &Value::Null));
@@ -211,6 +226,7 @@ async fn ring_reports_the_slots_of_each_member() {
     let ring = cluster.at(3).get("/cluster/ring").await.json();
     assert_eq!((&ring["even"], &ring["slots_in_fewer_zones"]), (&true.into(), &0.into()));
     assert_eq!((&ring["warnings"], &ring["moving"]), (&json!([]), &Value::Null));
+
     let members = ring["members"].as_array().unwrap();
     assert_eq!(members.iter().map(|m| m["slots"].as_u64().unwrap()).sum::<u64>(), 512);
     for member in members {
@@ -227,6 +243,7 @@ async fn recovery_is_rejected_while_a_member_may_be_alive() {
     let node = cluster.at(1);
     let healthy = node.get("/cluster/recovery").await.json();
     assert!(healthy["refused"].as_str().unwrap().starts_with("no recovery is needed"), "{healthy}");
+
     let instance = healthy["members"][1]["instance"].clone();
     let recover = async |body: Value| node.post("/cluster/recovery", body.to_string()).await;
     recover(json!({"epoch": 1, "lost": [instance]})).await.problem(409, "change-unfit");
@@ -242,6 +259,7 @@ async fn recovery_is_rejected_while_a_member_may_be_alive() {
         (&"whole".into(), &"unclear".into())
     );
     assert_eq!(found["slots"], json!({"complete": 0, "safe": 256, "at_risk": 0, "lost": 0}));
+
     recover(json!({"epoch": 1, "lost": [instance]})).await.problem(409, "change-unfit");
     recover(json!({"epoch": 2, "lost": [instance]})).await.problem(409, "change-unfit");
     recover(json!({"lost": [instance]})).await.problem(400, "bad-body");

@@ -1,4 +1,4 @@
-//! Timestamps that are ahead of the time: their import, and dates in conditions meanwhile.
+//! Importing timestamps from the future, and how date conditions behave afterward.
 
 use a3::system::SystemClock;
 use a3_ports::Clock as _;
@@ -8,7 +8,7 @@ use crate::export_import::{counts, imported, line};
 use crate::harness::Cluster;
 use crate::waiting::eventually;
 
-/// Returns a line of an export whose version is that far ahead of the time.
+/// Returns an export line whose version is `ahead_ms` in the future.
 pub(crate) fn line_ahead(key: &str, value: &str, ahead_ms: u64) -> String {
     let version = format!("{:012x}0000-1-0", SystemClock.wall_ms() + ahead_ms);
     line(&json!({"key": key, "value": value, "version": version}))
@@ -20,13 +20,15 @@ async fn last_modified_works_in_conditions_while_timestamps_are_ahead() {
     let node = cluster.at(1);
     let result = imported(&node, "", line_ahead("k", "1", 300 * 86_400_000)).await;
     assert_eq!(counts(&result), [1, 1, 0, 0, 0, 0], "{result}");
+
     let last_modified =
         async || node.get("/kv/k").await.header("last-modified").unwrap().to_owned();
     let date = last_modified().await;
     eventually("the next second", async || (last_modified().await != date).then_some(())).await;
+
     let status = async |method, header| {
         let body = if method == "PUT" { "2" } else { "" };
-        node.ask(method, "/kv/k", &[(header, date.as_str())], body).await.status
+        node.request(method, "/kv/k", &[(header, date.as_str())], body).await.status
     };
     let all = async || {
         [
@@ -35,6 +37,7 @@ async fn last_modified_works_in_conditions_while_timestamps_are_ahead() {
             status("PUT", "if-unmodified-since").await,
         ]
     };
+
     assert_eq!(all().await, [304, 200, 200], "the value has not changed");
     assert_eq!(all().await, [200, 412, 412], "the last request has changed it");
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::client::{Answer, Client, names};
+use crate::client::{Client, Response, names};
 use crate::harness::{Cluster, Setup};
 use crate::waiting::eventually;
 
@@ -14,54 +14,63 @@ type Headers<'a> = &'a [(&'a str, &'a str)];
 
 const ABSENT: (&str, &str) = ("if-none-match", "*");
 
-/// Returns the ETag of a response.
 #[track_caller]
-fn etag(answer: &Answer) -> String {
-    answer.header("etag").unwrap_or_else(|| panic!("{answer:?}")).to_owned()
+fn etag(response: &Response) -> String {
+    response.header("etag").unwrap_or_else(|| panic!("{response:?}")).to_owned()
 }
 
-/// Checks the response to a condition that failed for this version, and returns its problem.
+/// Asserts that a condition failed against the current ETag `current_etag`, and returns the problem.
 #[track_caller]
-fn unmet(answer: &Answer, met: Option<&str>) -> Value {
-    let problem = answer.problem(412, "precondition-failed");
-    assert_eq!((answer.header("etag"), &problem["retryable"]), (met, &false.into()), "{answer:?}");
-    assert_eq!(answer.header("a3-version"), met.map(|tag| tag.trim_matches('"')), "{answer:?}");
+fn assert_condition_failed(response: &Response, current_etag: Option<&str>) -> Value {
+    let problem = response.problem(412, "precondition-failed");
+    assert_eq!(
+        (response.header("etag"), &problem["retryable"]),
+        (current_etag, &false.into()),
+        "{response:?}"
+    );
+    assert_eq!(
+        response.header("a3-version"),
+        current_etag.map(|tag| tag.trim_matches('"')),
+        "{response:?}"
+    );
     problem
 }
 
-/// Checks the response to a write whose condition failed for this version.
+/// Like [`assert_condition_failed`], but also asserts that nothing was written.
 #[track_caller]
-fn refused(answer: &Answer, met: Option<&str>) {
-    assert_eq!(unmet(answer, met)["outcome"], "not_applied");
+fn refused(response: &Response, current_etag: Option<&str>) {
+    assert_eq!(assert_condition_failed(response, current_etag)["outcome"], "not_applied");
 }
 
-/// Sends a write until it has a final result. Other proposers or a busy machine may prevent one at
-/// first.
-async fn decided(
+/// Retries a write until it gets a final result, which competing proposers or a busy machine may
+/// delay.
+async fn write_with_retries(
     node: &Client,
     method: &str,
     path: &str,
     headers: Headers<'_>,
     body: &str,
-) -> Answer {
+) -> Response {
     let path = format!("{path}?timeout=30s");
     eventually("the write has a final result", async || {
-        let answer = node.ask(method, &path, headers, body.to_owned()).await;
-        let is_undone = answer.status >= 500 || answer.status == 409;
-        is_undone.then(|| assert_eq!(answer_outcome(&answer), "not_applied", "{answer:?}"));
-        (!is_undone).then_some(answer)
+        let response = node.request(method, &path, headers, body.to_owned()).await;
+        if response.status >= 500 || response.status == 409 {
+            assert_eq!(outcome_of(&response), "not_applied", "{response:?}");
+            return None;
+        }
+        Some(response)
     })
     .await
 }
 
-fn answer_outcome(answer: &Answer) -> Value {
-    serde_json::from_slice::<Value>(&answer.body).unwrap()["outcome"].clone()
+fn outcome_of(response: &Response) -> Value {
+    serde_json::from_slice::<Value>(&response.body).unwrap()["outcome"].clone()
 }
 
 #[tokio::test]
 async fn key_is_created_only_once() {
     let cluster = Cluster::of_three().await;
-    let created = decided(&cluster.at(1), "PUT", "/kv/k", &[ABSENT], "first").await;
+    let created = write_with_retries(&cluster.at(1), "PUT", "/kv/k", &[ABSENT], "first").await;
     let receipt = created.receipt(201, "stored");
     assert_eq!(
         (&receipt["consistency"], &receipt["strict"]),
@@ -69,8 +78,10 @@ async fn key_is_created_only_once() {
         "{receipt}"
     );
     assert_eq!((names(&receipt["acked"]).len(), &receipt["hinted"]), (2, &json!({})), "{receipt}");
+
     for node in 1..=3 {
-        let again = decided(&cluster.at(node), "PUT", "/kv/k", &[ABSENT], "second").await;
+        let again =
+            write_with_retries(&cluster.at(node), "PUT", "/kv/k", &[ABSENT], "second").await;
         refused(&again, Some(&etag(&created)));
     }
     assert_eq!(cluster.at(2).get("/kv/k?consistency=linearizable").await.body, "first");
@@ -79,28 +90,46 @@ async fn key_is_created_only_once() {
 #[tokio::test]
 async fn value_changes_only_with_its_current_etag() {
     let cluster = Cluster::of_three().await;
-    let (one, other) = (cluster.at(1), cluster.at(3));
-    let first = etag(&decided(&one, "PUT", "/kv/k", &[ABSENT], "1").await);
-    let second = decided(&other, "PUT", "/kv/k", &[("if-match", &first)], "2").await;
+    let one = cluster.at(1);
+    let other = cluster.at(3);
+    let first = etag(&write_with_retries(&one, "PUT", "/kv/k", &[ABSENT], "1").await);
+
+    let second = write_with_retries(&other, "PUT", "/kv/k", &[("if-match", &first)], "2").await;
     second.receipt(200, "stored");
     let second = etag(&second);
     assert!(second > first, "{second} after {first}");
+
     for stale in [&first, "\"nonsense\"", "\"0-0-0\""] {
-        refused(&decided(&one, "PUT", "/kv/k", &[("if-match", stale)], "3").await, Some(&second));
-        refused(&decided(&one, "DELETE", "/kv/k", &[("if-match", stale)], "").await, Some(&second));
+        refused(
+            &write_with_retries(&one, "PUT", "/kv/k", &[("if-match", stale)], "3").await,
+            Some(&second),
+        );
+        refused(
+            &write_with_retries(&one, "DELETE", "/kv/k", &[("if-match", stale)], "").await,
+            Some(&second),
+        );
     }
+
     // nginx makes the ETag of a response weak when it compresses the response.
     let list = format!("\"x\", {first}, W/{second}");
-    let third = decided(&one, "PUT", "/kv/k", &[("if-match", &list)], "3").await;
+    let third = write_with_retries(&one, "PUT", "/kv/k", &[("if-match", &list)], "3").await;
     third.receipt(200, "stored");
     refused(
-        &decided(&one, "PUT", "/kv/k", &[("if-none-match", &etag(&third))], "4").await,
+        &write_with_retries(&one, "PUT", "/kv/k", &[("if-none-match", &etag(&third))], "4").await,
         Some(&etag(&third)),
     );
-    let fourth =
-        decided(&one, "PUT", "/kv/k", &[("if-match", "*"), ("if-none-match", &second)], "4").await;
+
+    let fourth = write_with_retries(
+        &one,
+        "PUT",
+        "/kv/k",
+        &[("if-match", "*"), ("if-none-match", &second)],
+        "4",
+    )
+    .await;
     fourth.receipt(200, "stored");
-    let broken = one.ask("PUT", "/kv/k", &[("if-match", first.trim_matches('"'))], "5").await;
+
+    let broken = one.request("PUT", "/kv/k", &[("if-match", first.trim_matches('"'))], "5").await;
     assert_eq!(broken.problem(400, "bad-request")["outcome"], "not_applied");
     assert_eq!(other.get("/kv/k?consistency=linearizable").await.body, "4");
 }
@@ -110,16 +139,21 @@ async fn if_unmodified_since_applies_only_without_if_match() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     let now = etag(&node.put("/kv/k", "1").await);
-    let (past, future) = ("Sun, 06 Nov 1994 08:49:37 GMT", "Fri, 01 Jan 2100 00:00:00 GMT");
+    let past = "Sun, 06 Nov 1994 08:49:37 GMT";
+    let future = "Fri, 01 Jan 2100 00:00:00 GMT";
     let since = |date| [("if-unmodified-since", date)];
-    refused(&decided(&node, "PUT", "/kv/k", &since(past), "2").await, Some(&now));
-    refused(&decided(&node, "DELETE", "/kv/k", &since(past), "").await, Some(&now));
-    decided(&node, "PUT", "/kv/k", &since(future), "2").await.receipt(200, "stored");
+
+    refused(&write_with_retries(&node, "PUT", "/kv/k", &since(past), "2").await, Some(&now));
+    refused(&write_with_retries(&node, "DELETE", "/kv/k", &since(past), "").await, Some(&now));
+    write_with_retries(&node, "PUT", "/kv/k", &since(future), "2").await.receipt(200, "stored");
+
     let tagged = etag(&node.get("/kv/k").await);
-    decided(&node, "PUT", "/kv/k", &[("if-match", &tagged), since(past)[0]], "3")
+    write_with_retries(&node, "PUT", "/kv/k", &[("if-match", &tagged), since(past)[0]], "3")
         .await
         .receipt(200, "stored");
-    let ignored = node.ask("PUT", "/kv/k", &since("yesterday"), "4").await.receipt(200, "stored");
+
+    let ignored =
+        node.request("PUT", "/kv/k", &since("yesterday"), "4").await.receipt(200, "stored");
     assert_eq!(ignored["consistency"], "quorum", "an invalid date is no condition: {ignored}");
 }
 
@@ -127,11 +161,13 @@ async fn if_unmodified_since_applies_only_without_if_match() {
 async fn deleted_key_never_reuses_an_etag() {
     let cluster = Cluster::of_three().await;
     let node = cluster.at(2);
-    let nothing = decided(&node, "DELETE", "/kv/k", &[("if-match", "*")], "").await;
+    let nothing = write_with_retries(&node, "DELETE", "/kv/k", &[("if-match", "*")], "").await;
     refused(&nothing, None);
-    let first = etag(&decided(&node, "PUT", "/kv/k", &[ABSENT], "1").await);
-    let deleted = decided(&node, "DELETE", "/kv/k", &[("if-match", &first)], "").await;
+
+    let first = etag(&write_with_retries(&node, "PUT", "/kv/k", &[ABSENT], "1").await);
+    let deleted = write_with_retries(&node, "DELETE", "/kv/k", &[("if-match", &first)], "").await;
     deleted.receipt(200, "deleted");
+
     let gone = cluster.at(1).get("/kv/k").await;
     gone.problem(404, "no-such-key");
     assert_eq!(
@@ -139,13 +175,14 @@ async fn deleted_key_never_reuses_an_etag() {
         (Some("true"), deleted.header("a3-version"))
     );
     for old in [&first, &etag(&deleted), "*"] {
-        refused(&decided(&node, "PUT", "/kv/k", &[("if-match", old)], "2").await, None);
+        refused(&write_with_retries(&node, "PUT", "/kv/k", &[("if-match", old)], "2").await, None);
     }
-    let again = decided(&node, "PUT", "/kv/k", &[ABSENT], "1").await;
+
+    let again = write_with_retries(&node, "PUT", "/kv/k", &[ABSENT], "1").await;
     again.receipt(201, "stored");
     assert!(etag(&again) > etag(&deleted), "{again:?}");
     refused(
-        &decided(&node, "PUT", "/kv/k", &[("if-match", &first)], "2").await,
+        &write_with_retries(&node, "PUT", "/kv/k", &[("if-match", &first)], "2").await,
         Some(&etag(&again)),
     );
 }
@@ -154,15 +191,18 @@ async fn deleted_key_never_reuses_an_etag() {
 async fn failed_condition_returns_the_value_on_request() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
-    let put = node.ask("PUT", "/kv/k", &[("content-type", "text/html")], "<b>now</b>").await;
+    let put = node.request("PUT", "/kv/k", &[("content-type", "text/html")], "<b>now</b>").await;
     let headers = [ABSENT, ("prefer", "return=representation")];
+
     for method in ["PUT", "DELETE"] {
-        let refused = decided(&node, method, "/kv/k", &headers, "").await;
+        let refused = write_with_retries(&node, method, "/kv/k", &headers, "").await;
         assert_eq!((refused.status, &refused.body[..]), (412, &b"<b>now</b>"[..]));
         let got = node.get("/kv/k").await;
         let same = ["content-type", "etag", "a3-version", "last-modified"];
         let same = same.into_iter().chain(["x-content-type-options", "content-security-policy"]);
-        same.for_each(|name| assert_eq!(refused.header(name), got.header(name), "{name}"));
+        for name in same {
+            assert_eq!(refused.header(name), got.header(name), "{name}");
+        }
         assert_eq!(
             (refused.header("etag"), refused.header("cache-control")),
             (put.header("etag"), Some("no-store"))
@@ -170,20 +210,24 @@ async fn failed_condition_returns_the_value_on_request() {
         assert_eq!(refused.header("preference-applied"), Some("return=representation"));
         assert!(refused.header("x-request-id").is_some());
     }
+
     let none = [("if-match", "*"), ("prefer", "return=representation")];
-    refused(&decided(&node, "PUT", "/kv/none", &none, "1").await, None);
+    refused(&write_with_retries(&node, "PUT", "/kv/none", &none, "1").await, None);
 }
 
 #[tokio::test]
 async fn repeated_idempotency_key_returns_the_first_result() {
     let cluster = Cluster::of_three().await;
     let once = ("idempotency-key", "order-17");
-    let first = decided(&cluster.at(1), "PUT", "/kv/k", &[once], "1").await;
+    let first = write_with_retries(&cluster.at(1), "PUT", "/kv/k", &[once], "1").await;
     first.receipt(201, "stored");
-    let later = decided(&cluster.at(2), "PUT", "/kv/k", &[("if-match", &etag(&first))], "2").await;
+    let later =
+        write_with_retries(&cluster.at(2), "PUT", "/kv/k", &[("if-match", &etag(&first))], "2")
+            .await;
     later.receipt(200, "stored");
+
     for node in 1..=3 {
-        let again = decided(&cluster.at(node), "PUT", "/kv/k", &[once], "1").await;
+        let again = write_with_retries(&cluster.at(node), "PUT", "/kv/k", &[once], "1").await;
         again.receipt(201, "stored");
         assert_eq!(etag(&again), etag(&first), "the first result, although the value has changed");
     }
@@ -197,30 +241,35 @@ async fn repeated_idempotency_key_returns_the_first_result() {
     ];
     for (method, headers, body) in others {
         let other =
-            decided(&cluster.at(1), method, "/kv/k", &[&[once], headers].concat(), body).await;
+            write_with_retries(&cluster.at(1), method, "/kv/k", &[&[once], headers].concat(), body)
+                .await;
         let problem = other.problem(422, "idempotency-key-reused");
         assert_eq!(
             (&problem["outcome"], &problem["retryable"]),
             (&"not_applied".into(), &false.into())
         );
     }
-    decided(&cluster.at(1), "PUT", "/kv/other", &[once], "9").await.receipt(201, "stored");
+    write_with_retries(&cluster.at(1), "PUT", "/kv/other", &[once], "9")
+        .await
+        .receipt(201, "stored");
 }
 
 #[tokio::test]
 async fn idempotency_key_remembers_a_failed_condition() {
     let cluster = Cluster::of_three().await;
     let named = [ABSENT, ("idempotency-key", "try-1"), ("prefer", "return=representation")];
-    let first = etag(&decided(&cluster.at(1), "PUT", "/kv/k", &[ABSENT], "1").await);
-    let refusal = decided(&cluster.at(1), "PUT", "/kv/k", &named, "2").await;
+    let first = etag(&write_with_retries(&cluster.at(1), "PUT", "/kv/k", &[ABSENT], "1").await);
+
+    let refusal = write_with_retries(&cluster.at(1), "PUT", "/kv/k", &named, "2").await;
     assert_eq!(
         (refusal.status, etag(&refusal), &refusal.body[..]),
         (412, first.clone(), &b"1"[..])
     );
-    decided(&cluster.at(2), "DELETE", "/kv/k", &[("if-match", &first)], "")
+
+    write_with_retries(&cluster.at(2), "DELETE", "/kv/k", &[("if-match", &first)], "")
         .await
         .receipt(200, "deleted");
-    let again = decided(&cluster.at(3), "PUT", "/kv/k", &named, "2").await;
+    let again = write_with_retries(&cluster.at(3), "PUT", "/kv/k", &named, "2").await;
     refused(&again, Some(&first));
     cluster.at(3).get("/kv/k?consistency=linearizable").await.problem(404, "no-such-key");
 }
@@ -232,14 +281,15 @@ async fn invalid_idempotency_keys_are_rejected() {
     let long = "k".repeat(256);
     for key in ["", "a b", &long] {
         let problem = node
-            .ask("PUT", "/kv/k", &[("idempotency-key", key)], "1")
+            .request("PUT", "/kv/k", &[("idempotency-key", key)], "1")
             .await
             .problem(400, "bad-request");
         assert_eq!(problem["outcome"], "not_applied", "{key}");
     }
+
     let twice = [("idempotency-key", "a"), ("idempotency-key", "a")];
-    node.ask("PUT", "/kv/k", &twice, "1").await.problem(400, "bad-request");
-    let read = node.ask("GET", "/kv/k", &twice, "").await;
+    node.request("PUT", "/kv/k", &twice, "1").await.problem(400, "bad-request");
+    let read = node.request("GET", "/kv/k", &twice, "").await;
     read.problem(404, "no-such-key");
 }
 
@@ -247,11 +297,12 @@ async fn invalid_idempotency_keys_are_rejected() {
 async fn conditional_writes_reject_the_levels_one_and_all() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
+
     for named in [ABSENT, ("if-match", "*"), ("idempotency-key", "a")] {
         for level in ["one", "all"] {
-            let answer =
-                node.ask("PUT", &format!("/kv/k?consistency={level}"), &[named], "1").await;
-            let problem = answer.problem(400, "bad-parameters");
+            let response =
+                node.request("PUT", &format!("/kv/k?consistency={level}"), &[named], "1").await;
+            let problem = response.problem(400, "bad-parameters");
             assert_eq!(
                 (&problem["parameters"][0]["name"], &problem["outcome"]),
                 (&"consistency".into(), &"not_applied".into())
@@ -260,9 +311,10 @@ async fn conditional_writes_reject_the_levels_one_and_all() {
         }
     }
     node.get("/kv/k").await.problem(404, "no-such-key");
+
     for level in ["quorum", "linearizable"] {
         let path = format!("/kv/{level}?consistency={level}");
-        let receipt = node.ask("PUT", &path, &[ABSENT], "1").await.receipt(201, "stored");
+        let receipt = node.request("PUT", &path, &[ABSENT], "1").await.receipt(201, "stored");
         assert_eq!(receipt["consistency"], "linearizable");
     }
 }
@@ -272,8 +324,10 @@ async fn reads_support_conditions() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     let now = etag(&node.put("/kv/k", "1").await);
-    let (weak, past, future) =
-        (format!("W/{now}"), "Sun, 06 Nov 1994 08:49:37 GMT", "Fri, 01 Jan 2100 00:00:00 GMT");
+    let weak = format!("W/{now}");
+    let past = "Sun, 06 Nov 1994 08:49:37 GMT";
+    let future = "Fri, 01 Jan 2100 00:00:00 GMT";
+
     let cases: [(Headers<'_>, u16); 11] = [
         (&[("if-match", &now)], 200),
         (&[("if-match", "*")], 200),
@@ -289,51 +343,55 @@ async fn reads_support_conditions() {
     ];
     for (headers, status) in cases {
         for method in ["GET", "HEAD"] {
-            let answer = node.ask(method, "/kv/k", headers, "").await;
+            let response = node.request(method, "/kv/k", headers, "").await;
             assert_eq!(
-                (answer.status, etag(&answer)),
+                (response.status, etag(&response)),
                 (status, now.clone()),
                 "{method} {headers:?}"
             );
             if (method, status) == ("GET", 412) {
-                assert_eq!(unmet(&answer, Some(&now)).get("outcome"), None);
+                assert_eq!(assert_condition_failed(&response, Some(&now)).get("outcome"), None);
             }
         }
     }
+
     for broken in ["other", "\"a", "", "*, \"a\""] {
-        node.ask("GET", "/kv/k", &[("if-none-match", broken)], "")
+        node.request("GET", "/kv/k", &[("if-none-match", broken)], "")
             .await
             .problem(400, "bad-request");
     }
     // A missing key returns 404, even with a condition.
-    node.ask("GET", "/kv/none", &[("if-match", "*")], "").await.problem(404, "no-such-key");
+    node.request("GET", "/kv/none", &[("if-match", "*")], "").await.problem(404, "no-such-key");
 }
 
-/// Writes a number, and repeats the request if its outcome is unknown. That happens on a busy
-/// machine: a node counts as slow, and two nodes propose.
-async fn put_if(node: &Client, key: &str, condition: (&str, &str), number: u32) -> Answer {
-    static SENT: AtomicU32 = AtomicU32::new(0);
-    let id = SENT.fetch_add(1, Ordering::Relaxed).to_string();
-    let (path, headers) = (format!("/kv/{key}?timeout=30s"), [condition, ("idempotency-key", &id)]);
-    let put = || node.ask("PUT", &path, &headers, number.to_string());
-    let answer = put().await;
-    if answer.status == 504 { put().await } else { answer }
+/// Writes a number, and retries once if the outcome is unknown. That happens on a busy machine,
+/// where a node may appear slow and a second one then proposes too.
+async fn put_if(node: &Client, key: &str, condition: (&str, &str), number: u32) -> Response {
+    static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed).to_string();
+    let path = format!("/kv/{key}?timeout=30s");
+    let headers = [condition, ("idempotency-key", &id)];
+    let put = || node.request("PUT", &path, &headers, number.to_string());
+    let response = put().await;
+    if response.status == 504 { put().await } else { response }
 }
 
 #[tokio::test]
 async fn concurrent_creates_have_one_winner() {
     let cluster = Cluster::start(3, Setup { rf: 3, ..Setup::default() }).await;
     cluster.all_reachable().await;
-    let mut tries = JoinSet::new();
+
+    let mut attempts = JoinSet::new();
     for i in 0..60u16 {
         let node = cluster.at(i % 3 + 1);
-        tries.spawn(async move { (put_if(&node, "lock", ABSENT, i.into()).await.status, i) });
+        attempts.spawn(async move { (put_if(&node, "lock", ABSENT, i.into()).await.status, i) });
     }
-    let ended = tries.join_all().await;
+    let outcomes = attempts.join_all().await;
+
     let winners: Vec<u16> =
-        ended.iter().filter(|(status, _)| *status == 201).map(|(_, i)| *i).collect();
-    assert_eq!(winners.len(), 1, "{ended:?}");
-    assert!(ended.iter().all(|(status, _)| [201, 409, 412].contains(status)), "{ended:?}");
+        outcomes.iter().filter(|(status, _)| *status == 201).map(|(_, i)| *i).collect();
+    assert_eq!(winners.len(), 1, "{outcomes:?}");
+    assert!(outcomes.iter().all(|(status, _)| [201, 409, 412].contains(status)), "{outcomes:?}");
     assert_eq!(
         cluster.at(1).get("/kv/lock?consistency=linearizable").await.body,
         winners[0].to_string()
@@ -346,16 +404,19 @@ async fn increment(node: &Client) -> bool {
     assert_eq!(read.status, 200, "{read:?}");
     let next = str::from_utf8(&read.body).unwrap().parse::<u32>().unwrap() + 1;
     let unchanged = ("if-match", read.header("etag").unwrap());
-    let answer = put_if(node, "counter", unchanged, next).await;
-    assert!([200, 409, 412].contains(&answer.status), "{answer:?}");
-    answer.status == 200
+    let response = put_if(node, "counter", unchanged, next).await;
+    assert!([200, 409, 412].contains(&response.status), "{response:?}");
+    response.status == 200
 }
 
 #[tokio::test]
 async fn concurrent_increments_are_all_counted() {
     let cluster = Cluster::start(3, Setup { rf: 3, ..Setup::default() }).await;
     cluster.all_reachable().await;
-    decided(&cluster.at(1), "PUT", "/kv/counter", &[ABSENT], "0").await.receipt(201, "stored");
+    write_with_retries(&cluster.at(1), "PUT", "/kv/counter", &[ABSENT], "0")
+        .await
+        .receipt(201, "stored");
+
     let mut clients = JoinSet::new();
     for i in 0..12u16 {
         let node = cluster.at(i % 3 + 1);
@@ -367,6 +428,7 @@ async fn concurrent_increments_are_all_counted() {
         });
     }
     clients.join_all().await;
+
     assert_eq!(cluster.at(2).get("/kv/counter?consistency=linearizable").await.body, "60");
 }
 
@@ -377,7 +439,9 @@ async fn conditional_writes_need_a_majority_of_home_replicas() {
     let placement = cluster.at(1).get("/cluster/placement?key=k").await.json();
     let gone: u16 = names(&placement["home_replicas"])[1].trim_start_matches('n').parse().unwrap();
     let coordinator = if gone == 1 { 2 } else { 1 };
-    let first = etag(&decided(&cluster.at(coordinator), "PUT", "/kv/k", &[ABSENT], "1").await);
+    let first =
+        etag(&write_with_retries(&cluster.at(coordinator), "PUT", "/kv/k", &[ABSENT], "1").await);
+
     cluster.stop(gone).await;
     let node = cluster.at(coordinator);
     eventually("the stopped node is reported as down", async || {
@@ -385,13 +449,14 @@ async fn conditional_writes_need_a_majority_of_home_replicas() {
         (health["members_down"] == json!([format!("n{gone}")])).then_some(())
     })
     .await;
+
     for (method, path, headers) in [
         ("PUT", "/kv/k", &[("if-match", &*first)][..]),
         ("DELETE", "/kv/k", &[("if-match", "*")]),
         ("PUT", "/kv/k", &[("idempotency-key", "a")]),
         ("PUT", "/kv/k?consistency=linearizable", &[]),
     ] {
-        let problem = node.ask(method, path, headers, "2").await.problem(503, "unavailable");
+        let problem = node.request(method, path, headers, "2").await.problem(503, "unavailable");
         assert_eq!(
             (&problem["outcome"], &problem["required"]),
             (&"not_applied".into(), &2.into()),
@@ -401,10 +466,11 @@ async fn conditional_writes_need_a_majority_of_home_replicas() {
         assert!(failed.iter().any(|f| f["node"] == format!("n{gone}")), "{problem}");
     }
     node.get("/kv/k?consistency=linearizable").await.problem(503, "unavailable");
+
     cluster.restart(gone).await;
     cluster.all_reachable().await;
     let path = "/kv/k";
-    decided(&cluster.at(coordinator), "PUT", path, &[("if-match", &first)], "2")
+    write_with_retries(&cluster.at(coordinator), "PUT", path, &[("if-match", &first)], "2")
         .await
         .receipt(200, "stored");
 }

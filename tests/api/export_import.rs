@@ -10,17 +10,17 @@ use crate::harness::{Cluster, Setup};
 const CSV: &[(&str, &str)] = &[("content-type", "text/csv")];
 
 pub(crate) async fn exported(node: &Client, query: &str) -> String {
-    let answer = node.get(&format!("/export{query}")).await;
-    assert_eq!(answer.status, 200, "{answer:?}");
-    let kind = answer.header("content-type").unwrap();
+    let response = node.get(&format!("/export{query}")).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    let kind = response.header("content-type").unwrap();
     assert_eq!(kind.starts_with("text/csv"), query.contains("csv"), "{kind}");
-    String::from_utf8(answer.body.to_vec()).unwrap()
+    String::from_utf8(response.body.to_vec()).unwrap()
 }
 
 pub(crate) async fn imported(node: &Client, query: &str, body: impl Into<bytes::Bytes>) -> Value {
-    let answer = node.post(&format!("/import{query}"), body).await;
-    assert_eq!(answer.status, 200, "{answer:?}");
-    answer.json()
+    let response = node.post(&format!("/import{query}"), body).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    response.json()
 }
 
 /// Returns the result of an import whose lines are all refused.
@@ -37,40 +37,50 @@ pub(crate) fn counts(result: &Value) -> [u64; 6] {
         .map(|name| result[name].as_u64().unwrap())
 }
 
-pub(crate) fn line(members: &Value) -> String {
-    format!("{members}\n")
+pub(crate) fn line(fields: &Value) -> String {
+    format!("{fields}\n")
 }
 
-/// Writes in every way: text, bytes, an expiry time, conditions, an `Idempotency-Key`, a touch and
-/// deletions.
+/// Writes every kind of record: text, binary, expiring, conditional, idempotent, touched and
+/// deleted.
 async fn fill(cluster: &Cluster) {
     let node = |n: usize| cluster.at(n as u16 % 3 + 1);
     let absent = [("if-none-match", "*")];
     for n in 0..5 {
         let key = format!("/kv/lock/{n}");
         let mut tag =
-            node(n).ask("PUT", &key, &absent, "0").await.header("etag").unwrap().to_owned();
+            node(n).request("PUT", &key, &absent, "0").await.header("etag").unwrap().to_owned();
         for count in 1..=n {
-            let answer =
-                node(count).ask("PUT", &key, &[("if-match", &tag)], count.to_string()).await;
-            tag = answer.header("etag").unwrap().to_owned();
+            let response =
+                node(count).request("PUT", &key, &[("if-match", &tag)], count.to_string()).await;
+            tag = response.header("etag").unwrap().to_owned();
         }
     }
+
     node(0)
-        .ask("PUT", "/kv/once", &[("idempotency-key", "1")], "once")
+        .request("PUT", "/kv/once", &[("idempotency-key", "1")], "once")
         .await
         .receipt(201, "stored");
-    node(1).ask("PUT", "/kv/lease?ttl=1m", &absent, "leased").await.receipt(201, "stored");
-    node(2).ask("PATCH", "/kv/lease?ttl=2h", &[], "").await.receipt(200, "touched");
-    let tag =
-        node(0).ask("PUT", "/kv/released", &absent, "").await.header("etag").unwrap().to_owned();
-    node(1).ask("DELETE", "/kv/released", &[("if-match", &tag)], "").await.receipt(200, "deleted");
+    node(1).request("PUT", "/kv/lease?ttl=1m", &absent, "leased").await.receipt(201, "stored");
+    node(2).request("PATCH", "/kv/lease?ttl=2h", &[], "").await.receipt(200, "touched");
+    let tag = node(0)
+        .request("PUT", "/kv/released", &absent, "")
+        .await
+        .header("etag")
+        .unwrap()
+        .to_owned();
+    node(1)
+        .request("DELETE", "/kv/released", &[("if-match", &tag)], "")
+        .await
+        .receipt(200, "deleted");
+
     for n in 0..60 {
         node(n)
             .put(&format!("/kv/plain/{n:03}"), format!("{n}\n\"{n}\","))
             .await
             .receipt(201, "stored");
     }
+
     let binary: Vec<u8> = (0..=255).collect();
     for key in [&b"\xff\x00"[..], b"a\"b,c\nd", "\u{e9}".as_bytes(), b"."] {
         node(1).put(&format!("/kv/{}", encoded(key)), binary.clone()).await.receipt(201, "stored");
@@ -78,11 +88,15 @@ async fn fill(cluster: &Cluster) {
     node(2).put("/kv/empty", "").await.receipt(201, "stored");
     node(2).put("/kv/large", vec![0; 300_000]).await.receipt(201, "stored");
     node(2)
-        .ask("PUT", "/kv/typed?ttl=1h", &[("content-type", "text/html; charset=utf-8")], "<p>")
+        .request("PUT", "/kv/typed?ttl=1h", &[("content-type", "text/html; charset=utf-8")], "<p>")
         .await;
+
     let first = node(0).put("/kv/conditional", "1").await;
     let tag = first.header("etag").unwrap().to_owned();
-    node(1).ask("PUT", "/kv/conditional", &[("if-match", &tag)], "2").await.receipt(200, "stored");
+    node(1)
+        .request("PUT", "/kv/conditional", &[("if-match", &tag)], "2")
+        .await
+        .receipt(200, "stored");
     node(1).put("/kv/deleted", "x").await.receipt(201, "stored");
     node(2).delete("/kv/deleted").await.receipt(200, "deleted");
 }
@@ -91,12 +105,14 @@ async fn fill(cluster: &Cluster) {
 async fn import_preserves_keys_values_versions_and_expiry_times() {
     let cluster = Cluster::of_three().await;
     fill(&cluster).await;
+
     let text = exported(&cluster.at(2), "").await;
     let rows = exported(&cluster.at(3), "?format=csv").await;
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let (end, records) = lines.split_last().unwrap();
     assert_eq!(*end, json!({"end": {"keys": 75, "damaged": 0, "strict": true}}));
     assert_eq!(records.len(), 75);
+
     let typed = records.iter().find(|record| record["key"] == "typed").unwrap();
     assert_eq!(
         (&typed["content_type"], &typed["value"]),
@@ -112,32 +128,35 @@ async fn import_preserves_keys_values_versions_and_expiry_times() {
     );
 
     // Import NDJSON into one node, and CSV into three nodes with another replication factor.
-    let alone = Cluster::single().await;
-    let result = imported(&alone.at(1), "", text.clone()).await;
+    let single = Cluster::single().await;
+    let result = imported(&single.at(1), "", text.clone()).await;
     assert_eq!(
         (counts(&result), &result["complete"]),
         ([75, 75, 0, 0, 0, 0], &json!(true)),
         "{result}"
     );
-    assert_eq!(exported(&alone.at(1), "").await, text);
+    assert_eq!(exported(&single.at(1), "").await, text);
+
     let three = Cluster::start(3, Setup { rf: 3, ..Setup::default() }).await;
     three.all_reachable().await;
-    let result = three.at(2).ask("POST", "/import", CSV, rows.clone()).await;
+    let result = three.at(2).request("POST", "/import", CSV, rows.clone()).await;
     assert_eq!((result.status, counts(&result.json())), (200, [75, 75, 0, 0, 0, 0]), "{result:?}");
     assert_eq!(exported(&three.at(1), "?format=csv").await, rows);
     assert_eq!(exported(&three.at(3), "").await, text);
 
-    for node in [alone.at(1), three.at(1)] {
+    for node in [single.at(1), three.at(1)] {
         for key in
             ["typed", "conditional", "%FF%00", "large", "lock%2F0", "lock%2F4", "once", "lease"]
         {
             let path = format!("/kv/{key}");
-            let (here, there) = (cluster.at(1).get(&path).await, node.get(&path).await);
-            assert_eq!(there.body, here.body);
+            let original = cluster.at(1).get(&path).await;
+            let copy = node.get(&path).await;
+            assert_eq!(copy.body, original.body);
             for name in ["etag", "content-type", "last-modified", "a3-expires-at"] {
-                assert_eq!(there.header(name), here.header(name), "{key}: {name}");
+                assert_eq!(copy.header(name), original.header(name), "{key}: {name}");
             }
         }
+
         // A second import changes nothing.
         assert_eq!(counts(&imported(&node, "", text.clone()).await), [75, 0, 75, 0, 0, 0]);
         assert_eq!(
@@ -147,24 +166,24 @@ async fn import_preserves_keys_values_versions_and_expiry_times() {
         assert_eq!(exported(&node, "").await, text);
     }
     assert_eq!(exported(&cluster.at(1), "?prefix=plain%2F00").await.lines().count(), 11);
+
     // A client that accepts compressed responses gets the whole export.
     for path in ["/export", "/export?format=csv", "/kv?values"] {
         let headers = [("accept-encoding", "gzip"), ("accept", "application/x-ndjson")];
-        let packed = alone.at(1).ask("GET", path, &headers, "").await;
+        let compressed = single.at(1).request("GET", path, &headers, "").await;
         assert_eq!(
-            (packed.status, packed.header("content-encoding")),
+            (compressed.status, compressed.header("content-encoding")),
             (200, Some("gzip")),
             "{path}"
         );
-        assert!(
-            packed.body.starts_with(&[0x1f, 0x8b]) && packed.body.len() < text.len() / 2,
-            "{path}"
-        );
+        assert!(compressed.body.starts_with(&[0x1f, 0x8b]), "{path}");
+        assert!(compressed.body.len() < text.len() / 2, "{path}");
     }
+
     // A listing can be imported, too. The version of a plain write says when it was written.
     let headers = [("accept", "application/x-ndjson")];
-    let listed = cluster.at(1).ask("GET", "/kv?values&prefix=plain", &headers, "").await;
-    assert_eq!(counts(&imported(&alone.at(1), "", listed.body).await), [60, 0, 60, 0, 0, 0]);
+    let listed = cluster.at(1).request("GET", "/kv?values&prefix=plain", &headers, "").await;
+    assert_eq!(counts(&imported(&single.at(1), "", listed.body).await), [60, 0, 60, 0, 0, 0]);
 }
 
 #[tokio::test]
@@ -176,6 +195,7 @@ async fn import_replaces_newer_versions_only_with_restamp() {
     }
     node.put("/kv/d?ttl=1h", "ends").await;
     let text = exported(&node, "").await;
+
     let newer = cluster.at(2).put("/kv/a", "new").await.receipt(200, "stored");
     let deleted = cluster.at(3).delete("/kv/b").await.receipt(200, "deleted");
     let result = imported(&cluster.at(2), "", text.clone()).await;
@@ -189,10 +209,11 @@ async fn import_replaces_newer_versions_only_with_restamp() {
         ([4, 4, 0, 0, 0, 0], &json!(true)),
         "{result}"
     );
-    let back = node.get("/kv/a").await;
-    assert_eq!(back.body, "old");
-    assert!(back.header("a3-version").unwrap() > newer["version"].as_str().unwrap());
+    let restored = node.get("/kv/a").await;
+    assert_eq!(restored.body, "old");
+    assert!(restored.header("a3-version").unwrap() > newer["version"].as_str().unwrap());
     assert_eq!(node.get("/kv/b").await.body, "old");
+
     // The value keeps its remaining lifetime, except for the duration of the import.
     let end = |text: &str| {
         let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -203,8 +224,9 @@ async fn import_replaces_newer_versions_only_with_restamp() {
             .unwrap()
     };
     assert!(end(&exported(&node, "").await).abs_diff(end(&text)) < 60_000);
+
     // A deletion can be imported, too.
-    let version = back.header("a3-version").unwrap();
+    let version = restored.header("a3-version").unwrap();
     let ended = version.replace("-0", "-1");
     let written = &version[..16];
     let tombstones = [
@@ -212,6 +234,7 @@ async fn import_replaces_newer_versions_only_with_restamp() {
         line(&json!({"key": "a", "version": ended, "written": written, "deleted": true})),
         line(&json!({"key": "c", "deleted": true})),
     ];
+
     let result = imported(&node, "", tombstones.concat()).await;
     // The first line has the version of the existing value.
     assert_eq!(counts(&result), [3, 2, 0, 0, 0, 1], "{result}");
@@ -239,9 +262,11 @@ async fn import_accepts_versions_ahead_of_the_clock() {
         })
         .chain([line(&ended)])
         .collect();
+
     let result = imported(&cluster.at(1), "", lines.clone()).await;
     assert_eq!(counts(&result), [51, 51, 0, 0, 0, 0], "{result}");
     assert_eq!(counts(&imported(&cluster.at(2), "", lines).await), [51, 0, 51, 0, 0, 0]);
+
     for n in 0..50 {
         let key = format!("/kv/k{n}");
         let changed = cluster.at(3).put(&key, "new").await.receipt(200, "stored");
@@ -259,13 +284,14 @@ async fn invalid_lines_are_reported_and_the_others_imported() {
     let cluster = Cluster::start(1, setup).await;
     let node = cluster.at(1);
     let ahead = "0fffffffffff0000-1-0";
+
     let body = [
         line(&json!({"key": "a", "value": "1"})),
         "\n".to_owned(),
         "not json\n".to_owned(),
         line(&json!({"key": "b", "value": "x".repeat(1001)})),
-        // The line has a version, so the cluster may have stored it before VALUE_BYTES_MAX was
-        // lowered.
+        // This line is accepted because it has a version: it may have been written before
+        // VALUE_BYTES_MAX was lowered.
         line(
             &json!({"key": "long", "value": "x".repeat(30_000), "version": "0000000000050000-1-0"}),
         ),
@@ -277,12 +303,14 @@ async fn invalid_lines_are_reported_and_the_others_imported() {
         line(&json!({"key": "a", "value": "2"})),
         line(&json!({"key": "c", "value": "3", "ttl": "1h"})),
     ];
+
     let result = imported(&node, "", body.concat()).await;
     assert_eq!(
         (counts(&result), &result["complete"]),
         ([9, 4, 0, 0, 2, 3], &json!(false)),
         "{result}"
     );
+
     let problems: Vec<(u64, &str)> = result["problems"]
         .as_array()
         .unwrap()
@@ -291,6 +319,7 @@ async fn invalid_lines_are_reported_and_the_others_imported() {
         .collect();
     assert_eq!(problems, [(3, "bad-line"), (4, "value-too-large"), (6, "clock-skew")]);
     assert_eq!(result["problems"][2]["key"], "ahead");
+
     assert_eq!(node.get("/kv/long").await.body.len(), 30_000);
     for (_, code) in problems {
         assert_eq!(node.get(&format!("/problems/{code}")).await.status, 200);
@@ -301,20 +330,22 @@ async fn invalid_lines_are_reported_and_the_others_imported() {
     node.put("/kv/later", "v").await.receipt(201, "stored");
 
     let rows = "value,key\n1,r\n2\n3,s\n";
-    let result = node.ask("POST", "/import", CSV, rows).await.json();
+    let result = node.request("POST", "/import", CSV, rows).await.json();
     assert_eq!(
         (counts(&result), &result["problems"][0]["line"]),
         ([3, 2, 0, 0, 0, 1], &json!(3)),
         "{result}"
     );
-    // The result names the first hundred problems, and counts all of them.
+
+    // The result lists only the first hundred problems, but counts all of them.
     let body = line(&json!({"key": "a", "value": "3"})) + &"x\n".repeat(1000);
     let result = imported(&node, "", body).await;
     assert_eq!(
         (counts(&result), result["problems"].as_array().unwrap().len()),
         ([1001, 1, 0, 0, 0, 1000], 100)
     );
-    // A line with another content under an existing version is not counted as stored.
+
+    // A line that reuses a version for different content does not count as stored.
     let record = |value: &str| {
         line(&json!({"key": "twice", "value": value, "version": "0000000000050000-1-0"}))
     };
@@ -340,6 +371,7 @@ async fn older_value_does_not_return_after_the_newer_one_expired() {
             &json!({"key": key, "value": "new", "version": "0000000000060000-1-0", "expires_at_ms": 7}),
         )
     };
+
     let result =
         imported(&node, "", [old("a"), expired("a"), expired("b"), old("b")].concat()).await;
     assert_eq!(counts(&result), [4, 1, 0, 1, 2, 0], "{result}");
@@ -348,11 +380,12 @@ async fn older_value_does_not_return_after_the_newer_one_expired() {
     }
 }
 
-/// An imported tombstone has the time of its import, and so has its line in a later backup.
+/// An imported tombstone is dated at its import, and a later backup keeps that date.
 #[tokio::test]
 async fn tombstone_of_an_earlier_import_can_be_imported_again() {
     let cluster = Cluster::single().await;
-    let (version, written) = ("0000000000060000-1-0", "0000000000090000");
+    let version = "0000000000060000-1-0";
+    let written = "0000000000090000";
     let lines = [
         json!({"key": "k", "deleted": true, "version": version, "written": written}),
         json!({"key": "k", "value": "old", "version": "0000000000050000-1-0"}),
@@ -366,7 +399,9 @@ async fn import_reports_whether_the_export_was_complete() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     let record = line(&json!({"key": "k", "value": "v", "version": "0000000000050000-1-0"}));
-    let (end, error) = ("{\"end\":{\"keys\":1}}\n", "{\"error\":{\"code\":\"unavailable\"}}\n");
+    let end = "{\"end\":{\"keys\":1}}\n";
+    let error = "{\"error\":{\"code\":\"unavailable\"}}\n";
+
     for (body, complete) in [
         (String::new(), true),
         (line(&json!({"key": "new", "value": "v"})), true),
@@ -385,6 +420,7 @@ async fn import_reports_whether_the_export_was_complete() {
             "{body}: {result}"
         );
     }
+
     let rows = "key,value,version\nk,v,0000000000050000-1-0\n";
     assert_eq!(imported(&node, "?format=csv", rows).await["complete"], true);
     let result = refused(&node, "?format=csv", rows.trim_end()).await;
@@ -407,18 +443,20 @@ async fn invalid_requests_are_rejected_before_any_write() {
             node.post(&format!("/import?{query}"), "").await.problem(400, "bad-parameters");
         assert_eq!(problem["outcome"], "not_applied");
     }
+
     let body = line(&json!({"key": "k", "value": "v"}));
     let with = async |name: &str, value: &str| {
-        node.ask("POST", "/import", &[(name, value)], body.clone()).await
+        node.request("POST", "/import", &[(name, value)], body.clone()).await
     };
     with("content-type", "application/xml").await.problem(400, "bad-request");
     with("content-encoding", "gzip").await.problem(415, "unsupported-encoding");
     let problem =
-        node.ask("POST", "/import", CSV, "kez,value\na,b\n").await.problem(400, "bad-body");
+        node.request("POST", "/import", CSV, "kez,value\na,b\n").await.problem(400, "bad-body");
     assert_eq!(
         (&problem["outcome"], problem["parameters"].as_array().unwrap().len()),
         (&json!("not_applied"), 1)
     );
+
     node.get("/import").await.problem(405, "method-not-allowed");
     node.post("/export", "").await.problem(405, "method-not-allowed");
     for kind in [
@@ -433,13 +471,16 @@ async fn invalid_requests_are_rejected_before_any_write() {
 
 #[tokio::test]
 async fn import_keeps_a_conflicting_write_of_each_cluster() {
-    let (one, other) = (Cluster::of_three().await, Cluster::single().await);
+    let one = Cluster::of_three().await;
+    let other = Cluster::single().await;
     one.at(1).put("/kv/k", "first").await.receipt(201, "stored");
     imported(&other.at(1), "", exported(&one.at(1), "").await).await;
+
     let tag = one.at(1).get("/kv/k").await.header("etag").unwrap().to_owned();
     for (node, value) in [(one.at(2), "here"), (other.at(1), "there")] {
-        node.ask("PUT", "/kv/k", &[("if-match", &tag)], value).await.receipt(200, "stored");
+        node.request("PUT", "/kv/k", &[("if-match", &tag)], value).await.receipt(200, "stored");
     }
+
     for (from, to, kept) in [(&other, &one, "here"), (&one, &other, "there")] {
         let result = refused(&to.at(1), "", exported(&from.at(1), "").await).await;
         assert_eq!(
@@ -463,10 +504,12 @@ async fn long_body_is_imported_line_by_line() {
             })
             .collect()
     };
-    // These are more lines than an import keeps in memory, and more bytes than a value may have.
+
+    // The body has more lines than an import buffers, and exceeds the value size limit.
     let body = lines(0..2_500);
     let result = imported(&cluster.at(1), "", body.clone()).await;
     assert_eq!(counts(&result), [2_500, 2_500, 0, 0, 0, 0]);
+
     let text = exported(&cluster.at(1), "").await;
     assert_eq!(text.lines().count(), 2_501);
     assert_eq!(

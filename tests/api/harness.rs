@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Answer, Client};
+use crate::client::{Client, Response};
 use crate::seed::next_seed;
 use crate::waiting::{PORTS, eventually, free_ports};
 
@@ -186,7 +186,8 @@ impl Cluster {
     pub(crate) async fn all_reachable(&self) {
         for config in &self.configs {
             let client = self.at(config.number);
-            let healthy = |answer: Answer| (answer.json()["status"] == "healthy").then_some(());
+            let healthy =
+                |response: Response| (response.json()["status"] == "healthy").then_some(());
             eventually("the cluster is healthy", async || {
                 healthy(client.get("/cluster/health").await)
             })

@@ -1,4 +1,4 @@
-//! Imports of files as people have them: from spreadsheets, from other stores, and written by hand.
+//! Importing real-world files: from spreadsheets, from other stores, and written by hand.
 
 use serde_json::json;
 
@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::export_import::{counts, exported, imported, refused};
 use crate::harness::Cluster;
 
-/// The records of each file below.
+/// The records that each of the sample files contains.
 const RECORDS: [(&str, &str); 3] = [("city", "Fes"), ("count", "007"), ("note", "a;b, c")];
 
 fn utf16(text: &str) -> Vec<u8> {
@@ -29,6 +29,7 @@ async fn take_records(node: &Client, file: &str) {
 async fn ordinary_files_are_stored() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
+
     let excel = "Key\tValue\r\ncity\tFes\r\ncount\t007\r\nnote\ta;b, c\r\n";
     let german = "sep=;\r\nKEY;VALUE;\r\ncity;Fes;\r\ncount;007;\r\nnote;\"a;b, c\";\r\n;;\r\n";
     let titled = "My data,,\n,,\nkey,value,\ncity,Fes,\ncount,007,\nnote,\"a;b, c\",\n";
@@ -52,6 +53,7 @@ async fn ordinary_files_are_stored() {
 	}
 ]"#;
     let etcd = r#"{"header":{"cluster_id":14841639068965178418,"member_id":10276657743932975437,"revision":5,"raft_term":2},"kvs":[{"key":"Y2l0eQ==","create_revision":2,"mod_revision":2,"version":1,"value":"RmVz"},{"key":"Y291bnQ=","create_revision":3,"mod_revision":3,"version":1,"value":"MDA3"},{"key":"bm90ZQ==","create_revision":4,"mod_revision":5,"version":2,"value":"YTtiLCBj"}],"count":3}"#;
+
     for (file, body, read_as) in [
         ("Excel's Unicode text", utf16(excel), "CSV, tab, UTF-16, 2 columns"),
         ("a German spreadsheet", german.into(), "CSV, \";\", UTF-8, 2 columns"),
@@ -84,6 +86,7 @@ async fn import_that_stores_nothing_is_no_success() {
     let node = cluster.at(1);
     let result = refused(&node, "", "{\"kez\":\"a\"}\n{\"kez\":\"b\"}\n").await;
     assert_eq!(counts(&result), [2, 0, 0, 0, 0, 2], "{result}");
+
     for (body, code, reason) in [
         (&b"city,Fes\n"[..], "bad-body", "line 1 is \"city,Fes\""),
         (b"key,value,notes\na,1,x\n", "bad-body", "notes: unknown column in line 1"),
@@ -93,7 +96,8 @@ async fn import_that_stores_nothing_is_no_success() {
         assert!(problem["detail"].as_str().unwrap().contains(reason), "{problem}");
         assert_eq!(problem["outcome"], "not_applied");
     }
-    // An array without its end may be cut.
+
+    // An unterminated array suggests that the file was truncated.
     let result = imported(&node, "", r#"[{"key":"a","value":"1"},"#).await;
     assert_eq!((&result["stored"], &result["complete"]), (&json!(1), &json!(false)));
 }
@@ -105,10 +109,12 @@ async fn rows_of_a_table_are_stored_under_their_key_columns() {
     let row = r#"{"ID":"7","day":"1","flags":"a \"b\"","value":""}"#;
     let other = row.replace('1', "2");
     let csv = "Users\nID;day;flags;value\n7;1;\"a \"\"b\"\"\";\n7;2;;\n";
+
     for body in [csv.to_owned(), format!("{row}\n{other}\n"), format!("[{row},{other}]")] {
         let result = imported(&node, "?key_column=id,day", body.clone()).await;
         assert_eq!(counts(&result), [2, 2, 0, 0, 0, 0], "{body}: {result}");
         assert_eq!(node.get("/kv/7/1").await.body, row, "{body}");
+
         // The second row must not replace the first one.
         let result = imported(&node, "?key_column=id", body.clone()).await;
         assert_eq!(counts(&result), [2, 1, 0, 0, 0, 1], "{body}: {result}");
@@ -117,6 +123,7 @@ async fn rows_of_a_table_are_stored_under_their_key_columns() {
             node.delete(key).await.receipt(200, "deleted");
         }
     }
+
     let problem = node.post("/import?key_column=id,dya", "id,day\n").await.problem(400, "bad-body");
     assert_eq!(problem["detail"], "dya: column not found; line 1 is \"id,day\"");
 }
@@ -126,6 +133,7 @@ async fn dry_run_shows_what_would_be_stored() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     let rows: String = (0..20).map(|n| format!("k{n};{}\n", "v".repeat(n * 10))).collect();
+
     let result = imported(&node, "?dry_run", format!("key;value\n{rows};x\n")).await;
     assert_eq!((counts(&result), &result["valid"]), ([21, 0, 0, 0, 0, 1], &json!(20)), "{result}");
     let preview = result["preview"].as_array().unwrap();
@@ -142,13 +150,17 @@ async fn spreadsheet_neither_runs_nor_changes_an_export() {
     for (key, value) in [("formula", "=1+1"), ("number", "007"), ("text", "Fes")] {
         node.put(&format!("/kv/{key}"), value).await.receipt(201, "stored");
     }
+
     let rows = exported(&node, "?format=csv").await;
-    assert!(!rows.contains("=1+1") && rows.contains(",007,"), "{rows}");
+    assert!(!rows.contains("=1+1"), "{rows}");
+    assert!(rows.contains(",007,"), "{rows}");
     assert_eq!(counts(&imported(&node, "", rows.clone()).await), [3, 0, 3, 0, 0, 0]);
-    // The spreadsheet saves the file with another separator, and drops zeros.
+
+    // Imitate a spreadsheet, which changes the separator and strips leading zeros.
     let saved = rows.replace(',', ";").replace(";007;", ";7;");
     let other = Cluster::single().await;
     let result = imported(&other.at(1), "", saved).await;
+
     assert_eq!(counts(&result), [3, 2, 0, 0, 0, 1], "{result}");
     let problem = &result["problems"][0];
     assert!(

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::client::Answer;
+use crate::client::Response;
 use crate::export_import::{counts, line};
 use crate::harness::{Cluster, Setup};
 use crate::waiting::eventually;
@@ -14,26 +14,30 @@ use crate::waiting::eventually;
 async fn stopping_node_ends_a_running_import() {
     let cluster = Cluster::single().await;
     let mut socket =
-        begun(cluster.client_address(1), &line(&json!({"key": "k", "value": "v"}))).await;
+        start_endless_import(cluster.client_address(1), &line(&json!({"key": "k", "value": "v"})))
+            .await;
     let node = cluster.at(1);
     eventually("the line is stored", async || {
         (node.get("/kv/k").await.status == 200).then_some(())
     })
     .await;
+
     cluster.drain(1).await;
-    let mut answer = Vec::new();
-    let mut piece = [0; 4096];
-    while !String::from_utf8_lossy(&answer).contains("\"import\"") {
-        let read = socket.read(&mut piece).await.unwrap();
-        assert!(read > 0, "the connection closed early: {}", String::from_utf8_lossy(&answer));
-        answer.extend_from_slice(&piece[..read]);
+    let mut response = Vec::new();
+    let mut buffer = [0; 4096];
+    while !String::from_utf8_lossy(&response).contains("\"import\"") {
+        let read = socket.read(&mut buffer).await.unwrap();
+        assert!(read > 0, "the connection closed early: {}", String::from_utf8_lossy(&response));
+        response.extend_from_slice(&buffer[..read]);
     }
-    let answer = String::from_utf8_lossy(&answer);
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("\"stored\":1"), "{answer}");
+
+    let response = String::from_utf8_lossy(&response);
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+    assert!(response.contains("\"stored\":1"), "{response}");
 }
 
 /// Sends a request whose body never ends.
-async fn begun(address: &str, body: &str) -> TcpStream {
+async fn start_endless_import(address: &str, body: &str) -> TcpStream {
     let mut socket = TcpStream::connect(address).await.unwrap();
     let head = format!(
         "POST /import HTTP/1.1\r\nHost: {address}\r\nContent-Length: 1000000\r\n\r\n{body}"
@@ -45,16 +49,22 @@ async fn begun(address: &str, body: &str) -> TcpStream {
 #[tokio::test]
 async fn number_of_concurrent_imports_is_limited() {
     let cluster = Cluster::single().await;
-    let (node, address) = (cluster.at(1), cluster.client_address(1));
-    let mut under_way = Vec::new();
+    let node = cluster.at(1);
+    let address = cluster.client_address(1);
+    let mut open_imports = Vec::new();
     for n in 0..4 {
-        under_way.push(begun(address, &line(&json!({"key": format!("k{n}"), "value": "v"}))).await);
+        open_imports.push(
+            start_endless_import(address, &line(&json!({"key": format!("k{n}"), "value": "v"})))
+                .await,
+        );
         let done = async || (node.get(&format!("/kv/k{n}")).await.status == 200).then_some(());
         eventually("the line is stored", done).await;
     }
+
     let problem = node.post("/import", "").await.problem(503, "overloaded");
     assert_eq!(problem["outcome"], "not_applied");
-    drop(under_way);
+
+    drop(open_imports);
     eventually("another import can start", async || {
         (node.post("/import", "").await.status == 200).then_some(())
     })
@@ -69,11 +79,14 @@ async fn import_times_out_when_its_body_stalls() {
         ..Setup::default()
     };
     let cluster = Cluster::start(1, setup).await;
+
     let mut socket =
-        begun(cluster.client_address(1), &line(&json!({"key": "k", "value": "v"}))).await;
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).await.unwrap();
-    let text = String::from_utf8(answer).unwrap();
+        start_endless_import(cluster.client_address(1), &line(&json!({"key": "k", "value": "v"})))
+            .await;
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response).await.unwrap();
+
+    let text = String::from_utf8(response).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 408 "), "{head}");
     let problem: Value = serde_json::from_str(body).unwrap();
@@ -99,17 +112,19 @@ async fn outage_stops_an_import_and_marks_an_export_as_incomplete() {
             .await
             .receipt(201, "stored");
     }
+
     let mut texts = cluster.at(1).open("/export", &[("x-request-id", "export-1")]).await;
     let mut rows = cluster.at(1).open("/export?format=csv", &[]).await;
-    for answer in [&mut texts, &mut rows] {
-        answer.body_mut().frame().await.unwrap().unwrap();
+    for response in [&mut texts, &mut rows] {
+        response.body_mut().frame().await.unwrap().unwrap();
     }
+
     cluster.stop(2).await;
     cluster.stop(3).await;
     let node = cluster.at(1);
     let body: String =
         (0..200).map(|n| line(&json!({"key": format!("new{n}"), "value": "v"}))).collect();
-    let (rest, cut, stopped): (_, _, Answer) = tokio::join!(
+    let (rest, cut, stopped): (_, _, Response) = tokio::join!(
         texts.into_body().collect(),
         rows.into_body().collect(),
         node.post("/import", body)

@@ -3,7 +3,7 @@
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
-use crate::client::{Answer, Client, encoded};
+use crate::client::{Client, Response, encoded};
 use crate::harness::{Cluster, Setup};
 use crate::waiting::eventually;
 
@@ -21,18 +21,20 @@ fn prefixes(page: &Value) -> Vec<&str> {
 }
 
 async fn page(node: &Client, query: &str) -> Value {
-    let answer = node.get(&format!("/kv?{query}")).await;
-    assert_eq!(answer.status, 200, "{answer:?}");
-    let page = answer.json();
-    assert_eq!(answer.header("link").is_some(), page["next"].is_string(), "{answer:?}");
+    let response = node.get(&format!("/kv?{query}")).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    let page = response.json();
+    assert_eq!(response.header("link").is_some(), page["next"].is_string(), "{response:?}");
     page
 }
 
-/// Lists all pages, each at another node. Returns the keys and the common prefixes.
-async fn all(cluster: &Cluster, query: &str) -> (Vec<String>, Vec<String>) {
-    let (mut found, mut common, mut cursor) = (Vec::new(), Vec::new(), String::new());
-    for turn in 0..100 {
-        let page = page(&cluster.at(turn % 3 + 1), &format!("{query}{cursor}")).await;
+/// Fetches every page, rotating through the nodes. Returns the keys and the common prefixes.
+async fn list_all(cluster: &Cluster, query: &str) -> (Vec<String>, Vec<String>) {
+    let mut found = Vec::new();
+    let mut common = Vec::new();
+    let mut cursor = String::new();
+    for page_number in 0..100 {
+        let page = page(&cluster.at(page_number % 3 + 1), &format!("{query}{cursor}")).await;
         found.extend(keys(&page).into_iter().map(str::to_owned));
         common.extend(prefixes(&page).into_iter().map(str::to_owned));
         match page["next"].as_str() {
@@ -43,13 +45,16 @@ async fn all(cluster: &Cluster, query: &str) -> (Vec<String>, Vec<String>) {
     panic!("the listing has no end");
 }
 
-async fn stream(node: &Client, query: &str) -> Answer {
-    node.ask("GET", &format!("/kv?{query}"), &[("accept", "application/x-ndjson")], "").await
+async fn stream(node: &Client, query: &str) -> Response {
+    node.request("GET", &format!("/kv?{query}"), &[("accept", "application/x-ndjson")], "").await
 }
 
-fn lines(answer: &Answer) -> Vec<Value> {
-    assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/x-ndjson")));
-    let text = std::str::from_utf8(&answer.body).unwrap();
+fn lines(response: &Response) -> Vec<Value> {
+    assert_eq!(
+        (response.status, response.header("content-type")),
+        (200, Some("application/x-ndjson"))
+    );
+    let text = std::str::from_utf8(&response.body).unwrap();
     assert!(text.ends_with('\n'));
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
@@ -70,16 +75,19 @@ async fn pages_contain_every_live_key_once_and_in_order() {
         cluster.at(1).delete(&format!("/kv/{key}")).await.receipt(200, "deleted");
     }
     written.sort();
+
     for limit in [1000, 100, 7] {
         assert_eq!(
-            all(&cluster, &format!("limit={limit}")).await,
+            list_all(&cluster, &format!("limit={limit}")).await,
             (written.clone(), Vec::new()),
             "limit {limit}"
         );
     }
-    let (of_b, _) = all(&cluster, "prefix=b%2F&limit=9").await;
+
+    let (b_keys, _) = list_all(&cluster, "prefix=b%2F&limit=9").await;
     let wanted: Vec<&String> = written.iter().filter(|key| key.starts_with("b/")).collect();
-    assert_eq!(of_b.iter().collect::<Vec<_>>(), wanted);
+    assert_eq!(b_keys.iter().collect::<Vec<_>>(), wanted);
+
     // `after` may name a key that does not exist.
     let behind = page(&cluster.at(2), "after=b%2F5&limit=1000").await;
     assert_eq!(
@@ -89,9 +97,10 @@ async fn pages_contain_every_live_key_once_and_in_order() {
     assert_eq!(keys(&page(&cluster.at(1), "").await).len(), 100, "a page has 100 keys by default");
 
     assert_eq!(
-        all(&cluster, "delimiter=%2F&limit=1").await,
+        list_all(&cluster, "delimiter=%2F&limit=1").await,
         (vec![], vec!["a/".into(), "b/".into(), "c/".into()])
     );
+
     cluster.at(1).put("/kv/b", "beside").await;
     let top = page(&cluster.at(3), "delimiter=/").await;
     assert_eq!(
@@ -107,9 +116,13 @@ async fn pages_contain_every_live_key_once_and_in_order() {
         *end,
         json!({"end": {"items": wanted.len() + 1, "strict": true, "unreachable_slots": []}})
     );
-    let mut of_b: Vec<&str> = wanted.iter().map(|key| key.as_str()).collect();
-    of_b.insert(0, "b");
-    assert_eq!(streamed.iter().map(|line| line["key"].as_str().unwrap()).collect::<Vec<_>>(), of_b);
+    let mut b_keys: Vec<&str> = wanted.iter().map(|key| key.as_str()).collect();
+    b_keys.insert(0, "b");
+    assert_eq!(
+        streamed.iter().map(|line| line["key"].as_str().unwrap()).collect::<Vec<_>>(),
+        b_keys
+    );
+
     let streamed = lines(&stream(&cluster.at(2), "delimiter=/").await);
     assert_eq!(streamed.len(), 5);
     let named = |at: usize, member: &str| streamed[at][member].as_str().map(str::to_owned);
@@ -126,7 +139,7 @@ async fn listed_items_match_reads() {
     let binary = [0xff, 0x00, b'/', 0x80];
     let kind = [("content-type", "text/plain")];
     let receipt =
-        node.ask("PUT", "/kv/text?ttl=1h", &kind, "val\u{fc}e").await.receipt(201, "stored");
+        node.request("PUT", "/kv/text?ttl=1h", &kind, "val\u{fc}e").await.receipt(201, "stored");
     node.put(&format!("/kv/{}", encoded(&binary)), vec![0xfe, 0xff]).await.receipt(201, "stored");
     node.put("/kv/soon?ttl=1ms", "gone").await;
     eventually("the value has expired", async || {
@@ -148,12 +161,13 @@ async fn listed_items_match_reads() {
     assert_eq!((&item["key_base64"], &item["bytes"]), (&json!("/wAvgA=="), &json!(2)));
     assert_eq!(item["content_type"], "application/octet-stream");
 
-    let valued = page(&node, "values=true").await;
-    assert_eq!(valued["items"][0]["value"], "val\u{fc}e");
+    let with_values = page(&node, "values=true").await;
+    assert_eq!(with_values["items"][0]["value"], "val\u{fc}e");
     assert_eq!(
-        (&valued["items"][1]["value_base64"], valued["items"][1].get("value")),
+        (&with_values["items"][1]["value_base64"], with_values["items"][1].get("value")),
         (&json!("/v8="), None)
     );
+
     // `prefix`, `after` and `delimiter` may contain any bytes, too.
     assert_eq!(page(&node, "prefix=%FF").await["items"].as_array().unwrap().len(), 1);
     assert_eq!(page(&node, "after=%FF%00%2F%80").await["items"].as_array().unwrap().len(), 0);
@@ -170,9 +184,12 @@ async fn large_values_end_a_page_early_only_if_requested() {
     for n in 0..6 {
         cluster.at(1).put(&format!("/kv/k{n}"), vec![b'x'; 400_000]).await.receipt(201, "stored");
     }
+
     assert_eq!(keys(&page(&cluster.at(1), "").await).len(), 6);
     let first = page(&cluster.at(1), "values=true").await;
-    assert!((1..6).contains(&keys(&first).len()) && first["next"].is_string());
+    assert!((1..6).contains(&keys(&first).len()));
+    assert!(first["next"].is_string());
+
     let streamed = lines(&stream(&cluster.at(1), "values").await);
     let sizes: Vec<usize> =
         streamed.iter().filter_map(|line| line["value"].as_str()).map(str::len).collect();
@@ -196,6 +213,7 @@ async fn every_invalid_parameter_is_reported() {
     named.sort_unstable();
     assert_eq!(named, ["after", "cursor", "delimiter", "limit", "nope", "values"]);
     stream(&node, "limit=5").await.problem(400, "bad-parameters");
+
     let cursor = {
         node.put("/kv/a", "1").await;
         node.put("/kv/b", "1").await;
@@ -204,7 +222,7 @@ async fn every_invalid_parameter_is_reported() {
     assert_eq!(keys(&page(&node, &format!("cursor={cursor}")).await), ["b"]);
     node.get(&format!("/kv?cursor={}", &cursor[1..])).await.problem(400, "bad-parameters");
     node.get(&format!("/kv?cursor={cursor}&after=a")).await.problem(400, "bad-parameters");
-    node.ask("POST", "/kv", &[], "").await.problem(405, "method-not-allowed");
+    node.request("POST", "/kv", &[], "").await.problem(405, "method-not-allowed");
 }
 
 #[tokio::test]
@@ -214,6 +232,7 @@ async fn listing_succeeds_without_one_node_and_fails_without_two() {
     for key in &written[..50] {
         cluster.at(1).put(&format!("/kv/{key}?consistency=all"), "v").await.receipt(201, "stored");
     }
+
     cluster.stop(3).await;
     let node = cluster.at(1);
     for key in &written[50..] {
@@ -222,9 +241,10 @@ async fn listing_succeeds_without_one_node_and_fails_without_two() {
         })
         .await;
     }
+
     let listed = eventually("the listing succeeds", async || {
-        let answer = node.get("/kv").await;
-        (answer.status == 200).then(|| answer.json())
+        let response = node.get("/kv").await;
+        (response.status == 200).then(|| response.json())
     })
     .await;
     assert_eq!(
@@ -235,11 +255,11 @@ async fn listing_succeeds_without_one_node_and_fails_without_two() {
 
     cluster.stop(2).await;
     eventually("both nodes are reported as failed", async || {
-        let answer = node.get("/kv?timeout=500ms").await;
-        if answer.status != 503 {
+        let response = node.get("/kv?timeout=500ms").await;
+        if response.status != 503 {
             return None;
         }
-        let problem = answer.problem(503, "unavailable");
+        let problem = response.problem(503, "unavailable");
         assert!(problem["unreachable_slots"].as_array().unwrap().len() > 200, "{problem}");
         assert_eq!(problem.get("outcome"), None);
         let nodes: Vec<&Value> =
@@ -247,11 +267,13 @@ async fn listing_succeeds_without_one_node_and_fails_without_two() {
         (nodes == ["n2", "n3"]).then_some(())
     })
     .await;
+
     let partial = page(&node, "partial=true").await;
     assert_eq!(
         (keys(&partial).len(), partial["unreachable_slots"].as_array().unwrap().len()),
         (0, 256)
     );
+
     stream(&node, "").await.problem(503, "unavailable");
     let streamed = lines(&stream(&node, "partial").await);
     assert_eq!(
@@ -277,18 +299,21 @@ async fn interrupted_stream_ends_with_an_error_line() {
             .await
             .receipt(201, "stored");
     }
-    // The response is larger than the socket buffers, so the node continues to read only while the
-    // client reads.
+
+    // The response is larger than the socket buffers, so the node cannot finish the listing until
+    // the client reads it.
     let headers = [("accept", "application/x-ndjson"), ("x-request-id", "stream-1")];
-    let mut answer = cluster.at(1).open("/kv?values&timeout=10s", &headers).await;
-    assert_eq!(answer.status(), 200);
-    let first = answer.body_mut().frame().await.unwrap().unwrap().into_data().unwrap();
+    let mut response = cluster.at(1).open("/kv?values&timeout=10s", &headers).await;
+    assert_eq!(response.status(), 200);
+    let first = response.body_mut().frame().await.unwrap().unwrap().into_data().unwrap();
+
     cluster.stop(2).await;
     cluster.stop(3).await;
-    let rest = answer.into_body().collect().await.unwrap().to_bytes();
+    let rest = response.into_body().collect().await.unwrap().to_bytes();
+
     let text = String::from_utf8([&first[..], &rest[..]].concat()).unwrap();
     let last: Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
-    // The node notices the closed connections first, or its timeout.
+    // The status depends on whether the node notices the closed connections before it times out.
     assert!(matches!(last["error"]["status"].as_u64(), Some(503 | 504)), "{last}");
     assert_eq!(last["error"]["request_id"], "stream-1", "{last}");
     let listed = text.lines().filter(|line| line.starts_with("{\"key\"")).count();

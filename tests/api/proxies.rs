@@ -1,4 +1,4 @@
-//! The headers on which proxies, caches and browsers between a client and a node rely.
+//! The headers that proxies, caches and browsers rely on.
 
 use crate::harness::Cluster;
 
@@ -8,7 +8,7 @@ async fn every_response_says_whether_it_may_be_stored() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     let put = node.put("/kv/k", "v").await;
-    let mut responses = vec![("PUT", put), ("HEAD", node.ask("HEAD", "/kv/k", &[], "").await)];
+    let mut responses = vec![("PUT", put), ("HEAD", node.request("HEAD", "/kv/k", &[], "").await)];
     for path in [
         "/",
         "/kv",
@@ -33,6 +33,7 @@ async fn every_response_says_whether_it_may_be_stored() {
     ] {
         responses.push((path, node.get(path).await));
     }
+
     for (what, response) in responses {
         let rule = response.header("cache-control");
         assert!(matches!(rule, Some("no-store" | "no-cache")), "{what}: {rule:?}");
@@ -45,6 +46,7 @@ async fn event_streams_are_not_buffered_by_proxies() {
     let node = cluster.at(1);
     let repair = node.post("/repair", "").await;
     let operation = format!("{}/events", repair.header("location").unwrap());
+
     for path in ["/watch", "/cluster/events", &operation] {
         let stream = node.open(path, &[("accept", "text/event-stream")]).await;
         let headers = ["content-type", "x-accel-buffering", "cache-control"]
@@ -57,7 +59,7 @@ async fn event_streams_are_not_buffered_by_proxies() {
 async fn rejected_encoding_names_the_accepted_one() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
-    let encoded = node.ask("PUT", "/kv/k", &[("content-encoding", "gzip")], "v").await;
+    let encoded = node.request("PUT", "/kv/k", &[("content-encoding", "gzip")], "v").await;
     encoded.problem(415, "unsupported-encoding");
     assert_eq!(encoded.header("accept-encoding"), Some("identity"));
 }

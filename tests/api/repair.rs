@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{Answer, names};
+use crate::client::{Response, names};
 use crate::harness::Cluster;
 use crate::waiting::eventually;
 
@@ -12,29 +12,33 @@ const UNKNOWN: &str = "/operations/00000000-0000-0000-0000-000000000000";
 async fn invalid_requests_are_rejected_with_every_error() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
-    let listed = |problem: &Value| {
+    let parameter_names = |problem: &Value| {
         let parameters = problem["parameters"].as_array().unwrap();
         parameters.iter().map(|p| p["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
+
     let problem = node
         .get("/cluster/convergence?keys=1&deep=yes&level=all")
         .await
         .problem(400, "bad-parameters");
-    assert_eq!(listed(&problem), ["level", "keys", "deep"]);
+    assert_eq!(parameter_names(&problem), ["level", "keys", "deep"]);
     for path in ["/operations?all", "/operations/7?x=1", "/operations/7/events?x=1"] {
         node.get(path).await.problem(400, "bad-parameters");
     }
+
     let problem = node
         .post("/repair", r#"{"chunks":[3,16],"dry_run":"yes","slots":[]}"#)
         .await
         .problem(400, "bad-body");
-    assert_eq!(listed(&problem), ["chunks", "dry_run", "slots"]);
+    assert_eq!(parameter_names(&problem), ["chunks", "dry_run", "slots"]);
     assert_eq!(problem["outcome"], "not_applied");
+
     node.post("/repair", "everything").await.problem(400, "bad-request");
     node.post("/repair?dry_run=true", "").await.problem(400, "bad-parameters");
     node.get("/repair").await.problem(405, "method-not-allowed");
     let elsewhere = [("origin", "https://evil.example")];
-    node.ask("POST", "/repair", &elsewhere, "").await.problem(403, "cross-site");
+    node.request("POST", "/repair", &elsewhere, "").await.problem(403, "cross-site");
+
     for path in ["/operations/7", "/operations/n1/events"] {
         node.get(path).await.problem(404, "no-such-operation");
     }
@@ -57,6 +61,7 @@ async fn identical_copies_are_reported_as_equal() {
     for n in 0..50 {
         cluster.at(1).put(&format!("/kv/k{n}?consistency=all"), "v").await.receipt(201, "stored");
     }
+
     for (number, query) in [(1, ""), (2, "?keys"), (3, "?deep=true")] {
         let node = cluster.at(number);
         // The last writes may still be in progress.
@@ -65,20 +70,19 @@ async fn identical_copies_are_reported_as_equal() {
             (report["status"] == "equal").then_some(report)
         })
         .await;
+
         assert_eq!(report["node"], format!("n{number}"));
         let pairs = report["pairs"].as_array().unwrap();
         let nodes: Vec<_> = pairs.iter().map(|pair| names(&pair["nodes"])).collect();
         assert_eq!(nodes, [["n1", "n2"], ["n1", "n3"], ["n2", "n3"]]);
         for pair in pairs {
             let chunks = pair["chunks"].as_array().unwrap();
-            assert!(
-                !chunks.is_empty() && chunks.iter().all(|chunk| chunk["status"] == "equal"),
-                "{pair}"
-            );
-            let named = (!query.is_empty()).then(|| (json!(0), json!([])));
+            assert!(!chunks.is_empty(), "{pair}");
+            assert!(chunks.iter().all(|chunk| chunk["status"] == "equal"), "{pair}");
+            let expected = (!query.is_empty()).then(|| (json!(0), json!([])));
             assert_eq!(
                 (pair.get("differing").cloned()).zip(pair.get("keys").cloned()),
-                named,
+                expected,
                 "{pair}"
             );
         }
@@ -91,10 +95,10 @@ async fn repair_reports_its_progress_and_stays_listed() {
     let node = cluster.at(1);
     node.put("/kv/k?consistency=all", "v").await.receipt(201, "stored");
     for (body, dry_run) in [("", false), (r#"{"dry_run":true,"chunks":[0,1,2]}"#, true)] {
-        let begun = node.post("/repair", body).await;
-        assert_eq!(begun.status, 202, "{begun:?}");
-        let operation = begun.json();
-        let path = begun.header("location").unwrap().to_owned();
+        let accepted = node.post("/repair", body).await;
+        assert_eq!(accepted.status, 202, "{accepted:?}");
+        let operation = accepted.json();
+        let path = accepted.header("location").unwrap().to_owned();
         assert_eq!(path, format!("/operations/{}", operation["id"].as_str().unwrap()));
         assert_eq!(
             (&operation["kind"], &operation["dry_run"]),
@@ -108,6 +112,7 @@ async fn repair_reports_its_progress_and_stays_listed() {
             "{received:?}"
         );
         assert_eq!((last.0.as_str(), &last.1["state"]), ("end", &"done".into()), "{received:?}");
+
         assert_eq!(node.get(&path).await.json(), last.1);
         assert_eq!(
             node.get("/operations").await.json()["operations"][0],
@@ -123,7 +128,7 @@ async fn repair_reports_its_progress_and_stays_listed() {
     }
 }
 
-/// The other nodes need a second or two to reach a node that has just returned.
+/// Peers take a second or two to reconnect to a node that has just restarted.
 #[tokio::test]
 async fn repair_right_after_a_return_succeeds() {
     let mut cluster = Cluster::of_three().await;
@@ -133,6 +138,7 @@ async fn repair_right_after_a_return_succeeds() {
         (health["members_down"] == json!(["n3"])).then_some(())
     })
     .await;
+
     cluster.restart(3).await;
     let node = cluster.at(1);
     let path = node.post("/repair", "").await.header("location").unwrap().to_owned();
@@ -141,13 +147,14 @@ async fn repair_right_after_a_return_succeeds() {
 }
 
 /// Returns the names and the data of all events in a response.
-fn events(answer: &Answer) -> Vec<(String, Value)> {
+fn events(response: &Response) -> Vec<(String, Value)> {
     assert_eq!(
-        (answer.status, answer.header("content-type")),
+        (response.status, response.header("content-type")),
         (200, Some("text/event-stream")),
-        "{answer:?}"
+        "{response:?}"
     );
-    let text = std::str::from_utf8(&answer.body).unwrap();
+
+    let text = std::str::from_utf8(&response.body).unwrap();
     let field = |event: &str, name: &str| {
         event.lines().find_map(|line| line.strip_prefix(name).map(str::to_owned))
     };

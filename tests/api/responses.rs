@@ -10,16 +10,18 @@ use crate::waiting::eventually;
 async fn key_is_created_replaced_deleted_and_created_again() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
+
     let mut versions = Vec::new();
     for (body, status) in [("1", 201), ("2", 200)] {
         let receipt = node.put("/kv/k", body).await.receipt(status, "stored");
-        let whole = json!({
+        let expected = json!({
             "ok": true, "message": "stored", "key": "k", "version": receipt["version"], "consistency": "quorum",
             "replicas": ["n1"], "acked": ["n1"], "hinted": {}, "strict": true,
         });
-        assert_eq!(receipt, whole);
+        assert_eq!(receipt, expected);
         versions.push(receipt["version"].as_str().unwrap().to_owned());
     }
+
     for _ in 0..2 {
         let receipt = node.delete("/kv/k").await.receipt(200, "deleted");
         versions.push(receipt["version"].as_str().unwrap().to_owned());
@@ -30,11 +32,10 @@ async fn key_is_created_replaced_deleted_and_created_again() {
             (Some("true"), receipt["version"].as_str())
         );
     }
+
     node.put("/kv/k", "3").await.receipt(201, "stored");
-    assert!(
-        versions.is_sorted() && versions.windows(2).all(|pair| pair[0] != pair[1]),
-        "{versions:?}"
-    );
+    assert!(versions.is_sorted(), "{versions:?}");
+    assert!(versions.windows(2).all(|pair| pair[0] != pair[1]), "{versions:?}");
 
     let never = node.get("/kv/never").await;
     never.problem(404, "no-such-key");
@@ -46,8 +47,9 @@ async fn key_is_created_replaced_deleted_and_created_again() {
 async fn matching_etag_returns_304_without_a_body() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
-    let put = node.ask("PUT", "/kv/k", &[("content-type", "text/html")], "<b>hi</b>").await;
+    let put = node.request("PUT", "/kv/k", &[("content-type", "text/html")], "<b>hi</b>").await;
     let etag = put.header("etag").unwrap();
+
     let got = node.get("/kv/k").await;
     assert_eq!((got.header("etag"), &got.body[..]), (Some(etag), &b"<b>hi</b>"[..]));
     let guards = ["x-content-type-options", "content-security-policy", "cache-control"]
@@ -58,28 +60,33 @@ async fn matching_etag_returns_304_without_a_body() {
     );
     assert!(got.header("last-modified").is_some_and(|date| date.ends_with(" GMT")), "{got:?}");
 
-    for names_it in [etag.to_owned(), format!("W/{etag}"), format!("\"x\", {etag}"), "*".to_owned()]
+    for matching_tag in
+        [etag.to_owned(), format!("W/{etag}"), format!("\"x\", {etag}"), "*".to_owned()]
     {
         for method in ["GET", "HEAD"] {
-            let unchanged = node.ask(method, "/kv/k", &[("if-none-match", &names_it)], "").await;
-            assert_eq!((unchanged.status, unchanged.body.len()), (304, 0), "{method} {names_it}");
+            let unchanged =
+                node.request(method, "/kv/k", &[("if-none-match", &matching_tag)], "").await;
+            assert_eq!(
+                (unchanged.status, unchanged.body.len()),
+                (304, 0),
+                "{method} {matching_tag}"
+            );
             assert_eq!(unchanged.header("etag"), Some(etag));
         }
     }
-    let changed = node.ask("GET", "/kv/k", &[("if-none-match", "\"other\"")], "").await;
+    let changed = node.request("GET", "/kv/k", &[("if-none-match", "\"other\"")], "").await;
     assert_eq!((changed.status, changed.body), (200, got.body.clone()));
 
-    let head = node.ask("HEAD", "/kv/k", &[], "").await;
+    let head = node.request("HEAD", "/kv/k", &[], "").await;
     assert_eq!((head.status, head.body.len()), (200, 0));
     for name in
         ["content-length", "content-type", "etag", "a3-version", "a3-strict", "last-modified"]
     {
-        assert!(
-            head.header(name).is_some() && head.header(name) == got.header(name),
-            "{name}: {head:?}"
-        );
+        assert!(head.header(name).is_some(), "{name}: {head:?}");
+        assert!(head.header(name) == got.header(name), "{name}: {head:?}");
     }
-    let absent = node.ask("HEAD", "/kv/none", &[], "").await;
+
+    let absent = node.request("HEAD", "/kv/none", &[], "").await;
     assert_eq!((absent.status, absent.body.len()), (404, 0));
 }
 
@@ -88,9 +95,10 @@ async fn record_view_shows_the_record_and_the_copy_of_each_replica() {
     let cluster = Cluster::of_three().await;
     let node = cluster.at(1);
     let put = node
-        .ask("PUT", "/kv/k", &[("content-type", "text/plain")], "hello")
+        .request("PUT", "/kv/k", &[("content-type", "text/plain")], "hello")
         .await
         .receipt(201, "stored");
+
     // The second home replica may store the value a moment after the response.
     let shown = eventually("both replicas store the value", async || {
         let record = cluster.at(2).get("/kv/k?view=record").await.json();
@@ -99,6 +107,7 @@ async fn record_view_shows_the_record_and_the_copy_of_each_replica() {
             .then_some(record)
     })
     .await;
+
     let fields = ["key", "value", "bytes", "content_type", "version", "replicas"]
         .map(|name| shown[name].clone());
     let version = put["version"].clone();
@@ -111,6 +120,7 @@ async fn record_view_shows_the_record_and_the_copy_of_each_replica() {
         put["replicas"].clone(),
     ];
     assert_eq!(fields, expected);
+
     let mut holders: Vec<&Value> =
         shown["copies"].as_array().unwrap().iter().map(|copy| &copy["node"]).collect();
     let mut homes: Vec<&Value> = put["replicas"].as_array().unwrap().iter().collect();
@@ -123,18 +133,20 @@ async fn record_view_shows_the_record_and_the_copy_of_each_replica() {
     assert_eq!((&raw["value_base64"], raw.get("value")), (&"/wA=".into(), None));
 }
 
-/// Every level writes, and reads values of the other levels. Each receipt counts the replies.
+/// A value written at any level can be read at the others, and its receipt lists the replicas.
 #[tokio::test]
 async fn every_level_succeeds_and_receipts_count_replies() {
     let cluster = Cluster::of_three().await;
     for (i, level) in ["one", "quorum", "all", "linearizable"].into_iter().enumerate() {
         let path = format!("/kv/{level}?consistency={level}&timeout=30s");
         let receipt = eventually("the level is met", async || {
-            written(&cluster.at(i as u16 % 3 + 1), &path).await
+            try_write(&cluster.at(i as u16 % 3 + 1), &path).await
         })
         .await;
+
         assert_eq!(receipt["consistency"], level);
-        let (homes, acked) = (names(&receipt["replicas"]), names(&receipt["acked"]));
+        let homes = names(&receipt["replicas"]);
+        let acked = names(&receipt["acked"]);
         assert_eq!(homes.len(), 2);
         assert!(acked.iter().all(|node| homes.contains(node)), "{receipt}");
         assert!(level != "all" || acked.len() == 2, "{receipt}");
@@ -142,6 +154,7 @@ async fn every_level_succeeds_and_receipts_count_replies() {
             let hinted = receipt["hinted"].get(home).is_some();
             assert!(!(hinted && acked.contains(&home)), "a copy is counted once: {receipt}");
         }
+
         for (reader, read) in [(1, "quorum"), (2, "linearizable"), (3, "quorum")] {
             let got = cluster
                 .at(reader)
@@ -153,9 +166,9 @@ async fn every_level_succeeds_and_receipts_count_replies() {
 }
 
 /// Returns the receipt of a write, or `None` if a replica did not reply in time on a busy machine.
-async fn written(node: &Client, path: &str) -> Option<Value> {
-    let answer = node.put(path, "v").await;
-    (answer.status < 300).then(|| answer.json())
+async fn try_write(node: &Client, path: &str) -> Option<Value> {
+    let response = node.put(path, "v").await;
+    (response.status < 300).then(|| response.json())
 }
 
 #[tokio::test]
@@ -164,16 +177,17 @@ async fn response_repeats_the_request_id_and_traceparent() {
     let node = cluster.at(1);
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     for path in ["/livez", "/kv/none", "/nowhere"] {
-        let named =
-            node.ask("GET", path, &[("x-request-id", "mine-1"), ("traceparent", trace)], "").await;
+        let named = node
+            .request("GET", path, &[("x-request-id", "mine-1"), ("traceparent", trace)], "")
+            .await;
         assert_eq!(
             (named.header("x-request-id"), named.header("traceparent")),
             (Some("mine-1"), Some(trace))
         );
-        let (one, other) = (node.get(path).await, node.get(path).await);
-        assert!(
-            one.header("x-request-id").is_some()
-                && one.header("x-request-id") != other.header("x-request-id")
-        );
+
+        let one = node.get(path).await;
+        let other = node.get(path).await;
+        assert!(one.header("x-request-id").is_some());
+        assert!(one.header("x-request-id") != other.header("x-request-id"));
     }
 }

@@ -1,4 +1,4 @@
-//! Requests that revoke a token, and those of its client afterwards.
+//! Revoking a token, and the effect on the client that holds it.
 
 use a3_types::{AccessToken, ClusterId};
 use serde_json::{Value, json};
@@ -8,10 +8,10 @@ use tokio::net::TcpStream;
 use crate::harness::{Cluster, Setup};
 use crate::tokens::{Holder, admin, limited, new_signer, secured, token};
 
-/// Returns the id and the text of a new administrator's token.
-async fn created(by: &Holder, name: &str) -> (String, String) {
+/// Creates an admin token, and returns its ID and the signed token.
+async fn created(client: &Holder, name: &str) -> (String, String) {
     let wanted = json!({ "name": name, "admin": true }).to_string();
-    let created = by.ask("POST", "/tokens", &wanted).await.json();
+    let created = client.request("POST", "/tokens", &wanted).await.json();
     let text = |member: &str| created[member].as_str().unwrap().to_owned();
     (text("id"), text("token"))
 }
@@ -20,8 +20,8 @@ fn holder(cluster: &Cluster, node: u16, text: &str) -> Holder {
     Holder { client: cluster.at(node), header: format!("Bearer {text}") }
 }
 
-async fn listed(by: &Holder, name: &str) -> Vec<Value> {
-    let all = by.ask("GET", "/tokens", "").await.json();
+async fn listed(client: &Holder, name: &str) -> Vec<Value> {
+    let all = client.request("GET", "/tokens", "").await.json();
     all["tokens"].as_array().unwrap().iter().filter(|one| one["name"] == name).cloned().collect()
 }
 
@@ -31,17 +31,19 @@ async fn revocation_ends_the_token_or_fails() {
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
     let (id, text) = created(&admin, "shop").await;
     let shop = holder(&cluster, 1, &text);
+
     for wrong in ["shop", "0123456789ab", &id[1..], &text[..text.len() - 1]] {
-        let answer = admin.ask("DELETE", &format!("/tokens/{wrong}"), "").await;
-        assert!(!answer.problem(404, "no-such-token").to_string().contains(&text[..40]));
+        let response = admin.request("DELETE", &format!("/tokens/{wrong}"), "").await;
+        assert!(!response.problem(404, "no-such-token").to_string().contains(&text[..40]));
     }
     assert_eq!(shop.status("GET", "/kv").await, 200);
     assert_eq!(listed(&admin, "").await, [Value::Null; 0]);
+
     assert_eq!(admin.status("DELETE", &format!("/tokens/{}", id.to_uppercase())).await, 200);
     assert_eq!(shop.status("GET", "/kv").await, 401);
 
     let unlisted = signer.sign(&token("unlisted", limited("", "")));
-    let revoked = admin.ask("DELETE", &format!("/tokens/{unlisted}"), "").await.json();
+    let revoked = admin.request("DELETE", &format!("/tokens/{unlisted}"), "").await.json();
     assert_eq!(revoked["id"], "unlisted");
     assert_eq!(holder(&cluster, 1, &unlisted).status("GET", "/kv").await, 401);
 }
@@ -59,13 +61,15 @@ async fn token_in_use_is_listed_with_its_creator() {
 async fn request_fails_if_its_token_is_revoked_before_the_body() {
     let (cluster, signer) = secured(1).await;
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
+
     for (request, body) in [
         ("POST /tokens", r#"{"name":"heir","admin":true}"#),
         ("PUT /kv/a", "value"),
         ("POST /batch", r#"{"ops":[{"op":"put","key":"a","value":"x"}]}"#),
         ("POST /import", r#"{"key":"a","value":"x"}"#),
     ] {
-        let ((id, text), address) = (created(&admin, "slow").await, cluster.client_address(1));
+        let (id, text) = created(&admin, "slow").await;
+        let address = cluster.client_address(1);
         let mut socket = TcpStream::connect(address).await.unwrap();
         let head = format!(
             "{request} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {text}\r\n\
@@ -76,12 +80,14 @@ async fn request_fails_if_its_token_is_revoked_before_the_body() {
         let mut reply = [0; "HTTP/1.1 100 Continue\r\n\r\n".len()];
         socket.read_exact(&mut reply).await.unwrap();
         assert!(reply.starts_with(b"HTTP/1.1 100"), "{request}");
+
         assert_eq!(admin.status("DELETE", &format!("/tokens/{id}")).await, 200);
         // An import does not wait for its body, and may have closed the connection.
         let _ = socket.write_all(body.as_bytes()).await;
         socket.read_exact(&mut reply).await.unwrap();
         assert!(reply.starts_with(b"HTTP/1.1 401"), "{request}: {}", reply.escape_ascii());
     }
+
     assert_eq!(admin.status("GET", "/kv/a").await, 404);
     assert_eq!(listed(&admin, "heir").await.len(), 0);
 }
@@ -92,13 +98,16 @@ async fn node_without_the_others_creates_tokens_only_for_commands() {
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
     let command = AccessToken::of_command(token("c", limited("", "")).id, u64::from(u32::MAX));
     let command = Holder::new(cluster.at(1), &signer, &command);
+
     cluster.stop(2).await;
     created(&admin, "heir").await;
+
     cluster.stop(3).await;
     let wanted = json!({ "name": "heir", "admin": true }).to_string();
-    admin.ask("POST", "/tokens", &wanted).await.problem(503, "unavailable");
+    admin.request("POST", "/tokens", &wanted).await.problem(503, "unavailable");
+
     let (id, text) = created(&command, "heir").await;
-    let failed = admin.ask("DELETE", &format!("/tokens/{id}"), "").await;
+    let failed = admin.request("DELETE", &format!("/tokens/{id}"), "").await;
     assert_eq!(failed.problem(503, "unavailable")["acked"], json!(["n1"]));
     assert_eq!(holder(&cluster, 1, &text).status("GET", "/cluster").await, 401);
 }
@@ -106,11 +115,15 @@ async fn node_without_the_others_creates_tokens_only_for_commands() {
 #[tokio::test]
 async fn refusal_names_its_cause_to_pages_of_other_origins() {
     const ORIGIN: &str = "https://app.example";
-    let (signer, mut setup) = (new_signer(), Setup::default());
-    (setup.http.tokens, setup.http.cors_origins) = (Some(signer.clone()), vec![ORIGIN.into()]);
+    let signer = new_signer();
+    let mut setup = Setup::default();
+    setup.http.tokens = Some(signer.clone());
+    setup.http.cors_origins = vec![ORIGIN.into()];
     let cluster = Cluster::start(1, setup).await;
+
     let bearer = |token| format!("Bearer {}", signer.sign(&token));
-    let (invalid, other) = (r#"Bearer error="invalid_token""#, ClusterId(uuid::Uuid::max()));
+    let invalid = r#"Bearer error="invalid_token""#;
+    let other = ClusterId(uuid::Uuid::max());
     for (header, status, challenge, cause) in [
         ("Digest YTpi".to_owned(), 401, "Bearer", "must be `Bearer`"),
         ("Bearer a.b.c".to_owned(), 401, invalid, "not issued by this cluster"),
@@ -124,11 +137,14 @@ async fn refusal_names_its_cause_to_pages_of_other_origins() {
         (bearer(token("c", limited("x", "x"))), 403, r#"Bearer error="insufficient_scope""#, "may"),
     ] {
         let headers = [("authorization", header.as_str()), ("origin", ORIGIN)];
-        let answer = cluster.at(1).ask("GET", "/kv/a", &headers, "").await;
-        assert_eq!((answer.status, answer.header("www-authenticate")), (status, Some(challenge)));
-        assert!(String::from_utf8_lossy(&answer.body).contains(cause), "{answer:?}");
-        assert_eq!(answer.header("access-control-allow-origin"), Some(ORIGIN));
-        assert!(answer.header("access-control-expose-headers").unwrap().contains("www-authent"));
+        let response = cluster.at(1).request("GET", "/kv/a", &headers, "").await;
+        assert_eq!(
+            (response.status, response.header("www-authenticate")),
+            (status, Some(challenge))
+        );
+        assert!(String::from_utf8_lossy(&response.body).contains(cause), "{response:?}");
+        assert_eq!(response.header("access-control-allow-origin"), Some(ORIGIN));
+        assert!(response.header("access-control-expose-headers").unwrap().contains("www-authent"));
     }
 }
 
@@ -137,11 +153,13 @@ async fn clients_with_the_same_request_id_keep_their_own_traces() {
     let (cluster, signer) = secured(1).await;
     let holders = ["a", "b"]
         .map(|name| (name, Holder::new(cluster.at(1), &signer, &token(name, limited("", name)))));
+
     for (key, holder) in &holders {
         let headers = [("authorization", holder.header.as_str()), ("x-request-id", "1")];
-        holder.client.ask("PUT", &format!("/kv/{key}?trace"), &headers, "v").await;
+        holder.client.request("PUT", &format!("/kv/{key}?trace"), &headers, "v").await;
     }
+
     for (key, holder) in &holders {
-        assert_eq!(holder.ask("GET", "/traces/1", "").await.json()["key"], *key);
+        assert_eq!(holder.request("GET", "/traces/1", "").await.json()["key"], *key);
     }
 }

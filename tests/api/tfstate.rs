@@ -1,4 +1,4 @@
-//! The state of Terraform and OpenTofu, with its lock.
+//! The state backend for Terraform and OpenTofu, including locking.
 
 use futures_util::future::join_all;
 
@@ -14,7 +14,7 @@ const FOUR: &str = r#"{"serial":4}"#;
 #[tokio::test]
 async fn only_the_holder_of_the_lock_changes_the_state() {
     let cluster = Cluster::of_three().await;
-    // Each request with its status, and with the state and the lock afterwards.
+    // Method, query and body, followed by the expected status, state and lock.
     let steps = [
         ("GET", "", "", 404, "", ""),
         ("UNLOCK", "", ANA, 200, "", ""),
@@ -37,15 +37,17 @@ async fn only_the_holder_of_the_lock_changes_the_state() {
         ("DELETE", "?ID=b", "", 200, "", BEN),
         ("UNLOCK", "", BEN, 200, "", ""),
     ];
+
     for (step, (method, query, body, status, state, lock)) in (0..).zip(steps) {
         let node = cluster.at(step % 3 + 1);
-        let answer = node.ask(method, &format!("/tfstate/a/b{query}"), &[], body).await;
-        assert_eq!(answer.status, status, "step {step}: {answer:?}");
+        let response = node.request(method, &format!("/tfstate/a/b{query}"), &[], body).await;
+        assert_eq!(response.status, status, "step {step}: {response:?}");
         match status {
-            409 => drop(answer.problem(409, "lock-lost")),
-            423 => assert_eq!(answer.body, lock, "step {step}"),
+            409 => drop(response.problem(409, "lock-lost")),
+            423 => assert_eq!(response.body, lock, "step {step}"),
             _ => {}
         }
+
         for (path, value) in [("/tfstate/a/b", state), ("/kv/a/b", state), ("/kv/a/b.tflock", lock)]
         {
             let got = node.get(path).await;
@@ -59,11 +61,14 @@ async fn only_the_holder_of_the_lock_changes_the_state() {
 async fn one_of_many_runs_gets_the_lock() {
     let cluster = Cluster::of_three().await;
     let info = |run| format!(r#"{{"ID":"{run}"}}"#);
-    let lock = async |run| cluster.at(run % 3 + 1).ask("LOCK", "/tfstate/s", &[], info(run)).await;
-    let answers = join_all((0..12).map(lock)).await;
-    let winner = answers.iter().position(|answer| answer.status == 200).unwrap();
-    let names_winner = answers.iter().filter(|a| a.status == 423 && a.body == info(winner as u16));
-    assert_eq!(names_winner.count(), 11, "{answers:?}");
+    let lock =
+        async |run| cluster.at(run % 3 + 1).request("LOCK", "/tfstate/s", &[], info(run)).await;
+    let responses = join_all((0..12).map(lock)).await;
+
+    let winner = responses.iter().position(|response| response.status == 200).unwrap();
+    let names_winner =
+        responses.iter().filter(|a| a.status == 423 && a.body == info(winner as u16));
+    assert_eq!(names_winner.count(), 11, "{responses:?}");
 }
 
 #[tokio::test]
@@ -79,25 +84,29 @@ async fn state_may_be_larger_than_other_values() {
 #[tokio::test]
 async fn state_stays_when_the_body_is_no_object_or_a_condition_is_false() {
     let cluster = Cluster::single().await;
-    let (node, path) = (cluster.at(1), "/tfstate/s");
-    node.ask("POST", path, &[("if-match", "*")], ONE).await.problem(412, "precondition-failed");
-    let stored = node.ask("POST", path, &[("if-none-match", "*")], ONE).await;
+    let node = cluster.at(1);
+    let path = "/tfstate/s";
+    node.request("POST", path, &[("if-match", "*")], ONE).await.problem(412, "precondition-failed");
+    let stored = node.request("POST", path, &[("if-none-match", "*")], ONE).await;
     let etag = stored.header("etag").unwrap();
+
     for body in [&b""[..], b" ", b"text", b"null", b"[]", b"{\"a\":", b"{}{}", b"{\"a\":\"\xff\"}"]
     {
         node.post(path, body).await.problem(400, "bad-request");
     }
+
     for condition in [
         ("if-match", "\"0000000000000001-1-0\""),
         ("if-none-match", "*"),
         ("if-unmodified-since", "Thu, 01 Jan 1970 00:00:05 GMT"),
     ] {
         for (method, body) in [("POST", TWO), ("DELETE", "")] {
-            let answer = node.ask(method, path, &[condition], body).await;
-            assert_eq!(answer.problem(412, "precondition-failed")["outcome"], "not_applied");
-            assert_eq!(answer.header("etag"), Some(etag));
+            let response = node.request(method, path, &[condition], body).await;
+            assert_eq!(response.problem(412, "precondition-failed")["outcome"], "not_applied");
+            assert_eq!(response.header("etag"), Some(etag));
         }
-        node.ask("UNLOCK", path, &[condition], "").await.problem(400, "bad-request");
+        node.request("UNLOCK", path, &[condition], "").await.problem(400, "bad-request");
     }
-    assert_eq!(node.ask("POST", path, &[("if-match", etag)], "\n{}\n").await.status, 200);
+
+    assert_eq!(node.request("POST", path, &[("if-match", etag)], "\n{}\n").await.status, 200);
 }

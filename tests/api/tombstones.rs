@@ -24,6 +24,7 @@ async fn tombstones_of_every_member_are_counted() {
 
     cluster.at(1).put("/kv/k", "v").await.receipt(201, "stored");
     cluster.at(1).delete("/kv/k?consistency=all").await.receipt(200, "deleted");
+
     for number in 1..=3 {
         let report = cluster.at(number).get("/tombstones").await.json();
         assert_eq!(
@@ -55,12 +56,14 @@ async fn purge_waits_for_a_missing_member_until_it_returns() {
         cluster.at(1).put(&format!("/kv/k{n}"), "v").await;
         cluster.at(1).delete(&format!("/kv/k{n}")).await;
     }
+
     eventually("n3 delays the purge", async || {
         let report = cluster.at(2).get("/tombstones").await.json();
         assert_eq!(counts(&report)[2], &Value::Null);
         (report["waiting_for"] == json!([{"node": "n3", "reason": "unreachable"}])).then_some(())
     })
     .await;
+
     cluster.restart(3).await;
     eventually("no member delays the purge", async || {
         let report = cluster.at(2).get("/tombstones").await.json();

@@ -1,4 +1,5 @@
-//! The HTTP that other tools expect: ranges, digests, PROPFIND, rules by prefix, and Basic.
+//! HTTP features that other tools rely on: ranges, digests, PROPFIND, per-prefix rules, and Basic
+//! authentication.
 
 use a3_types::{PrefixRules, Ttl};
 use base64::Engine as _;
@@ -21,6 +22,7 @@ async fn one_range_returns_a_part_of_the_value() {
     node.put("/kv/k", DIGITS).await;
     let whole = node.get("/kv/k").await;
     assert_eq!(whole.header("accept-ranges"), Some("bytes"));
+
     let many = |count| format!("bytes={}", vec!["0-0"; count].join(","));
     for (range, status, content_range, body) in [
         ("bytes=2-4", 206, Some("bytes 2-4/10"), "234"),
@@ -32,16 +34,19 @@ async fn one_range_returns_a_part_of_the_value() {
         (&many(100), 200, None, DIGITS),
         ("lines=1-2", 200, None, DIGITS),
     ] {
-        let got = node.ask("GET", "/kv/k", &[("range", range)], "").await;
+        let got = node.request("GET", "/kv/k", &[("range", range)], "").await;
         assert_eq!((got.status, got.header("content-range")), (status, content_range), "{range}");
         assert_eq!((&got.body[..], got.header("etag")), (body.as_bytes(), whole.header("etag")));
     }
+
     for range in ["bytes=10-", "bytes=-0", "bytes=4-2", "bytes=x", &many(101)] {
-        let got = node.ask("GET", "/kv/k", &[("range", range)], "").await;
+        let got = node.request("GET", "/kv/k", &[("range", range)], "").await;
         got.problem(416, "bad-range");
         assert_eq!(got.header("content-range"), Some("bytes */10"), "{range}");
     }
-    let (range, etag) = (("range", "bytes=0-0"), whole.header("etag").unwrap());
+
+    let range = ("range", "bytes=0-0");
+    let etag = whole.header("etag").unwrap();
     for (method, path, header, status) in [
         ("GET", "/kv/k", ("if-range", etag), 206),
         ("GET", "/kv/k", ("if-range", &format!("W/{etag}")), 200),
@@ -52,7 +57,7 @@ async fn one_range_returns_a_part_of_the_value() {
         ("GET", "/kv/k?view=record", ("if-range", etag), 200),
         ("GET", "/kv/absent", ("if-range", etag), 404),
     ] {
-        let got = node.ask(method, path, &[range, header], "").await;
+        let got = node.request(method, path, &[range, header], "").await;
         assert_eq!(got.status, status, "{method} {path} {header:?}");
     }
 }
@@ -61,14 +66,16 @@ async fn one_range_returns_a_part_of_the_value() {
 async fn range_of_a_large_value_sees_each_write() {
     let cluster = Cluster::of_three().await;
     let range = async |number| {
-        cluster.at(number).ask("GET", "/kv/k", &[("range", "bytes=500000-500001")], "").await
+        cluster.at(number).request("GET", "/kv/k", &[("range", "bytes=500000-500001")], "").await
     };
+
     for writer in 1..=3 {
         cluster.at(writer).put("/kv/k", vec![writer as u8; 1_000_000]).await;
         for number in [1, 2, 3, 1, 2, 3] {
             assert_eq!(range(number).await.body[..], [writer as u8; 2], "n{number}");
         }
     }
+
     cluster.at(1).delete("/kv/k").await;
     for number in 1..=3 {
         range(number).await.problem(404, "no-such-key");
@@ -89,21 +96,28 @@ async fn body_with_a_wrong_digest_is_not_stored() {
             "sha-512=:J8dGcK23UHX60FjVzq97IMTneGyDuuijL2Jvl4KvNMmjPCBG72D9Knh403jin+yFGAa72aZ4ePOp8c2kgwdj/Q==:",
         ),
     ];
+
     for (method, path) in [("PUT", "/kv/k"), ("PATCH", "/kv/k"), ("POST", "/tfstate/k")] {
         for digest in digests {
             let headers = [digest, ("content-type", "application/merge-patch+json")];
-            node.ask(method, path, &headers, "[]").await.problem(400, "wrong-digest");
+            node.request(method, path, &headers, "[]").await.problem(400, "wrong-digest");
             assert_eq!(node.get("/kv/k").await.status, 404, "{method} {digest:?}");
-            assert_eq!(node.ask(method, path, &headers, "{}").await.status / 100, 2, "{digest:?}");
+            assert_eq!(
+                node.request(method, path, &headers, "{}").await.status / 100,
+                2,
+                "{digest:?}"
+            );
             node.delete("/kv/k?consistency=linearizable").await;
         }
     }
+
     for (method, path) in [("POST", "/batch"), ("PATCH", "/kv/k?ttl=1h"), ("UNLOCK", "/tfstate/k")]
     {
-        node.ask(method, path, &digests[..1], "").await.problem(400, "wrong-digest");
+        node.request(method, path, &digests[..1], "").await.problem(400, "wrong-digest");
     }
+
     let unknown = [("content-digest", "crc32c=:AAAAAA==:")];
-    node.ask("PUT", "/kv/k", &unknown, "1").await.receipt(201, "stored");
+    node.request("PUT", "/kv/k", &unknown, "1").await.receipt(201, "stored");
 }
 
 #[tokio::test]
@@ -117,6 +131,7 @@ async fn digest_in_a_trailer_is_verified() {
                  {}\r\n{body}\r\n0\r\nContent-Digest: md5=:mZFLkyvTelC5g8XnyQrpOw==:\r\n\r\n",
                 body.len()
             );
+
             let mut stream = TcpStream::connect(cluster.client_address(1)).await.unwrap();
             stream.write_all(request.as_bytes()).await.unwrap();
             let mut response = String::new();
@@ -133,8 +148,8 @@ async fn allow_has_the_methods_of_other_tools() {
     for (path, end) in [("/kv/k", ",PROPFIND"), ("/tfstate/k", ",LOCK,UNLOCK"), ("/batch", "POST")]
     {
         for method in ["OPTIONS", "BREW"] {
-            let answer = cluster.at(1).ask(method, path, &[], "").await;
-            assert!(answer.header("allow").unwrap().ends_with(end), "{answer:?}");
+            let response = cluster.at(1).request(method, path, &[], "").await;
+            assert!(response.header("allow").unwrap().ends_with(end), "{response:?}");
         }
     }
 }
@@ -144,11 +159,13 @@ async fn read_ignores_only_foreign_parameters() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     node.put("/kv/k", "1").await;
+
     for method in ["GET", "HEAD"] {
         for query in ["v=2", "service=git-upload-pack&consistency=one", "1700000000"] {
-            assert_eq!(node.ask(method, &format!("/kv/k?{query}"), &[], "").await.status, 200);
+            assert_eq!(node.request(method, &format!("/kv/k?{query}"), &[], "").await.status, 200);
         }
     }
+
     for query in ["consistancy=one", "add=1", "ttl=1s", "min=1", "max=1", "prefix=a"] {
         node.get(&format!("/kv/k?{query}")).await.problem(400, "bad-parameters");
     }
@@ -159,9 +176,11 @@ async fn read_ignores_only_foreign_parameters() {
 async fn propfind_describes_values_and_folders() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
-    node.ask("PUT", "/kv/a/b", &[("content-type", "text/x-a&b")], DIGITS).await;
+    node.request("PUT", "/kv/a/b", &[("content-type", "text/x-a&b")], DIGITS).await;
     let got = node.get("/kv/a/b").await;
-    let (version, date) = (got.header("a3-version").unwrap(), got.header("last-modified").unwrap());
+    let version = got.header("a3-version").unwrap();
+    let date = got.header("last-modified").unwrap();
+
     for (path, depth, status, parts) in [
         ("/kv/a/b", "0", 207, &["getcontentlength>10<", "text/x-a&amp;b", version, date][..]),
         ("/kv/a", "0", 404, &[]),
@@ -170,7 +189,7 @@ async fn propfind_describes_values_and_folders() {
         ("/kv/", "0", 207, &["collection"]),
         ("/kv/a/", "1", 400, &[]),
     ] {
-        let found = node.ask("PROPFIND", path, &[("depth", depth)], "").await;
+        let found = node.request("PROPFIND", path, &[("depth", depth)], "").await;
         assert_eq!(found.status, status, "{path}: {found:?}");
         let text = String::from_utf8_lossy(&found.body);
         assert!(parts.iter().all(|part| text.contains(part)), "{path}: {text}");
@@ -187,6 +206,7 @@ async fn longest_prefix_sets_the_ttl_and_the_size() {
         PrefixRules::from_iter([("c/".to_owned(), 2 << 20), ("c/small/".to_owned(), 8)]);
     let cluster = Cluster::start(1, setup).await;
     let node = cluster.at(1);
+
     let start_ms = node.put("/kv/start?ttl=1ms", "").await.json()["expires_at_ms"].as_u64();
     let start_ms = start_ms.unwrap() - 60_000;
     let batch = json!({"ops": [{"op": "put", "key": "c/batch", "value": "1"}]}).to_string();
@@ -203,15 +223,17 @@ async fn longest_prefix_sets_the_ttl_and_the_size() {
         ("POST", "/import", r#"{"key":"c/import","value":"1"}"#, "c/import", None),
         ("POST", "/tfstate/c/state", "{}", "c/state", None),
     ] {
-        node.ask(method, path, &[], body.to_owned()).await;
+        node.request(method, path, &[], body.to_owned()).await;
         let record = node.get(&format!("/kv/{key}?view=record")).await.json();
         let left = record["expires_at_ms"].as_u64().map(|at| (at - start_ms) / 3_600_000);
         assert_eq!(left, hours, "{path}");
     }
+
     for (path, limit) in [("/kv/c/large", 2 << 20), ("/kv/c/small/a", 8), ("/kv/large", 1 << 20)] {
         node.put(path, vec![7; limit]).await.receipt(201, "stored");
         node.put(path, vec![7; limit + 1]).await.problem(413, "value-too-large");
     }
+
     merge(&node, "/kv/c/small/j", r#"{"a":1}"#).await.receipt(201, "merged");
     merge(&node, "/kv/c/small/j", r#"{"b":1}"#).await.problem(413, "value-too-large");
     node.post("/tfstate/c/small/s", r#"{"a":123}"#).await.problem(413, "value-too-large");
@@ -228,6 +250,7 @@ async fn basic_has_the_grants_of_its_token() {
     let (cluster, signer) = secured(1).await;
     let text = signer.sign(&token("tool", limited("r/", "w/")));
     let valid = basic("anyone", &text);
+
     for (method, path, header, status) in [
         ("PUT", "/kv/w/a", &valid, 201),
         ("GET", "/kv/w/a", &basic("", &text), 200),
@@ -243,8 +266,8 @@ async fn basic_has_the_grants_of_its_token() {
         ("UNLOCK", "/tfstate/r/a", &valid, 403),
         ("UNLOCK", "/tfstate/w/a", &valid, 200),
     ] {
-        let answer = cluster.at(1).ask(method, path, &[("authorization", header)], "").await;
-        assert_eq!(answer.status, status, "{method} {path}: {answer:?}");
+        let response = cluster.at(1).request(method, path, &[("authorization", header)], "").await;
+        assert_eq!(response.status, status, "{method} {path}: {response:?}");
     }
 }
 
@@ -253,6 +276,7 @@ async fn basic_does_not_count_from_another_site() {
     let (cluster, signer) = secured(1).await;
     let valid = basic("me", &signer.sign(&token("tool", limited("", ""))));
     let own = format!("http://{}/console", cluster.client_address(1));
+
     for (header, status) in [
         (("sec-fetch-site", "same-origin"), 404),
         (("sec-fetch-site", "none"), 404),
@@ -262,9 +286,9 @@ async fn basic_does_not_count_from_another_site() {
         (("origin", "https://other.example"), 401),
         (("referer", "https://other.example/page"), 401),
     ] {
-        let answer =
-            cluster.at(1).ask("GET", "/kv/k", &[("authorization", &valid), header], "").await;
-        assert_eq!(answer.status, status, "{header:?}");
+        let response =
+            cluster.at(1).request("GET", "/kv/k", &[("authorization", &valid), header], "").await;
+        assert_eq!(response.status, status, "{header:?}");
     }
 }
 
@@ -279,12 +303,12 @@ async fn only_tools_are_asked_for_a_password() {
         ("/kv/k", ("sec-fetch-site", "none"), false),
         ("/kv/k", ("origin", "https://other.example"), false),
     ] {
-        let answer = cluster.at(1).ask("GET", path, &[header], "").await;
-        let lines = answer.headers.get_all("www-authenticate").iter();
+        let response = cluster.at(1).request("GET", path, &[header], "").await;
+        let lines = response.headers.get_all("www-authenticate").iter();
         let schemes =
             Vec::from_iter(lines.map(|line| line.to_str().unwrap().split(' ').next().unwrap()));
         let expected = if is_asked { &["Bearer", "Basic"][..] } else { &["Bearer"] };
-        assert_eq!((answer.status, &schemes[..]), (401, expected), "{path} {header:?}");
+        assert_eq!((response.status, &schemes[..]), (401, expected), "{path} {header:?}");
     }
 }
 
@@ -292,14 +316,17 @@ async fn only_tools_are_asked_for_a_password() {
 async fn route_names_a_home_replica_only_to_clients_that_ask() {
     let cluster = Cluster::of_three().await;
     let receipt = cluster.at(1).put("/kv/k", "v").await.json();
-    let (homes, asks) = (crate::client::names(&receipt["replicas"]), [("a3-route", "true")]);
+    let homes = crate::client::names(&receipt["replicas"]);
+    let route_header = [("a3-route", "true")];
     assert_eq!(homes.len(), 2);
+
     for number in 1..=3 {
-        let (node, name) = (cluster.at(number), format!("n{number}"));
+        let node = cluster.at(number);
+        let name = format!("n{number}");
         for method in ["GET", "PUT", "DELETE", "HEAD"] {
-            // There is no route while both home replicas reply late.
+            // The response has no routing hint while both home replicas are slow to reply.
             let got = eventually("a response has a route", async || {
-                let got = node.ask(method, "/kv/k", &asks, "").await;
+                let got = node.request(method, "/kv/k", &route_header, "").await;
                 got.header("a3-home").is_some().then_some(got)
             })
             .await;
@@ -307,10 +334,18 @@ async fn route_names_a_home_replica_only_to_clients_that_ask() {
             assert_eq!(got.header("a3-node"), Some(&name[..]));
             assert!(homes.contains(&home), "{method} at {name}: {home}");
         }
+
         assert_eq!(node.get("/kv/k").await.header("a3-home"), None);
-        assert_eq!(node.ask("OPTIONS", "/kv/k", &asks, "").await.header("a3-home"), None);
+        assert_eq!(
+            node.request("OPTIONS", "/kv/k", &route_header, "").await.header("a3-home"),
+            None
+        );
         for path in ["/kv/k?consistency=none", "/kv/", "/cluster/ring"] {
-            assert_eq!(node.ask("GET", path, &asks, "").await.header("a3-home"), None, "{path}");
+            assert_eq!(
+                node.request("GET", path, &route_header, "").await.header("a3-home"),
+                None,
+                "{path}"
+            );
         }
     }
 }
@@ -319,11 +354,14 @@ async fn route_names_a_home_replica_only_to_clients_that_ask() {
 async fn write_is_applied_only_within_its_time_window() {
     let cluster = Cluster::of_three().await;
     let node = cluster.at(1);
-    let first = node.ask("PUT", "/kv/k", &[("a3-deadline", "0")], "1").await;
+    let first = node.request("PUT", "/kv/k", &[("a3-deadline", "0")], "1").await;
     let now: u64 = first.header("a3-time").unwrap().parse().unwrap();
     let [past, future] = [now - 60_000, u64::MAX].map(|ms| ms.to_string());
     let window = |from, until| [("a3-not-before", from), ("a3-deadline", until)];
-    assert_eq!(node.ask("PUT", "/kv/k", &window(&past[..], &future[..]), "2").await.status, 201);
+    assert_eq!(
+        node.request("PUT", "/kv/k", &window(&past[..], &future[..]), "2").await.status,
+        201
+    );
 
     let batch = r#"{"ops":[{"op":"delete","key":"k"}]}"#;
     for (method, path, body) in [
@@ -333,10 +371,10 @@ async fn write_is_applied_only_within_its_time_window() {
         ("POST", "/batch", batch),
     ] {
         for headers in [window("0", &past), window("99999999999999", &future)] {
-            let problem = node.ask(method, path, &headers, body).await.problem(408, "mistimed");
+            let problem = node.request(method, path, &headers, body).await.problem(408, "mistimed");
             assert_eq!(problem["outcome"], "not_applied");
         }
-        assert_eq!(node.ask(method, path, &window("0", "soon"), body).await.status, 400);
+        assert_eq!(node.request(method, path, &window("0", "soon"), body).await.status, 400);
     }
     assert_eq!(node.get("/kv/k").await.body, "2");
 }

@@ -25,19 +25,23 @@ async fn values_are_identical_at_every_node() {
         ("form", b"a=b".to_vec(), Some("application/x-www-form-urlencoded")),
         ("events", b"data: a\n\n".to_vec(), Some("text/event-stream")),
     ];
+
     for (i, (name, value, content_type)) in values.iter().enumerate() {
         let path = format!("/kv/{name}");
         let headers: Vec<_> = content_type.iter().map(|kind| ("content-type", *kind)).collect();
         let writer = cluster.at(i as u16 % 3 + 1);
-        let put = writer.ask("PUT", &path, &headers, value.clone()).await;
+        let put = writer.request("PUT", &path, &headers, value.clone()).await;
         put.receipt(201, "stored");
-        let anonymous = content_type.is_none_or(|kind| kind == "application/x-www-form-urlencoded");
-        let kept = if anonymous { Some("application/octet-stream") } else { *content_type };
+
+        let is_untyped =
+            content_type.is_none_or(|kind| kind == "application/x-www-form-urlencoded");
+        let expected_type =
+            if is_untyped { Some("application/octet-stream") } else { *content_type };
         for reader in 1..=3 {
             let got = cluster.at(reader).get(&path).await;
             assert_eq!(
                 (got.status, got.header("content-type")),
-                (200, kept),
+                (200, expected_type),
                 "{name} at n{reader}"
             );
             assert!(got.body == *value, "{name} at n{reader}: {} bytes", got.body.len());
@@ -66,8 +70,10 @@ async fn keys_may_contain_any_bytes() {
         b"\"quoted\"\\",
         &[b'k'; 1024],
     ];
+
     for (i, key) in keys.iter().enumerate() {
-        let (path, value) = (format!("/kv/{}", encoded(key)), format!("value {i}"));
+        let path = format!("/kv/{}", encoded(key));
+        let value = format!("value {i}");
         let receipt =
             cluster.at(i as u16 % 3 + 1).put(&path, value.clone()).await.receipt(201, "stored");
         if let Ok(text) = std::str::from_utf8(key) {
@@ -76,11 +82,13 @@ async fn keys_may_contain_any_bytes() {
         let got = cluster.at((i as u16 + 1) % 3 + 1).get(&path).await;
         assert_eq!((got.status, &got.body[..]), (200, value.as_bytes()), "{key:?}");
     }
-    // If two of these were one key, both would have the later value.
+
+    // If two keys had collided, both would now hold the later value.
     for (i, key) in keys.iter().enumerate() {
         let got = cluster.at(1).get(&format!("/kv/{}", encoded(key))).await;
         assert_eq!(got.body, format!("value {i}"), "{key:?}");
     }
+
     let raw = cluster.at(2).put("/kv/%00%FFx", "1").await.receipt(201, "stored");
     assert_eq!((&raw["key"], &raw["key_base64"]), (&"\u{0}\u{fffd}x".into(), &"AP94".into()));
 }
@@ -96,9 +104,11 @@ async fn key_is_decoded_once_and_never_normalized() {
     for other in ["/kv/a//b", "/kv/a/b/", "/kv/a/./b", "/kv/c/../a/b", "/kv/a%252Fb", "/kv/A/b"] {
         node.get(other).await.problem(404, "no-such-key");
     }
+
     node.put("/kv/%2541", "percent").await.receipt(201, "stored");
     node.get("/kv/A").await.problem(404, "no-such-key");
     node.get("/kv/%41").await.problem(404, "no-such-key");
+
     node.put("/kv/a+b", "plus").await.receipt(201, "stored");
     node.get("/kv/a%20b").await.problem(404, "no-such-key");
     assert_eq!(node.get("/kv/a%2Bb").await.body, "plus");

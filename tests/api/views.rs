@@ -1,4 +1,4 @@
-//! Responses of a node about itself, its cluster and its API.
+//! What a node reports about itself, its cluster and its API.
 
 use serde_json::{Value, json};
 
@@ -15,19 +15,21 @@ async fn every_node_returns_the_same_cluster_view() {
             // The state of members arrives by gossip, a moment after they are ready.
             eventually("all members are reported as serving", async || {
                 let view = node.get("/cluster").await.json();
-                let whole = |m: &Value| {
+                let is_serving = |m: &Value| {
                     m["state"] == "serving" && m["liveness"] == "alive" && m["reachable"] == true
                 };
-                view["members"].as_array().unwrap().iter().all(whole).then_some(view)
+                view["members"].as_array().unwrap().iter().all(is_serving).then_some(view)
             })
             .await
         }
     };
+
     let views = [complete_view(1).await, complete_view(2).await, complete_view(3).await];
     for (i, view) in views.iter().enumerate() {
         assert_eq!(view["node"], format!("n{}", i + 1));
         assert_eq!((&view["epoch"], &view["rf"]), (&1.into(), &2.into()));
         assert_eq!(view["cluster_id"], views[0]["cluster_id"]);
+
         let members = view["members"].as_array().unwrap();
         for (n, member) in members.iter().enumerate() {
             assert_eq!(member["id"], format!("n{}", n + 1));
@@ -50,6 +52,7 @@ async fn placement_matches_the_ring() {
     assert_eq!(ring, cluster.at(3).get("/cluster/ring").await.json());
     let slots = ring["slots"].as_array().unwrap();
     assert_eq!((slots.len(), &slots[255]["slot"]), (256, &"ff".into()));
+
     for (number, key) in [(1, "name"), (2, "a+b"), (3, "%ff%00")] {
         let placement =
             cluster.at(number).get(&format!("/cluster/placement?key={key}")).await.json();
@@ -62,12 +65,15 @@ async fn placement_matches_the_ring() {
         everyone.sort_unstable();
         assert_eq!(everyone, ["n1", "n2", "n3"]);
     }
+
     let placement = cluster.at(1).get("/cluster/placement?key=a+b").await.json();
     assert_eq!(placement["key"], "a b", "a query's plus is a space");
+
     let receipt = cluster.at(2).put("/kv/name", "v").await.receipt(201, "stored");
     let placement = cluster.at(1).get("/cluster/placement?key=name").await.json();
     assert_eq!(receipt["replicas"], placement["home_replicas"]);
     assert_eq!(placement.get("copies"), None);
+
     eventually("both home replicas report their copies", async || {
         let placement = cluster.at(1).get("/cluster/placement?key=name&copies=true").await.json();
         let copies = placement["copies"].as_array().unwrap();
@@ -90,18 +96,25 @@ async fn single_node_reports_that_it_is_healthy() {
     assert_eq!(node.get("/hints").await.json(), json!({"node": "n1", "pending": 0, "targets": []}));
     assert_eq!(node.get("/livez").await.json(), json!({"live": true}));
     assert_eq!(node.get("/readyz").await.json(), json!({"ready": true}));
+
     for path in ["/readyz?verbose", "/readyz?verbose=true"] {
         let ready = node.get(path).await;
         assert_eq!(ready.header("cache-control"), Some("no-store"));
         let checks = ready.json()["checks"].clone();
         let checks = checks.as_array().unwrap();
-        assert!(checks.len() >= 3 && checks.iter().all(|c| c["ok"] == true), "{checks:?}");
-        let named: Vec<_> = checks.iter().map(|c| c["name"].as_str().unwrap()).collect();
-        assert!(["storage", "cluster"].iter().all(|name| named.contains(name)), "{named:?}");
+        assert!(checks.len() >= 3, "{checks:?}");
+        assert!(checks.iter().all(|c| c["ok"] == true), "{checks:?}");
+        let check_names: Vec<_> = checks.iter().map(|c| c["name"].as_str().unwrap()).collect();
+        assert!(
+            ["storage", "cluster"].iter().all(|name| check_names.contains(name)),
+            "{check_names:?}"
+        );
     }
+
     let metrics = node.get("/metrics").await;
     assert_eq!((metrics.status, &metrics.body[..]), (200, METRICS.as_bytes()));
     assert!(metrics.header("content-type").unwrap().starts_with("text/plain; version=0.0.4"));
+
     let index = node.get("/").await.json();
     assert_eq!((&index["name"], &index["node"]), (&"a3.store".into(), &"n1".into()));
     for (name, path) in index["links"].as_object().unwrap() {
@@ -116,8 +129,9 @@ async fn api_description_is_served_without_external_files() {
     let node = cluster.at(1);
     let described = node.get("/openapi.json").await;
     assert_eq!(described.body, a3::http::openapi_json());
+
     for (path, item) in described.json()["paths"].as_object().unwrap() {
-        // Not every response ends: a watch does not.
+        // Do not read the body, because a watch never ends.
         let served =
             node.open(&path.replace("{key}", "k").replace("{code}", "internal"), &[]).await;
         assert!(served.headers().contains_key("content-type"), "{path}");
@@ -133,13 +147,13 @@ async fn api_description_is_served_without_external_files() {
         };
         assert_eq!(served.status(), status, "{path}");
     }
+
     let page = node.get("/swagger-ui/").await;
-    assert!(
-        page.status == 200 && page.header("content-type").unwrap().starts_with("text/html"),
-        "{page:?}"
-    );
+    assert_eq!(page.status, 200, "{page:?}");
+    assert!(page.header("content-type").unwrap().starts_with("text/html"), "{page:?}");
     let text = std::str::from_utf8(&page.body).unwrap();
     assert!(!text.contains("://"), "the page loads from elsewhere: {text}");
+
     for path in ["/swagger-ui", "/docs"] {
         let moved = node.get(path).await;
         assert_eq!((moved.status, moved.header("location")), (303, Some("swagger-ui/")), "{path}");
@@ -157,18 +171,17 @@ async fn json_is_compressed_and_values_never_are() {
     for path in ["/cluster/ring", "/openapi.json"] {
         let plain = node.get(path).await;
         assert_eq!(plain.header("content-encoding"), None, "{path}");
-        let packed = node.ask("GET", path, &accepting, "").await;
-        assert_eq!(packed.header("content-encoding"), Some("gzip"), "{path}");
-        assert!(
-            packed.body.starts_with(&[0x1f, 0x8b]) && packed.body.len() < plain.body.len() / 2,
-            "{path}"
-        );
-        assert!(packed.header("vary").unwrap().contains("accept-encoding"), "{packed:?}");
+        let compressed = node.request("GET", path, &accepting, "").await;
+        assert_eq!(compressed.header("content-encoding"), Some("gzip"), "{path}");
+        assert!(compressed.body.starts_with(&[0x1f, 0x8b]), "{path}");
+        assert!(compressed.body.len() < plain.body.len() / 2, "{path}");
+        assert!(compressed.header("vary").unwrap().contains("accept-encoding"), "{compressed:?}");
     }
+
     let json = vec![b' '; 10_000];
     for kind in ["application/json", "text/plain"] {
-        node.ask("PUT", "/kv/k", &[("content-type", kind)], json.clone()).await;
-        let value = node.ask("GET", "/kv/k", &accepting, "").await;
+        node.request("PUT", "/kv/k", &[("content-type", kind)], json.clone()).await;
+        let value = node.request("GET", "/kv/k", &accepting, "").await;
         assert_eq!(
             (value.header("content-encoding"), value.body.len()),
             (None, json.len()),

@@ -1,4 +1,4 @@
-//! `a3 dev` with a real cluster, which changes while it runs.
+//! Runs `a3 dev` with a real cluster, and stops, starts and adds nodes.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{a3, code_and_output, run};
 use crate::waiting::free_ports;
 
-/// The process of `a3 dev`. Its nodes end with it, even if it is killed.
+/// An `a3 dev` process. Its nodes exit along with it, even if it is killed.
 pub(super) struct Dev(Child);
 
 impl Dev {
@@ -24,7 +24,7 @@ impl Dev {
         Self::start_exactly(dir, port, &[&["--nodes", "1", "--rf", "1"], options].concat())
     }
 
-    /// Starts a cluster with these options alone.
+    /// Like [`Self::start_with`], but does not default to a single node.
     pub(super) fn start_exactly(dir: &Path, port: u16, options: &[&str]) -> Self {
         let mesh = format!("--mesh-base-port={}", port + 8);
         Self::start_with_any_mesh(dir, port, &[options, &[&mesh]].concat())
@@ -38,6 +38,7 @@ impl Dev {
         command.env("REQUEST_TIMEOUT", "10s");
         command.args(["dev", "--dir"]).arg(dir).args(options);
         command.arg(format!("--base-port={port}"));
+
         let mut dev = Self(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
         let mut lines = BufReader::new(dev.0.stdout.as_mut().unwrap()).lines();
         assert!(lines.any(|line| line.unwrap().starts_with("Ctrl-C stops")), "`a3 dev` is ready");
@@ -48,7 +49,7 @@ impl Dev {
     pub(super) fn interrupt(mut self) -> i32 {
         let pid = Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
         kill_process(pid, Signal::INT).unwrap();
-        // Read the output to its end, so that the process can write all of it.
+        // Drain stdout, so that the process does not block on a full pipe.
         std::io::copy(&mut self.0.stdout.take().unwrap(), &mut std::io::sink()).unwrap();
         self.0.wait().unwrap().code().unwrap()
     }
@@ -79,72 +80,82 @@ fn listed(dir: &str) -> Vec<(u64, Option<u64>, String)> {
 #[test]
 fn nodes_are_stopped_started_and_added_while_dev_runs() {
     let temporary = tempfile::tempdir().unwrap();
-    let (dir, port) = (temporary.path().to_str().unwrap(), free_ports());
+    let dir = temporary.path().to_str().unwrap();
+    let port = free_ports();
     let dev = Dev::start(temporary.path(), port);
-    let of = |what: &[&str]| run(&[&["dev"], what, &["--dir", dir]].concat());
+    let run_command = |arguments: &[&str]| run(&[&["dev"], arguments, &["--dir", dir]].concat());
 
     assert!(
         matches!(&listed(dir)[..], [(1, Some(_), state)] if state == "running"),
         "{:?}",
         listed(dir)
     );
+
     let other = free_ports();
     let ports = ["--base-port", &other.to_string(), "--mesh-base-port", &(other + 8).to_string()];
-    let (code, _, stderr) = of(&[&["--nodes", "1"], &ports[..]].concat());
+    let (code, _, stderr) = run_command(&[&["--nodes", "1"], &ports[..]].concat());
     assert_eq!((code, stderr), (1, format!("a3: another a3 dev is running in {dir}\n")));
 
-    for how in [&["stop", "1"][..], &["stop", "n1", "--kill"]] {
-        assert_eq!(of(how), (0, "n1 has stopped\n".into(), String::new()));
+    for stop_command in [&["stop", "1"][..], &["stop", "n1", "--kill"]] {
+        assert_eq!(run_command(stop_command), (0, "n1 has stopped\n".into(), String::new()));
         assert_eq!(listed(dir), [(1, None, "stopped".into())]);
-        assert_eq!(of(how), (1, String::new(), "a3: n1 is not running\n".into()));
-        let (code, stdout, stderr) = of(&["start", "1"]);
+        assert_eq!(run_command(stop_command), (1, String::new(), "a3: n1 is not running\n".into()));
+
+        let (code, stdout, stderr) = run_command(&["start", "1"]);
+        assert_eq!(code, 0, "{stdout}{stderr}");
         assert!(
-            code == 0 && stdout.contains(&format!("http://127.0.0.1:{port}/swagger-ui/")),
+            stdout.contains(&format!("http://127.0.0.1:{port}/swagger-ui/")),
             "{stdout}{stderr}"
         );
-        assert!(of(&["start", "1"]).2.contains("n1 is already running"));
+        assert!(run_command(&["start", "1"]).2.contains("n1 is already running"));
     }
-    let (code, _, stderr) = of(&["stop", "9"]);
-    assert!(code == 3 && stderr.contains("there is no node n9"), "{stderr}");
+
+    let (code, _, stderr) = run_command(&["stop", "9"]);
+    assert_eq!(code, 3, "{stderr}");
+    assert!(stderr.contains("there is no node n9"), "{stderr}");
 
     // The REST port of n2 is in use, so the new node gets the next number.
     let _taken = TcpListener::bind(("127.0.0.1", port + 1)).unwrap();
-    let (code, stdout, stderr) = of(&["add", "--zone", "b"]);
+    let (code, stdout, stderr) = run_command(&["add", "--zone", "b"]);
     assert_eq!(code, 0, "{stderr}");
     assert!(stdout.contains(&format!("http://127.0.0.1:{}/", port + 2)), "{stdout}");
     assert!(stderr.starts_with("one of n2's ports is in use, so the new node is n3"), "{stderr}");
     assert_eq!(listed(dir).iter().map(|row| row.0).collect::<Vec<_>>(), [1, 3]);
 
     assert_eq!(dev.interrupt(), 0);
-    let (code, _, stderr) = of(&["ls"]);
-    assert!(code == 69 && stderr.contains("a3 dev is not running in"), "{stderr}");
+    let (code, _, stderr) = run_command(&["ls"]);
+    assert_eq!(code, 69, "{stderr}");
+    assert!(stderr.contains("a3 dev is not running in"), "{stderr}");
     assert!(TcpListener::bind(("127.0.0.1", port)).is_ok(), "the nodes end with `a3 dev`");
 }
 
 #[test]
 fn mesh_ports_in_use_are_replaced_by_free_ones() {
     let temporary = tempfile::tempdir().unwrap();
-    let (dir, port) = (temporary.path().to_str().unwrap(), free_ports());
-    let must = |what: &[&str]| {
+    let dir = temporary.path().to_str().unwrap();
+    let port = free_ports();
+    let run_ok = |arguments: &[&str]| {
         let (code, stdout, stderr) =
-            code_and_output(a3(what).env("A3_DEV_DIR", dir).output().unwrap());
-        assert_eq!(code, 0, "{what:?}: {stderr}");
+            code_and_output(a3(arguments).env("A3_DEV_DIR", dir).output().unwrap());
+        assert_eq!(code, 0, "{arguments:?}: {stderr}");
         stdout
     };
+
     // If binding fails, the port is in use anyway.
     let _taken = [1, 2].map(|n| TcpListener::bind(("127.0.0.1", port + n + 42_050)));
     let dev = Dev::start_with_any_mesh(temporary.path(), port, &["--nodes", "2"]);
-    assert!(must(&["dev", "add"]).contains("\nn3 "));
-    let rows: serde_json::Value = serde_json::from_str(&must(&["dev", "ls", "-ojson"])).unwrap();
-    must(&["dev", "kill", "1"]);
+    assert!(run_ok(&["dev", "add"]).contains("\nn3 "));
+
+    let rows: serde_json::Value = serde_json::from_str(&run_ok(&["dev", "ls", "-ojson"])).unwrap();
+    run_ok(&["dev", "kill", "1"]);
     let _taken_meanwhile = TcpListener::bind(rows[0]["mesh"].as_str().unwrap());
-    must(&["dev", "heal"]);
-    must(&["health", "--wait=60s", "--host", "n2"]);
+    run_ok(&["dev", "heal"]);
+    run_ok(&["health", "--wait=60s", "--host", "n2"]);
     assert_eq!(dev.interrupt(), 0);
 
-    // All three nodes now have other ports than those in the topology.
+    // All three nodes now listen on ports that differ from those in the topology.
     let dev = Dev::start_with_any_mesh(temporary.path(), port, &["--nodes", "2"]);
-    must(&["health", "--wait=60s", "--host", "n1"]);
+    run_ok(&["health", "--wait=60s", "--host", "n1"]);
     assert_eq!(dev.interrupt(), 0);
 }
 
@@ -153,55 +164,69 @@ fn node_without_its_database_is_not_listed_as_left() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().to_str().unwrap();
     let _dev = Dev::start(temporary.path(), free_ports());
+
     assert_eq!(run(&["dev", "stop", "1", "--dir", dir]).0, 0);
     std::fs::remove_file(temporary.path().join("node1/a3.db")).unwrap();
+
     let (code, _, stderr) = run(&["dev", "start", "1", "--dir", dir]);
-    assert!(code == 1 && stderr.contains("database"), "{stderr}");
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("database"), "{stderr}");
     assert_eq!(listed(dir), [(1, None, "exited with code 78".into())]);
 }
 
 #[test]
 fn single_running_cluster_is_found_without_its_directory() {
     let temporary = tempfile::tempdir().unwrap();
-    let of =
-        |what: &[&str]| code_and_output(a3(what).env("TMPDIR", temporary.path()).output().unwrap());
-    let (code, _, stderr) = of(&["dev", "ls"]);
-    assert!(code == 69 && stderr.contains("start it in another terminal"), "{stderr}");
+    let run_command = |arguments: &[&str]| {
+        code_and_output(a3(arguments).env("TMPDIR", temporary.path()).output().unwrap())
+    };
+    let (code, _, stderr) = run_command(&["dev", "ls"]);
+    assert_eq!(code, 69, "{stderr}");
+    assert!(stderr.contains("start it in another terminal"), "{stderr}");
+
     let [first, second] = ["a3-dev-1", "a3-dev-2"].map(|name| temporary.path().join(name));
     std::fs::create_dir(&first).unwrap();
     std::fs::create_dir(&second).unwrap();
     let dev = Dev::start(&second, free_ports());
-    assert_eq!(of(&["dev", "ls"]).0, 0);
-    let (code, _, stderr) = of(&["put", "name", "anas", "--host", "n1"]);
+    assert_eq!(run_command(&["dev", "ls"]).0, 0);
+    let (code, _, stderr) = run_command(&["put", "name", "anas", "--host", "n1"]);
     assert_eq!(code, 0, "n1 is a node of the cluster: {stderr}");
+
     let other = Dev::start(&first, free_ports());
-    let (code, _, stderr) = of(&["dev", "ls"]);
-    assert!(code == 2 && stderr.contains(first.to_str().unwrap()), "{stderr}");
+    let (code, _, stderr) = run_command(&["dev", "ls"]);
+    assert_eq!(code, 2, "{stderr}");
+    assert!(stderr.contains(first.to_str().unwrap()), "{stderr}");
     assert_eq!((dev.interrupt(), other.interrupt()), (0, 0));
 }
 
 #[test]
 fn secured_cluster_stays_secured_and_is_used_with_its_files() {
     let temporary = tempfile::tempdir().unwrap();
-    let (dir, port) = (temporary.path().to_str().unwrap(), free_ports());
+    let dir = temporary.path().to_str().unwrap();
+    let port = free_ports();
     let host = format!("127.0.0.1:{port}");
     let put = |variables: &[(&str, String)]| {
         let mut command = a3(&["put", "name", "anas", "--host", &host]);
         code_and_output(command.envs(variables.iter().cloned()).output().unwrap())
     };
+
     for options in [&["--secure"][..], &[]] {
         let dev = Dev::start_with(temporary.path(), port, options);
         let (code, _, stderr) = put(&[]);
-        assert!(code == 1 && stderr.contains("requires an access token"), "{code}: {stderr}");
+        assert_eq!(code, 1, "{code}: {stderr}");
+        assert!(stderr.contains("requires an access token"), "{code}: {stderr}");
+
         let (code, _, stderr) = put(&[("CLUSTER_CA", format!("{dir}/cluster.pem"))]);
         assert_eq!(code, 0, "{stderr}");
         let token = std::fs::read_to_string(temporary.path().join("admin.token")).unwrap();
         let (code, _, stderr) = put(&[("A3_TOKEN", token)]);
         assert_eq!(code, 0, "{stderr}");
+
         assert_eq!(run(&["dev", "stop", "1", "--dir", dir]).0, 0);
         let (code, _, stderr) = run(&["dev", "start", "1", "--dir", dir]);
         assert_eq!((code, dev.interrupt()), (0, 0), "{stderr}");
     }
+
     for secret in ["cluster.pem", "admin.token", "curl.conf"] {
         let mode = temporary.path().join(secret).metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{secret}");

@@ -6,10 +6,10 @@ use std::sync::mpsc::{Receiver, channel};
 
 /// A canned response: the request line to match, the status and the body. If several match a
 /// request, they are sent in order, and the last one repeats.
-pub(crate) type Scene = (&'static str, u16, &'static str);
+pub(crate) type Stub = (&'static str, u16, &'static str);
 
 /// The response body for a request that matches no stub.
-pub(crate) const NONE: &str =
+pub(crate) const NO_CHANGE: &str =
     r#"{"title":"No topology change is in progress","code":"no-such-change"}"#;
 
 pub(crate) struct Request {
@@ -53,14 +53,14 @@ pub(crate) struct FakeNode {
 
 impl FakeNode {
     /// Starts a server that sends canned responses.
-    pub(crate) fn start(scenes: &[Scene]) -> Self {
-        let mut scenes = scenes.to_vec();
+    pub(crate) fn start(stubs: &[Stub]) -> Self {
+        let mut stubs = stubs.to_vec();
         Self::responding(move |request| {
-            let mut matching = (0..scenes.len()).filter(|at| scenes[*at].0 == request.line());
+            let mut matching = (0..stubs.len()).filter(|at| stubs[*at].0 == request.line());
             let (_, status, body) = match (matching.next(), matching.next()) {
-                (Some(at), Some(_)) => scenes.remove(at),
-                (Some(at), None) => scenes[at],
-                (None, _) => ("", 404, NONE),
+                (Some(at), Some(_)) => stubs.remove(at),
+                (Some(at), None) => stubs[at],
+                (None, _) => ("", 404, NO_CHANGE),
             };
             response(status, "", body.as_bytes())
         })

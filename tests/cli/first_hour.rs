@@ -7,7 +7,7 @@ use std::path::Path;
 use super::terminal::Terminal;
 use crate::waiting::free_ports;
 
-/// The columns of the banner at which a line to try and its explanation begin.
+/// The banner columns that hold a suggested command. Its explanation follows them.
 const BANNER_COLUMNS: std::ops::Range<usize> = 13..49;
 
 /// Starts `a3 dev`, and returns it with its banner.
@@ -26,7 +26,8 @@ fn stop(mut dev: Terminal) {
 /// Returns the response to a GET, which must have the status 200.
 fn get(url: &str) -> String {
     let (host, path) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
-    let (mut stream, mut response) = (TcpStream::connect(host).unwrap(), String::new());
+    let mut stream = TcpStream::connect(host).unwrap();
+    let mut response = String::new();
     write!(stream, "GET /{path} HTTP/1.0\r\nHost: {host}\r\nAccept: text/html\r\n\r\n").unwrap();
     stream.read_to_string(&mut response).unwrap();
     assert!(response.starts_with("HTTP/1.0 200"), "{url}: {response}");
@@ -38,6 +39,7 @@ fn each_line_of_the_banner_works_in_its_order() {
     let home = tempfile::tempdir().unwrap();
     let (dev, banner) = dev(home.path(), "");
     assert!(banner.contains("3 nodes, 2 copies"), "{banner}");
+
     let rows = banner.lines().filter(|line| line.starts_with("  "));
     let lines = rows.map(|row| row[BANNER_COLUMNS.start..row.len().min(BANNER_COLUMNS.end)].trim());
     let mut tried = 0;
@@ -50,42 +52,51 @@ fn each_line_of_the_banner_works_in_its_order() {
         }
         tried += 1;
     }
+
     assert_eq!(tried, 8, "{banner}");
     stop(dev);
 }
 
-/// The learner quits at the worst moment for the next line of the banner.
+/// Quits with two nodes dead, which is the worst case for the banner's next command.
 fn learn_until_two_nodes_are_dead(home: &Path) {
     let mut learner = Terminal::start(home, "a3 learn");
     let screen = learner.answer("Enter changes it to three copies >", "");
     assert!(!screen.contains("Your guess"), "{screen}");
     learner.answer("Your guess", "1");
     learner.until("You guessed right.");
+
     learner.answer(" >", "next");
     learner.answer("Your guess", "1");
     assert!(learner.answer("Enter continues >", "").contains("On the disks"));
+
     learner.until("Does n1 accept a write?");
     learner.answer("Your guess", "2");
     learner.until("1 of 3 replicas can be reached, quorum needs 2");
+
     learner.answer(" >", "quit");
     let (code, text) = learner.finish();
-    assert!(code == 0 && !text.contains("epoch") && !text.contains("slot"), "{text}");
+    assert_eq!(code, 0, "{text}");
+    assert!(!text.contains("epoch"), "{text}");
+    assert!(!text.contains("slot"), "{text}");
 }
 
 #[test]
 fn interrupted_lesson_removes_its_node_and_begins_again() {
     let home = tempfile::tempdir().unwrap();
     let (mut dev, _) = dev(home.path(), "--rf 3");
+
     let mut learner = Terminal::start(home.path(), "a3 learn 10");
     learner.answer("Enter runs them >", "");
     learner.until("$ a3 change --wait");
     learner.press_ctrl_c();
     let (code, text) = learner.finish();
-    assert!(code == 0 && text.ends_with("To continue, run: a3 learn 10\n"), "{text}");
+    assert_eq!(code, 0, "{text}");
+    assert!(text.ends_with("To continue, run: a3 learn 10\n"), "{text}");
 
     let mut learner = Terminal::start(home.path(), "a3 learn 10");
     assert!(learner.answer(" >", "quit").ends_with("Enter runs them > "));
     assert_eq!(learner.finish().0, 0);
+
     dev.until("has left the cluster");
     let listed = Terminal::run(home.path(), "a3 dev ls");
     let n4 = listed.lines().find(|line| line.starts_with("n4")).unwrap();
@@ -100,15 +111,20 @@ fn result_of_a_step_stays_on_the_screen_beside_its_explanation() {
         |count: u8| format!("\n\nCount.\n\n    $ seq -f 'row %g.' {count}\n\nThat was {count}.");
     let lesson = format!("# Rows{}", [17, 21, 1, 2].map(step).concat());
     std::fs::write(home.path().join("rows.md"), lesson).unwrap();
+
     let line = format!("a3 learn rows.md --base-port {}", free_ports());
     let mut learner = Terminal::start(home.path(), &line);
     learner.answer("Enter runs it >", "");
     let screen = learner.answer("Enter continues >", "");
-    assert!(screen.contains("row 1.") && screen.contains("That was 17."), "{screen}");
+    assert!(screen.contains("row 1."), "{screen}");
+    assert!(screen.contains("That was 17."), "{screen}");
+
     learner.answer("Enter runs it >", "");
     let screen = learner.answer("Enter continues >", "");
-    assert!(screen.contains("row 1.") && screen.contains("row 21."), "{screen}");
+    assert!(screen.contains("row 1."), "{screen}");
+    assert!(screen.contains("row 21."), "{screen}");
     assert!(learner.answer("Enter continues >", "").contains("That was 21."));
+
     learner.answer("Enter runs it >", "");
     assert!(
         learner.answer(" >", "quit").ends_with("Enter runs it > "),
@@ -122,20 +138,24 @@ fn output_of_commands_fits_the_terminal() {
     let home = tempfile::tempdir().unwrap();
     let (dev, _) = dev(home.path(), "");
     let run = |line: &str| Terminal::run(home.path(), &format!("env A3_HOST=n1 a3 {line}"));
+
     run("put a/key/of/twenty/bytes blue");
     let listing = run("ls --long");
     let header: Vec<&str> = listing.lines().next().unwrap().split_whitespace().collect();
     assert_eq!(header, ["BYTES", "VERSION", "TYPE", "EXPIRES", "KEY"]);
     assert_eq!(run("ls --long | wc -l").trim(), "1", "scripts get no header");
+
     run("dev add");
     for line in ["ring", "change --wait", "dev ls", "repair --wait", "events", "config"] {
-        // The change may be over, which is exit code 3.
+        // Ignore the exit code, which is 3 if the change has already finished.
         Terminal::start(home.path(), &format!("env A3_HOST=n1 a3 {line}")).finish();
     }
     run("weight n4 2 --yes --wait");
+
     run("dev kill 2");
     let mut status = Terminal::start(home.path(), "a3 status --host n1");
     assert!(status.finish().1.contains("a3 dev heal"));
+
     run("dev kill 3");
     run("dev kill 4");
     let mut refused = Terminal::start(home.path(), "a3 put k v --if-absent --host n1");
@@ -145,25 +165,30 @@ fn output_of_commands_fits_the_terminal() {
 
 #[test]
 fn nodes_that_started_alone_say_how_to_form_a_cluster() {
-    let (home, port) = (tempfile::tempdir().unwrap(), free_ports());
+    let home = tempfile::tempdir().unwrap();
+    let port = free_ports();
     let start = |node: u16, settings: &str| {
         let ports = format!("HTTP_PORT={} GRPC_PORT={}", port + node, port + 8 + node);
         Terminal::start(home.path(), &format!("env NODE_NUM={node} {ports} {settings} a3 serve"))
     };
+
     for node in [1, 2] {
         let mut alone = start(node, "");
-        let said = alone.until("ready at");
-        assert!(said.starts_with(&format!("n{node} is starting as a single-node")), "{said}");
-        assert!(said.contains("CLUSTER_SIZE=3 SEEDS="), "{said}");
+        let output = alone.until("ready at");
+        assert!(output.starts_with(&format!("n{node} is starting as a single-node")), "{output}");
+        assert!(output.contains("CLUSTER_SIZE=3 SEEDS="), "{output}");
         alone.press_ctrl_c();
         assert_eq!(alone.exit().0, 0);
     }
+
     let together = format!("CLUSTER_SIZE=2 SEEDS=127.0.0.1:{},127.0.0.1:{}", port + 9, port + 10);
     let mut first = start(1, &together);
     first.until("CLUSTER_SIZE=2 has no effect");
-    let (code, said) = start(2, &together).exit();
-    let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(code == 78 && said.contains("Move data/node2 aside"), "{said}");
+    let (code, output) = start(2, &together).exit();
+    let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(code, 78, "{output}");
+    assert!(output.contains("Move data/node2 aside"), "{output}");
+
     std::fs::remove_dir_all(home.path().join("data/node2")).unwrap();
     start(2, &together).until("n2 is a member of n1, n2");
 }

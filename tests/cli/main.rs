@@ -22,12 +22,12 @@ use std::process::Output;
 use assert_cmd::Command;
 
 use crate::fake::{FakeNode, Request, response};
-use crate::waiting::{PATIENCE, free_ports};
+use crate::waiting::{WAIT_TIMEOUT, free_ports};
 
 /// Returns a command that runs the binary with an empty environment.
 fn a3(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
-    command.env_clear().args(arguments).timeout(PATIENCE);
+    command.env_clear().args(arguments).timeout(WAIT_TIMEOUT);
     command
 }
 

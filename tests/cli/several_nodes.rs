@@ -15,10 +15,12 @@ fn first_ready_node_of_a_list_is_used() {
     let starting = FakeNode::start(&[NOT_READY]);
     let ready = FakeNode::start(&[READY, ("GET /kv/k", 200, "v")]);
     let hosts = [unused_address(), starting.address.clone(), ready.address.clone()].join(",");
+
     assert_eq!(run(&["get", "k", "--host", &hosts]), (0, "v".into(), String::new()));
     let mut from_environment = a3(&["get", "k"]);
     let output = from_environment.env("A3_HOST", &hosts).output().unwrap();
     assert_eq!(code_and_output(output), (0, "v".into(), String::new()));
+
     assert_eq!(starting.requests(), ["GET /readyz"; 2]);
     assert_eq!(ready.requests(), ["GET /readyz", "GET /kv/k", "GET /readyz", "GET /kv/k"]);
 
@@ -28,17 +30,19 @@ fn first_ready_node_of_a_list_is_used() {
     assert!(none.iter().all(|address| stderr.contains(address)), "{stderr}");
 }
 
-/// A paused node behaves like this: the system accepts the connection, and no response arrives.
+/// Imitates a paused node: the kernel accepts the connection, but no response arrives.
 #[test]
 fn paused_node_is_given_up_a_second_after_the_timeout() {
     let paused = TcpListener::bind("127.0.0.1:0").unwrap();
     let paused = paused.local_addr().map(|address| (paused, address.to_string())).unwrap();
+
     for command in [&["put", "k", "v"][..], &["get", "k"], &["ls"], &["ring"], &["export"]] {
         let options = ["--timeout", "500ms", "--host", &paused.1];
         let (code, _, stderr) = run(&[command, &options].concat());
         assert_eq!(code, 69, "{command:?}: {stderr}");
         assert!(stderr.contains("no response within 1500ms"), "{command:?}: {stderr}");
     }
+
     let next = FakeNode::start(&[READY, ("GET /kv/k?timeout=3000ms", 200, "v")]);
     let hosts = format!("{},{}", paused.1, next.address);
     let (code, stdout, stderr) = run(&["get", "k", "--timeout", "3s", "--host", &hosts]);
@@ -53,9 +57,11 @@ fn json_output_includes_errors() {
     let error: Value = serde_json::from_str(&stderr).unwrap();
     assert_eq!((code, stdout.as_str(), &error["error"]["exit_code"]), (4, "", &json!(4)));
     assert_eq!(error["error"]["problem"]["outcome"], "not_applied");
+
     let (code, _, stderr) = run(&["get", "k", "--timeout", "5", "-o", "json"]);
     let error: Value = serde_json::from_str(&stderr).unwrap();
     assert_eq!((code, &error["error"]["exit_code"]), (2, &json!(2)));
+
     let (_, _, stderr) = run(&["plan", "leave", "n2", "-o", "json", "--host", &unused_address()]);
     let error: Value = serde_json::from_str(&stderr).unwrap();
     assert!(error["error"]["message"].as_str().unwrap().contains("cannot connect"), "{error}");
@@ -72,8 +78,10 @@ fn keys_with_a_prefix_are_deleted_page_by_page() {
         ("POST /batch", 200, r#"{"done":2,"failed":0,"results":[]}"#),
         ("POST /batch", 200, r#"{"done":1,"failed":0,"results":[]}"#),
     ]);
+
     let deleted = node.run(&["delete", "--prefix", "a", "--yes"]);
     assert_eq!(deleted, (0, "deleted 3 keys\n".into(), String::new()));
+
     let requests = node.requests();
     let sent: Value = serde_json::from_str(requests[1].split_once("batch ").unwrap().1).unwrap();
     let exact = json!({"op": "delete", "key_base64": "Yf8="});
@@ -81,7 +89,8 @@ fn keys_with_a_prefix_are_deleted_page_by_page() {
 
     let everything = FakeNode::start(&[("GET /kv?limit=1000&prefix=", 200, last)]);
     let (code, _, stderr) = everything.run(&["delete", "--prefix", ""]);
-    assert!(code == 2 && stderr.contains("nothing was deleted"), "{stderr}");
+    assert_eq!(code, 2, "{stderr}");
+    assert!(stderr.contains("nothing was deleted"), "{stderr}");
 }
 
 #[test]
@@ -95,15 +104,18 @@ fn placement_hints_and_events_are_shown() {
         ("GET /cluster", 200, cluster),
         ("GET /cluster/events", 200, events),
     ]);
+
     for (command, wanted) in [
         (&["where", "a/b"][..], "slot 0c"),
         (&["hints"], "n2"),
         (&["events", "--limit", "1"], "01 Jan 1970 00:00:01  n2 is back\n"),
     ] {
         let (code, stdout, stderr) = node.run(command);
-        assert!(code == 0 && stdout.contains(wanted), "{command:?}: {stdout}{stderr}");
+        assert_eq!(code, 0, "{command:?}: {stdout}{stderr}");
+        assert!(stdout.contains(wanted), "{command:?}: {stdout}{stderr}");
         let (code, stdout, _) = node.run(&[command, &["-o", "json"]].concat());
-        assert!(code == 0 && serde_json::from_str::<Value>(&stdout).is_ok(), "{stdout}");
+        assert_eq!(code, 0, "{stdout}");
+        assert!(serde_json::from_str::<Value>(&stdout).is_ok(), "{stdout}");
     }
 }
 
@@ -119,17 +131,22 @@ fn trace_is_shown_beside_the_result_and_the_error() {
         ("GET /traces/", 200, open),
         ("GET /traces/", 200, complete),
     ]);
+
     let diagram = "    ms  n1\n   0.0  late\n";
     assert_eq!(node.run(&["get", "k", "--trace"]), (0, "v".into(), format!("\n\n{diagram}")));
     for (command, wanted) in [(&["put", "k", "v", "--ttl", "1s"][..], 0), (&["delete", "k"], 69)] {
         let (code, stdout, stderr) = node.run(&[command, &["--trace"]].concat());
-        assert!(code == wanted && stdout.contains(diagram), "{stdout}{stderr}");
+        assert_eq!(code, wanted, "{stdout}{stderr}");
+        assert!(stdout.contains(diagram), "{stdout}{stderr}");
         let (code, stdout, _) = node.run(&[command, &["--trace", "-o", "json"]].concat());
         let document: Value = serde_json::from_str(&stdout).unwrap();
         assert_eq!((code, &document["trace"]["complete"]), (wanted, &json!(true)));
         assert_eq!(document["message"] == "stored", wanted == 0);
     }
-    let forgetful = FakeNode::start(&[("GET /kv/k?trace=true", 200, "v")]);
-    let (code, stdout, stderr) = forgetful.run(&["get", "k", "--trace"]);
-    assert!(code == 0 && stdout == "v" && stderr.contains("no trace"), "{stderr}");
+
+    let without_traces = FakeNode::start(&[("GET /kv/k?trace=true", 200, "v")]);
+    let (code, stdout, stderr) = without_traces.run(&["get", "k", "--trace"]);
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stdout == "v", "{stderr}");
+    assert!(stderr.contains("no trace"), "{stderr}");
 }

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::waiting::PATIENCE;
+use crate::waiting::WAIT_TIMEOUT;
 
 const COLUMNS: u16 = 80;
 const ROWS: u16 = 24;
@@ -78,7 +78,7 @@ impl Terminal {
 
     /// Returns false at the end of the output.
     fn receive(&mut self) -> bool {
-        let received = self.output.recv_timeout(PATIENCE);
+        let received = self.output.recv_timeout(WAIT_TIMEOUT);
         assert_ne!(received, Err(RecvTimeoutError::Timeout), "it hangs:\n{}", self.text());
         received.map(|bytes| self.printed.extend(bytes)).is_ok()
     }

@@ -1,4 +1,4 @@
-//! `a3 dev -- COMMAND`, and what tests of applications do with its cluster.
+//! `a3 dev -- COMMAND`, and the ways in which an application's tests use its cluster.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -10,12 +10,12 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
 
 use super::{a3, code_and_output, run};
-use crate::waiting::{PATIENCE, eventually_ok};
+use crate::waiting::{WAIT_TIMEOUT, eventually_ok};
 
 /// A script that runs until its stdin is closed, and then fails.
-const WAITS: &str = "ready; read line; exit 7";
+const WAIT_THEN_FAIL: &str = "ready; read line; exit 7";
 
-/// A shell script with a cluster. The script calls `ready` first.
+/// A shell script that runs under `a3 dev`. It must call `ready` before printing anything.
 struct Wrapped {
     process: Child,
     stdout: BufReader<ChildStdout>,
@@ -26,7 +26,8 @@ struct Wrapped {
 
 impl Wrapped {
     fn start(options: &[&str], variables: &[(&str, &str)], script: &str) -> Self {
-        let (home, program) = (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_BIN_EXE_a3")));
+        let home = tempfile::tempdir().unwrap();
+        let program = Path::new(env!("CARGO_BIN_EXE_a3"));
         let mut command = Command::new(program);
         command.env_clear().env("TMPDIR", home.path()).env("REQUEST_TIMEOUT", "10s");
         command.env("PATH", format!("{}:/usr/bin:/bin", program.parent().unwrap().display()));
@@ -34,6 +35,7 @@ impl Wrapped {
         command.arg(format!("ready() {{ echo $A3_HOST $A3_DEV_DIR; }}; {script}"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = command.process_group(0).spawn().unwrap();
+
         let mut stdout = BufReader::new(process.stdout.take().unwrap());
         let line = (&mut stdout).lines().next().unwrap().unwrap();
         let (hosts, dir) = line.split_once(' ').unwrap();
@@ -54,11 +56,13 @@ impl Wrapped {
         self.a3("dev ls").split_once("faults: ").unwrap_or_default().1.trim().to_owned()
     }
 
-    /// Returns all that a node sends for a request.
+    /// Sends a request, and returns the raw response.
     fn send(&self, node: usize, line: &str, headers: &str, body: &str) -> String {
-        let (host, length) = (&self.hosts[node - 1], body.len());
-        let (mut stream, mut response) = (TcpStream::connect(host).unwrap(), String::new());
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let host = &self.hosts[node - 1];
+        let length = body.len();
+        let mut stream = TcpStream::connect(host).unwrap();
+        let mut response = String::new();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let head = format!("Host: {host}\r\nConnection: close\r\nContent-Length: {length}");
         stream
             .write_all(format!("{line} HTTP/1.1\r\n{head}\r\n{headers}\r\n{body}").as_bytes())
@@ -86,22 +90,27 @@ fn command_gets_a_ready_cluster_that_others_do_not_find() {
         ("DEFAULT_TTL", "k=1h"),
     ];
     let dev = Wrapped::start(&[], &inherited, "ready; cat; echo .$A3_TOKEN$A3_CA_FILE$CLUSTER_CA");
+
     for node in 1..=3 {
         let response = dev.send(node, "PATCH /kv/k?add=1", "", "");
         assert!(response.contains("a3-expires-at"), "{response}");
     }
-    let beside = a3(&["dev", "kill", "2"]).env("TMPDIR", dev.home.path()).output().unwrap();
-    assert_eq!(beside.status.code(), Some(69));
+
+    let outsider = a3(&["dev", "kill", "2"]).env("TMPDIR", dev.home.path()).output().unwrap();
+    assert_eq!(outsider.status.code(), Some(69));
+
     dev.a3("health --ready");
     dev.a3("dev kill 1");
     assert_eq!(dev.a3("add k"), "4\n");
     dev.a3("dev heal");
     assert!(dev.send(1, "GET /kv/k", "", "").ends_with('4'), "n1 has its port again");
+
     let dir = dev.dir.clone();
     assert_eq!(dev.finish(), (0, ".\n".into(), String::new()));
     let (code, _, stderr) =
         code_and_output(a3(&["get", "k"]).env("A3_DEV_DIR", dir).output().unwrap());
-    assert!(code == 69 && stderr.contains("unset A3_DEV_DIR"), "{stderr}");
+    assert_eq!(code, 69, "{stderr}");
+    assert!(stderr.contains("unset A3_DEV_DIR"), "{stderr}");
 }
 
 #[test]
@@ -120,20 +129,22 @@ fn exit_codes_are_those_of_a_shell() {
         (&["--rf=2", "--", "/bin/sh"], 2, "--rf 2 needs at least 2 nodes"),
     ] {
         let (code, _, stderr) = run(&[&["dev", "--nodes=1"], words].concat());
-        assert!(code == wanted && stderr.contains(text), "{code} {stderr}");
+        assert_eq!(code, wanted, "{code} {stderr}");
+        assert!(stderr.contains(text), "{code} {stderr}");
     }
+
     assert!(run(&["dev", "pytest"]).2.contains("a3 dev -- pytest"));
     assert!(run(&["dev", "restart"]).2.contains("a3 dev stop NODE"));
 }
 
 #[test]
 fn signal_reaches_the_command_once_while_the_cluster_serves() {
-    // A second signal would arrive during the sleep, and add again.
+    // A duplicate signal would arrive during the sleep and increment the key again.
     let script = "trap 'a3 add k' INT TERM; ready; read line; sleep 1; exit 3";
     for send in [kill_process, kill_process_group] {
         for signal in [Signal::INT, Signal::TERM] {
             let mut dev = Wrapped::start(&["--nodes=1"], &[], script);
-            // Gives the shell the time to reach `read`.
+            // This also gives the shell time to reach `read`.
             dev.a3("put k 0");
             send(Pid::from_child(&dev.process), signal).unwrap();
             dev.stdout.fill_buf().unwrap();
@@ -150,6 +161,7 @@ fn killed_dev_leaves_no_command_no_node_and_no_file() {
         dev.a3("dev freeze 2");
         dev.a3("put k v");
         dev.a3("dev pause 1");
+
         send(Pid::from_child(&dev.process), Signal::KILL).unwrap();
         eventually_ok("the cleanup", || {
             if Path::new(&dev.dir).exists() { Err(dev.dir.clone()) } else { Ok(()) }
@@ -162,13 +174,14 @@ fn killed_dev_leaves_no_command_no_node_and_no_file() {
 
 #[test]
 fn drop_loses_the_response_to_one_applied_write() {
-    let dev = Wrapped::start(&[], &[], WAITS);
+    let dev = Wrapped::start(&[], &[], WAIT_THEN_FAIL);
     dev.a3("dev drop");
     dev.a3("dev load on");
     eventually_ok("a write of the load", || {
         Some(dev.a3("ls")).filter(|keys| keys.contains("quorum")).ok_or(String::new())
     });
     dev.a3("dev load off");
+
     for (line, headers, body, status) in [
         ("GET /kv/k", "", "", 404),
         ("POST /batch", "", r#"{"ops":[{"op":"get","key":"k"}]}"#, 200),
@@ -180,33 +193,38 @@ fn drop_loses_the_response_to_one_applied_write() {
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{line}: {response}");
     }
     assert_eq!(dev.faults(), "drop n1; drop n2; drop n3");
+
     assert_eq!(dev.send(1, "PATCH /kv/k?add=1", "", ""), "");
     assert!(dev.send(1, "PATCH /kv/k?add=1", "", "").contains(r#""value":2"#));
     assert_eq!(dev.send(2, "POST /batch", "", r#"{"ops":[{"op":"delete","key":"j"}]}"#), "");
     assert_eq!(dev.faults(), "drop n3");
+
     dev.a3("dev heal");
     assert!(dev.send(3, "PATCH /kv/k?add=1", "", "").contains(r#""value":3"#));
 
     let (code, _, report) = dev.finish();
     let (logs, faults) = report.split_once("sh exited with code 7").unwrap();
-    assert!(code == 7 && logs.contains("\n  n3 2"), "{report}");
+    assert_eq!(code, 7, "{report}");
+    assert!(logs.contains("\n  n3 2"), "{report}");
     let faults = faults.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1));
     assert_eq!(faults.collect::<Vec<_>>(), ["drop", "n1", "n2", "heal"]);
 }
 
 #[test]
 fn faults_of_a_node_are_healed_one_by_one() {
-    let dev = Wrapped::start(&[], &[], WAITS);
+    let dev = Wrapped::start(&[], &[], WAIT_THEN_FAIL);
     let faults = ["cut n1 n2,n3", "slow n1 10ms", "clock n1 +1s", "freeze n1", "drop n1"];
     for line in faults.iter().chain(&["pause 1", "heal 1 --only kill", "heal 1 --only fill"]) {
         dev.a3(&format!("dev {line}"));
     }
     assert!(dev.a3("dev ls").contains("paused"));
+
     dev.a3("dev kill 1");
     dev.a3("dev heal 1 --only pause");
     assert!(dev.a3("dev ls").contains("stopped"));
     dev.a3("dev heal 1 --only kill");
     assert!(!dev.a3("dev ls").contains("stopped"));
+
     for (at, fault) in faults.iter().enumerate() {
         assert_eq!(dev.faults(), faults[at..].join("; "));
         dev.a3(&format!("dev heal 1 --only {}", fault.split(' ').next().unwrap()));
@@ -217,14 +235,17 @@ fn faults_of_a_node_are_healed_one_by_one() {
 
 #[test]
 fn chaos_heals_each_fault_before_the_next() {
-    let mut dev = Wrapped::start(&["--chaos", "7"], &[], WAITS);
+    let mut dev = Wrapped::start(&["--chaos", "7"], &[], WAIT_THEN_FAIL);
     let stderr = BufReader::new(dev.process.stderr.as_mut().unwrap());
     let lines: Vec<String> = stderr.lines().take(3).map(Result::unwrap).collect();
     let report = dev.finish().2;
-    assert!(lines[0].ends_with("--chaos 7") && report.ends_with("--chaos 7\n"), "{report}");
+
+    assert!(lines[0].ends_with("--chaos 7"), "{report}");
+    assert!(report.ends_with("--chaos 7\n"), "{report}");
     let faults = report.split_once("in order").unwrap().1.lines().skip(1);
     let faults: Vec<&str> = faults.map(|line| line.trim().split_once(' ').unwrap().1).collect();
-    assert!(lines[1].contains(faults[0]) && lines[2].contains(faults[2]), "{lines:?} {report}");
+    assert!(lines[1].contains(faults[0]), "{lines:?} {report}");
+    assert!(lines[2].contains(faults[2]), "{lines:?} {report}");
     assert!(faults[1].starts_with("heal"), "{report}");
 }
 
@@ -233,19 +254,28 @@ fn logs_and_the_terminal_show_events_and_refused_pages() {
     let settings = [("DEBUG_LOG", "true"), ("CORS_ORIGINS", "http://localhost:1")];
     let mut dev = Wrapped::start(&["--nodes=1"], &settings, "ready; exec a3 dev logs");
     let from = |port: u8| {
-        let asks = "Access-Control-Request-Headers: a3-route,idempotency-key";
-        dev.send(1, "OPTIONS /kv/k", &format!("Origin: http://localhost:{port}\r\n{asks}\r\n"), "")
+        let requested_headers = "Access-Control-Request-Headers: a3-route,idempotency-key";
+        dev.send(
+            1,
+            "OPTIONS /kv/k",
+            &format!("Origin: http://localhost:{port}\r\n{requested_headers}\r\n"),
+            "",
+        )
     };
+
     let allowed = [1, 2, 2].map(|port| from(port).contains("access-control-allow-origin"));
     assert_eq!(allowed, [true, false, false]);
     assert!(from(1).contains("access-control-allow-headers: a3-route,idempotency-key"));
+
     dev.a3("put color blue");
     assert!((&mut dev.stdout).lines().any(|line| line.unwrap().contains("key=color")));
     let advice = "CORS_ORIGINS=http://localhost:1,http://localhost:2 a3 dev";
     assert!(dev.a3("dev logs --no-follow").contains(advice));
     assert_eq!(dev.a3("dev logs 1 --lines 2 --no-follow").lines().count(), 2);
+
     kill_process(Pid::from_child(&dev.process), Signal::TERM).unwrap();
     let (code, _, stderr) = dev.finish();
-    assert!(stderr.contains(advice) && stderr.contains("key=color"), "{stderr}");
+    assert!(stderr.contains(advice), "{stderr}");
+    assert!(stderr.contains("key=color"), "{stderr}");
     assert_eq!((code, stderr.matches("CORS_ORIGINS").count()), (143, 1), "{stderr}");
 }

@@ -30,33 +30,33 @@ impl Client {
     }
 
     /// Sends a request. The path is sent verbatim, without encoding or normalization.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         method: &str,
         path: &str,
         headers: Headers<'_>,
         body: impl Into<Bytes>,
-    ) -> Answer {
-        self.try_ask(method, path, headers, body).await.unwrap()
+    ) -> Response {
+        self.try_request(method, path, headers, body).await.unwrap()
     }
 
-    /// Like [`Self::ask`], for a node that may be down.
-    pub(crate) async fn try_ask(
+    /// Like [`Self::request`], for a node that may be down.
+    pub(crate) async fn try_request(
         &self,
         method: &str,
         path: &str,
         headers: Headers<'_>,
         body: impl Into<Bytes>,
-    ) -> Result<Answer, Box<dyn Error + Send + Sync>> {
+    ) -> Result<Response, Box<dyn Error + Send + Sync>> {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let request =
             Request::builder().method(method).uri(format!("http://{}{path}", self.address));
         let request = headers.iter().fold(request, |r, (name, value)| r.header(*name, *value));
 
-        let answer = self.http.request(request.body(Full::new(body.into())).unwrap()).await?;
-        let (parts, body) = answer.into_parts();
+        let response = self.http.request(request.body(Full::new(body.into())).unwrap()).await?;
+        let (parts, body) = response.into_parts();
         let body = body.collect().await?.to_bytes();
-        Ok(Answer { status: parts.status.as_u16(), headers: parts.headers, body })
+        Ok(Response { status: parts.status.as_u16(), headers: parts.headers, body })
     }
 
     /// Sends a GET without reading the response body, so that the caller can stream it.
@@ -66,31 +66,31 @@ impl Client {
         self.http.request(request.body(Full::default()).unwrap()).await.unwrap()
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Answer {
-        self.ask("GET", path, &[], "").await
+    pub(crate) async fn get(&self, path: &str) -> Response {
+        self.request("GET", path, &[], "").await
     }
 
-    pub(crate) async fn put(&self, path: &str, body: impl Into<Bytes>) -> Answer {
-        self.ask("PUT", path, &[], body).await
+    pub(crate) async fn put(&self, path: &str, body: impl Into<Bytes>) -> Response {
+        self.request("PUT", path, &[], body).await
     }
 
-    pub(crate) async fn post(&self, path: &str, body: impl Into<Bytes>) -> Answer {
-        self.ask("POST", path, &[], body).await
+    pub(crate) async fn post(&self, path: &str, body: impl Into<Bytes>) -> Response {
+        self.request("POST", path, &[], body).await
     }
 
-    pub(crate) async fn delete(&self, path: &str) -> Answer {
-        self.ask("DELETE", path, &[], "").await
+    pub(crate) async fn delete(&self, path: &str) -> Response {
+        self.request("DELETE", path, &[], "").await
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
-impl Answer {
+impl Response {
     pub(crate) fn ok(&self) -> bool {
         (200..300).contains(&self.status)
     }

@@ -25,17 +25,18 @@ async fn single_node_is_restored_from_its_backup() {
     node.start();
     node.ready().await;
 
-    assert_eq!(node.ask("PUT", "/kv/name", "anas").await.status, 201);
+    assert_eq!(node.request("PUT", "/kv/name", "anas").await.status, 201);
     let condition = [("if-none-match", "*")];
-    assert_eq!(node.ask_with("PUT", "/kv/once", &condition, "first").await.status, 201);
-    assert_eq!(node.ask("PUT", "/kv/gone", "x").await.status, 201);
-    assert_eq!(node.ask("DELETE", "/kv/gone", "").await.status, 200);
+    assert_eq!(node.request_with("PUT", "/kv/once", &condition, "first").await.status, 201);
+    assert_eq!(node.request("PUT", "/kv/gone", "x").await.status, 201);
+    assert_eq!(node.request("DELETE", "/kv/gone", "").await.status, 200);
 
     let backup = a3(&node, &["backup", "-o", "json"]);
     assert!(backup.status.success(), "{}", text(&backup.stderr));
     let report: serde_json::Value = serde_json::from_slice(&backup.stdout).unwrap();
     let file = report["file"].as_str().unwrap().to_owned();
-    assert!(file.starts_with("a3-n1-") && file.ends_with(".db"), "{file}");
+    assert!(file.starts_with("a3-n1-"), "{file}");
+    assert!(file.ends_with(".db"), "{file}");
     let path = dir.path().join(&file);
     assert_eq!(report["bytes"], path.metadata().unwrap().len());
 
@@ -45,11 +46,11 @@ async fn single_node_is_restored_from_its_backup() {
         file_names.iter().all(|name| !name.to_string_lossy().ends_with(".part")),
         "{file_names:?}"
     );
-    let metrics = text(&node.ask("GET", "/metrics", "").await.body);
+    let metrics = text(&node.request("GET", "/metrics", "").await.body);
     assert!(metrics.contains("a3_backups_total{result=\"done\"} 1"), "{metrics}");
 
-    assert_eq!(node.ask("PUT", "/kv/later", "lost").await.status, 201);
-    let lost = node.ask_with("PUT", "/kv/once", &[("if-match", "*")], "lost").await.json();
+    assert_eq!(node.request("PUT", "/kv/later", "lost").await.status, 201);
+    let lost = node.request_with("PUT", "/kv/once", &[("if-match", "*")], "lost").await.json();
 
     let data = node.dir.display().to_string();
     let refused = a3(&node, &["restore", &file, "--data-dir", &data]);
@@ -58,11 +59,8 @@ async fn single_node_is_restored_from_its_backup() {
     node.kill().await;
     std::fs::remove_dir_all(&node.dir).unwrap();
     let other = a3(&node, &["restore", &file, "--data-dir", &data, "--node-num", "2"]);
-    assert!(
-        other.status.code() == Some(78) && text(&other.stderr).contains("of n1"),
-        "{}",
-        text(&other.stderr)
-    );
+    assert!(other.status.code() == Some(78), "{}", text(&other.stderr));
+    assert!(text(&other.stderr).contains("of n1"), "{}", text(&other.stderr));
 
     let restored = a3(&node, &["restore", &file, "--data-dir", &data]);
     assert!(restored.status.success(), "{}", text(&restored.stderr));
@@ -70,20 +68,21 @@ async fn single_node_is_restored_from_its_backup() {
 
     node.start();
     node.ready().await;
-    assert_eq!(node.ask("GET", "/kv/name", "").await.body, "anas");
-    assert_eq!(node.ask("GET", "/kv/gone", "?consistency=linearizable").await.status, 404);
-    assert_eq!(node.ask("GET", "/kv/later", "").await.status, 404);
+    assert_eq!(node.request("GET", "/kv/name", "").await.body, "anas");
+    assert_eq!(node.request("GET", "/kv/gone", "?consistency=linearizable").await.status, 404);
+    assert_eq!(node.request("GET", "/kv/later", "").await.status, 404);
 
     // The restored register remembers the key, so it can be updated but not created again.
-    assert_eq!(node.ask_with("PUT", "/kv/once", &condition, "second").await.status, 412);
-    let third = node.ask_with("PUT", "/kv/once", &[("if-match", "*")], "third").await.json();
+    assert_eq!(node.request_with("PUT", "/kv/once", &condition, "second").await.status, 412);
+    let third = node.request_with("PUT", "/kv/once", &[("if-match", "*")], "third").await.json();
     assert!(third["version"].as_str() > lost["version"].as_str(), "{third} after {lost}");
-    assert_eq!(node.ask("PUT", "/kv/name", "again").await.status, 200);
+    assert_eq!(node.request("PUT", "/kv/name", "again").await.status, 200);
 
-    let cluster = node.ask("GET", "/cluster", "").await.json();
+    let cluster = node.request("GET", "/cluster", "").await.json();
     assert_eq!(cluster["epoch"], 2);
     eventually("the cluster is healthy", async || {
-        (node.ask("GET", "/cluster/health", "").await.json()["status"] == "healthy").then_some(())
+        (node.request("GET", "/cluster/health", "").await.json()["status"] == "healthy")
+            .then_some(())
     })
     .await;
     assert_eq!(node.stop().await, 0);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures_util::future::join_all;
 
-use crate::client::Answer;
+use crate::client::Response;
 use crate::nodes::Node;
 use crate::waiting::eventually;
 
@@ -26,22 +26,23 @@ impl Key {
         format!("/kv/{}{query}", self.name)
     }
 
-    pub(crate) async fn put(&mut self, node: &Node) -> Answer {
+    pub(crate) async fn put(&mut self, node: &Node) -> Response {
         self.sent += 1;
-        let answer = node.ask("PUT", &self.path(""), format!("{} {}", self.name, self.sent)).await;
-        if answer.ok() {
+        let response =
+            node.request("PUT", &self.path(""), format!("{} {}", self.name, self.sent)).await;
+        if response.ok() {
             self.acked = self.sent;
         }
-        answer
+        response
     }
 
     /// Reads the key. The result must be the last acknowledged value, or a later one.
-    pub(crate) async fn get(&self, node: &Node, query: &str) -> Answer {
+    pub(crate) async fn get(&self, node: &Node, query: &str) -> Response {
         let acked = self.acked;
-        let answer = node.ask("GET", &self.path(query), "").await;
+        let response = node.request("GET", &self.path(query), "").await;
 
-        let text = String::from_utf8_lossy(&answer.body).into_owned();
-        match answer.status {
+        let text = String::from_utf8_lossy(&response.body).into_owned();
+        match response.status {
             200 => {
                 let number = text
                     .strip_prefix(&format!("{} ", self.name))
@@ -60,7 +61,7 @@ impl Key {
             ),
             _ => {}
         }
-        answer
+        response
     }
 }
 
@@ -104,10 +105,10 @@ impl Load {
                     }
 
                     let node = nodes[(round + index) % nodes.len()];
-                    for answer in [key.put(node).await, key.get(node, "").await] {
+                    for response in [key.put(node).await, key.get(node, "").await] {
                         completed.fetch_add(1, Ordering::Relaxed);
-                        if !answer.ok() {
-                            failed.push(format!("{} at {}: {answer:?}", key.name, node.name));
+                        if !response.ok() {
+                            failed.push(format!("{} at {}: {response:?}", key.name, node.name));
                         }
                     }
                 }

@@ -25,9 +25,9 @@ use nodes::{Cluster, Node};
 #[tokio::test]
 async fn killed_node_receives_missed_writes_after_its_restart() {
     let mut cluster = Cluster::start().await;
-    assert_eq!(cluster.nodes[0].ask("PUT", "/kv/name", "anas").await.status, 201);
+    assert_eq!(cluster.nodes[0].request("PUT", "/kv/name", "anas").await.status, 201);
     for node in &cluster.nodes {
-        assert_eq!(node.ask("GET", "/kv/name", "").await.body, "anas", "{}", node.name);
+        assert_eq!(node.request("GET", "/kv/name", "").await.body, "anas", "{}", node.name);
     }
 
     let mut load = Load::new();
@@ -51,7 +51,7 @@ async fn killed_node_receives_missed_writes_after_its_restart() {
         }
     }
 
-    let refused = first.ask("PUT", &victim_keys[0].path("?consistency=all"), "x").await;
+    let refused = first.request("PUT", &victim_keys[0].path("?consistency=all"), "x").await;
     let refused = refused.problem(503, "unavailable");
     assert_eq!(refused["outcome"], "not_applied");
     assert!(refused["failed"].as_array().unwrap().iter().any(|f| f["node"] == "n3"), "{refused:?}");
@@ -64,9 +64,9 @@ async fn killed_node_receives_missed_writes_after_its_restart() {
 
     assert_eq!((first.stop().await, second.stop().await), (0, 0));
     for key in victim_keys {
-        let answer = key.get(victim, "?consistency=one").await;
+        let response = key.get(victim, "?consistency=one").await;
         assert_eq!(
-            answer.body,
+            response.body,
             format!("{} {}", key.name, key.acked),
             "the restarted node has its own copy"
         );
@@ -99,8 +99,13 @@ async fn acknowledged_writes_survive_a_kill_of_all_nodes() {
 
         for node in &cluster.nodes {
             for key in &load.keys {
-                let answer = key.get(node, "").await;
-                assert!(answer.ok() || key.acked == 0, "{} at {}: {answer:?}", key.name, node.name);
+                let response = key.get(node, "").await;
+                assert!(
+                    response.ok() || key.acked == 0,
+                    "{} at {}: {response:?}",
+                    key.name,
+                    node.name
+                );
             }
         }
     }
@@ -117,9 +122,10 @@ async fn request_id_appears_in_the_logs_of_all_nodes() {
     for key in 0..16 {
         // With 16 keys, some are stored on other nodes, and some conditions are evaluated there.
         for (name, headers) in [("plain", &plain[..]), ("condition", &condition[..])] {
-            let answer =
-                cluster.nodes[0].ask_with("PUT", &format!("/kv/{name}-{key}"), headers, "x").await;
-            assert_eq!(answer.status, 201, "{answer:?}");
+            let response = cluster.nodes[0]
+                .request_with("PUT", &format!("/kv/{name}-{key}"), headers, "x")
+                .await;
+            assert_eq!(response.status, 201, "{response:?}");
         }
     }
 
@@ -195,8 +201,8 @@ async fn node_works_while_its_log_cannot_be_written() {
     node.start();
     node.ready().await;
 
-    assert_eq!(node.ask("PUT", "/kv/name", "anas").await.status, 201);
-    assert_eq!(node.ask("GET", "/kv/name", "").await.body, "anas");
+    assert_eq!(node.request("PUT", "/kv/name", "anas").await.status, 201);
+    assert_eq!(node.request("GET", "/kv/name", "").await.body, "anas");
     assert_eq!(node.stop().await, 0);
 
     node.set("NODE_NUM", "2".into());
@@ -226,7 +232,7 @@ async fn second_stop_signal_does_not_wait_for_clients() {
             .await
             .unwrap();
         eventually("the incomplete request is in progress", async || {
-            let metrics = node.ask("GET", "/metrics", "").await.body;
+            let metrics = node.request("GET", "/metrics", "").await.body;
             let metrics = String::from_utf8_lossy(&metrics).into_owned();
             metrics.lines().any(|line| line == "a3_http_requests_in_flight 2").then_some(())
         })

@@ -12,9 +12,9 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::client::{Answer, Client};
+use crate::client::{Client, Response};
 use crate::eventually;
-use crate::waiting::{PATIENCE, free_ports};
+use crate::waiting::{WAIT_TIMEOUT, free_ports};
 
 /// A node: its settings, and its process while it runs.
 pub(crate) struct Node {
@@ -99,7 +99,7 @@ impl Node {
         let mut process = self.process.take().unwrap();
         // `wait` closes stdin, which by itself would make the node exit.
         let _pipe = process.stdin.take();
-        let Ok(status) = timeout(PATIENCE, process.wait()).await else {
+        let Ok(status) = timeout(WAIT_TIMEOUT, process.wait()).await else {
             panic!("{} is still running:\n{}", self.name, self.log_text());
         };
         status.unwrap().code().unwrap()
@@ -127,27 +127,30 @@ impl Node {
     }
 
     /// Sends a request. Status 0 means that there was no response.
-    pub(crate) async fn ask(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Answer {
-        self.ask_with(method, path, &[], body).await
+    pub(crate) async fn request(
+        &self,
+        method: &str,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Response {
+        self.request_with(method, path, &[], body).await
     }
 
-    pub(crate) async fn ask_with(
+    pub(crate) async fn request_with(
         &self,
         method: &str,
         path: &str,
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
-    ) -> Answer {
-        self.client.try_ask(method, path, headers, body).await.unwrap_or_else(|error| Answer {
-            status: 0,
-            headers: HeaderMap::new(),
-            body: error.to_string().into(),
+    ) -> Response {
+        self.client.try_request(method, path, headers, body).await.unwrap_or_else(|error| {
+            Response { status: 0, headers: HeaderMap::new(), body: error.to_string().into() }
         })
     }
 
     pub(crate) async fn ready(&self) {
         eventually(&format!("{} is ready", self.name), async || {
-            (self.ask("GET", "/readyz", "").await.status == 200).then_some(())
+            (self.request("GET", "/readyz", "").await.status == 200).then_some(())
         })
         .await;
     }
@@ -155,7 +158,7 @@ impl Node {
     /// Waits until the node considers all members alive, and has no hints.
     pub(crate) async fn healthy(&self) {
         eventually(&format!("{} is healthy", self.name), async || {
-            let health = self.ask("GET", "/cluster/health", "").await;
+            let health = self.request("GET", "/cluster/health", "").await;
             (health.ok()
                 && health.json()["status"] == "healthy"
                 && health.json()["hints_pending"] == 0)

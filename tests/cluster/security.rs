@@ -43,21 +43,27 @@ async fn commands_need_the_ca_or_a_token_and_its_certificate() {
         assert!(!text(&certificate).contains("PRIVATE"));
         std::fs::write(path(&format!("{name}.pem")), certificate).unwrap();
     }
-    let (own, trusted, distrusted) = (path("own"), path("own.pem"), path("other.pem"));
+
+    let own = path("own");
+    let trusted = path("own.pem");
+    let distrusted = path("other.pem");
     let mut node = Node::new(1, dir.path().join("node1"), &[("CLUSTER_CA", own.clone())]);
     node.start();
     node.ready().await;
-    assert_eq!(node.ask("GET", "/kv/name", "").await.status, 401);
+
+    assert_eq!(node.request("GET", "/kv/name", "").await.status, 401);
     let refusals = node.logged("refused a request").await;
     assert!(refusals[0].contains("a3::audit"), "{refusals:?}");
     let port = node.http.rsplit_once(':').unwrap().1;
-    let (https, http) = (format!("https://localhost:{port}"), format!("localhost:{port}"));
+    let https = format!("https://localhost:{port}");
+    let http = format!("localhost:{port}");
 
     let with_ca = [("CLUSTER_CA", own.as_str())];
     for host in [&https, &http] {
         let put = a3(&["put", "name", "anas", "--host", host], &with_ca);
         assert!(put.status.success(), "{put:?}");
     }
+
     let create = ["token", "create", "reader", "--read", "na", "--host", &https];
     let created = a3(&create, &with_ca);
     assert!(created.status.success(), "{created:?}");
@@ -73,11 +79,14 @@ async fn commands_need_the_ca_or_a_token_and_its_certificate() {
     assert!(text(&refused.stderr).contains("set SSL_CERT_FILE"), "{refused:?}");
 
     let without = a3(&["token", "create", "me", "--admin", "--host", &http], &[]);
-    let said = text(&without.stderr);
-    assert!(said.contains("set CLUSTER_CA") && !said.contains("a3 token create"), "{said}");
+    let stderr = text(&without.stderr);
+    assert!(stderr.contains("set CLUSTER_CA"), "{stderr}");
+    assert!(!stderr.contains("a3 token create"), "{stderr}");
+
     let revoke = |what: &str| a3(&["token", "revoke", what, "--host", &https], &with_ca).status;
     assert_eq!(revoke("0123456789ab").code(), Some(3));
-    assert!(revoke(&token).success() && revoke("reader").success());
+    assert!(revoke(&token).success());
+    assert!(revoke("reader").success());
     let refused = a3(&["get", "name", "--host", &https], &with_token);
     assert!(text(&refused.stderr).contains("it was revoked"), "{refused:?}");
     let listed = a3(&["token", "ls", "--host", &https], &with_ca);
@@ -92,6 +101,7 @@ async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
     let mut node = Node::new(1, dir.path().join("node1"), &[("CLUSTER_CA", ca.clone())]);
     node.start();
     node.ready().await;
+
     let run = |arguments: &[&str]| {
         let done = a3(arguments, &[("CLUSTER_CA", &ca), ("A3_HOST", &node.http)]);
         assert!(done.status.success(), "{done:?}");
@@ -102,20 +112,22 @@ async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
     let token = [("authorization", bearer.as_str())];
     let revoke_during_poll = async {
         eventually("the long poll waits", async || {
-            let metrics = text(&node.ask_with("GET", "/metrics", &token, "").await.body);
+            let metrics = text(&node.request_with("GET", "/metrics", &token, "").await.body);
             metrics.contains("a3_watches{kind=\"long_poll\"} 1").then_some(())
         })
         .await;
         run(&["token", "revoke", "poller"]);
         run(&["put", "polled", "secret"]);
     };
-    let poll = node.ask_with("GET", "/kv/polled?wait=60s", &token, "");
+
+    let poll = node.request_with("GET", "/kv/polled?wait=60s", &token, "");
     assert_eq!(tokio::join!(poll, revoke_during_poll).0.status, 401);
     let polled = node.logged("/kv/polled").await;
     assert!(matches!(&polled[..], [line] if line.contains("refused a request")), "{polled:?}");
 
-    assert_eq!(node.ask_with("GET", "/kv/later", &token, "").await.status, 401);
+    assert_eq!(node.request_with("GET", "/kv/later", &token, "").await.status, 401);
     run(&["export", "--prefix", "shop/"]);
+
     let id = TokenSigner::claims_of(&bearer[7..]).unwrap().id.0;
     for (line, fields) in [
         ("/kv/later", json!({ "who": "poller", "token": id })),
@@ -124,22 +136,29 @@ async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
         ("/export", json!({ "prefix": "shop/" })),
     ] {
         let line: Value = serde_json::from_str(&node.logged(line).await[0]).unwrap();
-        assert!(fields.as_object().unwrap().iter().all(|(name, is)| line[name] == *is), "{line}");
+        assert!(
+            fields.as_object().unwrap().iter().all(|(name, expected)| line[name] == *expected),
+            "{line}"
+        );
     }
+
     let signature = bearer.rsplit('.').next().unwrap();
-    for (folder, secret) in [("tokens", &bearer[7..]), ("tokens", signature), ("x", &bearer[7..])] {
-        node.ask("DELETE", &format!("/{folder}/{secret}"), "").await;
+    for (resource, secret) in [("tokens", &bearer[7..]), ("tokens", signature), ("x", &bearer[7..])]
+    {
+        node.request("DELETE", &format!("/{resource}/{secret}"), "").await;
     }
     node.logged("/x/...").await;
     assert_eq!(node.logged("/...").await.len(), 3);
     assert!(!node.log_text().contains(signature));
 
-    // These are refused before their token is looked at.
-    let (long_path, began) = (format!("/flood{}", "x".repeat(20_000)), tokio::time::Instant::now());
+    // These requests are rejected before their token is checked.
+    let long_path = format!("/flood{}", "x".repeat(20_000));
+    let started_at = tokio::time::Instant::now();
     for _ in 0..200 {
-        assert_eq!(node.ask("POST", &long_path, "").await.status, 414);
+        assert_eq!(node.request("POST", &long_path, "").await.status, 414);
     }
-    let seconds = began.elapsed().as_secs() as usize;
+    let seconds = started_at.elapsed().as_secs() as usize;
+
     run(&["token", "create", "after-the-flood", "--admin"]);
     node.logged("after-the-flood").await;
     let flood = node.logged("/flood").await;
@@ -147,7 +166,7 @@ async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
     assert!(flood.iter().all(|line| line.contains("refused a request") && line.len() < 9_000));
 }
 
-/// Whether a call of the mesh gets any response on this connection, even an error.
+/// Whether a mesh RPC gets any response on this connection, even an error.
 async fn is_answered(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     call: &str,
@@ -159,6 +178,7 @@ async fn is_answered(
         .header("content-type", "application/grpc")
         // The frame of an empty message.
         .body(Full::new(Bytes::from_static(&[0; 5])));
+
     let mut driving = tokio::task::JoinSet::new();
     driving.spawn(connection);
     let response = sender.send_request(request.unwrap());
@@ -173,8 +193,10 @@ async fn mesh_answers_no_call_without_a_certificate_of_its_cluster() {
         std::fs::write(dir.path().join(name), content).unwrap();
         ClusterCa::load(&dir.path().join(name)).unwrap()
     };
-    // This caller trusts the node, but has a certificate of the other cluster.
-    let (foreign, ca) = (ca_of("both", other + &own), ca_of("own", own));
+    // The foreign caller trusts the node, but presents a certificate from another cluster.
+    let foreign = ca_of("both", other + &own);
+    let ca = ca_of("own", own);
+
     let file = dir.path().join("own").display().to_string();
     let mut node = Node::new(1, dir.path().join("node1"), &[("CLUSTER_CA", file)]);
     node.start();
@@ -196,6 +218,7 @@ async fn mesh_answers_no_call_without_a_certificate_of_its_cluster() {
         proto.lines().filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next());
     let calls: Vec<&str> = calls.collect();
     assert!(calls.len() > 15, "{calls:?}");
+
     let connect = async || TcpStream::connect(&node.mesh).await.unwrap();
     // In TLS 1.3, a caller has finished its handshake before the server checks its certificate.
     for call in calls {
@@ -220,7 +243,8 @@ async fn open_cluster_gets_tls_node_by_node_under_load() {
     assert!(create_ca(&file).status.success());
     let content = std::fs::read(&file).unwrap();
     let again = create_ca(&file);
-    assert!(!again.status.success() && std::fs::read(&file).unwrap() == content, "{again:?}");
+    assert!(!again.status.success(), "{again:?}");
+    assert!(std::fs::read(&file).unwrap() == content, "{again:?}");
 
     let mut load = Load::new();
     let mut failed = Vec::new();
@@ -232,6 +256,7 @@ async fn open_cluster_gets_tls_node_by_node_under_load() {
             node.set("MESH_INSECURE", allows_plain.to_owned());
             // These clients have no access tokens.
             node.set("HTTP_INSECURE", "true".to_owned());
+
             let others: Vec<&Node> = others.iter().collect();
             let meanwhile = load.run(&others, async |progress| {
                 assert_eq!(node.stop().await, 0);
@@ -250,6 +275,6 @@ async fn open_cluster_gets_tls_node_by_node_under_load() {
     open.unset("CLUSTER_CA");
     open.start();
     open.logged("the peer requires TLS").await;
-    assert_ne!(open.ask("GET", "/readyz", "").await.status, 200);
+    assert_ne!(open.request("GET", "/readyz", "").await.status, 200);
     cluster.nodes[1].logged("refused a connection from 127.0.0.1").await;
 }

@@ -8,19 +8,19 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Long enough that only a real hang exceeds it, even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The size of the port range that [`free_ports`] finds.
 pub(crate) const PORTS: u16 = 16;
 
 /// Calls `attempt` until it returns `Some`, and panics on timeout.
 pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let started_at = Instant::now();
         if let Some(value) = attempt().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
 
         // The nodes may share this thread, so the attempts must leave them most of its time.
         sleep((started_at.elapsed() * 3).clamp(Duration::from_millis(20), Duration::from_secs(1)))
@@ -31,7 +31,7 @@ pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> 
 /// The blocking form of [`eventually`]. On timeout, it reports the last attempt's error.
 #[expect(clippy::disallowed_methods, reason = "these tests have no runtime")]
 pub(crate) fn eventually_ok<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match attempt() {
             Ok(found) => return found,
