@@ -57,12 +57,14 @@ def has_name(item: pytest.Item, name: str) -> bool:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if not config.option.only:
         return
+
     check, *cases = config.option.only.split()
     names = [f"{check} {case}" for case in cases] or [check]
     for name in names:
         # With --last-failed, pytest collects only the cases that failed.
         if not config.option.lf and not any(has_name(item, name) for item in items):
             raise pytest.UsageError(f"there is no `{name}`. Run tests/system/run without arguments for the list.")
+
     items[:] = [item for item in items if any(has_name(item, name) for name in names)]
 
 
@@ -74,6 +76,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
             case = item.callspec.params.get("case", item.function) if hasattr(item, "callspec") else item.function
             print(f"{' '.join(name_of(item)):<32} {(case.__doc__ or item.module.__doc__).splitlines()[0]}")
         return True
+
     if not session.config.option.collectonly and not all(item.get_closest_marker("no_program") for item in session.items):
         program()  # One build for all cases, and before any of them leaves the network.
     return None
@@ -89,9 +92,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     """Fails a skipped case unless A3_MAY_SKIP lists it, so that a green run means that every case ran."""
     report = yield
     if report.skipped and not any(has_name(item, name) for name in os.environ.get("A3_MAY_SKIP", "").split(",")):
-        why = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longrepr
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longrepr
         report.outcome = "failed"
-        report.longrepr = f"{why}\nTo go without this case, add `{' '.join(name_of(item)).strip()}` to A3_MAY_SKIP (names with commas)."
+        name = " ".join(name_of(item)).strip()
+        report.longrepr = f"{reason}\nTo allow this skip, add `{name}` to A3_MAY_SKIP (a comma-separated list)."
     return report
 
 

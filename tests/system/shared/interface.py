@@ -30,9 +30,11 @@ def names(interface: Interface) -> set[str]:
     found = {f"setting {name}" for name in interface["settings"]}
     for command, flags in interface["commands"].items():
         found |= {f"command a3 {command}"} | {f"flag {flag} of a3 {command}" for flag in flags}
+
     for metric in interface["metrics"]:
         name, _, labels = metric.rstrip("}").partition("{")
         found |= {f"metric {name}"} | {f"label {label} of metric {name}" for label in labels.split(",") if label}
+
     for operation, about in interface["rest"].items():
         found.add(f"operation {operation}")
         found |= {f"{parameter} of {operation}" for parameter in about["parameters"]}

@@ -56,15 +56,17 @@ def sections(page: pathlib.Path) -> dict[str, list[Example]]:
     text = page.read_text()
     found: dict[str, list[Example]] = {}
     for block in BLOCK.finditer(text):
-        headings = re.findall(r"^## (.+)", "" if ONE_SHELL in text else text[: block.start()], re.MULTILINE) or [
-            text.splitlines()[0].removeprefix("# ")
-        ]
-        line = text.count("\n", 0, block.start()) + 1
-        examples = found.setdefault(headings[-1], [])
+        preceding = text[: block.start()]
+        headings = [] if ONE_SHELL in text else re.findall(r"^## (.+)", preceding, re.MULTILINE)
+        heading = headings[-1] if headings else text.splitlines()[0].removeprefix("# ")
+        examples = found.setdefault(heading, [])
+
+        line = preceding.count("\n") + 1
         if block["hidden"]:
             examples.append(Example(f"{page.name}:{line}", block["hidden"]))
         elif block["language"] == "console":
-            examples += _examples(page.name, line + 1, block["text"], tuple(map(int, MAY_FAIL.findall(text[: block.start()]))))
+            exit_codes = tuple(map(int, MAY_FAIL.findall(preceding)))
+            examples += _examples(page.name, line + 1, block["text"], exit_codes)
         else:
             raise Failed(f"{page.name}:{line}: show this as a command with its output, so that it is tried")
     return found
@@ -94,11 +96,15 @@ def slug(heading: str) -> str:
 def _examples(page: str, number: int, block: str, exit_codes: tuple[int, ...]) -> Iterator[Example]:
     prompt, lines = block[:2], block.splitlines()  # The prompt is `$ `, or `# ` for root.
     while lines:
-        place, command, output = f"{page}:{number}", lines.pop(0).removeprefix(prompt), ""
+        place = f"{page}:{number}"
+        command = lines.pop(0).removeprefix(prompt)
         while lines and _continues(command):
             command += "\n" + lines.pop(0)
+
+        output = ""
         while lines and not lines[0].startswith(prompt):
             output += lines.pop(0) + "\n"
+
         number += (command + "\n" + output).count("\n")
         yield Example(place, command, output, exit_codes)
 
@@ -128,6 +134,8 @@ def _is_unfit(command: str) -> bool:
 def difference(shown: str, printed: str, ids: dict[str, str]) -> str | None:
     """Describes where the actual output first differs from the page. If they match, adds the actual IDs to `ids`."""
     shown, printed = shown.strip(), printed.strip()
+
+    # Translate the expected output into a regular expression, one piece per part.
     pieces: list[str] = []
     names: dict[str, str] = {}
     is_header = False
@@ -148,9 +156,12 @@ def difference(shown: str, printed: str, ids: dict[str, str]) -> str | None:
             pieces.append(re.escape(text))
     if is_header:
         pieces.append(OTHER_HEADERS)
+
     if found := re.fullmatch("".join(pieces), printed, re.DOTALL):
         ids.update({text: found[name] for text, name in names.items()})
         return None
+
+    # Report the text that follows the longest matching prefix.
     ends = [part.end() for part in PARTS.finditer(shown)]
     for count in range(len(ends) - 1, 0, -1):
         if same := re.match("".join(pieces[:count]), printed, re.DOTALL):
