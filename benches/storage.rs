@@ -205,7 +205,7 @@ impl Inbox for Tray {
 fn write(number: u64, hlc: u64) -> ReplicaRequest {
     let key = key(number);
     let content = Content::value(vec![number as u8; 100]);
-    let record = Record::seal(&key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), content);
+    let record = Record::new(&key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), content);
     ReplicaRequest::Write { key, record }
 }
 
@@ -213,7 +213,7 @@ fn accept(number: u64, ballot: Ballot) -> ReplicaRequest {
     let key = key(number);
     let version = Version { rmw: 2, ..Version::plain(Hlc(1), Writer(1)) };
     let record =
-        Some(Record::seal(&key, version, ballot.hlc, Content::value(vec![number as u8; 100])));
+        Some(Record::new(&key, version, ballot.hlc, Content::value(vec![number as u8; 100])));
     let accepted = Accepted {
         ballot,
         op: OpId(Uuid::from_u128(ballot.hlc.0.into())),

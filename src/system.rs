@@ -167,7 +167,7 @@ const OPEN_FILES_MAX_MACOS: u64 = 10_240;
 
 /// Raises the open-file limit, which includes sockets, as far as the system allows and returns it.
 /// Shells start programs with a low default: 1024 on Linux and 256 on macOS.
-pub fn open_files_max() -> u64 {
+pub fn raise_open_file_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let count = |limit: Option<u64>| limit.unwrap_or(u64::MAX);
 
@@ -182,7 +182,7 @@ pub fn open_files_max() -> u64 {
 }
 
 /// Returns the host name of this machine.
-pub fn machine_name() -> String {
+pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
@@ -191,7 +191,7 @@ pub fn machine_name() -> String {
 ///
 /// # Errors
 /// If the socket cannot be reached.
-pub fn tell_manager(lines: &str) -> io::Result<()> {
+pub fn notify_service_manager(lines: &str) -> io::Result<()> {
     std::env::var_os("NOTIFY_SOCKET").map_or(Ok(()), |socket| send_notification(&socket, lines))
 }
 
@@ -221,7 +221,7 @@ fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
 ///
 /// # Errors
 /// If the path cannot be determined.
-pub fn own_binary() -> io::Result<std::path::PathBuf> {
+pub fn binary_path() -> io::Result<std::path::PathBuf> {
     let executable = std::env::current_exe()?;
     let name = executable.file_name().unwrap_or_default().to_string_lossy();
     match std::env::args_os().next() {
@@ -229,6 +229,13 @@ pub fn own_binary() -> io::Result<std::path::PathBuf> {
         _ => Ok(executable),
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {
+    binary_path as own_binary, host_name as machine_name, notify_service_manager as tell_manager,
+    raise_open_file_limit as open_files_max,
+};
 
 #[cfg(test)]
 mod tests {

@@ -31,12 +31,12 @@ impl KeyArg {
 }
 
 /// Returns the clap parser for a key or a prefix.
-pub(super) fn key() -> impl TypedValueParser<Value = KeyArg> {
+pub(super) fn key_parser() -> impl TypedValueParser<Value = KeyArg> {
     OsStringValueParser::new().map(KeyArg::parse)
 }
 
-/// Formats a key or a prefix so that [`key`] parses it back into the same bytes.
-pub(super) fn shown(key: &[u8]) -> String {
+/// Formats a key or a prefix so that [`key_parser`] parses it back into the same bytes.
+pub(super) fn display_key(key: &[u8]) -> String {
     as_plain_text(key).map_or_else(|| escape(key), str::to_owned)
 }
 
@@ -51,8 +51,8 @@ fn escape(key: &[u8]) -> String {
     format!("$'{}'", key.escape_ascii())
 }
 
-/// Decodes a key that [`shown`] printed with escapes. Returns `None` for any other text, which must
-/// be taken literally.
+/// Decodes a key that [`display_key`] printed with escapes. Returns `None` for any other text,
+/// which must be taken literally.
 fn unescape(text: &[u8]) -> Option<Vec<u8>> {
     let inner = text.strip_prefix(OPENING_QUOTE)?.strip_suffix(CLOSING_QUOTE)?;
 
@@ -82,10 +82,15 @@ fn unescape(text: &[u8]) -> Option<Vec<u8>> {
 #[derive(Clone, Debug, Args)]
 pub(super) struct PrefixArgs {
     /// Only keys with this prefix.
-    #[arg(value_name = "PREFIX", value_parser = key())]
+    #[arg(value_name = "PREFIX", value_parser = key_parser())]
     argument: Option<KeyArg>,
     /// Same as the PREFIX argument.
-    #[arg(long = "prefix", value_name = "PREFIX", value_parser = key(), conflicts_with = "argument")]
+    #[arg(
+        long = "prefix",
+        value_name = "PREFIX",
+        value_parser = key_parser(),
+        conflicts_with = "argument"
+    )]
     option: Option<KeyArg>,
 }
 
@@ -118,7 +123,7 @@ impl FromStr for NodeArg {
     }
 }
 
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_duration_arg(text: &str) -> Result<Duration, String> {
     parse_duration(text)
         .ok_or_else(|| "must be a duration with a unit, such as 500ms, 30s or 1h30m".into())
 }
@@ -152,10 +157,10 @@ mod tests {
 
     #[test]
     fn different_keys_are_printed_differently() {
-        assert_eq!(shown(b"a\xff"), r"$'a\xff'");
-        assert_eq!(shown(br"a\xff"), r"a\xff");
-        assert_eq!(shown(b"a\nb"), r"$'a\nb'");
-        assert_eq!(shown("users/ada \u{1f980}".as_bytes()), "users/ada \u{1f980}");
+        assert_eq!(display_key(b"a\xff"), r"$'a\xff'");
+        assert_eq!(display_key(br"a\xff"), r"a\xff");
+        assert_eq!(display_key(b"a\nb"), r"$'a\nb'");
+        assert_eq!(display_key("users/ada \u{1f980}".as_bytes()), "users/ada \u{1f980}");
 
         assert_eq!(read(r"$'a\xff'"), b"a\xff");
         assert_eq!(read(r"a\xff"), br"a\xff");
@@ -173,10 +178,10 @@ mod tests {
     proptest! {
         #[test]
         fn every_printed_key_round_trips(key in prop::collection::vec(any::<u8>(), 0..40)) {
-            prop_assert_eq!(&read(&shown(&key)), &key);
+            prop_assert_eq!(&read(&display_key(&key)), &key);
             // The printed text may itself be a key.
-            let text = shown(&key).into_bytes();
-            prop_assert_eq!(read(&shown(&text)), text);
+            let text = display_key(&key).into_bytes();
+            prop_assert_eq!(read(&display_key(&text)), text);
         }
     }
 

@@ -46,7 +46,7 @@ impl Ca {
                 Ok(())
             }
             CaCommand::Cert { file } => {
-                let ca = ClusterCa::load(&file).map_err(|e| CliError::of_file(&file, e))?;
+                let ca = ClusterCa::load(&file).map_err(|e| CliError::for_path(&file, e))?;
                 output::write(ca.certificates_pem().as_bytes())
             }
         }

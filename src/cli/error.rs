@@ -76,7 +76,7 @@ const REPLICA_SHORTAGE_CODES: &[&str] = &["unavailable", "timed-out"];
 const RETRYABLE_CODES: &[&str] = &["conflict", "change-under-way"];
 
 /// Maps problem codes to the `a3 explain` topic that helps to understand them.
-pub(super) const WORDS_OF_PROBLEMS: &[(&str, &str)] = &[
+pub(super) const EXPLAIN_TOPICS: &[(&str, &str)] = &[
     ("unavailable", "consistency level"),
     ("timed-out", "timeout"),
     ("precondition-failed", "condition"),
@@ -92,10 +92,10 @@ pub(super) const WORDS_OF_PROBLEMS: &[(&str, &str)] = &[
 ];
 /// The `a3 explain` topic for a write with an unknown outcome. It takes precedence over the topic
 /// for the error code.
-pub(super) const WORD_OF_UNKNOWN_OUTCOME: &str = "outcome";
+pub(super) const UNKNOWN_OUTCOME_TOPIC: &str = "outcome";
 
 impl CliError {
-    pub(super) fn of_file(path: &Path, error: impl Display) -> Self {
+    pub(super) fn for_path(path: &Path, error: impl Display) -> Self {
         CliError::Failed(format!("{}: {error}", path.display()))
     }
 
@@ -312,9 +312,9 @@ fn is_replica_shortage(problem: &ProblemBody) -> bool {
 /// Returns the `a3 explain` topic to suggest for a problem, if there is one.
 fn explain_topic(problem: &ProblemBody) -> Option<&'static str> {
     if problem.outcome == Some(WriteOutcome::Unknown) {
-        return Some(WORD_OF_UNKNOWN_OUTCOME);
+        return Some(UNKNOWN_OUTCOME_TOPIC);
     }
-    WORDS_OF_PROBLEMS.iter().find(|(code, _)| *code == problem.code).map(|(_, topic)| *topic)
+    EXPLAIN_TOPICS.iter().find(|(code, _)| *code == problem.code).map(|(_, topic)| *topic)
 }
 
 /// Suggests a next step after an authentication failure, or when members are down.

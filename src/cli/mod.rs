@@ -150,7 +150,7 @@ impl Cli {
         // Raise the open file limit, except for `a3 dev -- COMMAND`, whose child must inherit the
         // shell's limit.
         if !matches!(&self.command, Command::Dev(dev) if dev.wraps_command()) {
-            crate::system::open_files_max();
+            crate::system::raise_open_file_limit();
         }
 
         let result = match self.command {

@@ -9,9 +9,9 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::json;
 
 use super::CliError;
-use super::arguments::{duration, shown};
+use super::arguments::{display_key, parse_duration_arg};
 use super::client::{Client, HostArgs, block_on, fetch};
-use super::output::{self, Output, time};
+use super::output::{self, Output, format_time};
 use crate::rest::tokens::{NewTokenBody, RevocationBody, TokenBody, TokensBody};
 use crate::security::TokenSigner;
 
@@ -50,7 +50,7 @@ struct CreateToken {
     #[arg(long)]
     admin: bool,
     /// Time until the token expires, such as 30d. By default it does not expire.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration_arg)]
     ttl: Option<Duration>,
     #[command(flatten)]
     target: HostArgs,
@@ -111,16 +111,16 @@ impl ListTokens {
 
 fn render(body: &TokensBody) -> String {
     let rows: Vec<Vec<String>> = body.tokens.iter().map(row).collect();
-    output::rows(&["ID", "NAME", "MAY", "CREATED", "EXPIRES", "BY"], &rows)
+    output::render_rows(&["ID", "NAME", "MAY", "CREATED", "EXPIRES", "BY"], &rows)
 }
 
 fn row(token: &TokenBody) -> Vec<String> {
     vec![
         token.id.clone(),
-        shown(token.name.as_bytes()),
+        display_key(token.name.as_bytes()),
         describe_permissions(token),
-        time(token.created_ms),
-        time(token.expires_ms),
+        format_time(token.created_ms),
+        format_time(token.expires_ms),
         token.created_by.clone().unwrap_or_else(|| "-".to_owned()),
     ]
 }
@@ -135,7 +135,7 @@ fn describe_permissions(token: &TokenBody) -> String {
         for prefix in prefixes {
             permissions.push(match prefix.as_str() {
                 "" => format!("{verb} every key"),
-                prefix => format!("{verb} {}", shown(prefix.as_bytes())),
+                prefix => format!("{verb} {}", display_key(prefix.as_bytes())),
             });
         }
     }
@@ -188,7 +188,9 @@ fn resolve_token_id(text: &str, known: &TokensBody) -> Result<String, CliError> 
 
     if let Some(start) = TokenSigner::find_in(text) {
         let token = text[start..].trim_end();
-        let id = TokenSigner::claims_of(token).map(|claims| claims.id.0).filter(|id| is_listed(id));
+        let id = TokenSigner::unverified_claims(token)
+            .map(|claims| claims.id.0)
+            .filter(|id| is_listed(id));
         return Ok(id.unwrap_or_else(|| token.to_owned()));
     }
     if is_listed(text) {

@@ -46,7 +46,7 @@ fn page() -> String {
     for setting in TABLE {
         let Setting { name, meaning, .. } = setting;
         let default = setting.default_text();
-        let values = setting.kind.expected();
+        let values = setting.kind.describe_values();
         writeln!(page, "| `{name}` | {default} | {values} | {meaning} |").unwrap();
     }
     page + TAIL

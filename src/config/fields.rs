@@ -163,7 +163,7 @@ impl SettingReader<'_> {
             place: match node_from_host {
                 // Nodes beyond the initial cluster size may only join. Otherwise, they could form a
                 // second cluster while the original nodes are down.
-                Some(node) if node > cluster_size => JoinMode::Later,
+                Some(node) if node > cluster_size => JoinMode::JoinOnly,
                 _ => JoinMode::Any,
             },
             features_max: self.optional_number(&table::FEATURE_LEVEL_MAX).map(narrow).map(Features),

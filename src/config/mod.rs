@@ -23,13 +23,13 @@ mod doc;
 mod tests;
 
 pub use fields::{Config, Durability, LogFormat};
-pub use raw::{ConfigSources, Origin, RawConfig, StatedSetting};
+pub use raw::{ConfigSources, Origin, RawConfig, RawSetting};
 use table::Setting;
 pub use validate::{is_loopback, validate};
 
 /// Returns the value of a setting whose default is derived from other settings. `None` for all
 /// other settings.
-pub fn derived(config: &Config, setting: &Setting) -> Option<String> {
+pub fn derived_value(config: &Config, setting: &Setting) -> Option<String> {
     match setting.name {
         "NODE_NUM" => Some(config.node.0.to_string()),
         "HTTP_PORT" => Some(config.http_port.to_string()),
@@ -47,3 +47,7 @@ pub fn derived(config: &Config, setting: &Setting) -> Option<String> {
 pub struct ConfigError {
     pub problems: Vec<String>,
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {RawSetting as StatedSetting, derived_value as derived};

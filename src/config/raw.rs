@@ -46,7 +46,7 @@ impl fmt::Display for Origin {
 
 /// A setting before it is parsed. `text` is `None` only if the value has to be derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StatedSetting {
+pub struct RawSetting {
     pub setting: &'static Setting,
     pub text: Option<String>,
     pub origin: Origin,
@@ -55,7 +55,7 @@ pub struct StatedSetting {
 /// All settings before validation, in table order, and any warnings about their sources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawConfig {
-    pub stated: Vec<StatedSetting>,
+    pub stated: Vec<RawSetting>,
     pub warnings: Vec<String>,
     pub host_name: String,
 }
@@ -77,7 +77,7 @@ impl RawConfig {
         Ok(Self { stated, warnings, host_name: sources.host_name.clone() })
     }
 
-    pub fn get(&self, setting: &Setting) -> Option<&StatedSetting> {
+    pub fn get(&self, setting: &Setting) -> Option<&RawSetting> {
         self.stated.iter().find(|s| s.setting.name == setting.name)
     }
 }
@@ -87,30 +87,30 @@ fn resolve(
     setting: &'static Setting,
     sources: &ConfigSources,
     entries: &[FileSetting],
-) -> StatedSetting {
+) -> RawSetting {
     if let Some((_, text)) = sources.flags.iter().find(|(name, _)| *name == setting.name) {
-        return StatedSetting { setting, text: Some(text.clone()), origin: Origin::Flag };
+        return RawSetting { setting, text: Some(text.clone()), origin: Origin::Flag };
     }
 
     // Docker and shells keep the carriage returns if an env file has Windows line endings.
     let variable = sources.environment.iter().find(|(name, _)| name == setting.name);
     let variable = variable.map(|(_, text)| text.trim_end_matches('\r'));
     if let Some(text) = variable.filter(|text| !text.is_empty()) {
-        return StatedSetting { setting, text: Some(text.to_owned()), origin: Origin::Environment };
+        return RawSetting { setting, text: Some(text.to_owned()), origin: Origin::Environment };
     }
 
     if let Some((path, _)) = &sources.file
         && let Some(entry) = entries.iter().find(|entry| entry.setting.name == setting.name)
     {
         let origin = Origin::File { path: path.clone(), line: entry.line };
-        return StatedSetting { setting, text: Some(entry.text.clone()), origin };
+        return RawSetting { setting, text: Some(entry.text.clone()), origin };
     }
 
     let text = match setting.default {
         SettingDefault::Text(text) => Some(text.to_owned()),
         SettingDefault::Derived(_) => None,
     };
-    StatedSetting { setting, text, origin: Origin::Default }
+    RawSetting { setting, text, origin: Origin::Default }
 }
 
 /// Returns a warning for a variable that looks like a misspelled setting. Short names are skipped:

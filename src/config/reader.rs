@@ -8,7 +8,7 @@ use a3_types::units::{parse_bytes, parse_duration};
 use a3_types::{PrefixRules, Ttl};
 use tracing_subscriber::EnvFilter;
 
-use super::raw::{Origin, RawConfig, StatedSetting};
+use super::raw::{Origin, RawConfig, RawSetting};
 use super::table::{self, Setting, SettingKind};
 
 /// The maximum number of prefix rules per setting, because every write has to check them all.
@@ -148,7 +148,7 @@ impl SettingReader<'_> {
 
     /// Parses a setting. Returns `None` if it is invalid, or if its default has yet to be derived.
     pub(super) fn value(&mut self, setting: &'static Setting) -> Option<SettingValue> {
-        let StatedSetting { text, origin, .. } = self.raw.get(setting)?;
+        let RawSetting { text, origin, .. } = self.raw.get(setting)?;
         let text = text.as_deref()?;
 
         let value = parse(setting.kind, text);
@@ -160,8 +160,10 @@ impl SettingReader<'_> {
                 }
                 Origin::Environment | Origin::Default => setting.name.to_owned(),
             };
-            self.problems
-                .push(format!("{name} is {text:?}, but must be {}", setting.kind.expected()));
+            self.problems.push(format!(
+                "{name} is {text:?}, but must be {}",
+                setting.kind.describe_values()
+            ));
         }
         value
     }

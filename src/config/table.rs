@@ -70,7 +70,7 @@ impl SettingKind {
     }
 
     /// Describes the valid values, in a phrase that can follow "must be" in an error message.
-    pub fn expected(self) -> String {
+    pub fn describe_values(self) -> String {
         let text = match self {
             SettingKind::Number { min, max } => {
                 return format!("a whole number from {min} to {max}");
@@ -337,4 +337,12 @@ settings! {
     LOG_FORMAT: SettingKind::Choice(&["auto", "text", "json"]), SettingDefault::Text("auto"),
         "Log format. If set to auto, the node writes text when logging to a terminal and one JSON \
          object per line otherwise.";
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+impl SettingKind {
+    pub fn expected(self) -> String {
+        self.describe_values()
+    }
 }

@@ -68,7 +68,7 @@ fn host_name_gives_the_number_and_only_the_first_hosts_bootstrap() {
     for (host, node, place) in [
         ("a3-0", 1, JoinMode::Any),
         ("my-7-a3-2.a3.shop-1.svc", 3, JoinMode::Any),
-        ("a3-3", 4, JoinMode::Later),
+        ("a3-3", 4, JoinMode::JoinOnly),
     ] {
         let config = load(&on(host)).unwrap();
         assert_eq!((config.node.0, config.place, config.http_port), (node, place, 8001), "{host}");

@@ -45,7 +45,7 @@ fn check_conflicts(config: &Config, problems: &mut Vec<String>) {
         ));
     }
 
-    if config.seeds.is_empty() && (config.rejoin || config.place == JoinMode::Later) {
+    if config.seeds.is_empty() && (config.rejoin || config.place == JoinMode::JoinOnly) {
         let setting = if config.rejoin { "REJOIN" } else { "NODE_NUM=hostname" };
         problems.push(format!("{setting} needs SEEDS, or the node would start a second cluster"));
     }

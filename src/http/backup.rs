@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use a3_ports::{Backup, BackupError};
-use a3_types::BackupAbout;
+use a3_types::BackupMetadata;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderName;
@@ -80,9 +80,9 @@ async fn backup(State(api): Api, _: NoParameters) -> Result<Response, Problem> {
 }
 
 /// Returns a file name such as `a3-n2-<cluster>-20261129T141334000Z.db`.
-fn file_name(about: &BackupAbout) -> String {
+fn file_name(about: &BackupMetadata) -> String {
     let time: String =
-        date::exact(about.taken_ms).chars().filter(char::is_ascii_alphanumeric).collect();
+        date::rfc3339(about.taken_ms).chars().filter(char::is_ascii_alphanumeric).collect();
     format!("a3-{}-{}-{time}.db", about.node, about.cluster)
 }
 
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn backup_name_has_node_instance_and_time() {
-        let about = BackupAbout {
+        let about = BackupMetadata {
             node: NodeNum(2),
             instance: InstanceId(uuid::Uuid::nil()),
             cluster: ClusterId(uuid::Uuid::nil()),

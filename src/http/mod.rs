@@ -49,7 +49,7 @@ pub use dev_clients::{DEV_LOG_TARGET, DEV_USER_AGENT};
 pub use openapi::openapi_json;
 pub use options::{DevPanel, DevPanelError, Options, STATE_BYTES_MAX};
 pub use probes::serve_idle;
-pub use problem::{About, problem_kinds};
+pub use problem::{ProblemKind, problem_kinds};
 pub use server::accept::serve;
 
 use a3_node::Node;
@@ -302,3 +302,7 @@ fn cors(origins: &[String]) -> Option<CorsLayer> {
         .max_age(Duration::from_secs(600));
     Some(layer)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ProblemKind as About;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use a3_node::access::{AccessError, Informed};
+use a3_node::access::{AccessError, Acknowledgements};
 use a3_node::kv::request::Outcome;
 use a3_protocol::access::{AccessEntries, ListedToken};
 use a3_types::limits::ACCESS_PREFIXES_MAX;
@@ -23,7 +23,7 @@ use super::server::audit::TokenChange;
 use super::server::credentials::token_of;
 use super::{Api, ApiState};
 use crate::rest::tokens::{
-    MissingMemberBody, NewTokenBody, RESTORED_MAX, RevocationBody, TokenBody, TokensBody,
+    MissingMemberBody, NewTokenBody, RevocationBody, TOKENS_PER_RESTORE_MAX, TokenBody, TokensBody,
 };
 use crate::security::TokenSigner;
 
@@ -78,7 +78,7 @@ fn signer_for(api: &ApiState, request: &Request) -> Option<TokenSigner> {
     responses((status = 200, description = "The tokens.", body = TokensBody)),
 )]
 async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
-    let tokens = api.node.access().list_of_all().await.0.into_iter();
+    let tokens = api.node.access().sync_and_list().await.0.into_iter();
     // Hide bogus entries from version 0.2.0, which accepted any text as the ID to revoke.
     let tokens =
         tokens.filter(|(id, entry)| entry.token.is_some() || AccessId::parse(&id.0).is_some());
@@ -110,7 +110,7 @@ async fn restore(
     let cluster = api.node.identity().cluster;
     let entries = fields.take("tokens", None, "up to 100 tokens from GET /tokens", |value| {
         let tokens: Vec<TokenBody> = serde_json::from_value(value).ok()?;
-        if tokens.len() > RESTORED_MAX {
+        if tokens.len() > TOKENS_PER_RESTORE_MAX {
             return None;
         }
         tokens.into_iter().map(|body| listed_token(body, cluster)).collect()
@@ -174,14 +174,14 @@ fn no_ca() -> Problem {
 
 fn problem_for(creator: &TokenHolder, error: AccessError) -> Problem {
     match error {
-        AccessError::Creator(reason) => creator.rejected(reason),
+        AccessError::Creator(reason) => creator.rejection(reason),
         error => problem(&error),
     }
 }
 
 fn problem(error: &AccessError) -> Problem {
     let problem = |code| Problem::new(code, error.to_string());
-    let unavailable = |informed: &Informed, required| {
+    let unavailable = |informed: &Acknowledgements, required| {
         let failed: Vec<_> = informed.missing.clone().into_iter().collect();
         problem(Code::Unavailable).with_replies(required, &informed.members, &failed)
     };

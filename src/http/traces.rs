@@ -31,7 +31,7 @@ use super::request::shares::{Requester, RequesterId};
 use super::response::A3_STRICT;
 use super::{Api, ApiState};
 use crate::rest::traces::{TraceBody, TraceStepBody, TracesBody};
-use crate::rest::{key_texts, names};
+use crate::rest::{encode_key, names};
 
 pub(super) const TRACE_HELP: &str = "Records a trace of this request without changing the \
     response. To retrieve the trace, call `GET /traces/{id}` on the same node with the response's \
@@ -127,7 +127,7 @@ fn wants_trace(request: &Request) -> bool {
 
 /// Records the response to a traced request, before its problem is rendered.
 pub(super) fn record_response(recorder: &Recorder, response: &Response) {
-    let problem = response.extensions().get::<Problem>().map(|problem| problem.code().about().name);
+    let problem = response.extensions().get::<Problem>().map(|problem| problem.code().kind().name);
     let is_sloppy = response.headers().get(&A3_STRICT).is_some_and(|strict| strict == "false");
     let detail = match problem.or(is_sloppy.then_some("not strict")) {
         Some(remark) => format!("sent to the client: {remark}"),
@@ -193,7 +193,7 @@ impl TracedRequest {
         let RecordedSteps { steps, dropped, status, is_complete } = self.recording.read();
         let participants = steps.iter().flat_map(|step| [Some(step.node), step.peer]).flatten();
         let others: BTreeSet<NodeNum> = participants.filter(|node| *node != self.node).collect();
-        let (key, key_base64) = key_texts(self.key.as_bytes());
+        let (key, key_base64) = encode_key(self.key.as_bytes());
 
         TraceBody {
             id: self.id.clone(),

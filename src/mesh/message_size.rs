@@ -7,8 +7,8 @@
 
 use a3_ports::{PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult};
 use a3_types::limits::{
-    CHANGES_BYTES_MAX, CHANGES_PAGE_MAX, KEY_BYTES_MAX, MESH_MESSAGE_BYTES_MAX, NAMES_BYTES_MAX,
-    NAMES_MAX, SCAN_BYTES_MAX,
+    CHANGES_BYTES_MAX, CHANGES_PAGE_MAX, DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX,
+    KEY_BYTES_MAX, MESH_MESSAGE_BYTES_MAX, SCAN_BYTES_MAX,
 };
 use a3_types::{
     Accepted, ChangesRequest, CompareDepth, Condition, EntityTags, LeafEntry, Proposal, Record,
@@ -35,13 +35,13 @@ const VERSION_BYTES: usize = 24;
 /// Size of a comparison, excluding its lists. This leaves ample space for a key.
 const COMPARISON_BYTES: usize = 4 * KEY_BYTES_MAX;
 /// Size of one span and its sixteen digests.
-const SPAN_BYTES: usize = 3 + Span::PARTS * 8;
+const SPAN_BYTES: usize = 3 + Span::FANOUT * 8;
 /// Size of one leaf in a list.
 const LEAF_BYTES: usize = 3;
 /// Size of one token in a reply.
 const TOKEN_BYTES: usize = 8;
 /// Maximum size of a reply that lists keys. Each key has a tag and a length.
-const NAMES_BYTES: usize = NAMES_BYTES_MAX + 4 * NAMES_MAX;
+const NAMES_BYTES: usize = DIFFERING_KEYS_BYTES_MAX + 4 * DIFFERING_KEYS_MAX;
 /// Size of a scan and its reply. The reply is the larger part.
 pub(super) const SCAN_BYTES: usize = COMPARISON_BYTES + SCAN_BYTES_MAX;
 /// Size of one change in a reply, excluding its key. This covers a version and a timestamp.
@@ -226,15 +226,15 @@ mod tests {
         fn comparisons_fit_computed_size(spans in spans(), comparison in leaf_comparison()) {
             let epoch = Epoch(u64::MAX);
             let left_out = Slot::all().collect::<SlotSet>();
-            let digests = vec![Digest(u64::MAX); spans.len() * Span::PARTS];
+            let digests = vec![Digest(u64::MAX); spans.len() * Span::FANOUT];
             let hashes = PeerReply::ChunkHashes(ChunkHashes { left_out, digests });
             let request = PeerRequest::GetChunkHash { epoch, left_out, spans };
             let size = of_repair(&request);
             let request = wire_size::<proto::ChunkHashRequest>(request);
             prop_assert!(request + wire_size::<proto::ChunkHashReply>(hashes) <= size);
 
-            let names = if comparison.names_only { NAMES_MAX } else { 0 };
-            let key = Key::new(vec![1; NAMES_BYTES_MAX / NAMES_MAX]).unwrap();
+            let names = if comparison.names_only { DIFFERING_KEYS_MAX } else { 0 };
+            let key = Key::new(vec![1; DIFFERING_KEYS_BYTES_MAX / DIFFERING_KEYS_MAX]).unwrap();
             let wanted: Vec<Token> = comparison.held.iter().map(|entry| entry.token).collect();
             let names = vec![key; names];
             let reply =
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn slot_comparison_size_includes_reply() {
-        let digests = vec![Digest(u64::MAX); Leaf::IN_SLOT];
+        let digests = vec![Digest(u64::MAX); Leaf::PER_SLOT];
         let request = PeerRequest::CompareSlot { epoch: Epoch(u64::MAX), slot: Slot(255), digests };
         let size = of_repair(&request);
         let reply = PeerReply::SlotCompared { differing: LeafSet::ALL, floor: Floor::default() };
@@ -282,12 +282,16 @@ mod tests {
         };
         for (look, names) in [
             (CompareDepth::Chunks, 0),
-            (CompareDepth::Keys, NAMES_MAX),
-            (CompareDepth::Deep, NAMES_MAX),
+            (CompareDepth::Keys, DIFFERING_KEYS_MAX),
+            (CompareDepth::Deep, DIFFERING_KEYS_MAX),
         ] {
-            let keys = vec![Key::new(vec![1; NAMES_BYTES_MAX / NAMES_MAX]).unwrap(); names];
+            let keys = vec![
+                Key::new(vec![1; DIFFERING_KEYS_BYTES_MAX / DIFFERING_KEYS_MAX])
+                    .unwrap();
+                names
+            ];
             let reply = PairConvergence {
-                chunks: vec![chunk; Span::PARTS],
+                chunks: vec![chunk; Span::FANOUT],
                 keys,
                 differing: max,
                 scrubbed_ms: max,
@@ -296,7 +300,10 @@ mod tests {
             let size = of_repair(&PeerRequest::Converge { with: NodeNum(u16::MAX), look });
 
             assert!(reply <= size, "{look:?}: {reply} {size}");
-            assert!(size <= reply + COMPARISON_BYTES + NAMES_MAX * 4, "{look:?}: {reply} {size}");
+            assert!(
+                size <= reply + COMPARISON_BYTES + DIFFERING_KEYS_MAX * 4,
+                "{look:?}: {reply} {size}"
+            );
         }
     }
 

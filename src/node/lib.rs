@@ -14,6 +14,7 @@
 
 pub mod access;
 pub mod clock;
+mod former_names;
 pub mod kv;
 pub mod listing;
 mod member_states;
@@ -63,7 +64,7 @@ use repair::anti_entropy::AntiEntropy;
 use repair::handoff::Handoff;
 use repair::operations::Operations;
 use repair::purge::Purge;
-use repair::rollback::Rollback;
+use repair::rollback::RollbackDetector;
 use report::majority::LastMajorityCheck;
 use report::self_report::SelfReport;
 use topology::bootstrap::{Bootstrap, BootstrapError};
@@ -98,7 +99,7 @@ pub struct Node {
     replica: Arc<Replica>,
     consensus: Arc<TopologyConsensus>,
     transfer: Arc<SlotTransfer>,
-    rollback: Arc<Rollback>,
+    rollback: Arc<RollbackDetector>,
     change_driver: Arc<ChangeDriver>,
     lister: Lister,
     watches: Arc<Watches>,
@@ -144,7 +145,7 @@ impl Node {
             identity: parts.store.identity(),
             lister: Lister::new(&parts, &coordinator, &consensus),
             watches: Watches::new(&parts, &consensus),
-            rollback: Rollback::new(&parts),
+            rollback: RollbackDetector::new(&parts),
             change_driver: ChangeDriver::new(&parts, &consensus, &transfer, &access),
             bootstrap: Bootstrap::new(&parts),
             gossip: Gossip::new(&parts, Box::new(move |timestamp| report.info(timestamp))),
@@ -171,11 +172,11 @@ impl Node {
 
     fn start_tasks(&self) {
         let NodeParts { spawn, store, clock, .. } = &self.parts;
-        spawn.spawn(Box::pin(Arc::clone(clock).keep_reserved(Arc::clone(store))));
+        spawn.spawn(Box::pin(Arc::clone(clock).maintain_reservation(Arc::clone(store))));
 
         spawn.spawn(Box::pin(Handoff::new(&self.parts).run()));
-        spawn.spawn(Box::pin(Arc::clone(&self.rollback).keep_identity()));
-        spawn.spawn(Box::pin(Arc::clone(&self.rollback).keep_reporting()));
+        spawn.spawn(Box::pin(Arc::clone(&self.rollback).update_identity_loop()));
+        spawn.spawn(Box::pin(Arc::clone(&self.rollback).report_loop()));
         self.anti_entropy.start();
         spawn.spawn(Box::pin(Arc::clone(&self.purge).run()));
         let report = Arc::clone(&self.self_report);
@@ -209,15 +210,15 @@ impl Node {
         if self.parts.options.needs_tokens {
             self.access.mark_new_instance().await?;
         }
-        self.rollback.compare_disk().await?;
+        self.rollback.check_disk_at_startup().await?;
         self.bootstrap.run(mode).await?;
         self.gossip.start();
 
         // Find out whether our clock is wrong before any write is given a timestamp.
-        join(self.parts.clock.compare(), self.coordinator.measure_peers()).await;
+        join(self.parts.clock.wait_for_peer_sample(), self.coordinator.measure_peers()).await;
 
         if self.parts.routing.is_rebuilding() {
-            self.note(
+            self.record_event(
                 "is a new instance, and will serve clients once it has copied its slots from the \
                  other members",
             );
@@ -227,12 +228,12 @@ impl Node {
             // Tokens may have been revoked while this node was down.
             self.access.start().await;
         }
-        self.transfer.run().await?;
+        self.transfer.rebuild().await?;
         self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).follow_topology()));
         self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).follow_floors()));
 
         self.self_report.set_state(NodeState::Serving);
-        self.note("serves clients");
+        self.record_event("serves clients");
         self.gossip.refresh();
         Ok(())
     }
@@ -249,7 +250,7 @@ impl Node {
 
     /// Marks the node as stopping, and tells the other members through gossip.
     pub async fn announce_leave(&self) {
-        self.note("is stopping: it takes no new requests");
+        self.record_event("is stopping: it takes no new requests");
         self.self_report.set_state(NodeState::Draining);
         self.conditional.retire();
         self.gossip.leave().await;
@@ -266,7 +267,7 @@ impl Node {
 
     /// Resolves when the topology lists another instance under this node's number. The process must
     /// then stop.
-    pub async fn replaced(&self) -> BootstrapError {
+    pub async fn wait_until_replaced(&self) -> BootstrapError {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
             if let Some(topology) = self.parts.routing.topology() {
@@ -280,15 +281,16 @@ impl Node {
         }
     }
 
-    /// Whether the node was joining or leaving in its last topology before [`Self::replaced`]
-    /// resolved. If so, its removal was part of a change that it knew about.
+    /// Whether the node was joining or leaving in its last topology before
+    /// [`Self::wait_until_replaced`] resolved. If so, its removal was part of a change that it knew
+    /// about.
     pub fn was_transient(&self) -> bool {
         self.was_transient.load(Ordering::Relaxed)
     }
 
     /// Resolves when the node must restart because its disk was reset to an older state.
-    pub async fn start_again(&self) {
-        self.rollback.start_again().await;
+    pub async fn restart_required(&self) {
+        self.rollback.wait_for_restart().await;
     }
 
     /// Whether `topology` belongs to this node's cluster.
@@ -301,7 +303,7 @@ impl Node {
 
     fn answer_gossip(&self, from: &Header, packet: &bytes::Bytes) -> PeerReply {
         if let Some(sender) = self.gossip.handle(packet) {
-            self.bootstrap.called_by(from, &sender);
+            self.bootstrap.on_gossip(from, &sender);
         }
         PeerReply::Done
     }
@@ -353,7 +355,7 @@ impl PeerHandler for Node {
             return Err(PeerError::ForeignCluster(theirs));
         }
 
-        self.rollback.receive(from, to)?;
+        self.rollback.check_header(from, to)?;
         match from.known_mark {
             Some(_) => self.parts.clock.follow(from.hlc, from.wall_ms),
             // A sender without disk marks runs an older release, which rejects timestamps far ahead
@@ -372,7 +374,7 @@ impl PeerHandler for Node {
 
     fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, mut batch: Deliveries) {
         if let Some(instance) = instance {
-            self.callers.note(from);
+            self.callers.record(from);
             peers::strangers::refuse_deliveries(&self.parts.routing, from, instance, &mut batch);
         }
         self.replica.deliver(from, batch);
@@ -392,7 +394,7 @@ impl PeerHandler for Node {
             match request {
                 PeerRequest::Gossip(packet) => Ok(self.answer_gossip(&from, &packet)),
                 PeerRequest::NodeInfo { digest } => {
-                    Ok(self.gossip.answer_node_info(from.node, &digest))
+                    Ok(self.gossip.handle_node_info(from.node, &digest))
                 }
                 PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers } => {
                     self.check_joined(Level::Linearizable).map_err(to_peer_error)?;
@@ -402,42 +404,42 @@ impl PeerHandler for Node {
                     let span = trace::span(trace.as_deref());
                     let trace = trace::within(&span, trace);
                     let timeout = Duration::from_millis(timeout_ms);
-                    let reply = self.conditional.answer(*proposal, followers, timeout);
+                    let reply = self.conditional.serve_proposal(*proposal, followers, timeout);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
-                    trace::recorded(trace, recorder, reply).instrument(span).await
+                    trace::with_recorder(trace, recorder, reply).instrument(span).await
                 }
                 PeerRequest::GetChunkHash { epoch, left_out, spans } => {
-                    self.anti_entropy.answer_chunk_hash(from.node, epoch, left_out, &spans)
+                    self.anti_entropy.handle_chunk_hash(from.node, epoch, left_out, &spans)
                 }
                 PeerRequest::FetchRange(exchange) => {
-                    self.anti_entropy.answer_fetch_range(exchange).await
+                    self.anti_entropy.handle_fetch_range(exchange).await
                 }
                 PeerRequest::Converge { with, look } => {
-                    self.anti_entropy.answer_converge(with, look).await
+                    self.anti_entropy.handle_converge(with, look).await
                 }
                 PeerRequest::CompareSlot { epoch, slot, digests } => {
-                    self.transfer.answer_compare(epoch, slot, &digests).await
+                    self.transfer.handle_compare_slot(epoch, slot, &digests).await
                 }
                 PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
-                    self.transfer.answer(epoch, slot, leaves, after).await
+                    self.transfer.handle_fetch_slot(epoch, slot, leaves, after).await
                 }
                 PeerRequest::FetchResults { epoch, slot, after } => {
-                    self.transfer.answer_results(epoch, slot, after).await
+                    self.transfer.handle_fetch_results(epoch, slot, after).await
                 }
-                request @ PeerRequest::Access { .. } => self.access.answer(from, request).await,
-                PeerRequest::DiskReport(report) => Ok(self.rollback.answer_report(&report).await),
-                PeerRequest::CatchUp { epoch } => self.transfer.answer_catch_up(epoch).await,
+                request @ PeerRequest::Access { .. } => self.access.serve_sync(from, request).await,
+                PeerRequest::DiskReport(report) => Ok(self.rollback.handle_report(&report).await),
+                PeerRequest::CatchUp { epoch } => self.transfer.handle_catch_up(epoch).await,
                 PeerRequest::Scan { epoch, scan } => {
-                    self.lister.answer(from.node, epoch, scan).await
+                    self.lister.serve_scan(from.node, epoch, scan).await
                 }
                 PeerRequest::Changes { epoch, ask } => {
-                    self.watches.answer(from.node, epoch, ask).await
+                    self.watches.serve_changes(from.node, epoch, ask).await
                 }
                 PeerRequest::Purge { epoch, step } => {
-                    self.purge.answer(from.node, epoch, step).await
+                    self.purge.handle_step(from.node, epoch, step).await
                 }
                 PeerRequest::Vote { epoch, ballot, proposal } => {
-                    self.consensus.answer_vote(epoch, ballot, proposal).await
+                    self.consensus.handle_vote(epoch, ballot, proposal).await
                 }
                 PeerRequest::Replace { epoch, newcomer, succeeds } => {
                     if (from.node, from.instance) != newcomer.node_instance() {
@@ -446,13 +448,13 @@ impl PeerHandler for Node {
                         return Err(PeerError::Protocol(reason.into()));
                     }
                     self.check_joined(Level::Linearizable).map_err(to_peer_error)?;
-                    self.consensus.answer_replace(epoch, newcomer, succeeds).await
+                    self.consensus.handle_join_request(epoch, newcomer, succeeds).await
                 }
                 PeerRequest::Founded { topology } if self.is_same_cluster(&topology) => {
                     self.consensus.adopt(topology).await;
                     Ok(PeerReply::Done)
                 }
-                request => self.bootstrap.answer(from, request).await,
+                request => self.bootstrap.handle_request(from, request).await,
             }
         })
     }

@@ -55,7 +55,7 @@ impl NodeParts {
             if info.stamp.instance != member.instance {
                 return None;
             }
-            self.directory.learn(info);
+            self.directory.update_info(info);
             Some(member.node)
         });
         join_all(requests).await.into_iter().flatten().collect()
@@ -64,7 +64,7 @@ impl NodeParts {
     /// Fetches a peer's current self-report.
     pub(crate) async fn fetch_info(&self, node: NodeNum, timeout: Duration) -> Option<NodeInfo> {
         let request = PeerRequest::NodeInfo { digest: self.directory.digest() };
-        match self.ask(node, request, timeout).await.ok()? {
+        match self.call_member(node, request, timeout).await.ok()? {
             PeerReply::NodeInfo { infos, .. } => infos.into_iter().find(|i| i.stamp.node == node),
             _ => None,
         }

@@ -47,7 +47,7 @@ pub struct NodeParts {
 }
 
 impl NodeParts {
-    /// `reserved` is the clock reservation in the store: see [`NodeClock::among`].
+    /// `reserved` is the clock reservation in the store: see [`NodeClock::with_routing`].
     pub fn new(options: Options, ports: Ports, reserved: Hlc) -> Self {
         let Ports { peers, store, clock: wall, entropy, spawn } = ports;
         let me = store.identity().node;
@@ -56,7 +56,12 @@ impl NodeParts {
 
         Self {
             me,
-            clock: NodeClock::among(Arc::clone(&routing), wall, options.clock_skew_max, reserved),
+            clock: NodeClock::with_routing(
+                Arc::clone(&routing),
+                wall,
+                options.clock_skew_max,
+                reserved,
+            ),
             health: PeerHealthTable::new(Arc::clone(&peers), me, Arc::clone(&events)),
             options: Arc::new(options),
             peers,
@@ -88,7 +93,7 @@ impl NodeParts {
     }
 
     /// Sends a request to a member, and waits up to `timeout` for its reply.
-    pub fn ask(
+    pub fn call_member(
         &self,
         node: NodeNum,
         request: PeerRequest,
@@ -97,8 +102,8 @@ impl NodeParts {
         self.peers.call(Destination::Member(node), request, Instant::now() + timeout)
     }
 
-    /// Like [`Self::ask`], but calls whichever node is listening at `address`.
-    pub fn ask_at(
+    /// Like [`Self::call_member`], but calls whichever node is listening at `address`.
+    pub fn call_address(
         &self,
         address: &str,
         request: PeerRequest,

@@ -35,7 +35,7 @@ impl Node {
     /// Too few replicas replied, or the node has no topology yet ([`FailureKind::NotReady`]).
     pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
         let deadline = get.deadline;
-        self.get_waiting(get, || deadline).await
+        self.get_with_backpressure(get, || deadline).await
     }
 
     /// Like [`Self::get`], but calls `begin_wait` for a new deadline if the replicas lack the
@@ -43,7 +43,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::get`].
-    pub async fn get_waiting(
+    pub async fn get_with_backpressure(
         &self,
         get: Get,
         begin_wait: impl FnOnce() -> Instant,
@@ -146,7 +146,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::get`].
-    pub async fn get_new(
+    pub async fn long_poll(
         &self,
         get: Get,
         timeout: Duration,
@@ -176,8 +176,10 @@ impl Node {
     /// See [`BackupError`]. A failed backup leaves no file.
     pub async fn backup(&self) -> Result<Backup, BackupError> {
         if !self.self_report.has_joined() {
-            let reason =
-                self.transfer.waiting().unwrap_or_else(|| "has not joined its cluster yet".into());
+            let reason = self
+                .transfer
+                .rebuild_status()
+                .unwrap_or_else(|| "has not joined its cluster yet".into());
             return Err(BackupError::NotReady(format!("the node {reason}")));
         }
         self.parts.store.backup().await

@@ -9,7 +9,7 @@ use super::kv::request::{FailureKind, NewContent, Outcome, Put};
 use super::shared::reply_inbox::ReplyInbox;
 use super::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, topology};
 use super::testing::parts::options;
-use super::testing::world::{Seeded, Tasks};
+use super::testing::world::{SeededEntropy, Tasks};
 use super::*;
 use crate::clock::PEER_CLOCK_TIMEOUT;
 
@@ -32,7 +32,7 @@ async fn node_with_peers(
         peers,
         store: FakeStore::on(&disk),
         clock: FakeClock::at(NOW_MS),
-        entropy: Seeded::new(1),
+        entropy: SeededEntropy::new(1),
         spawn: Arc::clone(tasks) as Arc<dyn Spawn>,
     };
     Node::start(options, ports).await.unwrap()
@@ -115,10 +115,10 @@ async fn node_ignores_its_own_clock_when_it_compares_clocks() {
     node.parts.routing.install(topology(1, 3, 2));
 
     node.hear_clock(&node.header(None), Instant::now());
-    assert!(!node.parts.clock.is_compared());
+    assert!(!node.parts.clock.has_peer_sample());
 
     node.hear_clock(&Header { node: NodeNum(2), ..node.header(None) }, Instant::now());
-    assert!(node.parts.clock.is_compared());
+    assert!(node.parts.clock.has_peer_sample());
     tasks.crash();
 }
 

@@ -2,13 +2,13 @@
 
 use std::io;
 
-use a3_types::BackupAbout;
+use a3_types::BackupMetadata;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
 /// A verified database file that is being sent. Dropping this value ends the backup.
 pub struct Backup {
-    pub about: BackupAbout,
+    pub about: BackupMetadata,
     pub bytes: u64,
     pub sha256: Vec<u8>,
     /// The whole file, in order.

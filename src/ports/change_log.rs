@@ -81,7 +81,7 @@ impl ChangeLog {
     }
 
     /// Discards all changes, for when no watch needs to hear of them.
-    pub fn forget(&self) {
+    pub fn clear(&self) {
         let mut buffer = self.buffer.lock();
         buffer.changes = VecDeque::new();
         buffer.bytes = 0;
@@ -144,7 +144,7 @@ impl ChangeLog {
     }
 
     /// Waits until the log contains a change with a sequence number above `beyond`.
-    pub async fn grown(&self, beyond: u64) {
+    pub async fn wait_for_change_after(&self, beyond: u64) {
         loop {
             let added = self.added.notified();
             tokio::pin!(added);
@@ -217,7 +217,7 @@ mod tests {
             );
         }
 
-        log.forget();
+        log.clear();
         assert!(!log.page(from(3, 1), &everything()).reaches);
         assert!(log.page(from(3, 2), &everything()).reaches);
 
@@ -262,7 +262,7 @@ mod tests {
     #[tokio::test]
     async fn new_change_wakes_a_waiting_reader() {
         let log = ChangeLog::new(1);
-        let waiting = log.grown(0);
+        let waiting = log.wait_for_change_after(0);
         tokio::pin!(waiting);
         assert!(futures_util::poll!(&mut waiting).is_pending());
 
@@ -271,6 +271,6 @@ mod tests {
 
         log.add([change("a")]);
         assert!(futures_util::poll!(&mut waiting).is_ready());
-        log.grown(0).await;
+        log.wait_for_change_after(0).await;
     }
 }

@@ -16,6 +16,7 @@
 mod backup;
 mod change_log;
 mod commit_observer;
+mod former_names;
 pub mod log;
 pub mod metrics;
 mod peers;

@@ -12,7 +12,7 @@ use a3_types::{DiskFault, NodeNum};
 use serde::{Deserialize, Serialize};
 
 /// How long a node takes to notice that a connection over a cut link is dead.
-pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(3);
+pub const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The effect of the faults on one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +83,7 @@ impl<N: Copy + Ord> NetworkFaults<N> {
         let is_dead = |link| {
             self.cuts
                 .get(&link)
-                .is_some_and(|cut| now.saturating_sub(cut.started_at) > DISCONNECTED_AFTER)
+                .is_some_and(|cut| now.saturating_sub(cut.started_at) > DISCONNECT_TIMEOUT)
         };
         is_dead((one, other)) || is_dead((other, one))
     }
@@ -91,7 +91,7 @@ impl<N: Copy + Ord> NetworkFaults<N> {
 
 impl NetworkFaults<NodeNum> {
     /// Replaces the active faults. A link that is already cut keeps its original start time.
-    pub fn follow(&mut self, faults: &FaultSet, now: Duration) {
+    pub fn set_faults(&mut self, faults: &FaultSet, now: Duration) {
         let links = faults.links();
         self.cuts.retain(|link, _| links.contains(link));
         for link in links {
@@ -244,6 +244,17 @@ impl<N: fmt::Display> fmt::Display for FaultName<N> {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use DISCONNECT_TIMEOUT as DISCONNECTED_AFTER;
+
+#[doc(hidden)]
+impl NetworkFaults<NodeNum> {
+    pub fn follow(&mut self, faults: &FaultSet, now: Duration) {
+        self.set_faults(faults, now)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -290,20 +301,20 @@ mod tests {
         let mut faults = FaultSet::default();
         let mut network = NetworkFaults::default();
         faults.cut(N3, N1);
-        network.follow(&faults, ms(0));
+        network.set_faults(&faults, ms(0));
 
         faults.cut(N3, N2);
         faults.set_delay(N1, 900);
         faults.set_delay(N1, 200);
         faults.set_delay(N2, 50);
-        network.follow(&faults, ms(3000));
+        network.set_faults(&faults, ms(3000));
         assert!(network.is_disconnected(N1, N3, ms(4000)));
         assert!(!network.is_disconnected(N2, N3, ms(4000)));
         assert_eq!(network.fate(N2, N1), MessageFate::Late(ms(250)));
 
         faults.heal_node(N1);
         faults.heal_node(N2);
-        network.follow(&faults, ms(5000));
+        network.set_faults(&faults, ms(5000));
         assert_eq!((faults, network), (FaultSet::default(), NetworkFaults::default()));
     }
 

@@ -19,6 +19,7 @@
 
 pub mod access;
 pub mod faults;
+mod former_names;
 pub mod listing;
 pub mod peers;
 pub mod quorum;

@@ -96,7 +96,7 @@ mod tests {
     fn record(hlc: u64, value: Option<u8>) -> Record {
         let key = Key::new("k").unwrap();
         let content = value.map_or(Content::Tombstone, |v| Content::value(vec![v]));
-        Record::seal(&key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), content)
+        Record::new(&key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), content)
     }
 
     #[test]

@@ -136,12 +136,12 @@ struct HealthBody {
     if_lost: Option<String>,
     /// The members that are reachable but degraded.
     #[serde(default)]
-    sick: Vec<SicknessBody>,
+    sick: Vec<DegradationBody>,
 }
 
 /// One reason why a member is degraded.
 #[schema(as = Sickness)]
-struct SicknessBody {
+struct DegradationBody {
     node: NodeName,
     /// `disk-frozen`, `disk-full`, `unreached`, `slow`, `hints-full` or `few-descriptors`.
     #[schema(example = "disk-full")]
@@ -179,7 +179,7 @@ struct RingBody {
     warnings: Vec<String>,
     /// The current topology change, or null if there is none. Until it completes, quorums also
     /// involve the previous replicas.
-    moving: Option<MovingBody>,
+    moving: Option<RingChangeBody>,
 }
 
 /// One of the 256 equal parts of the keyspace.
@@ -211,7 +211,7 @@ struct ShareBody {
 
 /// A summary of the topology change in progress.
 #[schema(as = Moving)]
-struct MovingBody {
+struct RingChangeBody {
     /// The epoch in which the change started.
     since: u64,
     /// `join`, `leave`, `weight`, `zone` or `replication-factor`.
@@ -282,13 +282,13 @@ struct TombstonesBody {
     tombstones: u64,
     /// The members that are blocking the purge. If the list is empty, the tombstones are simply not
     /// old enough yet.
-    waiting_for: Vec<WaitingBody>,
+    waiting_for: Vec<PurgeBlockerBody>,
     members: Vec<MemberTombstonesBody>,
 }
 
 /// A member that is blocking the tombstone purge.
 #[schema(as = TombstonesWaiting)]
-struct WaitingBody {
+struct PurgeBlockerBody {
     node: NodeName,
     /// Why the member is blocking the purge.
     #[schema(example = "unreachable")]
@@ -405,3 +405,9 @@ impl From<NodeState> for OwnState {
         }
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {
+    DegradationBody as SicknessBody, PurgeBlockerBody as WaitingBody, RingChangeBody as MovingBody,
+};

@@ -79,17 +79,21 @@ pub fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> Vec<NodeName> 
 }
 
 /// Encodes a key or prefix for JSON: as lossy text, plus base64 if it is not valid UTF-8.
-pub fn key_texts(key: &[u8]) -> (Cow<'_, str>, Option<String>) {
+pub fn encode_key(key: &[u8]) -> (Cow<'_, str>, Option<String>) {
     let text = String::from_utf8_lossy(key);
     let exact = matches!(text, Cow::Owned(_)).then(|| BASE64_STANDARD.encode(key));
     (text, exact)
 }
 
-/// Returns the bytes of a key or a prefix. This is the inverse of [`key_texts`].
+/// Returns the bytes of a key or a prefix. This is the inverse of [`encode_key`].
 pub fn key_bytes(text: &str, base64: Option<&str>) -> Vec<u8> {
     let exact = base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok());
     exact.unwrap_or_else(|| text.as_bytes().to_vec())
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use encode_key as key_texts;
 
 #[cfg(test)]
 mod tests {
@@ -109,7 +113,7 @@ mod tests {
     #[test]
     fn every_key_survives_json() {
         for (key, exact) in [(&b"k"[..], None), (b"a\xff", Some("Yf8="))] {
-            let (text, base64) = key_texts(key);
+            let (text, base64) = encode_key(key);
             assert_eq!(
                 (base64.as_deref(), key_bytes(&text, base64.as_deref())),
                 (exact, key.to_vec())

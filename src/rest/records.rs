@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::problem::ProblemBody;
-use super::{NodeName, key_texts};
+use super::{NodeName, encode_key};
 
 /// The content type of a JSON merge patch (RFC 7396).
 pub const MERGE_PATCH: &str = "application/merge-patch+json";
@@ -159,7 +159,7 @@ impl<'a> RecordBody<'a> {
     pub fn without_copies(key: &'a Key, record: &'a Record) -> Option<Self> {
         let Content::Value { bytes, content_type, .. } = &record.content else { return None };
         let text = a3_types::text::json_text(bytes);
-        let (key, key_base64) = key_texts(key.as_bytes());
+        let (key, key_base64) = encode_key(key.as_bytes());
 
         Some(Self {
             key,

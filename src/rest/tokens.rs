@@ -3,7 +3,7 @@
 use super::NodeName;
 
 /// The maximum number of tokens that one request can restore.
-pub const RESTORED_MAX: usize = 100;
+pub const TOKENS_PER_RESTORE_MAX: usize = 100;
 
 documents! {
 
@@ -76,3 +76,7 @@ struct MissingMemberBody {
 }
 
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use TOKENS_PER_RESTORE_MAX as RESTORED_MAX;

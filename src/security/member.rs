@@ -44,7 +44,7 @@ pub enum HandshakeError {
     #[error("the peer has no certificate: only nodes with this cluster's CLUSTER_CA may connect")]
     NoCertificate,
     #[error("another instance answers at that address")]
-    OtherInstance,
+    WrongInstance,
     #[error("the TLS handshake failed: {0}")]
     Failed(io::Error),
 }
@@ -143,7 +143,7 @@ impl MemberTls {
             Some(rustls::Error::InvalidMessage(_)) => HandshakeError::NoTls,
             Some(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => HandshakeError::OtherInstance,
+            )) => HandshakeError::WrongInstance,
             Some(rustls::Error::InvalidCertificate(_)) => HandshakeError::OtherCa(self.ca.clone()),
             Some(rustls::Error::AlertReceived(AlertDescription::UnknownCA)) => {
                 HandshakeError::Distrusted(self.ca.clone())

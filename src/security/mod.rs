@@ -4,7 +4,7 @@
 //! member has a copy and issues its own certificates, one for its peers ([`MemberTls`]) and others
 //! for clients ([`RestTls`]). They are never stored, so they cannot expire on disk, and no node
 //! depends on another to get one. Operators can also supply a certificate for clients
-//! ([`OwnCertificate`]).
+//! ([`OperatorCertificate`]).
 //!
 //! Invariants:
 //! - Both ends of a mesh connection prove that they have the CA's key. A certificate identifies the
@@ -16,6 +16,7 @@
 //! all data. If a machine is compromised, the CA must be rotated.
 
 mod ca;
+mod former_names;
 mod member;
 mod own_certificate;
 mod rest;
@@ -24,7 +25,7 @@ mod tokens;
 
 pub use ca::{CaError, ClusterCa};
 pub use member::{HandshakeError, MemberTls, begins_with_tls};
-pub use own_certificate::{CertificateError, OwnCertificate};
+pub use own_certificate::{CertificateError, OperatorCertificate};
 pub use rest::{CLUSTER_NAME, RestTls};
 pub use stream::TlsStream;
 pub use tokens::TokenSigner;
@@ -52,7 +53,7 @@ fn pem_text(mut file: Vec<u8>) -> Vec<u8> {
 ///
 /// # Errors
 /// The file cannot be read, or contains no certificate.
-pub fn client_trusting(file: &Path) -> io::Result<ClientConfig> {
+pub fn client_config_from_pem(file: &Path) -> io::Result<ClientConfig> {
     let text = pem_text(std::fs::read(file)?);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&text).map_while(Result::ok));
@@ -86,3 +87,7 @@ pub fn provider() -> CryptoProvider {
 fn node_provider() -> CryptoProvider {
     CryptoProvider { kx_groups: vec![X25519, SECP256R1], ..provider() }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {OperatorCertificate as OwnCertificate, client_config_from_pem as client_trusting};

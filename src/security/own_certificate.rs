@@ -52,20 +52,20 @@ pub enum CertificateError {
 }
 
 /// The certificate in `TLS_CERT`, with the key in `TLS_KEY`.
-pub struct OwnCertificate {
+pub struct OperatorCertificate {
     certificate_path: PathBuf,
     key_path: PathBuf,
     current: Mutex<LoadedCertificate>,
 }
 
-impl fmt::Debug for OwnCertificate {
+impl fmt::Debug for OperatorCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = &self.certificate_path;
-        f.debug_struct("OwnCertificate").field("path", path).finish_non_exhaustive()
+        f.debug_struct("OperatorCertificate").field("path", path).finish_non_exhaustive()
     }
 }
 
-impl OwnCertificate {
+impl OperatorCertificate {
     /// Loads both files without checking the validity period, because a node must be able to start
     /// and serve its peers even if its certificate has expired.
     ///
@@ -100,7 +100,7 @@ impl OwnCertificate {
     }
 
     /// Returns when the current certificate expires, in Unix seconds.
-    pub fn expires(&self) -> u64 {
+    pub fn expires_at(&self) -> u64 {
         self.current.lock().not_after
     }
 
@@ -242,7 +242,7 @@ mod tests {
         let new = pair("new.example", 2027, 2029);
 
         write(&old);
-        let own = OwnCertificate::load(&certificate_path, &key_path).unwrap();
+        let own = OperatorCertificate::load(&certificate_path, &key_path).unwrap();
         assert!(!own.reload(NOW_MS).unwrap());
 
         for (files, reason) in [
@@ -261,7 +261,7 @@ mod tests {
             assert!(error.contains(reason), "{reason}: {error}");
             assert!(own.for_name("old.example").is_some());
             assert!(own.for_name("new.example").is_none());
-            assert_eq!(own.expires(), START_OF_2028);
+            assert_eq!(own.expires_at(), START_OF_2028);
         }
 
         write(&new);
@@ -278,9 +278,9 @@ mod tests {
 
         for chain in [format!("\u{feff}{own}{issuer}"), format!("{issuer}{own}")] {
             fs::write(file.path(), chain + &key).unwrap();
-            let own = OwnCertificate::load(file.path(), file.path()).unwrap();
+            let own = OperatorCertificate::load(file.path(), file.path()).unwrap();
             assert_eq!(own.for_name("own.example").unwrap().cert.len(), 2);
-            assert_eq!(own.expires(), START_OF_2028);
+            assert_eq!(own.expires_at(), START_OF_2028);
         }
     }
 
@@ -289,7 +289,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let (certificate, key) = pair("old.example", 2020, 2021);
         fs::write(file.path(), certificate + &key).unwrap();
-        let own = OwnCertificate::load(file.path(), file.path()).unwrap();
+        let own = OperatorCertificate::load(file.path(), file.path()).unwrap();
         assert!(matches!(own.reload(NOW_MS), Err(CertificateError::Expired)));
     }
 }

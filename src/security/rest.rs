@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 use super::ca::Validity;
-use super::{CaError, ClusterCa, OwnCertificate, TlsStream, node_provider};
+use super::{CaError, ClusterCa, OperatorCertificate, TlsStream, node_provider};
 
 /// A certificate older than this is reissued when the next client connects.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -38,7 +38,7 @@ const ALPN_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 pub struct RestTls {
     ca: ClusterCa,
     names: Vec<String>,
-    operator_cert: Option<Arc<OwnCertificate>>,
+    operator_cert: Option<Arc<OperatorCertificate>>,
     clock: Arc<dyn Clock>,
     cache: Mutex<BTreeMap<IpAddr, CachedAcceptor>>,
 }
@@ -60,7 +60,7 @@ impl RestTls {
     pub fn new(
         ca: ClusterCa,
         names: &[String],
-        operator_cert: Option<Arc<OwnCertificate>>,
+        operator_cert: Option<Arc<OperatorCertificate>>,
         clock: Arc<dyn Clock>,
     ) -> Self {
         let (names, non_ascii): (Vec<_>, Vec<_>) =
@@ -137,7 +137,7 @@ impl RestTls {
 #[derive(Debug)]
 struct CertificateResolver {
     cluster_cert: Arc<CertifiedKey>,
-    operator_cert: Option<Arc<OwnCertificate>>,
+    operator_cert: Option<Arc<OperatorCertificate>>,
     /// The addresses to try if the client connects by IP and thus sends no SNI (RFC 6066).
     addresses: Vec<String>,
 }

@@ -63,7 +63,7 @@ impl TokenSigner {
     }
 
     /// Decodes a token's claims without verifying its signature.
-    pub fn claims_of(text: &str) -> Option<AccessToken> {
+    pub fn unverified_claims(text: &str) -> Option<AccessToken> {
         decode_claims(text.strip_prefix(HEADER)?.split('.').nth(1)?)
     }
 

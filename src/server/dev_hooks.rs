@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use a3_ports::{Clock, PeerHandler, Peers, Spawn};
 use a3_storage::SqliteStore;
-use a3_timeline::recording::{RecordedHandler, RecordedPeers, Recorder};
+use a3_timeline::recording::{Recorder, RecordingHandler, RecordingPeers};
 use a3_types::NodeNum;
 
 use super::faults::{self, InjectedFaults};
@@ -41,12 +41,12 @@ impl DevHooks {
     ) -> Arc<dyn Peers> {
         let inner = faults::peers(self.faults.as_ref(), real, spawn);
         let Some(recorder) = self.recorder.clone() else { return inner };
-        Arc::new(RecordedPeers { me, inner, recorder })
+        Arc::new(RecordingPeers { me, inner, recorder })
     }
 
     pub(super) fn handler(&self, inner: Arc<dyn PeerHandler>) -> Arc<dyn PeerHandler> {
         let Some(recorder) = self.recorder.clone() else { return inner };
-        Arc::new(RecordedHandler { inner, recorder })
+        Arc::new(RecordingHandler { inner, recorder })
     }
 }
 

@@ -21,7 +21,7 @@ pub enum ServeError {
     Listen { service: &'static str, address: SocketAddr, source: io::Error },
     /// The node cannot bootstrap or join a cluster, and waiting would not help.
     #[error(transparent)]
-    Bootstrap(#[from] BootstrapError),
+    Founding(#[from] BootstrapError),
     /// The node already formed a single-node cluster, but its seeds belong to another cluster.
     #[error("{0}")]
     Alone(String),
@@ -44,7 +44,7 @@ impl ServeError {
     pub fn is_removal(&self) -> bool {
         matches!(
             self,
-            ServeError::Bootstrap(BootstrapError::Stop(BootstrapConflict::Removed { .. }))
+            ServeError::Founding(BootstrapError::Stop(BootstrapConflict::Removed { .. }))
         )
     }
 
@@ -59,7 +59,7 @@ impl ServeError {
                 | OpenError::DatabaseLost { .. }
                 | OpenError::Damaged { .. },
             )
-            | ServeError::Bootstrap(BootstrapError::Stop(_))
+            | ServeError::Founding(BootstrapError::Stop(_))
             | ServeError::Alone(_)
             | ServeError::Security(_)
             | ServeError::LogSetting(_) => true,

@@ -63,7 +63,7 @@ impl InjectedFaults {
     /// Replaces all faults, and the mesh addresses of the nodes.
     pub fn set(&self, faults: &FaultSet, addresses: BTreeMap<String, NodeNum>) {
         *self.addresses.write() = addresses;
-        self.network.write().follow(faults, self.started_at.elapsed());
+        self.network.write().set_faults(faults, self.started_at.elapsed());
         self.clock_offset_ms.store(faults.clock_ms(self.me), Ordering::Relaxed);
 
         // Only pass on changes. A node that is shutting down clears its own disk fault, and we must

@@ -21,7 +21,7 @@ const LOW_MEMORY_VARIABLES: [(&str, &str); 2] =
 const HEADROOM_FACTOR: u64 = 4;
 
 /// Returns the allocator variables that still need to be set for the node to fit its budget.
-pub(crate) fn missing_variables(config: &Config) -> Vec<(&'static str, &'static str)> {
+pub(crate) fn missing_allocator_variables(config: &Config) -> Vec<(&'static str, &'static str)> {
     let required = (MEMORY_PER_VALUE * largest_value(config)) as u64;
     if budget(config) >= HEADROOM_FACTOR * required {
         return Vec::new();
@@ -31,11 +31,11 @@ pub(crate) fn missing_variables(config: &Config) -> Vec<(&'static str, &'static 
 }
 
 fn budget(config: &Config) -> u64 {
-    config.memory_bytes_max.unwrap_or_else(|| shared_by(1))
+    config.memory_bytes_max.unwrap_or_else(|| budget_per_node(1))
 }
 
 /// Returns each node's budget when several nodes share a machine or container.
-pub(crate) fn shared_by(nodes: usize) -> u64 {
+pub(crate) fn budget_per_node(nodes: usize) -> u64 {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     (system_budget(&read) / nodes.max(1) as u64).max(MEMORY_BYTES_MIN)
 }

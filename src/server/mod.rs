@@ -46,7 +46,9 @@ use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::config::Config;
-use crate::system::{StopSignals, SystemEntropy, Tasks, open_files_max, tell_manager};
+use crate::system::{
+    StopSignals, SystemEntropy, Tasks, notify_service_manager, raise_open_file_limit,
+};
 use crate::{http, mesh};
 pub use dev_hooks::DevHooks;
 pub use error::ServeError;
@@ -61,18 +63,18 @@ const EXIT_DELAY: Duration = Duration::from_millis(50);
 
 /// Why the node shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum ShutdownReason {
     Stopped,
     /// The node must restart and fetch its data from the other members, either because its disk was
     /// rolled back or because it is rejoining a cluster that it had left.
-    StartAgain,
+    Restart,
 }
 
 /// Runs one node until it receives SIGTERM or Ctrl-C, or its terminal is closed.
 ///
 /// # Errors
 /// If the node cannot start, or is forced to stop.
-pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, ServeError> {
+pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<ShutdownReason, ServeError> {
     let dev = dev.unwrap_or_default();
     let recorder = metrics::install()?;
 
@@ -110,7 +112,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<Ended, Serve
     peers.bind(Arc::downgrade(&handler));
     security.start_tasks(&config, &node, &*spawn);
 
-    let mut http_options = http_options(&config, memory, open_files_max(), security);
+    let mut http_options = http_options(&config, memory, raise_open_file_limit(), security);
     http_options.dev = dev.panel.clone();
     let render_metrics = metrics::render(recorder.clone(), node.clone());
     let service = http::service(node.clone(), &*entropy, &http_options, render_metrics);
@@ -152,8 +154,8 @@ impl RunningNode<'_> {
         &self,
         rest: Server<impl Future<Output = ()>>,
         mesh: Server<impl Future<Output = io::Result<()>>>,
-    ) -> Result<Ended, ServeError> {
-        let mut outcome = Ok(Ended::Stopped);
+    ) -> Result<ShutdownReason, ServeError> {
+        let mut outcome = Ok(ShutdownReason::Stopped);
         let run_node = async {
             outcome = self.run_until_stopped().await;
             notify_manager_of_shutdown(self.config, &outcome);
@@ -184,15 +186,15 @@ impl RunningNode<'_> {
 
         // A stop request overrides a pending restart.
         let reason = mesh_result.and(outcome)?;
-        Ok(if stop.is_cancelled() { Ended::Stopped } else { reason })
+        Ok(if stop.is_cancelled() { ShutdownReason::Stopped } else { reason })
     }
 
     /// Joins the cluster, then waits for a reason to stop.
-    async fn run_until_stopped(&self) -> Result<Ended, ServeError> {
+    async fn run_until_stopped(&self) -> Result<ShutdownReason, ServeError> {
         let Self { config, node, store, .. } = *self;
         let mut store_failure = store.failed();
-        let mut removal = Box::pin(node.replaced());
-        let mut restart = Box::pin(node.start_again());
+        let mut removal = Box::pin(node.wait_until_replaced());
+        let mut restart = Box::pin(node.restart_required());
         let mut join = Box::pin(node.join_cluster_as(config.place));
         let mut has_joined = false;
         notify_manager("STATUS=looking for its cluster; GET /readyz?verbose lists what is missing");
@@ -216,7 +218,7 @@ impl RunningNode<'_> {
                         node = %config.node,
                         "restarting to fetch the lost data from the other members"
                     );
-                    return Ok(Ended::StartAgain);
+                    return Ok(ShutdownReason::Restart);
                 }
                 () = self.stop_requests.graceful.cancelled() => break,
                 result = &mut join, if !has_joined => {
@@ -232,7 +234,7 @@ impl RunningNode<'_> {
 
         tracing::info!(node = %config.node, "stopping");
         node.drain().await;
-        Ok(Ended::Stopped)
+        Ok(ShutdownReason::Stopped)
     }
 
     /// Stops the background tasks, then closes the node and its store.
@@ -287,10 +289,12 @@ impl StopRequests {
     }
 }
 
-fn notify_manager_of_shutdown(config: &Config, outcome: &Result<Ended, ServeError>) {
+fn notify_manager_of_shutdown(config: &Config, outcome: &Result<ShutdownReason, ServeError>) {
     notify_manager(match outcome {
         // No `STOPPING=1` here: a service manager would kill the process that replaces this one.
-        Ok(Ended::StartAgain) => "STATUS=restarting to fetch the lost data from the other members",
+        Ok(ShutdownReason::Restart) => {
+            "STATUS=restarting to fetch the lost data from the other members"
+        }
         _ if rejoin::applies(config, outcome) => "STATUS=has left its cluster",
         _ => "STOPPING=1\nSTATUS=finishing the requests in progress",
     });
@@ -298,7 +302,7 @@ fn notify_manager_of_shutdown(config: &Config, outcome: &Result<Ended, ServeErro
 
 /// Notifies the service manager, if there is one.
 fn notify_manager(lines: &str) {
-    if let Err(error) = tell_manager(lines) {
+    if let Err(error) = notify_service_manager(lines) {
         tracing::warn!(%error, "cannot notify the service manager at NOTIFY_SOCKET");
     }
 }
@@ -333,4 +337,14 @@ async fn listen(service: &'static str, address: SocketAddr) -> Result<TcpListene
         address,
         source,
     })
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ShutdownReason as Ended;
+
+#[doc(hidden)]
+impl ShutdownReason {
+    #[expect(non_upper_case_globals, reason = "stands in for a renamed variant")]
+    pub const StartAgain: Self = Self::Restart;
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use a3_ports::NodeStateStore;
 use a3_storage::SqliteStore;
 use a3_types::Features;
-use a3_types::limits::RESULTS_KEPT_MS;
+use a3_types::limits::RESULT_RETENTION_MS;
 use a3_types::memory::MemoryPlan;
 
 use super::ServeError;
 use super::security::{self, SecurityFiles};
 use crate::config::{Config, Durability};
 use crate::security::{ClusterCa, MemberTls, RestTls};
-use crate::system::{SystemClock, machine_name};
+use crate::system::{SystemClock, host_name};
 use crate::{http, mesh};
 
 /// Once the write-ahead log reaches this size, it is fully checkpointed before the next commit.
@@ -50,7 +50,7 @@ pub(super) fn node_options(config: &Config, memory: MemoryPlan) -> a3_node::Opti
         anti_entropy_interval: config.anti_entropy_interval,
         needs_tokens: config.cluster_ca.is_some(),
         gc_grace: config.gc_grace,
-        results_kept: Duration::from_millis(RESULTS_KEPT_MS),
+        results_kept: Duration::from_millis(RESULT_RETENTION_MS),
         drain_time: config.drain_time,
         features: Features::SUPPORTED,
         features_max: config.features_max,
@@ -87,7 +87,7 @@ pub(super) fn http_options(
     // Clients may use three quarters of the open-file limit. Peers and the database need the rest.
     let connections_max =
         usize::try_from(files_max / 4 * 3).unwrap_or(usize::MAX).min(memory.connections);
-    let own_names = vec![config.advertise.clone(), machine_name()];
+    let own_names = vec![config.advertise.clone(), host_name()];
     let names = [&*config.http_hosts, &*own_names].concat();
 
     http::Options {

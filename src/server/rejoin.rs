@@ -8,7 +8,7 @@
 use a3_node::Node;
 use tokio_util::sync::CancellationToken;
 
-use super::{Ended, ServeError, listen};
+use super::{ServeError, ShutdownReason, listen};
 use crate::config::Config;
 use crate::http;
 use crate::system::SystemEntropy;
@@ -17,18 +17,18 @@ const IDLE_MESSAGE: &str =
     "this node has left its cluster and can be stopped. It will rejoin the next time it starts\n";
 
 /// Whether the node stopped because it is no longer a member, and is configured to rejoin.
-pub(super) fn applies(config: &Config, outcome: &Result<Ended, ServeError>) -> bool {
+pub(super) fn applies(config: &Config, outcome: &Result<ShutdownReason, ServeError>) -> bool {
     config.rejoin && outcome.as_ref().is_err_and(ServeError::is_removal)
 }
 
 /// Idles or prepares a restart if `REJOIN` applies, and otherwise returns `outcome` unchanged. The
 /// store must already be closed.
 pub(super) async fn after_shutdown(
-    outcome: Result<Ended, ServeError>,
+    outcome: Result<ShutdownReason, ServeError>,
     config: &Config,
     node: &Node,
     stop: &CancellationToken,
-) -> Result<Ended, ServeError> {
+) -> Result<ShutdownReason, ServeError> {
     if !applies(config, &outcome) {
         return outcome;
     }
@@ -38,15 +38,15 @@ pub(super) async fn after_shutdown(
 }
 
 /// Serves only the liveness probe until the process is asked to stop.
-async fn idle(config: &Config, stop: &CancellationToken) -> Result<Ended, ServeError> {
+async fn idle(config: &Config, stop: &CancellationToken) -> Result<ShutdownReason, ServeError> {
     let listener = listen("REST", config.http_listen()).await?;
     tracing::info!(node = %config.node, "{}", IDLE_MESSAGE.trim_end());
     stop.run_until_cancelled(http::serve_idle(listener, IDLE_MESSAGE)).await;
-    Ok(Ended::Stopped)
+    Ok(ShutdownReason::Stopped)
 }
 
 /// Resets the data directory so that the next process joins as a new node.
-fn restart_as_new_node(config: &Config) -> Result<Ended, ServeError> {
+fn restart_as_new_node(config: &Config) -> Result<ShutdownReason, ServeError> {
     let old_database = a3_storage::forget_cluster(&config.data_dir, &SystemEntropy::default())?;
     tracing::warn!(
         "{} had left its cluster and is joining as a new node. If it was removed while it was \
@@ -55,5 +55,5 @@ fn restart_as_new_node(config: &Config) -> Result<Ended, ServeError> {
         config.node,
         old_database.display()
     );
-    Ok(Ended::StartAgain)
+    Ok(ShutdownReason::Restart)
 }

@@ -10,7 +10,7 @@ use a3_node::Node;
 use a3_ports::{Clock as _, Spawn, metrics};
 
 use crate::config::Config;
-use crate::security::{CaError, ClusterCa, OwnCertificate};
+use crate::security::{CaError, ClusterCa, OperatorCertificate};
 use crate::system::SystemClock;
 
 /// How often `TLS_CERT` and `TLS_KEY` are reloaded.
@@ -30,7 +30,7 @@ metrics::table! {
 #[derive(Default)]
 pub(super) struct SecurityFiles {
     pub(super) ca: Option<ClusterCa>,
-    pub(super) certificate: Option<Arc<OwnCertificate>>,
+    pub(super) certificate: Option<Arc<OperatorCertificate>>,
 }
 
 impl SecurityFiles {
@@ -40,9 +40,9 @@ impl SecurityFiles {
         let ca = config.cluster_ca.as_deref().map(load_ca).transpose();
         let ca = ca.map_err(|error| ca_problem(config, &error));
         let certificate = match (&config.tls_cert, &config.tls_key) {
-            (Some(certificate), Some(key)) => {
-                OwnCertificate::load(certificate, key).map(Some).map_err(|error| error.to_string())
-            }
+            (Some(certificate), Some(key)) => OperatorCertificate::load(certificate, key)
+                .map(Some)
+                .map_err(|error| error.to_string()),
             _ => Ok(None),
         };
 
@@ -115,7 +115,7 @@ async fn check_ca_rotation(ids: Vec<String>, data_dir: PathBuf, node: Arc<Node>)
 }
 
 /// Picks up renewed certificates for as long as the node runs. A persistent problem is logged once.
-async fn keep_reloading(certificate: Arc<OwnCertificate>) {
+async fn keep_reloading(certificate: Arc<OperatorCertificate>) {
     let expiry = metrics::gauge(CERTIFICATE_EXPIRY, &[]);
     let mut last_problem = None;
 
@@ -132,7 +132,7 @@ async fn keep_reloading(certificate: Arc<OwnCertificate>) {
         }
         last_problem = result.err();
 
-        expiry.set(certificate.expires() as f64);
+        expiry.set(certificate.expires_at() as f64);
         tokio::time::sleep(RELOAD_INTERVAL).await;
     }
 }

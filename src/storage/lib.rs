@@ -53,7 +53,8 @@ mod tests;
 
 use a3_ports::metrics::Metric;
 pub use backup::{
-    ExportError, Exported, ExportedNode, RestoreError, RestoreOptions, Restored, export, restore,
+    ExportError, ExportSummary, ExportedNode, RestoreError, RestoreOptions, RestoreSummary, export,
+    restore,
 };
 pub use database::batch_error::BatchError;
 pub use database::connection::SyncMode;
@@ -61,9 +62,13 @@ pub use database::files::sync_directory;
 pub use database::open_error::OpenError;
 pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, mutation_of};
 pub use startup::Options;
-pub use startup::data_dir::{forget_cluster, identity_of};
+pub use startup::data_dir::{forget_cluster, read_identity};
 pub use store::SqliteStore;
 
 /// Every metric that this crate records, grouped by the module that defines it.
 pub const METRIC_TABLES: &[&[Metric]] =
     &[metrics::METRICS, backup::create::METRICS, startup::data_dir::METRICS];
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {ExportSummary as Exported, RestoreSummary as Restored, read_identity as identity_of};

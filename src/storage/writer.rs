@@ -535,7 +535,7 @@ mod tests {
     fn job(bytes: usize, is_background: bool) -> (MutationJob, OutcomeReceiver) {
         let (caller, result) = oneshot::channel();
         let key = Key::new("k").unwrap();
-        let record = Record::seal(
+        let record = Record::new(
             &key,
             Version::plain(Hlc(1), WriterNum(1)),
             Hlc(1),

@@ -23,7 +23,7 @@ fn version(number: u64) -> Version {
 }
 
 fn change(number: u64, value: &[u8]) -> [DiskChange; 1] {
-    let record = Record::seal(&key(), version(number), Hlc(number), Content::value(value.to_vec()));
+    let record = Record::new(&key(), version(number), Hlc(number), Content::value(value.to_vec()));
     [DiskChange {
         key: key(),
         hint_for: None,

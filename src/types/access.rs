@@ -99,7 +99,7 @@ impl AccessToken {
 
     /// Creates the token that the CLI signs for itself with the CA. It is never saved or printed,
     /// so it needs no revocation and works even on a node that lacks the revocation list.
-    pub fn of_command(id: AccessId, now_s: u64) -> Self {
+    pub fn for_cli(id: AccessId, now_s: u64) -> Self {
         Self {
             id,
             name: CLI_TOKEN_NAME.to_owned(),
@@ -111,8 +111,8 @@ impl AccessToken {
         }
     }
 
-    /// Whether this token was created by [`Self::of_command`] or its equivalent in release 0.2.0.
-    pub fn is_of_command(&self) -> bool {
+    /// Whether this token was created by [`Self::for_cli`] or its equivalent in release 0.2.0.
+    pub fn is_cli_token(&self) -> bool {
         self.cluster.is_none()
             && self.name == CLI_TOKEN_NAME
             && self.expires == Some(self.created.saturating_add(CLI_TOKEN_LIFETIME_S))

@@ -6,7 +6,7 @@ use super::id::{ClusterId, Epoch, InstanceId, NodeNum};
 
 /// Describes where and when a backup was taken, and how large it is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupAbout {
+pub struct BackupMetadata {
     pub node: NodeNum,
     /// The instance that acknowledged these writes. A node restored from them is a new instance.
     pub instance: InstanceId,

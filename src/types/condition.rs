@@ -79,7 +79,7 @@ mod tests {
 
     fn record(hlc: u64) -> Record {
         let version = Version::plain(Hlc::from_ms(hlc), Writer(1));
-        Record::seal(&Key::new("k").unwrap(), version, version.hlc, Content::value("v"))
+        Record::new(&Key::new("k").unwrap(), version, version.hlc, Content::value("v"))
     }
 
     #[test]

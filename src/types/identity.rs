@@ -89,7 +89,7 @@ impl Identity {
     }
 
     /// Whether the node belongs to a cluster and has nothing to fetch from other members.
-    pub fn is_whole_member(&self) -> bool {
+    pub fn is_intact_member(&self) -> bool {
         self.cluster.is_some() && !self.rebuilding && self.renewal.is_none()
     }
 
@@ -133,12 +133,12 @@ mod tests {
     fn member_that_renews_itself_is_not_whole() {
         let fresh = Identity::fresh(NodeNum(1), InstanceId(Uuid::from_u128(1)));
         let member = Identity { cluster: Some(ClusterId(Uuid::from_u128(9))), ..fresh.clone() };
-        assert!(!fresh.is_whole_member());
-        assert!(member.is_whole_member());
+        assert!(!fresh.is_intact_member());
+        assert!(member.is_intact_member());
 
         let started_again =
             Identity { renewal: Some(Renewal::Compare { mark: 5 }), ..member.clone() };
-        assert!(!started_again.is_whole_member());
-        assert!(!member.successor(fresh.instance).is_whole_member());
+        assert!(!started_again.is_intact_member());
+        assert!(!member.successor(fresh.instance).is_intact_member());
     }
 }

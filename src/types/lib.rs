@@ -8,6 +8,7 @@
 mod access;
 mod backup;
 mod condition;
+mod former_names;
 mod id;
 mod identity;
 mod key;
@@ -25,7 +26,7 @@ mod version;
 mod write;
 
 pub use access::{AccessId, AccessToken, Grants};
-pub use backup::{BackupAbout, BackupRows};
+pub use backup::{BackupMetadata, BackupRows};
 pub use condition::{Condition, EntityTags};
 pub use id::{ClusterId, Epoch, InstanceId, NodeNum, OpId, Writer};
 pub use identity::{Identity, Renewal};
@@ -69,4 +70,4 @@ pub use write::{Edit, NewContent, Ttl};
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use Degradation as Sickness;
+pub use {BackupMetadata as BackupAbout, Degradation as Sickness};

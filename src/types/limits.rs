@@ -41,7 +41,7 @@ pub const ADDRESS_BYTES_MAX: usize = 255;
 /// Largest weight of a member.
 pub const WEIGHT_MAX: u32 = 1000;
 /// Time for which the result of a request with an `Idempotency-Key` is kept, in milliseconds.
-pub const RESULTS_KEPT_MS: u64 = 600_000;
+pub const RESULT_RETENTION_MS: u64 = 600_000;
 /// How many of a key's most recent results its register keeps, regardless of their age.
 pub const LAST_RESULTS: usize = 8;
 /// Maximum number of results in a register, including those waiting to move to the results table.
@@ -79,9 +79,9 @@ pub const CHUNK_HASH_SPANS_MAX: usize = 4096;
 /// Maximum number of records in a `FetchRange` that covers several leaves. Each takes 28 bytes.
 pub const EXCHANGE_ENTRIES_MAX: usize = 16_384;
 /// Maximum number of differing keys that one comparison reports.
-pub const NAMES_MAX: usize = 100_000;
+pub const DIFFERING_KEYS_MAX: usize = 100_000;
 /// Maximum total size of the keys that one comparison reports.
-pub const NAMES_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const DIFFERING_KEYS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of keys per `Scan` reply. Reading them takes a millisecond or two, about as long
 /// as any other job on a database connection.
 pub const SCAN_ROWS_MAX: usize = 2048;
@@ -103,6 +103,13 @@ pub const CHANGES_BYTES_MAX: usize = 64 * 1024;
 /// Longest time that a replica may wait before it replies to `Changes`, in milliseconds.
 pub const CHANGES_WAIT_MS_MAX: u32 = 10_000;
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {
+    DIFFERING_KEYS_BYTES_MAX as NAMES_BYTES_MAX, DIFFERING_KEYS_MAX as NAMES_MAX,
+    RESULT_RETENTION_MS as RESULTS_KEPT_MS,
+};
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -117,7 +124,7 @@ mod tests {
             format!("1 MiB, at most {} MiB |", VALUE_BYTES_CEILING >> 20),
             format!(
                 "1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters; results are kept for {} minutes, and the last {LAST_RESULTS} of each key are kept longer",
-                RESULTS_KEPT_MS / 60_000
+                RESULT_RETENTION_MS / 60_000
             ),
             format!("of each key | {}:", thousands(STORED_RESULTS_MAX as usize)),
             format!("`If-None-Match` | {CONDITION_TAGS_MAX} |"),
@@ -127,7 +134,11 @@ mod tests {
                 thousands(LISTING_ROWS_MAX)
             ),
             format!("1 to {}; 1 to {DELIMITER_BYTES_MAX} bytes |", thousands(LISTING_ITEMS_MAX)),
-            format!("| {}, or {} MiB of names |", thousands(NAMES_MAX), NAMES_BYTES_MAX >> 20),
+            format!(
+                "| {}, or {} MiB of names |",
+                thousands(DIFFERING_KEYS_MAX),
+                DIFFERING_KEYS_BYTES_MAX >> 20
+            ),
             format!("| {TRACES_MAX}; {TRACE_STEPS_MAX} | the oldest trace"),
             format!("{} MiB before and after; {PATCH_DEPTH_MAX} levels", MERGE_BYTES_MAX >> 20),
             format!("| members | {MEMBERS_MAX} |"),

@@ -113,18 +113,18 @@ pub struct Record {
 
 impl Record {
     /// Builds a record for `key` and computes its checksum.
-    pub fn seal(key: &Key, version: Version, written: Hlc, content: Content) -> Self {
+    pub fn new(key: &Key, version: Version, written: Hlc, content: Content) -> Self {
         let checksum = hash_of(key, &version, written, &content).digest();
         Self { version, written, content, checksum }
     }
 
     /// Whether the checksum matches this key and record. If not, a disk or message was damaged.
     pub fn is_intact(&self, key: &Key) -> bool {
-        self.checksum == self.open_checksum(key).digest()
+        self.checksum == self.partial_checksum(key).digest()
     }
 
     /// Returns the unfinished checksum, so that the rest of a large value can be hashed in pieces.
-    pub fn open_checksum(&self, key: &Key) -> Xxh3Default {
+    pub fn partial_checksum(&self, key: &Key) -> Xxh3Default {
         hash_of(key, &self.version, self.written, &self.content)
     }
 
@@ -162,17 +162,17 @@ impl Record {
     pub fn expiry_tombstone(&self, key: &Key) -> Option<Record> {
         // The tombstone must not predate the value, whose timestamp may come from a fast clock.
         let written = Hlc::from_ms(self.expires_at_ms()?).max(self.written);
-        Some(Self::seal(key, self.version.expiry(), written, Content::Tombstone))
+        Some(Self::new(key, self.version.expiry(), written, Content::Tombstone))
     }
 
     /// Returns the expiry tombstone if the value has expired.
-    pub fn end_by(&self, now: Hlc, key: &Key) -> Option<Record> {
+    pub fn tombstone_if_expired(&self, now: Hlc, key: &Key) -> Option<Record> {
         if self.is_expired(now) { self.expiry_tombstone(key) } else { None }
     }
 
     /// Returns the same plain write with a new version and an unchanged expiry time.
     pub fn with_version(&self, key: &Key, version: Version) -> Record {
-        Self::seal(key, version, version.hlc, self.content.clone())
+        Self::new(key, version, version.hlc, self.content.clone())
     }
 
     /// Returns the size used for limits and metrics: the value and content type, but not the key.
@@ -240,15 +240,15 @@ mod tests {
             expires_at_ms: e,
         };
         let all = [
-            Record::seal(&key("k"), version(1), Hlc(1), content("ab", None, None)),
-            Record::seal(&key("l"), version(1), Hlc(1), content("ab", None, None)),
-            Record::seal(&key("k"), version(2), Hlc(1), content("ab", None, None)),
-            Record::seal(&key("k"), version(1), Hlc(2), content("ab", None, None)),
-            Record::seal(&key("k"), version(1), Hlc(1), content("ab", Some("a"), None)),
-            Record::seal(&key("k"), version(1), Hlc(1), content("b", Some("a"), None)),
-            Record::seal(&key("k"), version(1), Hlc(1), content("ab", None, Some(0))),
-            Record::seal(&key("k"), version(1), Hlc(1), content("", None, None)),
-            Record::seal(&key("k"), version(1), Hlc(1), Content::Tombstone),
+            Record::new(&key("k"), version(1), Hlc(1), content("ab", None, None)),
+            Record::new(&key("l"), version(1), Hlc(1), content("ab", None, None)),
+            Record::new(&key("k"), version(2), Hlc(1), content("ab", None, None)),
+            Record::new(&key("k"), version(1), Hlc(2), content("ab", None, None)),
+            Record::new(&key("k"), version(1), Hlc(1), content("ab", Some("a"), None)),
+            Record::new(&key("k"), version(1), Hlc(1), content("b", Some("a"), None)),
+            Record::new(&key("k"), version(1), Hlc(1), content("ab", None, Some(0))),
+            Record::new(&key("k"), version(1), Hlc(1), content("", None, None)),
+            Record::new(&key("k"), version(1), Hlc(1), Content::Tombstone),
         ];
 
         let sums: std::collections::BTreeSet<u64> = all.iter().map(|r| r.checksum).collect();
@@ -261,7 +261,7 @@ mod tests {
     fn value_expires_exactly_at_its_millisecond() {
         let content =
             Content::Value { bytes: Bytes::new(), content_type: None, expires_at_ms: Some(10) };
-        let record = Record::seal(&key("k"), version(1), Hlc(1), content);
+        let record = Record::new(&key("k"), version(1), Hlc(1), content);
         assert!(record.is_live(Hlc::from_ms(9)));
         assert!(!record.is_live(Hlc::from_ms(10)));
     }
@@ -271,13 +271,12 @@ mod tests {
         let k = key("k");
         let content =
             |at| Content::Value { bytes: "v".into(), content_type: None, expires_at_ms: at };
-        let value =
-            Record::seal(&k, version(Hlc::from_ms(2).0), Hlc::from_ms(2), content(Some(10)));
+        let value = Record::new(&k, version(Hlc::from_ms(2).0), Hlc::from_ms(2), content(Some(10)));
         let end = value.expiry_tombstone(&k).unwrap();
         assert_eq!((end.version, end.written), (value.version.expiry(), Hlc::from_ms(10)));
 
         let ahead =
-            Record::seal(&k, version(Hlc::from_ms(12).0), Hlc::from_ms(12), content(Some(10)));
+            Record::new(&k, version(Hlc::from_ms(12).0), Hlc::from_ms(12), content(Some(10)));
         assert_eq!(
             ahead.expiry_tombstone(&k).map(|end| end.written),
             Some(ahead.written),
@@ -290,7 +289,7 @@ mod tests {
         assert!(end.expiry_tombstone(&k).is_none());
 
         let built =
-            Record::seal(&k, value.version.conditional().unwrap(), Hlc::from_ms(3), content(None));
+            Record::new(&k, value.version.conditional().unwrap(), Hlc::from_ms(3), content(None));
         assert!(built.supersedes(&end));
         assert!(built.expiry_tombstone(&k).is_none());
     }
@@ -302,10 +301,10 @@ mod tests {
             |at| Content::Value { bytes: "v".into(), content_type: None, expires_at_ms: at };
         let first = version(Hlc::from_ms(2).0);
         let again = version(Hlc::from_ms(50).0);
-        let stamped = |at| Record::seal(&k, first, first.hlc, content(at)).with_version(&k, again);
+        let stamped = |at| Record::new(&k, first, first.hlc, content(at)).with_version(&k, again);
 
-        assert_eq!(stamped(Some(12)), Record::seal(&k, again, again.hlc, content(Some(12))));
-        assert_eq!(stamped(None), Record::seal(&k, again, again.hlc, content(None)));
+        assert_eq!(stamped(Some(12)), Record::new(&k, again, again.hlc, content(Some(12))));
+        assert_eq!(stamped(None), Record::new(&k, again, again.hlc, content(None)));
     }
 
     proptest! {
@@ -315,7 +314,7 @@ mod tests {
             let k = key("k");
             let built: Vec<Record> = records.iter().map(|(h, v)| {
                 let content = if *v == 0 { Content::Tombstone } else { Content::value(vec![*v]) };
-                Record::seal(&k, version(*h), Hlc(*h), content)
+                Record::new(&k, version(*h), Hlc(*h), content)
             }).collect();
 
             let merge = |a: Record, b: &Record| if b.supersedes(&a) { b.clone() } else { a };

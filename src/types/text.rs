@@ -10,7 +10,7 @@ use crate::limits::HUGE_VALUE_BYTES_MIN;
 const ESCAPES_BYTES_MAX: usize = 4096;
 
 /// Returns a number with its noun, such as `1 key` or `2 copies`.
-pub fn counted(count: impl ToString, noun: &str) -> String {
+pub fn pluralize(count: impl ToString, noun: &str) -> String {
     let count = count.to_string();
     match noun.strip_suffix("copy") {
         _ if count == "1" => format!("1 {noun}"),
@@ -56,6 +56,10 @@ pub fn json_cost(byte: u8) -> usize {
         _ => 1,
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use pluralize as counted;
 
 #[cfg(test)]
 mod tests {

@@ -68,7 +68,7 @@ pub fn show_bytes(bytes: u64) -> String {
 }
 
 /// Formats a rounded, human-readable size, such as `1.5 MiB`.
-pub fn about_bytes(bytes: u64) -> String {
+pub fn human_bytes(bytes: u64) -> String {
     match SIZE_UNITS[..4].iter().find(|(_, size)| bytes >= *size) {
         Some((unit, size)) => format!("{:.1} {unit}", bytes as f64 / *size as f64),
         None => format!("{bytes} B"),
@@ -89,6 +89,10 @@ fn split_number(text: &str) -> Option<(u64, &str)> {
     let (number, unit) = text.split_at(digits);
     Some((number.parse().ok()?, unit.trim_start()))
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use human_bytes as about_bytes;
 
 #[cfg(test)]
 mod tests {
@@ -132,8 +136,8 @@ mod tests {
             assert_eq!(parse_bytes(wrong), None, "{wrong}");
         }
 
-        assert_eq!(about_bytes(1_572_864), "1.5 MiB");
-        assert_eq!(about_bytes(1023), "1023 B");
+        assert_eq!(human_bytes(1_572_864), "1.5 MiB");
+        assert_eq!(human_bytes(1023), "1023 B");
     }
 
     proptest! {

@@ -130,7 +130,7 @@ impl Version {
     /// Whether a node could have assigned this version to a record written at `written`. A
     /// conditional write to a key without a record builds on the slot's purge floor or on
     /// [`Self::base_of`], whose timestamp is zero.
-    pub fn can_be_of(&self, written: Hlc) -> bool {
+    pub fn is_plausible_at(&self, written: Hlc) -> bool {
         match (self.hlc, self.rmw) {
             (Hlc::ZERO, rmw) => rmw > 1 && written > Hlc::ZERO,
             (hlc, 0) => written == hlc,
@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn version_must_fit_the_time_of_its_write() {
         let fits = |hlc, writer, rmw, written| {
-            Version { hlc: Hlc(hlc), writer: Writer(writer), rmw }.can_be_of(Hlc(written))
+            Version { hlc: Hlc(hlc), writer: Writer(writer), rmw }.is_plausible_at(Hlc(written))
         };
 
         assert!(fits(5, 1, 0, 5), "after a plain write");

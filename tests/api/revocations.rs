@@ -96,7 +96,7 @@ async fn request_fails_if_its_token_is_revoked_before_the_body() {
 async fn node_without_the_others_creates_tokens_only_for_commands() {
     let (mut cluster, signer) = secured(3).await;
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
-    let command = AccessToken::of_command(token("c", limited("", "")).id, u64::from(u32::MAX));
+    let command = AccessToken::for_cli(token("c", limited("", "")).id, u64::from(u32::MAX));
     let command = Holder::new(cluster.at(1), &signer, &command);
 
     cluster.stop(2).await;

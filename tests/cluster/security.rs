@@ -128,7 +128,7 @@ async fn audit_log_has_each_kind_of_refusal_within_its_limit() {
     assert_eq!(node.request_with("GET", "/kv/later", &token, "").await.status, 401);
     run(&["export", "--prefix", "shop/"]);
 
-    let id = TokenSigner::claims_of(&bearer[7..]).unwrap().id.0;
+    let id = TokenSigner::unverified_claims(&bearer[7..]).unwrap().id.0;
     for (line, fields) in [
         ("/kv/later", json!({ "who": "poller", "token": id })),
         (r#""created""#, json!({ "who": "a3", "created": id, "name": "poller", "admin": true })),

@@ -84,7 +84,7 @@ pub(crate) fn key() -> Key {
 
 pub(crate) fn record(version: Version, value: Option<u8>) -> Record {
     let content = value.map_or(Content::Tombstone, |v| Content::value(v.to_string()));
-    Record::seal(&key(), version, version.hlc, content)
+    Record::new(&key(), version, version.hlc, content)
 }
 
 pub(crate) fn value_of(record: Option<&Record>) -> Option<u8> {
@@ -239,14 +239,14 @@ impl Client {
         let reachable = |_| Reachability::Reachable;
         let first = new();
         let step = match self.unused_ballot.take() {
-            Some(kept) => machine.prepare_kept(kept, first, &reachable),
+            Some(kept) => machine.prepare_reusing(kept, first, &reachable),
             None => machine.prepare(first, new(), &reachable),
         };
         self.step(machine, step)
     }
 
     /// Handles a reply of the current round.
-    pub(crate) fn on_answer(
+    pub(crate) fn on_reply(
         &mut self,
         from: NodeNum,
         reply: ReplicaResult,
@@ -255,12 +255,10 @@ impl Client {
         self.at_round_start = false;
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Proposing(mut machine) => {
-                let step = machine.on_answer(
-                    from,
-                    reply,
-                    MedianTime { earlier: NOW, later: NOW },
-                    &|_| Reachability::Reachable,
-                );
+                let step =
+                    machine.on_reply(from, reply, MedianTime { earlier: NOW, later: NOW }, &|_| {
+                        Reachability::Reachable
+                    });
                 self.step(machine, step)
             }
             Phase::Committing(machine, mut write) => {
@@ -268,7 +266,7 @@ impl Client {
                 self.commit(machine, write)
             }
             Phase::Reading(mut machine, op) => {
-                let requests = machine.on_answer(from, reply, &|_| Reachability::Reachable);
+                let requests = machine.on_reply(from, reply, &|_| Reachability::Reachable);
                 self.phase = Phase::Reading(machine, op);
                 self.read(&requests);
                 self.continue_read(clock)
@@ -293,7 +291,7 @@ impl Client {
         let silent = self.in_flight.clone();
         for (node, _) in silent {
             if matches!(self.phase, Phase::Proposing(_) | Phase::Committing(..)) {
-                let result = self.on_answer(node, Err(a3_types::PeerError::TimedOut), clock);
+                let result = self.on_reply(node, Err(a3_types::PeerError::TimedOut), clock);
                 if !matches!(result, StepResult::Nothing) {
                     return result;
                 }

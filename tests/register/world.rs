@@ -39,8 +39,12 @@ impl Replica {
     fn handle(&mut self, request: &ReplicaRequest) -> ReplicaReply {
         let reply = self.reply_to(request);
         if let (Some(accepted), Some(row)) = (&mut self.register.accepted, &self.row)
-            && let Some(stub) =
-                stub::under_row(request.key(), accepted, (row.version, row.checksum), usize::MAX)
+            && let Some(stub) = stub::replace_if_redundant(
+                request.key(),
+                accepted,
+                (row.version, row.checksum),
+                usize::MAX,
+            )
         {
             *accepted = stub;
         }
@@ -333,7 +337,7 @@ impl World {
                 record_invocation(history, c, &mut clients[c]);
                 *touched = (*touched).max(to.0 + 1);
                 let reply = replicas[usize::from(to.0)].handle(&request);
-                (c, clients[c].on_answer(to, Ok(reply), clock))
+                (c, clients[c].on_reply(to, Ok(reply), clock))
             }
             Action::Duplicate(c, m) => {
                 record_invocation(history, c, &mut clients[c]);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::Node;
-use a3_node::kv::batch::{BatchOperation, BatchResult, NotExecuted};
+use a3_node::kv::batch::{BatchError, BatchOperation, BatchResult};
 use a3_node::kv::request::{
     ConditionalPut, Failure, FailureKind, Get, Outcome, ReadPurpose, Receipt, Write,
 };
@@ -89,12 +89,12 @@ impl UpdateResult {
         }
     }
 
-    fn of_batch(result: Result<BatchResult, NotExecuted>) -> Self {
+    fn of_batch(result: Result<BatchResult, BatchError>) -> Self {
         match result {
             Ok(BatchResult::Wrote(receipt)) => UpdateResult::of(Ok(receipt)),
             Ok(BatchResult::Found(_)) => unreachable!("the batch contains only writes"),
-            Err(NotExecuted::Failed(failure)) => UpdateResult::of(Err(failure)),
-            Err(NotExecuted::Late | NotExecuted::Full) => UpdateResult::Rejected,
+            Err(BatchError::Failed(failure)) => UpdateResult::of(Err(failure)),
+            Err(BatchError::DeadlinePassed | BatchError::ResponseFull) => UpdateResult::Rejected,
         }
     }
 

@@ -274,7 +274,7 @@ impl Operation {
         let refused = self.failure().is_some_and(|f| {
             matches!(
                 f.kind,
-                FailureKind::Conflict | FailureKind::KeyReused | FailureKind::Exhausted
+                FailureKind::Conflict | FailureKind::KeyReused | FailureKind::VersionsExhausted
             )
         });
         refused || self.outcome() == Some(Outcome::NotApplied) || self.failed_on().is_some()

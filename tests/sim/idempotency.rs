@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use a3_ports::Entropy;
-use a3_types::limits::{LAST_RESULTS, RESULTS_KEPT_MS};
+use a3_types::limits::{LAST_RESULTS, RESULT_RETENTION_MS};
 use a3_types::{Features, Key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -44,7 +44,11 @@ impl World {
     }
 
     pub(crate) fn results_kept(&self) -> Duration {
-        if self.grace.is_some() { SHORT_RETENTION } else { Duration::from_millis(RESULTS_KEPT_MS) }
+        if self.grace.is_some() {
+            SHORT_RETENTION
+        } else {
+            Duration::from_millis(RESULT_RETENTION_MS)
+        }
     }
 
     /// Returns an unused idempotency key. Runs with an upgrade have a limited supply, because nodes

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::import::{
-    ImportEntry, ImportError, ImportLine, LineResult, NewWrites, Options, PATIENCE,
+    ImportEntry, ImportError, ImportLine, LINE_TIMEOUT, LineResult, Options, WriteMode,
 };
 use a3_node::kv::request::{NewContent, Outcome};
 use a3_node::listing::ListRequest;
@@ -31,7 +31,7 @@ use crate::world::World;
 /// The timeout for one attempt to write a line, or to read one page of an export.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// An import that takes longer than this is considered stuck.
-const IMPORT_TIMEOUT: Duration = PATIENCE.saturating_add(Duration::from_secs(2));
+const IMPORT_TIMEOUT: Duration = LINE_TIMEOUT.saturating_add(Duration::from_secs(2));
 /// Identifies this client in the history.
 const CLIENT: usize = 93;
 /// Each run picks one of these ages for its foreign lines. Only recent lines produce hints.
@@ -143,7 +143,7 @@ pub(crate) async fn import(
     world: &World,
     index: usize,
     line: ImportLine,
-    restamp: Option<NewWrites>,
+    restamp: Option<WriteMode>,
 ) -> Option<Result<LineResult, Response>> {
     let (node, process) = world.machines[index].node()?;
     let (sender, receiver) = oneshot::channel();
@@ -153,7 +153,7 @@ pub(crate) async fn import(
     let work = async move {
         let line_result = Mutex::new(None);
         let lines = stream::iter([Ok::<_, ()>(line)]);
-        let new_writes = restamp.unwrap_or(NewWrites::Quorum);
+        let new_writes = restamp.unwrap_or(WriteMode::Quorum);
         let options =
             Options { restamp: restamp.is_some(), new_writes, is_admin, attempt: ATTEMPT_TIMEOUT };
         let status =
@@ -278,7 +278,7 @@ async fn import_as_new(
     let request = Request::plain(key, level, Action::Put(text));
 
     let import = async {
-        match import(world, index, line, restamped.map(|_| NewWrites::Linearizable)).await {
+        match import(world, index, line, restamped.map(|_| WriteMode::Linearizable)).await {
             None => Response::Died,
             // A later attempt may find the record of an earlier one, or a newer one.
             Some(Ok(

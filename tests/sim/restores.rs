@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::kv::import::{ImportEntry, ImportLine, LineResult, NewWrites};
+use a3_node::kv::import::{ImportEntry, ImportLine, LineResult, WriteMode};
 use a3_ports::{Clock, Entropy};
 use a3_types::{Content, Hlc, Key, Level, Version, Writer};
 use tokio::time::{Instant, sleep};
@@ -90,7 +90,7 @@ async fn race_restore_with_write(
             key: key.clone(),
             entry: ImportEntry::Exact { version, written, content },
         };
-        let result = imports::import(world, any_node(), line, Some(NewWrites::IfAbsent)).await;
+        let result = imports::import(world, any_node(), line, Some(WriteMode::IfAbsent)).await;
         if matches!(result, Some(Ok(LineResult::Stored))) {
             return Err("a restore of missing keys replaced a value");
         }

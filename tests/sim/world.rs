@@ -299,7 +299,7 @@ impl World {
         let exit_delay = self.exit_delay(machine);
 
         async move {
-            let error = node.replaced().await;
+            let error = node.wait_until_replaced().await;
             trace.log(format_args!("{socket} exits because it was replaced: {error}"));
             if let Some(delay) = exit_delay {
                 node.announce_leave().await;

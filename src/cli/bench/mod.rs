@@ -13,13 +13,13 @@ mod wire;
 use std::time::Duration;
 
 use a3_types::Level;
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use clap::{Args, ValueEnum};
 use tokio::time::Instant;
 
 use super::CliError;
 use super::client::{Client, Host, credentials};
-use super::data::prefix::{DeletedKeys, PrefixDeletion};
+use super::data::prefix::{DeletionCounts, PrefixDeletion};
 use super::output::{self, Output};
 use load::{Phase, Workload};
 use report::{BenchTally, Report};
@@ -139,7 +139,7 @@ impl Bench {
     /// Checks the combinations of options that clap cannot check.
     fn validate(&self) -> Result<(), CliError> {
         let connections = self.connections;
-        let files = crate::system::open_files_max();
+        let files = crate::system::raise_open_file_limit();
         if u64::from(connections) + RESERVED_FILES > files {
             return Err(CliError::Usage(format!(
                 "{connections} connections need more than {files} open files; use fewer \
@@ -178,7 +178,7 @@ impl Bench {
     /// Deletes the benchmark's keys. A failure is only a warning, since the results remain valid.
     async fn delete_keys(&self, client: &Client) {
         let Some(deletion) = self.deletion(client) else { return };
-        let mut result = DeletedKeys::default();
+        let mut result = DeletionCounts::default();
         let failure = deletion.run(&mut result).await.err().map(|error| error.to_string());
 
         if let Some(reason) = failure.or(result.reason) {
@@ -228,7 +228,7 @@ impl Bench {
         let tally = load::run(phase, new_tally()?).await;
         let report = tally.lock().report(started_at.elapsed());
 
-        let keys = counted(report.operations, "key");
+        let keys = pluralize(report.operations, "key");
         eprintln!("loaded {keys}, {:.0} a second", report.operations_per_second);
         if report.operations < self.keys {
             return Err(CliError::Failed(format!("cannot load all keys\n{}", report.text())));

@@ -12,7 +12,7 @@ use super::{Client, LIVENESS_TIMEOUT, Probe};
 use crate::cli::CliError;
 use crate::cli::client::dev_nodes;
 use crate::cli::client::host::{DEFAULT_ADDRESS, Host, dev_node, split_path};
-use crate::cli::dev_control::socket::named_dir;
+use crate::cli::dev_control::socket::dir_from_env;
 
 /// Timeout for the readiness probes that are used to choose between several nodes.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ impl Client {
     /// If `A3_DEV_DIR` is set, or the default address belongs to `a3 dev`, this is the first ready
     /// node of that cluster. Otherwise, it is the default address.
     async fn default_address(&self, host: &Host) -> Result<String, CliError> {
-        let dev_dir = named_dir();
+        let dev_dir = dir_from_env();
         let running = match &dev_dir {
             Some(dir) => Some(dev_nodes::addresses_in_dir(dir).await?),
             None => dev_nodes::addresses_of_cluster_at(DEFAULT_ADDRESS).await,

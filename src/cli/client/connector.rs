@@ -15,7 +15,7 @@ use tower::{BoxError, Service};
 
 use super::credentials::{ca_file, cluster_ca};
 use crate::mesh::Resolver;
-use crate::security::{CLUSTER_NAME, client_trusting, provider};
+use crate::security::{CLUSTER_NAME, client_config_from_pem, provider};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connection may be idle between TCP keepalive probes. The probes stop a command from
@@ -74,7 +74,7 @@ fn tls_connector() -> Result<HttpsConnectorBuilder<WantsProtocols1>, BoxError> {
     }
 
     if let Some(file) = ca_file() {
-        let config = client_trusting(file.as_ref())
+        let config = client_config_from_pem(file.as_ref())
             .map_err(|error| format!("cannot use {file} as A3_CA_FILE: {error}"))?;
         return Ok(builder.with_tls_config(config).https_only());
     }

@@ -114,7 +114,7 @@ fn token() -> Result<Option<String>, CliError> {
         return Ok(Some(token.trim().to_owned()));
     }
 
-    Ok(ca.map(|ca| CACHE.lock().get_or_sign(now_s, || ca.tokens().sign(&own_token()))))
+    Ok(ca.map(|ca| CACHE.lock().get_or_sign(now_s, || ca.tokens().sign(&cli_token_claims()))))
 }
 
 /// The token that this process signed most recently, and when it did so, in Unix seconds.
@@ -133,9 +133,9 @@ fn token_from_env() -> Option<String> {
     if uses_dev_cluster { None } else { non_empty_env_var("A3_TOKEN") }
 }
 
-pub(in crate::cli) fn own_token() -> AccessToken {
+pub(in crate::cli) fn cli_token_claims() -> AccessToken {
     let id = AccessId::of(SystemEntropy::default().uuid());
-    AccessToken::of_command(id, SystemClock.wall_ms() / 1000)
+    AccessToken::for_cli(id, SystemClock.wall_ms() / 1000)
 }
 
 /// Returns advice for a request that failed authentication, based on where its token came from.
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn token_is_signed_again_before_it_expires() {
         let mut cache = TokenCache(None);
-        let AccessToken { created, expires, .. } = own_token();
+        let AccessToken { created, expires, .. } = cli_token_claims();
 
         assert_eq!(cache.get_or_sign(created, || "first".into()), "first");
         assert_eq!(cache.get_or_sign(created + 1, || "second".into()), "first");

@@ -9,19 +9,19 @@ use crate::cli::CliError;
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::{DIR_VARIABLE, ask, find};
+use crate::cli::dev_control::socket::{DIR_VARIABLE, find_cluster_dir, request_state};
 use crate::cli::dev_control::state::DevState;
 
 /// How long a command without `--host` waits for `a3 dev`, which does not reply during startup.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the address of a node in the cluster that [`find`] locates.
+/// Returns the address of a node in the cluster that [`find_cluster_dir`] locates.
 ///
 /// # Errors
 /// Fails if the node does not exist or is not running.
 pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
     // Replace the errors from `find`: they suggest --dir, which only `a3 dev` commands accept.
-    let dir = find().await.map_err(|error| match error {
+    let dir = find_cluster_dir().await.map_err(|error| match error {
         CliError::Usage(_) => CliError::Usage(format!(
             "more than one a3 dev is running, so n{node} is ambiguous; use its address from \
              a3 dev ls --dir DIR"
@@ -33,7 +33,7 @@ pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
     })?;
     use_dev_cluster(&dir);
 
-    let state = ask(&dir, &ControlRequest::Ls).await?;
+    let state = request_state(&dir, &ControlRequest::Ls).await?;
     let reason = match state.node(node) {
         Ok(row) if row.pid.is_some() => return Ok(row.http.clone()),
         Ok(row) if row.left => format!("n{node} has left the cluster; a3 dev ls lists the others"),
@@ -48,7 +48,7 @@ pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
 /// # Errors
 /// Fails if that cluster is not running, so that the request cannot go to another one by accident.
 pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, CliError> {
-    let state = ask(dir, &ControlRequest::Ls).await.map_err(|error| {
+    let state = request_state(dir, &ControlRequest::Ls).await.map_err(|error| {
         CliError::Unavailable(format!("{error}; start it, unset {DIR_VARIABLE}, or use --host"))
     })?;
 
@@ -64,7 +64,7 @@ pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, 
 
 /// Returns the addresses of the running nodes, if this address belongs to `a3 dev`.
 pub(in crate::cli) async fn addresses_of_cluster_at(address: &str) -> Option<Vec<String>> {
-    let request = async { ask(&find().await?, &ControlRequest::Ls).await };
+    let request = async { request_state(&find_cluster_dir().await?, &ControlRequest::Ls).await };
     let state = timeout(REPLY_TIMEOUT, request).await.ok()?.ok()?;
     running_addresses(&state, address)
 }

@@ -10,8 +10,8 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use hyper::Uri;
 use parking_lot::Mutex;
 
-use crate::cli::arguments::{NodeArg, duration};
-use crate::cli::dev_control::socket::named_dir;
+use crate::cli::arguments::{NodeArg, parse_duration_arg};
+use crate::cli::dev_control::socket::dir_from_env;
 
 /// The prefix of an address that uses TLS.
 pub(in crate::cli) const HTTPS: &str = "https://";
@@ -36,7 +36,7 @@ pub(in crate::cli) struct Host {
 
 impl Host {
     /// Creates a host from a single `host:port` address.
-    pub(in crate::cli) fn of(address: String) -> Self {
+    pub(in crate::cli) fn from_address(address: String) -> Self {
         Self { addresses: vec![address], is_default: false, in_use: Arc::default(), timeout: None }
     }
 
@@ -46,7 +46,7 @@ impl Host {
 
     /// Disables failover to other `a3 dev` nodes, for a request that is about one specific node.
     pub(in crate::cli) fn without_dev_failover(self) -> Self {
-        let uses_dev_dir = self.is_default && named_dir().is_some();
+        let uses_dev_dir = self.is_default && dir_from_env().is_some();
         let addresses = if uses_dev_dir { vec!["n1".to_owned()] } else { self.addresses };
         Self { addresses, is_default: false, ..self }
     }
@@ -89,7 +89,7 @@ impl Host {
 
 impl Default for Host {
     fn default() -> Self {
-        Self { is_default: true, ..Self::of(DEFAULT_ADDRESS.to_owned()) }
+        Self { is_default: true, ..Self::from_address(DEFAULT_ADDRESS.to_owned()) }
     }
 }
 
@@ -200,7 +200,7 @@ struct HostOptions {
     host: Option<Host>,
     /// Request timeout, such as 500ms [default: the node's REQUEST_TIMEOUT]. If the node does not
     /// respond at all, the command gives up one second later.
-    #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration_arg)]
     timeout: Option<Duration>,
 }
 

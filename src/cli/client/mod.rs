@@ -272,7 +272,7 @@ pub(super) async fn fetch<T: DeserializeOwned>(
 
 /// Awaits a request for up to `limit`, unless `--timeout` overrides it. Fails early if the node
 /// hangs.
-pub(super) async fn within<T>(
+pub(super) async fn with_timeout<T>(
     limit: Duration,
     host: &Host,
     request: impl Future<Output = Result<T, CliError>>,
@@ -343,7 +343,7 @@ pub(super) async fn download(
     headers: HeaderMap,
 ) -> Result<Incoming, CliError> {
     let request = open(Method::GET, host, path, headers, empty_body());
-    let response = within(RESPONSE_TIMEOUT, host, request).await?;
+    let response = with_timeout(RESPONSE_TIMEOUT, host, request).await?;
     let (head, body) = response.into_parts();
     if head.status.is_success() {
         return Ok(body);
@@ -351,7 +351,7 @@ pub(super) async fn download(
 
     let read_body =
         async { body.collect().await.map_err(|e| truncated_response(&host.to_string(), &e)) };
-    let problem = within(RESPONSE_TIMEOUT, host, read_body).await?.to_bytes();
+    let problem = with_timeout(RESPONSE_TIMEOUT, host, read_body).await?.to_bytes();
     Err(CliError::from_response(head.status.as_u16(), &problem))
 }
 

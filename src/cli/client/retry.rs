@@ -13,7 +13,7 @@ use hyper::Method;
 use hyper::header::{HeaderMap, HeaderName};
 use tokio::time::sleep;
 
-use super::{Client, Host, RESPONSE_TIMEOUT, RestResponse, build_request, within};
+use super::{Client, Host, RESPONSE_TIMEOUT, RestResponse, build_request, with_timeout};
 use crate::cli::CliError;
 use crate::rest::problem::ProblemBody;
 use crate::rest::states::WriteOutcome;
@@ -96,7 +96,7 @@ impl Client {
                 headers.clone(),
                 Full::new(body.clone()),
             );
-            async move { within(RESPONSE_TIMEOUT, host, self.exchange(&address, request?)).await }
+            async move { with_timeout(RESPONSE_TIMEOUT, host, self.exchange(&address, request?)).await }
         };
 
         // Fail over to other nodes for as long as the request cannot have changed anything.

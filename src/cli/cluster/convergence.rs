@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::cli::CliError;
-use crate::cli::arguments::shown;
+use crate::cli::arguments::display_key;
 use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::key_bytes;
@@ -52,7 +52,7 @@ fn render(report: &ConvergenceBody) -> String {
         text.push_str(&format!(
             "\n{} last read all its rows: {}",
             scrub.node,
-            output::time(scrub.ended_ms)
+            output::format_time(scrub.ended_ms)
         ));
     }
 
@@ -62,7 +62,7 @@ fn render(report: &ConvergenceBody) -> String {
             text.push_str(&format!("\n\n{} differ in", pair.nodes.join(" and ")));
         }
         for KeyBody { key, key_base64 } in keys {
-            let key = shown(&key_bytes(key, key_base64.as_deref()));
+            let key = display_key(&key_bytes(key, key_base64.as_deref()));
             text.push_str(&format!("\n  {key}"));
         }
     }
@@ -89,13 +89,13 @@ fn pair_table(pairs: &[PairBody]) -> String {
         ]);
     }
 
-    output::rendered(&table)
+    output::render_table(&table)
 }
 
 /// Returns the time up to which all chunks are known to be equal.
 fn equal_up_to(pair: &PairBody) -> String {
     let earliest_ms = pair.chunks.iter().map(|chunk| chunk.equal_up_to_ms.unwrap_or(0)).min();
-    output::time(earliest_ms.filter(|ms| *ms > 0))
+    output::format_time(earliest_ms.filter(|ms| *ms > 0))
 }
 
 #[cfg(test)]

@@ -39,10 +39,9 @@ fn render(report: &EventsBody) -> String {
         return format!("{} has recorded no events since it started", report.node);
     }
 
-    let lines = report
-        .events
-        .iter()
-        .map(|event| format!("{}  {} {}", output::time(Some(event.at_ms)), event.node, event.text));
+    let lines = report.events.iter().map(|event| {
+        format!("{}  {} {}", output::format_time(Some(event.at_ms)), event.node, event.text)
+    });
     lines.collect::<Vec<_>>().join("\n")
 }
 

@@ -8,8 +8,8 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::CliError;
-use crate::cli::arguments::{NodeArg, duration};
-use crate::cli::client::{Client, Host, HostArgs, block_on, within};
+use crate::cli::arguments::{NodeArg, parse_duration_arg};
+use crate::cli::client::{Client, Host, HostArgs, block_on, with_timeout};
 use crate::cli::output::{self, Output, from_json};
 use crate::rest::cluster::{HealthBody, OkToStopBody};
 use crate::rest::states::HealthStatus;
@@ -30,7 +30,7 @@ pub(in crate::cli) struct Health {
     #[arg(long, value_name = "NODE", conflicts_with = "ready")]
     ok_to_stop: Option<NodeArg>,
     /// Retry until the check succeeds, with an optional time limit such as 30s.
-    #[arg(long, value_name = "TIME", num_args = 0..=1, value_parser = duration)]
+    #[arg(long, value_name = "TIME", num_args = 0..=1, value_parser = parse_duration_arg)]
     wait: Option<Option<Duration>>,
     #[command(flatten)]
     target: HostArgs,
@@ -74,7 +74,8 @@ impl Health {
             None => "/cluster/health".to_owned(),
         };
         let host = &self.target.host;
-        let response = within(CHECK_TIMEOUT, host, client.get(host, &path)).await?.success()?;
+        let response =
+            with_timeout(CHECK_TIMEOUT, host, client.get(host, &path)).await?.success()?;
         let value = response.json()?;
 
         let line = if self.ready {
@@ -103,12 +104,12 @@ fn render_ok_to_stop(OkToStopBody { node, slots_without_conditions }: &OkToStopB
 
 /// Checks whether a node is ready. If it responds but is not ready, the error says what it is
 /// waiting for.
-pub(in crate::cli) async fn ready(
+pub(in crate::cli) async fn check_ready(
     client: &Client,
     host: &Host,
     timeout: Duration,
 ) -> Result<(), CliError> {
-    let response = within(timeout, host, client.get(host, "/readyz?verbose")).await?;
+    let response = with_timeout(timeout, host, client.get(host, "/readyz?verbose")).await?;
     response.success().map(|_| ())
 }
 
@@ -118,7 +119,7 @@ pub(super) async fn is_dev_fault(client: &Client, host: &Host, health: &HealthBo
         return false;
     }
 
-    let response = within(CHECK_TIMEOUT, host, client.get(host, "/dev")).await;
+    let response = with_timeout(CHECK_TIMEOUT, host, client.get(host, "/dev")).await;
     response.is_ok_and(|response| response.status == 200)
 }
 

@@ -1,6 +1,6 @@
 //! `a3 hints`: shows the writes that nodes keep for unreachable home replicas.
 
-use a3_types::units::about_bytes;
+use a3_types::units::human_bytes;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -56,13 +56,13 @@ fn members_without_report(cluster: &ClusterBody) -> Vec<String> {
 fn render(cluster: &ClusterBody) -> String {
     let rows: Vec<Vec<String>> = hints(cluster)
         .map(|(holder, hints)| {
-            vec![holder, hints.node.to_string(), hints.count.to_string(), about_bytes(hints.bytes)]
+            vec![holder, hints.node.to_string(), hints.count.to_string(), human_bytes(hints.bytes)]
         })
         .collect();
     let unknown = members_without_report(cluster);
 
     let mut text = if !rows.is_empty() {
-        output::rows(&["ON", "FOR", "HINTS", "SIZE"], &rows) + "\n"
+        output::render_rows(&["ON", "FOR", "HINTS", "SIZE"], &rows) + "\n"
     } else if unknown.is_empty() {
         "no hints: every write has reached its replicas".to_owned()
     } else {

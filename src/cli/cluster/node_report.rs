@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde::Serialize;
 
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, RestResponse, within};
+use crate::cli::client::{Client, Host, RestResponse, with_timeout};
 use crate::rest::problem::ReadyBody;
 
 /// The combined timeout for all requests to one node.
@@ -57,7 +57,7 @@ pub(super) async fn query(client: &Client, source: &Host, address: &str) -> Node
         let metrics = client.get(&host, "/metrics").await?;
         Ok::<_, CliError>((ready, metrics))
     };
-    match within(QUERY_TIMEOUT, &host, request).await {
+    match with_timeout(QUERY_TIMEOUT, &host, request).await {
         Ok((ready, metrics)) => parse_report(&ready, &metrics),
         Err(error) => not_asked(error.to_string()),
     }

@@ -5,7 +5,7 @@ use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key};
+use crate::cli::arguments::{KeyArg, key_parser};
 use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
@@ -18,7 +18,7 @@ use crate::rest::records::CopyBody;
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Where {
     /// Key, 1 to 1024 bytes.
-    #[arg(value_parser = key())]
+    #[arg(value_parser = key_parser())]
     key: KeyArg,
     #[command(flatten)]
     target: HostArgs,
@@ -69,7 +69,7 @@ fn render(placement: &PlacementBody) -> String {
         table.add_row(cells);
     }
 
-    let text = format!("slot {slot}, token {token}\n\n{}", output::rendered(&table));
+    let text = format!("slot {slot}, token {token}\n\n{}", output::render_table(&table));
     match copies {
         Some(copies) => format!("{text}\n\n{}", summarize_copies(home_replicas, copies)),
         None => text,

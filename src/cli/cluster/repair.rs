@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use a3_types::text::counted;
-use a3_types::units::{about_bytes, show_duration};
+use a3_types::text::pluralize;
+use a3_types::units::{human_bytes, show_duration};
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::cli::CliError;
-use crate::cli::arguments::{duration, wait_for};
+use crate::cli::arguments::{parse_duration_arg, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on};
 use crate::cli::error::STATUS_ADVICE;
 use crate::cli::output::terminal::progress;
@@ -35,7 +35,7 @@ pub(in crate::cli) struct Repair {
     /// Wait for the repair to finish, with an optional time limit. Shows progress on a terminal.
     /// Exits with code 1 if the repair fails or is aborted.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true,
-        value_parser = duration)]
+        value_parser = parse_duration_arg)]
     wait: Option<Option<Duration>>,
     #[command(flatten)]
     target: HostArgs,
@@ -124,12 +124,12 @@ fn summary(operation: &OperationBody) -> String {
 
     let mut line = format!(
         "{kind} {id} {state}: {done}{total} leaves compared, differences in {}",
-        counted(differing, "record")
+        pluralize(differing, "record")
     );
     if !dry_run {
         line.push_str(&format!(", {sent} sent, {received} received"));
     }
-    line.push_str(&format!(", {} moved", about_bytes(*bytes)));
+    line.push_str(&format!(", {} moved", human_bytes(*bytes)));
 
     if *state == OperationStatus::Running {
         line.push_str(&format!(", {:.0} leaves a second", operation.per_second));

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use clap::Args;
 
 use crate::cli::CliError;
 use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
-use crate::rest::cluster::{MovingBody, RingBody, ShareBody, SlotBody};
+use crate::rest::cluster::{RingBody, RingChangeBody, ShareBody, SlotBody};
 
 /// Show which members store which slots.
 #[derive(Debug, Args)]
@@ -29,7 +29,7 @@ impl Ring {
 }
 
 /// Formats the effective replication factor, which cannot exceed the number of members.
-pub(in crate::cli) fn copies(rf: u8, members: usize) -> String {
+pub(in crate::cli) fn describe_replication(rf: u8, members: usize) -> String {
     match usize::from(rf).min(members.max(1)) {
         1 => "1 copy of each key".to_owned(),
         count => format!("{count} copies of each key"),
@@ -38,12 +38,12 @@ pub(in crate::cli) fn copies(rf: u8, members: usize) -> String {
 
 fn render(ring: &RingBody) -> String {
     let homes = ring.members.iter().filter(|member| member.slots > 0).count();
-    let mut parts = vec![format!("epoch {}, {}", ring.epoch, copies(ring.rf, homes))];
+    let mut parts = vec![format!("epoch {}, {}", ring.epoch, describe_replication(ring.rf, homes))];
     if let Some(moving) = &ring.moving {
-        let MovingBody { since, text, slots, .. } = moving;
+        let RingChangeBody { since, text, slots, .. } = moving;
         parts.push(format!(
             "{text}, since epoch {since}: moving {}; writes also go to the previous replicas",
-            counted(slots, "slot")
+            pluralize(slots, "slot")
         ));
     }
     parts.extend(ring.warnings.iter().map(|warning| format!("warning: {warning}")));
@@ -64,7 +64,7 @@ fn share_table(members: &[ShareBody]) -> String {
         ]);
     }
 
-    output::rendered(&table)
+    output::render_table(&table)
 }
 
 fn slot_table(slots: &[SlotBody]) -> String {
@@ -79,7 +79,7 @@ fn slot_table(slots: &[SlotBody]) -> String {
         ]);
     }
 
-    output::rendered(&table)
+    output::render_table(&table)
 }
 
 /// A slot's home replicas, plus its previous ones if the slot is moving.

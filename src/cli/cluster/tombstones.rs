@@ -42,7 +42,7 @@ fn render(report: &TombstonesBody) -> String {
         table.add_row([member.node.to_string(), count(member.tombstones), count(member.purged)]);
     }
 
-    format!("{headline}\n\n{}", output::rendered(&table))
+    format!("{headline}\n\n{}", output::render_table(&table))
 }
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
 //! `a3 delete`: deletes a key, or all keys with a prefix.
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::json;
 
-use super::prefix::{DeletedKeys, PrefixDeletion, warn_about_wildcard};
+use super::prefix::{DeletionCounts, PrefixDeletion, warn_about_wildcard};
 use super::write::WriteArgs;
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key, shown};
+use crate::cli::arguments::{KeyArg, display_key, key_parser};
 use crate::cli::client::{Client, block_on};
 use crate::cli::output::{self, Output, ask_yes_no};
 
@@ -27,11 +27,15 @@ Delete all keys with a prefix, after confirmation:
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Delete {
     /// Key, 1 to 1024 bytes.
-    #[arg(value_parser = key(), required_unless_present = "prefix")]
+    #[arg(value_parser = key_parser(), required_unless_present = "prefix")]
     key: Option<KeyArg>,
     /// Delete all keys with this prefix. This is not atomic, so keys written in the meantime may or
     /// may not be deleted.
-    #[arg(long, value_parser = key(), conflicts_with_all = ["key", "if_match", "idempotency_key", "trace"])]
+    #[arg(
+        long,
+        value_parser = key_parser(),
+        conflicts_with_all = ["key", "if_match", "idempotency_key", "trace"]
+    )]
     prefix: Option<KeyArg>,
     /// Do not ask for confirmation before deleting a prefix.
     // clap ignores `requires` for an option that conflicts with one that is given.
@@ -87,13 +91,13 @@ async fn delete_prefix(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<()
     }
 
     // Report how many keys were deleted, even if an error stops the deletion partway.
-    let mut counts = DeletedKeys::default();
+    let mut counts = DeletionCounts::default();
     let result = deletion.run(&mut counts).await;
-    let DeletedKeys { deleted, failed, reason } = counts;
+    let DeletionCounts { deleted, failed, reason } = counts;
     if write.output.is_json() {
         output::json(&json!({ "deleted": deleted, "failed": failed }))?;
     } else {
-        output::line(&format!("deleted {}", counted(deleted, "key")))?;
+        output::line(&format!("deleted {}", pluralize(deleted, "key")))?;
     }
     result?;
 
@@ -103,7 +107,7 @@ async fn delete_prefix(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<()
     match reason {
         Some(reason) if failed > 0 => Err(CliError::Unavailable(format!(
             "could not delete {}; run the command again. The first error was: {reason}",
-            counted(failed, "key")
+            pluralize(failed, "key")
         ))),
         _ => Ok(()),
     }
@@ -114,7 +118,7 @@ async fn confirm_deletion(deletion: &PrefixDeletion<'_>, output: Output) -> Resu
     let or_more = if page.next.is_some() { " or more" } else { "" };
     let keys = match deletion.prefix {
         [] => "all keys".to_owned(),
-        prefix => format!("all keys that begin with {}", shown(prefix)),
+        prefix => format!("all keys that begin with {}", display_key(prefix)),
     };
 
     match ask_yes_no(&format!("delete {keys} ({}{or_more})?", page.items.len()))? {

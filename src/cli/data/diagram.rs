@@ -1,7 +1,7 @@
 //! Draws a trace as a sequence diagram, with a lane for each node and a row for each step.
 
 use a3_types::TraceStepKind;
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 
 use crate::rest::NodeName;
 use crate::rest::traces::{TraceBody, TraceStepBody};
@@ -26,7 +26,7 @@ pub(super) fn diagram(trace: &TraceBody) -> String {
     lines.extend(trace.steps.iter().flat_map(|step| lanes.draw_step(step)));
 
     if trace.dropped_steps > 0 {
-        lines.push(format!("{} not recorded", counted(trace.dropped_steps, "more step")));
+        lines.push(format!("{} not recorded", pluralize(trace.dropped_steps, "more step")));
     }
     if !trace.complete {
         lines.push(format!("{} still waits for replies, so more steps may follow", trace.node));

@@ -6,19 +6,19 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use a3_types::text::counted;
-use a3_types::units::about_bytes;
+use a3_types::text::pluralize;
+use a3_types::units::human_bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::{Value, json};
 
 use super::prefix::{fetch_page, warn_about_wildcard};
 use crate::cli::CliError;
-use crate::cli::arguments::{PrefixArgs, shown};
+use crate::cli::arguments::{PrefixArgs, display_key};
 use crate::cli::client::{Client, HostArgs, block_on};
 use crate::cli::output::key_progress::KeyProgress;
 use crate::cli::output::{self, Output};
-use crate::rest::{key_bytes, key_texts};
+use crate::rest::{encode_key, key_bytes};
 
 const EXAMPLES: &str = "Examples:
   a3 du
@@ -148,7 +148,7 @@ impl Usage {
 
     fn json(&self) -> Value {
         let groups = self.largest.iter().map(|((_, name), sum)| {
-            let (prefix, base64) = key_texts(name);
+            let (prefix, base64) = encode_key(name);
             let mut group = json!({ "prefix": prefix, "keys": sum.keys, "bytes": sum.bytes });
             if let Some(base64) = base64 {
                 group["prefix_base64"] = base64.into();
@@ -168,13 +168,13 @@ impl Usage {
     fn table(&self) -> String {
         let line = |sum: &Totals, name: &str| {
             let share = 100.0 * sum.bytes as f64 / self.total.bytes.max(1) as f64;
-            format!("{:>10}  {share:>4.0}%  {:>9}  {name}", about_bytes(sum.bytes), sum.keys)
+            format!("{:>10}  {share:>4.0}%  {:>9}  {name}", human_bytes(sum.bytes), sum.keys)
         };
 
         let mut lines = vec![format!("{:>10}  SHARE  {:>9}  PREFIX", "BYTES", "KEYS")];
-        lines.extend(self.largest.iter().map(|((_, name), sum)| line(sum, &shown(name))));
+        lines.extend(self.largest.iter().map(|((_, name), sum)| line(sum, &display_key(name))));
         if self.other_groups > 0 {
-            lines.push(line(&self.others, &format!("({})", counted(self.other_groups, "other"))));
+            lines.push(line(&self.others, &format!("({})", pluralize(self.other_groups, "other"))));
         }
         lines.push(line(&self.total, "(total)"));
         lines.join("\n")

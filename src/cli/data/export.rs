@@ -10,8 +10,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use a3_storage::ExportError;
-use a3_types::text::counted;
-use a3_types::units::about_bytes;
+use a3_types::text::pluralize;
+use a3_types::units::human_bytes;
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::BodyExt as _;
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::lines::LineFormat;
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key};
+use crate::cli::arguments::{KeyArg, key_parser};
 use crate::cli::client::{Host, HostArgs, RESPONSE_TIMEOUT, block_on, download, frame_within};
 use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
@@ -49,7 +49,7 @@ pub(in crate::cli) struct Export {
     /// complete.
     file: Option<PathBuf>,
     /// Only keys with this prefix.
-    #[arg(long, value_parser = key())]
+    #[arg(long, value_parser = key_parser())]
     prefix: Option<KeyArg>,
     /// File format [default: csv if FILE ends in .csv, otherwise ndjson].
     #[arg(id = "lines", long = "format", value_enum, value_name = "FORMAT")]
@@ -124,7 +124,7 @@ impl Export {
         if self.output.is_json() {
             return output::json(&json!({ "records": records, "node": node }));
         }
-        eprintln!("{} of {node}", counted(records, "record"));
+        eprintln!("{} of {node}", pluralize(records, "record"));
         Ok(())
     }
 
@@ -206,7 +206,7 @@ fn report(
     let Some(ExportEndBody { keys, damaged, strict, covered, .. }) = end else { return Ok(()) };
     if !output.is_json() {
         if !is_stdout {
-            eprintln!("{}, {}", counted(keys, "key"), about_bytes(bytes));
+            eprintln!("{}, {}", pluralize(keys, "key"), human_bytes(bytes));
         }
         if !covered.unwrap_or(*strict) {
             eprintln!("fallbacks answered for a home replica: strict writes may be missing");
@@ -222,7 +222,7 @@ fn report(
     }
     Err(CliError::Failed(format!(
         "{} could not be exported because of damaged values{}",
-        counted(damaged, "key"),
+        pluralize(damaged, "key"),
         writer.partial_file_note()
     )))
 }
@@ -254,7 +254,7 @@ impl ExportDestination {
             return Ok(ExportDestination::Stdout);
         };
 
-        let file_error = |e| CliError::of_file(path, e);
+        let file_error = |e| CliError::for_path(path, e);
         match fs::metadata(path) {
             Ok(metadata) if metadata.is_dir() => {
                 Err(CliError::Failed(format!("{}: is a directory", path.display())))
@@ -291,7 +291,7 @@ impl ExportDestination {
             let mode = Permissions::from_mode(existing.permissions().mode() & 0o777);
             part.file()
                 .set_permissions(mode)
-                .map_err(|e| CliError::of_file(part.part_path(), e))?;
+                .map_err(|e| CliError::for_path(part.part_path(), e))?;
         }
         Ok(ExportWriter::File(part))
     }
@@ -310,8 +310,8 @@ impl ExportWriter {
             (Err(e), ExportWriter::Stdout) => {
                 Err(CliError::Failed(format!("cannot write to stdout: {e}")))
             }
-            (Err(e), ExportWriter::SpecialFile { path, .. }) => Err(CliError::of_file(path, e)),
-            (Err(e), ExportWriter::File(part)) => Err(CliError::of_file(part.part_path(), e)),
+            (Err(e), ExportWriter::SpecialFile { path, .. }) => Err(CliError::for_path(path, e)),
+            (Err(e), ExportWriter::File(part)) => Err(CliError::for_path(part.part_path(), e)),
         }
     }
 

@@ -8,7 +8,7 @@ use hyper::Method;
 
 use super::trace::TraceArgs;
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key};
+use crate::cli::arguments::{KeyArg, key_parser};
 use crate::cli::client::{Client, KeyRequestArgs, RestResponse, block_on};
 use crate::cli::output::{self, Output};
 
@@ -32,7 +32,7 @@ const SLOPPY_READ_WARNING: &str =
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Get {
     /// Key, 1 to 1024 bytes.
-    #[arg(value_parser = key())]
+    #[arg(value_parser = key_parser())]
     key: KeyArg,
     /// Print the version instead of the value, for use with `--if-match`.
     #[arg(long)]

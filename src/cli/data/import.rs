@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use a3_types::units::show_duration;
 use bytes::{Bytes, BytesMut};
 use clap::Args;
@@ -29,8 +29,10 @@ use tokio::time::{Instant, interval};
 
 use super::lines::LineFormat;
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key};
-use crate::cli::client::{Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, open, within};
+use crate::cli::arguments::{KeyArg, key_parser};
+use crate::cli::client::{
+    Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, open, with_timeout,
+};
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output, from_json};
 use crate::rest::problem::{ImportBody, LinePreview, LineProblem, ProblemBody};
@@ -69,7 +71,7 @@ pub(in crate::cli) struct Import {
     if_absent: bool,
     /// Prefix to add to every key, such as users/, so that rows from different tables do not
     /// collide.
-    #[arg(long, value_parser = key())]
+    #[arg(long, value_parser = key_parser())]
     prefix: Option<KeyArg>,
     /// Validate the input and preview the first lines without storing anything.
     #[arg(long)]
@@ -144,7 +146,7 @@ impl Import {
             output::note(&format!(
                 "replaced {}; use --prefix to keep tables apart, or --if-absent to keep existing \
                  values",
-                counted(replaced, "existing value")
+                pluralize(replaced, "existing value")
             ));
         }
 
@@ -153,7 +155,7 @@ impl Import {
             output::note(&format!(
                 "skipped {} that may have been deleted since: {}\nTo store all missing keys, add \
                  --if-absent",
-                counted(keys.count, "key"),
+                pluralize(keys.count, "key"),
                 keys.names()
             ));
         }
@@ -211,7 +213,7 @@ fn open_input(path: Option<&Path>) -> Result<File, CliError> {
     };
 
     if path.is_dir() {
-        return Err(CliError::of_file(path, "is a directory"));
+        return Err(CliError::for_path(path, "is a directory"));
     }
     File::open(path).map_err(|e| CliError::Usage(format!("{}: {e}", path.display())))
 }
@@ -285,7 +287,7 @@ async fn with_progress<T>(
 async fn read_body(body: Incoming, host: &Host) -> Result<Bytes, CliError> {
     let truncated = |e| CliError::Unavailable(format!("{host}: the response ended early: {e}"));
     let collect = async { body.collect().await.map_err(truncated) };
-    Ok(within(RESPONSE_TIMEOUT, host, collect).await?.to_bytes())
+    Ok(with_timeout(RESPONSE_TIMEOUT, host, collect).await?.to_bytes())
 }
 
 /// Streams the file as fast as the node reads it.
@@ -311,7 +313,7 @@ impl ImportBody {
         let numbers =
             [self.lines, self.stored, self.unchanged, self.older, self.expired, self.refused];
         let header = ["LINES", "STORED", "UNCHANGED", "OLDER", "EXPIRED", "REFUSED"];
-        output::rows(&header, &[numbers.map(|number| number.to_string()).to_vec()])
+        output::render_rows(&header, &[numbers.map(|number| number.to_string()).to_vec()])
     }
 
     fn render(&self) -> String {
@@ -348,7 +350,7 @@ impl ImportBody {
             vec![line.to_string(), key.escape_debug().to_string(), bytes.to_string(), value]
         };
         let rows: Vec<Vec<String>> = self.preview.iter().map(row).collect();
-        let table = output::rows(&["LINE", "KEY", "BYTES", "VALUE"], &rows);
+        let table = output::render_rows(&["LINE", "KEY", "BYTES", "VALUE"], &rows);
 
         let more = valid.saturating_sub(rows.len() as u64);
         let more = if more > 0 { format!("\nand {more} more") } else { String::new() };
@@ -368,7 +370,7 @@ impl ImportBody {
     fn check_success(&self) -> Result<(), CliError> {
         let mut failures = Vec::new();
         if self.refused > 0 {
-            failures.push(format!("refused {} of {}", self.refused, counted(self.lines, "line")));
+            failures.push(format!("refused {} of {}", self.refused, pluralize(self.lines, "line")));
         }
         if !self.complete {
             failures.push(match self.why_incomplete.as_str() {
@@ -391,7 +393,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn import_times_out_only_without_progress() {
-        let host = Host::of("n1:1".into());
+        let host = Host::from_address("n1:1".into());
         let bytes_sent = AtomicU64::new(0);
         let after = async |time: Duration| {
             sleep(time).await;

@@ -11,7 +11,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use super::prefix::warn_about_wildcard;
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, PrefixArgs, key, shown};
+use crate::cli::arguments::{KeyArg, PrefixArgs, display_key, key_parser};
 use crate::cli::client::{Client, HostArgs, block_on, fetch, timeout_parameter};
 use crate::cli::output::{self, Output};
 use crate::rest::key_bytes;
@@ -47,7 +47,7 @@ pub(in crate::cli) struct Ls {
     #[arg(long)]
     delimiter: Option<OsString>,
     /// Only keys after this one.
-    #[arg(long, value_name = "KEY", value_parser = key())]
+    #[arg(long, value_name = "KEY", value_parser = key_parser())]
     after: Option<KeyArg>,
     /// Maximum number of keys.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
@@ -162,7 +162,7 @@ impl Ls {
         if self.long {
             self.render_long(page, &entries, is_terminal)
         } else {
-            entries.iter().map(|(name, _)| format!("{}\n", shown(name))).collect()
+            entries.iter().map(|(name, _)| format!("{}\n", display_key(name))).collect()
         }
     }
 
@@ -197,7 +197,7 @@ impl Ls {
         let version = item.and_then(|item| item.version.clone()).unwrap_or_else(dash);
         let content_type =
             item.and_then(|item| item.content_type.clone()).map_or_else(dash, Cow::into_owned);
-        let expiry = output::time(item.and_then(|item| item.expires_at_ms));
+        let expiry = output::format_time(item.and_then(|item| item.expires_at_ms));
         let damaged = if item.is_some_and(|item| item.damaged) { "  damaged" } else { "" };
 
         let content_type = if self.output.is_wide() {
@@ -205,7 +205,7 @@ impl Ls {
         } else {
             output::truncate_on_terminal(content_type, type_width)
         };
-        [bytes, version, content_type, expiry, format!("{}{damaged}", shown(name))]
+        [bytes, version, content_type, expiry, format!("{}{damaged}", display_key(name))]
     }
 }
 

@@ -12,7 +12,7 @@ use crate::cli::output::key_progress::KeyProgress;
 use crate::cli::output::{Output, from_json};
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::{ItemBody, PageBody};
-use crate::rest::{key_bytes, key_texts};
+use crate::rest::{encode_key, key_bytes};
 
 /// Deletes every key with a prefix, using one batch request per page of keys.
 pub(in crate::cli) struct PrefixDeletion<'a> {
@@ -24,7 +24,7 @@ pub(in crate::cli) struct PrefixDeletion<'a> {
 }
 
 #[derive(Debug, Default, PartialEq)]
-pub(in crate::cli) struct DeletedKeys {
+pub(in crate::cli) struct DeletionCounts {
     pub(in crate::cli) deleted: u64,
     pub(in crate::cli) failed: u64,
     /// The error for the first key that could not be deleted.
@@ -80,7 +80,7 @@ impl PrefixDeletion<'_> {
     }
 
     /// Deletes the keys. `counts` is updated after each batch, so it is useful even after an error.
-    pub(in crate::cli) async fn run(&self, counts: &mut DeletedKeys) -> Result<(), CliError> {
+    pub(in crate::cli) async fn run(&self, counts: &mut DeletionCounts) -> Result<(), CliError> {
         let mut cursor: Option<String> = None;
         let mut progress = KeyProgress::new("deleted");
 
@@ -113,13 +113,13 @@ impl PrefixDeletion<'_> {
 
 fn delete_operation(item: &ItemBody<'_>) -> Value {
     let key = key_bytes(&item.key, item.key_base64.as_deref());
-    match key_texts(&key) {
+    match encode_key(&key) {
         (_, Some(base64)) => json!({ "op": "delete", "key_base64": base64 }),
         (text, None) => json!({ "op": "delete", "key": text }),
     }
 }
 
-impl DeletedKeys {
+impl DeletionCounts {
     fn add(&mut self, page: BatchResponse) {
         self.deleted += page.done;
         self.failed += page.failed;
@@ -137,13 +137,13 @@ mod tests {
     #[test]
     fn results_of_all_pages_are_added() {
         let page = |json: Value| from_json::<BatchResponse>(&json).unwrap();
-        let mut deleted = DeletedKeys::default();
+        let mut deleted = DeletionCounts::default();
         deleted.add(page(json!({"done": 2, "failed": 0, "results": [{"status": 200}, {}]})));
         let problem = json!({"title": "T", "detail": "why"});
         deleted.add(page(json!({"done": 1, "failed": 1, "results": [{}, {"problem": problem}]})));
 
         let reason = Some("T: why".into());
-        assert_eq!(deleted, DeletedKeys { deleted: 3, failed: 1, reason });
+        assert_eq!(deleted, DeletionCounts { deleted: 3, failed: 1, reason });
     }
 
     #[test]

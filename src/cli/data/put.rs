@@ -8,7 +8,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, IF_NONE_MATCH};
 
 use super::write::{WriteArgs, read_value, ttl_parameter};
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key};
+use crate::cli::arguments::{KeyArg, key_parser};
 
 const EXAMPLES: &str = "Examples:
   a3 put color blue
@@ -27,7 +27,7 @@ Store the content of a file:
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Put {
     /// Key, 1 to 1024 bytes.
-    #[arg(value_parser = key())]
+    #[arg(value_parser = key_parser())]
     key: KeyArg,
     /// Value, @FILE for the content of a file, or - for stdin.
     #[arg(default_value = "-", allow_negative_numbers = true)]

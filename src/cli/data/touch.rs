@@ -7,7 +7,7 @@ use hyper::header::HeaderMap;
 
 use super::write::{WriteArgs, ttl_parameter};
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key};
+use crate::cli::arguments::{KeyArg, key_parser};
 
 const EXAMPLES: &str = "Examples:
   a3 touch session/42 15m
@@ -20,7 +20,7 @@ Never let it expire:
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Touch {
     /// Key, 1 to 1024 bytes.
-    #[arg(value_parser = key())]
+    #[arg(value_parser = key_parser())]
     key: KeyArg,
     /// Time until the value expires, such as 60s, 15m, 12h or 30d. With `none`, it never expires.
     #[arg(value_name = "DURATION", value_parser = ttl_parameter(&["none"]))]

@@ -9,7 +9,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 
 use super::write::{WriteArgs, read_value, ttl_parameter};
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key};
+use crate::cli::arguments::{KeyArg, key_parser};
 use crate::rest::records::MERGE_PATCH;
 
 const ADD_EXAMPLES: &str = "Examples:
@@ -37,7 +37,7 @@ const TTL_HELP: &str =
 #[command(after_help = ADD_EXAMPLES)]
 pub(in crate::cli) struct Add {
     /// Key, 1 to 1024 bytes.
-    #[arg(value_parser = key())]
+    #[arg(value_parser = key_parser())]
     key: KeyArg,
     /// Number to add. It may be negative. To store a value, use a3 put.
     #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
@@ -73,7 +73,7 @@ impl Add {
 #[command(after_help = MERGE_EXAMPLES)]
 pub(in crate::cli) struct Merge {
     /// Key, 1 to 1024 bytes.
-    #[arg(value_parser = key())]
+    #[arg(value_parser = key_parser())]
     key: KeyArg,
     /// Patch, @FILE for the content of a file, or - for stdin.
     #[arg(value_name = "JSON", default_value = "-")]

@@ -15,8 +15,8 @@ use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use crate::cli::CliError;
-use crate::cli::arguments::{PrefixArgs, shown};
-use crate::cli::client::{Client, Host, HostArgs, block_on, download, fetch, within};
+use crate::cli::arguments::{PrefixArgs, display_key};
+use crate::cli::client::{Client, Host, HostArgs, block_on, download, fetch, with_timeout};
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::key_bytes;
@@ -90,7 +90,7 @@ impl Watch {
         let client = Client::new();
         let mut hosts = vec![self.target.host.clone()];
         if let several @ [_, _, ..] = self.target.host.addresses() {
-            hosts.extend(several.iter().cloned().map(Host::of));
+            hosts.extend(several.iter().cloned().map(Host::from_address));
         }
         let mut progress = WatchProgress {
             cursor: self.cursor.clone(),
@@ -143,7 +143,8 @@ impl Watch {
         progress: &mut WatchProgress,
     ) -> Result<(), CliError> {
         let headers = cursor_header(progress.cursor.as_deref())?;
-        let mut body = within(START_TIMEOUT, host, download(host, &self.path(), headers)).await?;
+        let mut body =
+            with_timeout(START_TIMEOUT, host, download(host, &self.path(), headers)).await?;
         discover_members(client, host, hosts).await;
 
         let mut events = SseReader::default();
@@ -179,8 +180,8 @@ impl Watch {
         let change: KeyChangeBody<'_> = serde_json::from_str(&event.data).map_err(invalid_event)?;
 
         if !self.output.is_json() {
-            let name = shown(&key_bytes(&change.key, change.key_base64.as_deref()));
-            return output::put(
+            let name = display_key(&key_bytes(&change.key, change.key_base64.as_deref()));
+            return output::write_unless_closed(
                 format!("{:<6}  {:<20}  {name}\n", event.name, change.version).as_bytes(),
             );
         }
@@ -188,7 +189,7 @@ impl Watch {
         let line = WatchLine { event: &event.name, change, cursor: event.id.as_deref() };
         let line = serde_json::to_string(&line)
             .map_err(|e| CliError::Failed(format!("cannot format the JSON: {e}")))?;
-        output::put(format!("{line}\n").as_bytes())
+        output::write_unless_closed(format!("{line}\n").as_bytes())
     }
 }
 

@@ -12,7 +12,7 @@ use hyper::header::{HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 
 use super::trace::TraceArgs;
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, duration};
+use crate::cli::arguments::{KeyArg, parse_duration_arg};
 use crate::cli::client::{Client, IDEMPOTENCY_KEY, KeyRequestArgs, RestResponse, block_on};
 use crate::cli::output::{self, Output};
 use crate::rest::records::ReceiptBody;
@@ -131,7 +131,7 @@ pub(super) fn ttl_parameter(
         if keywords.contains(&text) {
             Ok(format!("ttl={text}"))
         } else {
-            duration(text).map(|ttl| format!("ttl={}ms", ttl.as_millis()))
+            parse_duration_arg(text).map(|ttl| format!("ttl={}ms", ttl.as_millis()))
         }
     }
 }

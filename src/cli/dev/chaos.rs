@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::commands::apply;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};
-use crate::cli::dev_control::socket::ask;
+use crate::cli::dev_control::socket::request_state;
 use crate::cli::{CliError, output};
 
 /// How long the cluster is left alone between faults.
@@ -104,11 +104,11 @@ pub(super) async fn run(dir: &Path, seed: u64) -> ! {
 }
 
 async fn inject_and_heal(dir: &Path, schedule: &mut ChaosSchedule) -> Result<(), CliError> {
-    let state = ask(dir, &ControlRequest::Ls).await?;
+    let state = request_state(dir, &ControlRequest::Ls).await?;
     let nodes: Vec<u16> = state.nodes.iter().filter(|row| !row.left).map(|row| row.node).collect();
     let Some(ChaosFault { inject, heal, seconds }) = schedule.next(&nodes) else { return Ok(()) };
 
-    ask(dir, &inject).await?;
+    request_state(dir, &inject).await?;
     output::note(&format!(
         "a3: chaos: {} for {seconds} s",
         inject.subcommand().unwrap_or_default()

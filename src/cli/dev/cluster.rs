@@ -20,7 +20,7 @@ use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted_path};
 use super::process::{DevProcess, error_with_log, exit_text, is_on_path};
 use crate::cli::dev_control::socket::is_discoverable;
 use crate::cli::dev_control::state::{
-    DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, left_marker, no_such_node,
+    DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, leave_marker_path, no_such_node,
 };
 use crate::system::StopSignals;
 
@@ -177,7 +177,8 @@ impl DevCluster {
         for index in 0..self.members.len() {
             let Some((process, status)) = self.members[index].try_wait()? else { continue };
             let number = self.members[index].node.number;
-            let has_left = std::fs::remove_file(left_marker(&self.plan.dir, process.pid)).is_ok();
+            let has_left =
+                std::fs::remove_file(leave_marker_path(&self.plan.dir, process.pid)).is_ok();
             self.print_exit(&self.members[index].node, &process, status, has_left)?;
 
             // A node that failed, for example because it left the cluster, would fail again on the

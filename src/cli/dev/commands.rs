@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use a3_protocol::faults::DISCONNECTED_AFTER;
+use a3_protocol::faults::DISCONNECT_TIMEOUT;
 use a3_types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 use a3_types::{DiskFault, NodeNum};
 use clap::{Args, Subcommand, ValueEnum};
@@ -13,9 +13,9 @@ use comfy_table::ContentArrangement;
 use tokio::time::{Instant, sleep};
 
 use super::super::CliError;
-use super::super::arguments::{NodeArg, duration};
+use super::super::arguments::{NodeArg, parse_duration_arg};
 use super::super::client::{self, Client, Host};
-use super::super::cluster::health::ready;
+use super::super::cluster::health::check_ready;
 use super::super::output::terminal::fits;
 use super::super::output::{self, Output, line};
 use super::cluster::{POLL_INTERVAL, READY_TIMEOUT, STOP_TIMEOUT};
@@ -26,7 +26,7 @@ use super::timeline::TimelineArgs;
 use super::wait::WaitCondition;
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};
-use crate::cli::dev_control::socket::{ask, find};
+use crate::cli::dev_control::socket::{find_cluster_dir, request_state};
 use crate::cli::dev_control::state::{DevNodeRow, DevState, PAUSED};
 
 /// How long a command waits for the nodes to notice that a peer went down or came back.
@@ -229,7 +229,7 @@ fn parse_zone(text: &str) -> Result<String, String> {
 }
 
 fn parse_ms(text: &str) -> Result<u64, String> {
-    duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    parse_duration_arg(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Parses an optionally signed duration into milliseconds.
@@ -246,7 +246,9 @@ impl DevCommand {
 
     async fn execute(self) -> Result<(), CliError> {
         match self {
-            Self::Ls { args } => args.list(&ask(&args.dir().await?, &ControlRequest::Ls).await?),
+            Self::Ls { args } => {
+                args.list(&request_state(&args.dir().await?, &ControlRequest::Ls).await?)
+            }
             Self::Logs { node, logs, args } => {
                 logs.run(&args.dir().await?, node, args.output).await
             }
@@ -296,7 +298,7 @@ impl DevClusterArgs {
     async fn dir(&self) -> Result<PathBuf, CliError> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
-            None => find().await?,
+            None => find_cluster_dir().await?,
         };
         use_dev_cluster(&dir);
         Ok(dir)
@@ -334,12 +336,12 @@ impl DevClusterArgs {
         for row in rows {
             wide.add_row([cells(row), vec![row.data_dir.display().to_string()]].concat());
         }
-        let wide = output::rendered(&wide);
+        let wide = output::render_table(&wide);
 
         match rows.first().and_then(|row| row.data_dir.parent()) {
             Some(dir) if !self.output.is_wide() && !fits(&wide) => {
                 let narrow =
-                    output::rows(&header[..5], &rows.iter().map(cells).collect::<Vec<_>>());
+                    output::render_rows(&header[..5], &rows.iter().map(cells).collect::<Vec<_>>());
                 format!("{narrow}\n\ndata and logs: {}", dir.display())
             }
             _ => wide,
@@ -375,7 +377,7 @@ async fn cut(
 ) -> Result<(), CliError> {
     let dir = args.dir().await?;
     if group.len() > 1 {
-        from = other_side(&ask(&dir, &ControlRequest::Ls).await?, group, from)?;
+        from = other_side(&request_state(&dir, &ControlRequest::Ls).await?, group, from)?;
     }
 
     // Only the last request needs to wait for the nodes, since their state includes all cuts.
@@ -383,7 +385,7 @@ async fn cut(
         Vec::from_iter(group.iter().map(|&node| ControlRequest::Cut { node, from: from.clone() }));
     let Some((last, others)) = requests.split_last() else { return Ok(()) };
     for request in others {
-        ask(&dir, request).await?;
+        request_state(&dir, request).await?;
     }
     let state = apply(&dir, last).await?;
 
@@ -416,17 +418,17 @@ fn other_side(
 
 /// Injects or heals a fault, and waits until the effect is visible on the nodes.
 pub(super) async fn apply(dir: &Path, request: &ControlRequest) -> Result<DevState, CliError> {
-    let reply = ask(dir, request).await?;
+    let reply = request_state(dir, request).await?;
     let mut state = WaitCondition::StateReceived(reply.serial).wait(dir, READY_TIMEOUT).await?;
 
     match request {
         // Give the nodes time to detect the cut. Until they do, failed writes report an unknown
         // outcome.
-        ControlRequest::Cut { .. } => sleep(DISCONNECTED_AFTER + POLL_INTERVAL).await,
+        ControlRequest::Cut { .. } => sleep(DISCONNECT_TIMEOUT + POLL_INTERVAL).await,
         ControlRequest::Load { .. } => {
             while state.is_planning_load() {
                 sleep(POLL_INTERVAL).await;
-                state = ask(dir, &ControlRequest::Ls).await?;
+                state = request_state(dir, &ControlRequest::Ls).await?;
             }
         }
         ControlRequest::Heal { .. } => {
@@ -446,7 +448,7 @@ pub(super) async fn apply(dir: &Path, request: &ControlRequest) -> Result<DevSta
 }
 
 async fn show_load(args: &DevClusterArgs, show_cases: bool) -> Result<(), CliError> {
-    let state = ask(&args.dir().await?, &ControlRequest::Ls).await?;
+    let state = request_state(&args.dir().await?, &ControlRequest::Ls).await?;
     let report = state.load.ok_or_else(|| {
         CliError::NotFound("the workload has not run yet; start it with a3 dev load on".into())
     })?;
@@ -459,7 +461,7 @@ async fn add(
     weight: Option<u32>,
 ) -> Result<(), CliError> {
     let dir = args.dir().await?;
-    let state = ask(&dir, &ControlRequest::Add { zone, weight }).await?;
+    let state = request_state(&dir, &ControlRequest::Add { zone, weight }).await?;
     let row = state.nodes.last().ok_or_else(|| CliError::Failed("no node was started".into()))?;
 
     let next = state.nodes.iter().rev().nth(1).map_or(1, |previous| previous.node + 1);
@@ -477,7 +479,7 @@ async fn add(
 async fn start(args: &DevClusterArgs, node: u16) -> Result<(), CliError> {
     let dir = args.dir().await?;
     let was_paused = fetch_row(&dir, node).await?.state == PAUSED;
-    let state = ask(&dir, &ControlRequest::Start { node }).await?;
+    let state = request_state(&dir, &ControlRequest::Start { node }).await?;
     let row = state.node(node)?;
 
     if state.faults.clock_ms(NodeNum(node)) != 0 {
@@ -495,7 +497,7 @@ async fn start(args: &DevClusterArgs, node: u16) -> Result<(), CliError> {
 async fn stop(args: &DevClusterArgs, node: u16, kill: bool, text: String) -> Result<(), CliError> {
     let dir = args.dir().await?;
     let request = if kill { ControlRequest::Kill { node } } else { ControlRequest::Stop { node } };
-    ask(&dir, &request).await?;
+    request_state(&dir, &request).await?;
 
     let row = wait_stopped(&dir, node).await?;
     wait_or_warn(&dir, WaitCondition::PeerDown(node)).await;
@@ -512,18 +514,20 @@ async fn wait_or_warn(dir: &Path, condition: WaitCondition) {
 
 /// Returns the current state of a node.
 async fn fetch_row(dir: &Path, node: u16) -> Result<DevNodeRow, CliError> {
-    ask(dir, &ControlRequest::Ls).await?.node(node).cloned()
+    request_state(dir, &ControlRequest::Ls).await?.node(node).cloned()
 }
 
 async fn wait_ready(dir: &Path, row: &DevNodeRow) -> Result<(), CliError> {
     let client = Client::new();
-    let host = Host::of(row.http.clone());
+    let host = Host::from_address(row.http.clone());
     let node = row.node;
     output::note(&format!("starting n{node}; its log is {}", row.log.display()));
 
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        let Err(error) = ready(&client, &host, Duration::from_secs(1)).await else { return Ok(()) };
+        let Err(error) = check_ready(&client, &host, Duration::from_secs(1)).await else {
+            return Ok(());
+        };
 
         let current = fetch_row(dir, node).await?;
         if current.pid != row.pid {

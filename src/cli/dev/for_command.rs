@@ -46,7 +46,7 @@ pub(super) fn announce(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> Re
     let urls = cluster.nodes().map(|(node, _)| credentials::url(&node.http().to_string()));
     let hosts = urls.collect::<Result<Vec<_>, _>>()?.join(",");
     let files = workspace.security.as_ref();
-    let read = |file| std::fs::read_to_string(file).map_err(|e| CliError::of_file(file, e));
+    let read = |file| std::fs::read_to_string(file).map_err(|e| CliError::for_path(file, e));
     let token = files.map(|files| read(files.token.as_path())).transpose()?;
 
     let variables: [(&str, Option<OsString>); 5] = [

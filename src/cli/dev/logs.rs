@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::cli::CliError;
 use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::ask;
+use crate::cli::dev_control::socket::request_state;
 use crate::cli::dev_control::state::DevNodeRow;
 use crate::cli::output::{self, Output};
 use crate::http::DEV_LOG_TARGET;
@@ -162,7 +162,7 @@ impl LogsArgs {
     ) -> Result<(), CliError> {
         let mut reader = LogReader::default();
         let mut count = self.lines;
-        let mut state = ask(dir, &ControlRequest::Ls).await?;
+        let mut state = request_state(dir, &ControlRequest::Ls).await?;
         let render = |line: &LogLine| {
             if format.is_json() {
                 format!("{}\n", json!({"node": line.node, "line": line.text}))
@@ -177,12 +177,12 @@ impl LogsArgs {
                 None => &state.nodes,
             };
             let text: String = reader.read(nodes, count).iter().map(render).collect();
-            if !output::put(text.as_bytes())? || self.no_follow {
+            if !output::write_unless_closed(text.as_bytes())? || self.no_follow {
                 return Ok(());
             }
 
             sleep(FOLLOW_INTERVAL).await;
-            let Ok(next) = ask(dir, &ControlRequest::Ls).await else { return Ok(()) };
+            let Ok(next) = request_state(dir, &ControlRequest::Ls).await else { return Ok(()) };
             state = next;
             count = usize::MAX;
         }

@@ -158,7 +158,7 @@ impl Dev {
     }
 
     fn run_cluster(self) -> Result<(), CliError> {
-        let binary = crate::system::own_binary()
+        let binary = crate::system::binary_path()
             .map_err(|e| CliError::Failed(format!("cannot locate the a3 binary: {e}")))?;
         let lessons = self.lesson.iter().map(|file| lessons::lesson::read(file));
         let lessons = lessons.collect::<Result<_, _>>()?;
@@ -230,7 +230,7 @@ impl Dev {
     ) -> Result<(), CliError> {
         let dir = workspace.dir;
         if workspace.temporary && self.for_command {
-            std::fs::remove_dir_all(dir).map_err(|e| CliError::of_file(dir, e))
+            std::fs::remove_dir_all(dir).map_err(|e| CliError::for_path(dir, e))
         } else if has_failed || self.for_command {
             output::note(&format!("a3: the data and logs are kept in {}", dir.display()));
             Ok(())
@@ -285,7 +285,7 @@ async fn greet(
     let count = cluster.nodes().count();
     let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
     let rf = replication_factor(cluster).await?;
-    let copies = ring::copies(rf, count);
+    let copies = ring::describe_replication(rf, count);
     let seconds = started_at.elapsed().as_secs_f64();
 
     output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
@@ -370,7 +370,7 @@ async fn serve_control(
 /// Creates a directory that only its owner can read.
 fn create_private_dir(dir: &Path, may_exist: bool) -> Result<(), CliError> {
     let result = std::fs::DirBuilder::new().mode(0o700).recursive(may_exist).create(dir);
-    result.map_err(|e| CliError::of_file(dir, e))
+    result.map_err(|e| CliError::for_path(dir, e))
 }
 
 /// Removes a temporary directory, unless a node that was started by hand still uses it.
@@ -384,6 +384,6 @@ fn remove_unless_in_use(cluster: &DevCluster, dir: &Path) -> Result<(), CliError
         ));
     }
 
-    std::fs::remove_dir_all(dir).map_err(|e| CliError::of_file(dir, e))?;
+    std::fs::remove_dir_all(dir).map_err(|e| CliError::for_path(dir, e))?;
     output::line(&format!("stopped; removed {}", dir.display()))
 }

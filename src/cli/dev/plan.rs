@@ -37,7 +37,7 @@ pub(super) struct DevNodePlan {
 
 impl DevNodePlan {
     pub(super) fn http(&self) -> Host {
-        Host::of(format!("{LOOPBACK}:{}", self.http_port))
+        Host::from_address(format!("{LOOPBACK}:{}", self.http_port))
     }
 
     pub(super) fn mesh(&self) -> String {
@@ -258,9 +258,9 @@ impl DevClusterPlan {
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(CliError::of_file(&path, e)),
+            Err(e) => return Err(CliError::for_path(&path, e)),
         };
-        serde_json::from_slice(&text).map_err(|e| CliError::of_file(&path, e))
+        serde_json::from_slice(&text).map_err(|e| CliError::for_path(&path, e))
     }
 
     /// Returns the number of nodes, including any that were added in earlier runs.
@@ -277,7 +277,7 @@ impl DevClusterPlan {
     pub(super) fn save(&self, nodes: &[&SavedDevNode]) -> Result<(), CliError> {
         let path = self.dir.join(SAVED_NODES_FILE);
         let text = serde_json::to_vec_pretty(nodes).map_err(|e| CliError::Failed(e.to_string()))?;
-        std::fs::write(&path, text).map_err(|e| CliError::of_file(&path, e))
+        std::fs::write(&path, text).map_err(|e| CliError::for_path(&path, e))
     }
 }
 

@@ -48,7 +48,10 @@ fn set_environment(command: &mut Command, node_count: usize) {
         command.env("LOG_FORMAT", "text");
     }
     if std::env::var_os("MEMORY_BYTES_MAX").is_none() {
-        command.env("MEMORY_BYTES_MAX", crate::server::memory::shared_by(node_count).to_string());
+        command.env(
+            "MEMORY_BYTES_MAX",
+            crate::server::memory::budget_per_node(node_count).to_string(),
+        );
     }
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         command.env("TOKIO_WORKER_THREADS", worker_threads(node_count).to_string());

@@ -118,7 +118,8 @@ impl RunningCluster {
 
     /// Starts a new workload with fresh statistics, replacing any previous one.
     pub(super) fn start_load(&mut self, pace: PaceOverrides) {
-        let hosts = self.state().running().map(|row| Host::of(row.http.clone())).collect();
+        let hosts =
+            self.state().running().map(|row| Host::from_address(row.http.clone())).collect();
         self.load = Some(CounterWorkload::new(pace, hosts, &self.tasks));
     }
 

@@ -48,7 +48,7 @@ impl DevSecurity {
         };
 
         // A token in a file can leak, so nodes treat it like any other client's token.
-        let own_token = credentials::own_token();
+        let own_token = credentials::cli_token_claims();
         let token = ca.tokens().sign(&AccessToken {
             name: "dev".to_owned(),
             cluster: Some(AccessToken::ANY_CLUSTER),

@@ -11,7 +11,7 @@ use super::cluster::POLL_INTERVAL;
 use super::process::exit_text;
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::{ask, find, named_dir, new_dir};
+use crate::cli::dev_control::socket::{dir_from_env, find_cluster_dir, new_dir, request_state};
 
 pub(super) struct DevSession {
     pub(super) dir: PathBuf,
@@ -20,21 +20,21 @@ pub(super) struct DevSession {
 }
 
 impl DevSession {
-    /// Attaches to the cluster in `dir`, or to the one that [`find`] discovers. Starts a new
-    /// cluster if there is nothing to discover.
+    /// Attaches to the cluster in `dir`, or to the one that [`find_cluster_dir`] discovers. Starts
+    /// a new cluster if there is nothing to discover.
     pub(super) async fn find_or_start(
         dir: Option<&Path>,
         options: &[String],
     ) -> Result<Self, CliError> {
-        let dir = match dir.map(Path::to_owned).or_else(named_dir) {
+        let dir = match dir.map(Path::to_owned).or_else(dir_from_env) {
             Some(dir) => dir,
-            None => match find().await {
+            None => match find_cluster_dir().await {
                 Err(CliError::Unavailable(_)) => return Self::start(options).await,
                 found => found?,
             },
         };
 
-        ask(&dir, &ControlRequest::Ls).await?;
+        request_state(&dir, &ControlRequest::Ls).await?;
         use_dev_cluster(&dir);
         Ok(Self { dir, child: None })
     }
@@ -44,14 +44,14 @@ impl DevSession {
     pub(super) async fn start(options: &[String]) -> Result<Self, CliError> {
         let start_error = |e| CliError::Failed(format!("cannot start a3 dev: {e}"));
         let dir = new_dir();
-        let mut command = Command::new(crate::system::own_binary().map_err(start_error)?);
+        let mut command = Command::new(crate::system::binary_path().map_err(start_error)?);
         command.args(["dev", "--rf", "3", "--for-parent"]).arg(&dir).args(options);
         // Ctrl-C must reach only this process, which may still need the cluster.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         let mut child = command.spawn().map_err(start_error)?;
 
         // `a3 dev` replies once its nodes are ready, or exits if they take too long.
-        while ask(&dir, &ControlRequest::Ls).await.is_err() {
+        while request_state(&dir, &ControlRequest::Ls).await.is_err() {
             if let Some(status) = child.try_wait().map_err(start_error)? {
                 return Err(CliError::Failed(format!("a3 dev {}", exit_text(status))));
             }
@@ -68,7 +68,7 @@ impl DevSession {
     }
 
     pub(super) async fn console_url(&self) -> Result<String, CliError> {
-        let state = ask(&self.dir, &ControlRequest::Ls).await?;
+        let state = request_state(&self.dir, &ControlRequest::Ls).await?;
         let row = state.running().next().or(state.nodes.first());
         let row = row.ok_or_else(|| CliError::Failed("the cluster has no nodes".into()))?;
         Ok(format!("http://{}/", row.http))

@@ -9,11 +9,11 @@ use a3_types::{DiskFault, NodeNum};
 use tokio::time::{Instant, sleep};
 
 use super::super::CliError;
-use super::super::client::{Client, Host, fetch, within};
-use super::super::cluster::health::ready;
+use super::super::client::{Client, Host, fetch, with_timeout};
+use super::super::cluster::health::check_ready;
 use super::cluster::POLL_INTERVAL;
 use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::ask;
+use crate::cli::dev_control::socket::request_state;
 use crate::cli::dev_control::state::{DevNodeRow, DevState, STOPPING};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::states::GossipState;
@@ -27,7 +27,7 @@ pub(super) async fn check_ready_and_connected(
     host: &Host,
     nodes: &[u16],
 ) -> Result<(), CliError> {
-    ready(client, host, Duration::from_secs(1)).await?;
+    check_ready(client, host, Duration::from_secs(1)).await?;
 
     let cluster: ClusterBody = fetch(client, host, "/cluster").await?;
     let mut peers =
@@ -65,7 +65,7 @@ impl WaitCondition {
         let mut passed = BTreeSet::new();
 
         loop {
-            let state = ask(dir, &ControlRequest::Ls).await?;
+            let state = request_state(dir, &ControlRequest::Ls).await?;
             let mut failure = None;
             if self == Self::Ready
                 && let Some(row) = state.nodes.iter().find(|row| row.state == STOPPING)
@@ -77,9 +77,9 @@ impl WaitCondition {
                 if passed.contains(&(row.node, subject)) {
                     continue;
                 }
-                let host = Host::of(row.http.clone());
+                let host = Host::from_address(row.http.clone());
                 let check = Box::pin(self.check(&client, &host, subject));
-                match within(CHECK_TIMEOUT, &host, check).await {
+                match with_timeout(CHECK_TIMEOUT, &host, check).await {
                     Ok(()) => {
                         passed.insert((row.node, subject));
                     }
@@ -127,7 +127,7 @@ impl WaitCondition {
         };
 
         let (is_met, failure) = match self {
-            Self::Ready => return ready(client, host, CHECK_TIMEOUT).await,
+            Self::Ready => return check_ready(client, host, CHECK_TIMEOUT).await,
             Self::StateReceived(serial) => (
                 fetch::<DevState>(client, host, "/dev").await?.serial >= serial,
                 "it has not applied the faults yet".to_owned(),

@@ -9,7 +9,7 @@ use super::process::is_on_path;
 use super::secure::DevSecurity;
 use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::dev_control::socket::{DIR_VARIABLE, is_discoverable};
-use crate::cli::output::terminal::fitted;
+use crate::cli::output::terminal::wrap_for;
 
 /// The directory and credential files that belong to a cluster.
 pub(super) struct DevWorkspace<'a> {
@@ -27,7 +27,7 @@ pub(super) fn welcome(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> Str
         paragraphs.push(suggestions(first, last, workspace.security.as_ref()));
     }
 
-    let wrap = |text: String| fitted(&text, std::io::stdout());
+    let wrap = |text: String| wrap_for(&text, std::io::stdout());
     if let Some(files) = &workspace.security {
         paragraphs.push(wrap(format!("The token for the console is in {}", files.token.display())));
         let ca = quoted_path(&files.ca);

@@ -64,7 +64,7 @@ pub(super) async fn run(program: &OsStr, arguments: &[OsString]) -> Result<ExitC
 /// Starts a second `a3 dev` with the same options as this process.
 fn start_cluster() -> io::Result<Child> {
     let options = std::env::args_os().skip(1).take_while(|argument| argument != "--");
-    let mut command = Command::new(crate::system::own_binary()?);
+    let mut command = Command::new(crate::system::binary_path()?);
     command.args(options).arg("--for-command");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn()
 }

@@ -31,7 +31,7 @@ use crate::system::SystemEntropy;
 const SOCKET_FILE: &str = "dev.sock";
 /// The longest socket path that macOS accepts. Linux allows four more bytes.
 const PATH_BYTES_MAX: usize = 103;
-/// The prefix of the temporary cluster directories that [`find`] searches.
+/// The prefix of the temporary cluster directories that [`find_cluster_dir`] searches.
 const DIR_PREFIX: &str = "a3-dev-";
 /// The directory prefix for `a3 dev -- COMMAND`, whose cluster other commands must not discover.
 const UNLISTED_DIR_PREFIX: &str = "a3-run-";
@@ -120,7 +120,7 @@ impl ControlListener {
     /// # Errors
     /// If the socket cannot be bound, or another `a3 dev` is already listening there.
     pub(in crate::cli) async fn listen(dir: &Path) -> Result<Self, CliError> {
-        let socket_error = |e| CliError::of_file(&dir.join(SOCKET_FILE), e);
+        let socket_error = |e| CliError::for_path(&dir.join(SOCKET_FILE), e);
         let socket = Socket::in_dir(dir).map_err(socket_error)?;
         if socket.is_listening().await {
             return Err(CliError::Failed(format!(
@@ -167,11 +167,11 @@ pub(in crate::cli) async fn send_reply(mut stream: UnixStream, reply: &ControlRe
 }
 
 /// Sends a request to the cluster in `dir` and returns the resulting state.
-pub(in crate::cli) async fn ask(
+pub(in crate::cli) async fn request_state(
     dir: &Path,
     request: &ControlRequest,
 ) -> Result<DevState, CliError> {
-    ask_for(dir, request).await
+    send_request(dir, request).await
 }
 
 /// Sends a request to the cluster in `dir` and returns the reply.
@@ -179,7 +179,7 @@ pub(in crate::cli) async fn ask(
 /// # Errors
 /// [`CliError::Unavailable`] if no cluster is running there or it does not reply.
 /// [`CliError::Failed`] if it rejects the request.
-pub(in crate::cli) async fn ask_for<T: DeserializeOwned>(
+pub(in crate::cli) async fn send_request<T: DeserializeOwned>(
     dir: &Path,
     request: &ControlRequest,
 ) -> Result<T, CliError> {
@@ -209,12 +209,12 @@ pub(in crate::cli) async fn ask_for<T: DeserializeOwned>(
     }
 }
 
-/// Returns a fresh path for a cluster directory that [`find`] can discover.
+/// Returns a fresh path for a cluster directory that [`find_cluster_dir`] can discover.
 pub(in crate::cli) fn new_dir() -> PathBuf {
     random_dir(DIR_PREFIX)
 }
 
-/// Returns a fresh path for a cluster directory that [`find`] ignores.
+/// Returns a fresh path for a cluster directory that [`find_cluster_dir`] ignores.
 pub(in crate::cli) fn new_unlisted_dir() -> PathBuf {
     random_dir(UNLISTED_DIR_PREFIX)
 }
@@ -224,7 +224,7 @@ fn random_dir(prefix: &str) -> PathBuf {
 }
 
 /// Returns the directory in `A3_DEV_DIR`.
-pub(in crate::cli) fn named_dir() -> Option<PathBuf> {
+pub(in crate::cli) fn dir_from_env() -> Option<PathBuf> {
     std::env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from)
 }
 
@@ -233,8 +233,8 @@ pub(in crate::cli) fn named_dir() -> Option<PathBuf> {
 ///
 /// # Errors
 /// If no such cluster is running, or more than one is.
-pub(in crate::cli) async fn find() -> Result<PathBuf, CliError> {
-    if let Some(dir) = named_dir() {
+pub(in crate::cli) async fn find_cluster_dir() -> Result<PathBuf, CliError> {
+    if let Some(dir) = dir_from_env() {
         return Ok(dir);
     }
 
@@ -256,7 +256,7 @@ pub(in crate::cli) async fn find() -> Result<PathBuf, CliError> {
 
 /// Returns the directories under `temp_dir` in which this user is running a cluster.
 async fn running_clusters(temp_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
-    let entries = std::fs::read_dir(temp_dir).map_err(|e| CliError::of_file(temp_dir, e))?;
+    let entries = std::fs::read_dir(temp_dir).map_err(|e| CliError::for_path(temp_dir, e))?;
     let user = rustix::process::geteuid().as_raw();
 
     let mut running = Vec::new();
@@ -272,7 +272,7 @@ async fn running_clusters(temp_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
     Ok(running)
 }
 
-/// Whether [`find`] can discover a cluster in `dir`.
+/// Whether [`find_cluster_dir`] can discover a cluster in `dir`.
 pub(in crate::cli) fn is_discoverable(dir: &Path) -> bool {
     dir.parent() == Some(&std::env::temp_dir()) && has_dir_prefix(dir)
 }
@@ -326,7 +326,8 @@ mod tests {
             ControlRequest::Start { node: 2 },
             ControlRequest::Cut { node: 2, from: vec![1, 3] },
         ] {
-            let (received, reply) = tokio::join!(serve(&control), ask(dir.path(), &request));
+            let (received, reply) =
+                tokio::join!(serve(&control), request_state(dir.path(), &request));
             assert_eq!(received, request);
             assert_eq!(reply, Err(CliError::Failed(format!("{request:?}"))));
         }
@@ -345,7 +346,7 @@ mod tests {
             for text in invalid {
                 assert!(send_raw(dir.path(), text).await.contains("invalid request"), "{text}");
             }
-            ask(dir.path(), &ControlRequest::Ls).await
+            request_state(dir.path(), &ControlRequest::Ls).await
         };
         let (received, reply) = tokio::join!(serve(&control), clients);
 
@@ -356,13 +357,13 @@ mod tests {
     #[tokio::test]
     async fn stale_socket_is_replaced_and_a_live_one_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        let reply = ask(dir.path(), &ControlRequest::Ls).await;
+        let reply = request_state(dir.path(), &ControlRequest::Ls).await;
         assert!(matches!(reply, Err(CliError::Unavailable(_))), "{reply:?}");
 
         // Leave a stale socket behind, as `kill -9` would.
         drop(std::os::unix::net::UnixListener::bind(dir.path().join(SOCKET_FILE)).unwrap());
         assert!(matches!(
-            ask(dir.path(), &ControlRequest::Ls).await,
+            request_state(dir.path(), &ControlRequest::Ls).await,
             Err(CliError::Unavailable(_))
         ));
 

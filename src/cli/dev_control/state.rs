@@ -90,6 +90,6 @@ pub(in crate::cli) struct DevNodeRow {
 
 /// Returns the file that a node creates if it exits because it has left the cluster. The exit code
 /// is not enough to tell, because other causes, such as a missing database, share the same code.
-pub(in crate::cli) fn left_marker(dir: &Path, pid: u32) -> PathBuf {
+pub(in crate::cli) fn leave_marker_path(dir: &Path, pid: u32) -> PathBuf {
     dir.join(format!("{pid}.left"))
 }

@@ -1,6 +1,6 @@
 //! A progress line for commands that process an unknown number of keys.
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use tokio::time::Instant;
 
 use super::terminal::progress;
@@ -22,7 +22,7 @@ impl KeyProgress {
         if self.last_drawn_at.unwrap_or(self.started_at).elapsed() >= REDRAW_INTERVAL {
             self.last_drawn_at = Some(Instant::now());
             let rate = keys as f64 / self.started_at.elapsed().as_secs_f64();
-            progress(&format!("{} {}, {rate:.0} per second", counted(keys, "key"), self.verb));
+            progress(&format!("{} {}, {rate:.0} per second", pluralize(keys, "key"), self.verb));
         }
     }
 }

@@ -16,7 +16,7 @@ use serde_json::Value;
 use textwrap::core::display_width;
 
 use super::CliError;
-use terminal::{TerminalSize, fits, fitted};
+use terminal::{TerminalSize, fits, wrap_for};
 
 /// Table cells wrap at spaces, except that words longer than this may be split.
 const WORD_COLUMNS_MAX: usize = 24;
@@ -88,11 +88,11 @@ impl Output {
 
 /// Writes raw bytes to stdout. A closed pipe is not an error.
 pub(super) fn write(bytes: &[u8]) -> Result<(), CliError> {
-    put(bytes).map(drop)
+    write_unless_closed(bytes).map(drop)
 }
 
 /// Like [`write()`], but returns false if the reader has closed the pipe.
-pub(super) fn put(bytes: &[u8]) -> Result<bool, CliError> {
+pub(super) fn write_unless_closed(bytes: &[u8]) -> Result<bool, CliError> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
         Ok(()) => Ok(true),
@@ -103,7 +103,7 @@ pub(super) fn put(bytes: &[u8]) -> Result<bool, CliError> {
 
 /// Prints text to stdout. On a terminal, long lines are word-wrapped.
 pub(super) fn line(text: &str) -> Result<(), CliError> {
-    verbatim(&fitted(text, io::stdout()))
+    verbatim(&wrap_for(text, io::stdout()))
 }
 
 /// Prints text to stdout without wrapping it, for JSON or for commands that the user may copy.
@@ -114,7 +114,7 @@ pub(super) fn verbatim(text: &str) -> Result<(), CliError> {
 /// Prints text to stderr. On a terminal, long lines are word-wrapped.
 pub(super) fn note(text: &str) {
     // `eprintln!` would panic if stderr is closed, and the panic would replace the exit code.
-    let _ = writeln!(io::stderr(), "{}", fitted(text, io::stderr()));
+    let _ = writeln!(io::stderr(), "{}", wrap_for(text, io::stderr()));
 }
 
 /// Writes an indented JSON value to stdout.
@@ -133,7 +133,7 @@ pub(super) fn ask_yes_no(question: &str) -> Result<Option<bool>, CliError> {
     }
 
     let terminal_error = |e: io::Error| CliError::Failed(format!("cannot use the terminal: {e}"));
-    let question = fitted(&format!("{question} [y/N]"), &stderr);
+    let question = wrap_for(&format!("{question} [y/N]"), &stderr);
     write!(stderr, "{question} ").and_then(|()| stderr.flush()).map_err(terminal_error)?;
 
     let mut line = String::new();
@@ -150,7 +150,7 @@ pub(super) fn truncate_on_terminal(text: String, columns: usize) -> String {
 }
 
 /// Formats a Unix timestamp in milliseconds as UTC. Returns `-` if it is missing or out of range.
-pub(super) fn time(ms: Option<u64>) -> String {
+pub(super) fn format_time(ms: Option<u64>) -> String {
     const YEAR_10000_MS: u64 = 253_402_300_800_000;
     let Some(ms) = ms.filter(|ms| *ms < YEAR_10000_MS) else { return "-".to_owned() };
 
@@ -173,12 +173,12 @@ pub(super) fn table(header: &[&str]) -> Table {
 
 /// Formats rows as a table if it fits the terminal, otherwise each row as a paragraph. Without a
 /// terminal, every table fits.
-pub(super) fn rows(header: &[&str], rows: &[Vec<String>]) -> String {
+pub(super) fn render_rows(header: &[&str], rows: &[Vec<String>]) -> String {
     let mut table = table(header);
     table.add_rows(rows);
     table.set_content_arrangement(ContentArrangement::Disabled);
 
-    let text = rendered(&table);
+    let text = render_table(&table);
     if fits(&text) { text } else { paragraphs(header, rows) }
 }
 
@@ -197,7 +197,7 @@ fn paragraphs(header: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Formats a table without trailing spaces.
-pub(super) fn rendered(table: &Table) -> String {
+pub(super) fn render_table(table: &Table) -> String {
     let mut table = table.clone();
     let columns = 0..table.column_iter().count();
     let constraints: Vec<_> = columns.map(|column| minimum_width(&table, column)).collect();
@@ -233,8 +233,8 @@ mod tests {
 
     #[test]
     fn times_are_short_and_unknown_ones_a_dash() {
-        assert_eq!(time(Some(1000)), "01 Jan 1970 00:00:01");
-        assert_eq!([time(None), time(Some(u64::MAX))], ["-", "-"]);
+        assert_eq!(format_time(Some(1000)), "01 Jan 1970 00:00:01");
+        assert_eq!([format_time(None), format_time(Some(u64::MAX))], ["-", "-"]);
     }
 
     #[test]
@@ -246,7 +246,7 @@ mod tests {
             "a b c d e f g h i j",
         ]);
 
-        let text = rendered(&table);
+        let text = render_table(&table);
         assert!(text.contains("ANTI_ENTROPY_INTERVAL"), "{text}");
         assert!(text.lines().all(|line| line.len() <= 48), "{text}");
     }

@@ -87,7 +87,7 @@ impl Drop for PartFile {
 
 /// Opens or creates a file, and locks it. Fails if another process holds the lock.
 fn open_locked(path: &Path) -> Result<File, CliError> {
-    let in_use = || CliError::of_file(path, "another a3 process is writing to it");
+    let in_use = || CliError::for_path(path, "another a3 process is writing to it");
 
     let file = OpenOptions::new()
         .write(true)

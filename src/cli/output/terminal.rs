@@ -27,14 +27,14 @@ impl TerminalSize {
     }
 
     /// Returns how many rows `text` occupies once it is wrapped.
-    pub(in crate::cli) fn rows_of(self, text: &str) -> usize {
+    pub(in crate::cli) fn wrapped_height(self, text: &str) -> usize {
         let rows = |line| display_width(line).div_ceil(self.columns).max(1);
         wrap(text, self.columns).split('\n').map(rows).sum()
     }
 }
 
 /// Word-wraps `text` if the stream is a terminal, which would otherwise break lines inside words.
-pub(in crate::cli) fn fitted(text: &str, stream: impl AsFd) -> String {
+pub(in crate::cli) fn wrap_for(text: &str, stream: impl AsFd) -> String {
     TerminalSize::of(stream).map_or_else(|| text.to_owned(), |size| wrap(text, size.columns))
 }
 

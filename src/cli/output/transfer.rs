@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use a3_types::units::about_bytes;
+use a3_types::units::human_bytes;
 use tokio::time::Instant;
 
 use super::terminal::progress;
@@ -50,14 +50,14 @@ impl TransferProgressLine {
 
     fn text(&self, bytes: u64, elapsed: Duration) -> String {
         let rate = bytes as f64 / elapsed.as_secs_f64().max(0.001);
-        let rate = about_bytes(rate as u64);
-        let done = about_bytes(bytes);
+        let rate = human_bytes(rate as u64);
+        let done = human_bytes(bytes);
 
         // A file that grows while it is being sent can exceed the expected total.
         match self.total.filter(|total| *total >= bytes && *total > 0) {
             Some(total) => {
                 let percent = bytes.saturating_mul(100) / total;
-                let total = about_bytes(total);
+                let total = human_bytes(total);
                 format!("{done} of {total} {} ({percent}%), {rate} per second", self.verb)
             }
             None => format!("{done} {}, {rate} per second", self.verb),

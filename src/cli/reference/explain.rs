@@ -3,11 +3,11 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::glossary::{self, GlossaryEntry, normalized};
+use super::glossary::{self, GlossaryEntry, normalize};
 use super::markup::Screen;
 use crate::cli::CliError;
 use crate::cli::output::{self, Output};
-use crate::http::{About, problem_kinds};
+use crate::http::{ProblemKind, problem_kinds};
 
 /// Explain an error code or a term such as quorum.
 ///
@@ -25,13 +25,13 @@ impl Explain {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let word = self.word.join(" ");
         let entries: Vec<&GlossaryEntry>;
-        let problems: Vec<About>;
+        let problems: Vec<ProblemKind>;
         if self.word.is_empty() {
             entries = glossary::words().iter().collect();
             problems = problem_kinds().collect();
         } else {
             entries = Vec::from_iter(glossary::find(&word));
-            problems = Vec::from_iter(problem(&word));
+            problems = Vec::from_iter(find_problem(&word));
         }
         if entries.is_empty() && problems.is_empty() {
             return Err(unknown_term(&word));
@@ -42,7 +42,7 @@ impl Explain {
             return output::json(&json!({ "words": entries, "problems": problems }));
         }
 
-        let screen = Screen::of_stdout();
+        let screen = Screen::for_stdout();
         if self.word.is_empty() {
             return output::line(&render_index(screen));
         }
@@ -54,8 +54,8 @@ impl Explain {
 }
 
 /// Returns the kind of problem with this code.
-pub(in crate::cli) fn problem(code: &str) -> Option<About> {
-    problem_kinds().find(|kind| normalized(kind.name) == normalized(code))
+pub(in crate::cli) fn find_problem(code: &str) -> Option<ProblemKind> {
+    problem_kinds().find(|kind| normalize(kind.name) == normalize(code))
 }
 
 fn unknown_term(word: &str) -> CliError {
@@ -68,15 +68,15 @@ fn unknown_term(word: &str) -> CliError {
 
 /// Guesses which term the user meant: one with a similar spelling, or one that contains `word`.
 fn closest_term(word: &str) -> Option<&'static str> {
-    let word = normalized(word);
+    let word = normalize(word);
     let names = || {
         let words = glossary::words().iter().flat_map(GlossaryEntry::names);
         words.chain(problem_kinds().map(|kind| kind.name))
     };
 
-    let distance = |name: &&str| strsim::osa_distance(&word, &normalized(name));
+    let distance = |name: &&str| strsim::osa_distance(&word, &normalize(name));
     let typo = names().min_by_key(distance).filter(|name| distance(name) <= (word.len() + 1) / 3);
-    typo.or_else(|| names().find(|name| word.len() > 3 && normalized(name).contains(&word)))
+    typo.or_else(|| names().find(|name| word.len() > 3 && normalize(name).contains(&word)))
 }
 
 fn render_entry(screen: Screen, entry: &GlossaryEntry) -> String {
@@ -93,15 +93,15 @@ fn render_entry(screen: Screen, entry: &GlossaryEntry) -> String {
     lines.join("\n")
 }
 
-fn render_problem(screen: Screen, kind: &About) -> String {
-    let About { name, status, title, help, .. } = kind;
+fn render_problem(screen: Screen, kind: &ProblemKind) -> String {
+    let ProblemKind { name, status, title, help, .. } = kind;
     let head = format!("{} (a problem code, with status {})", screen.bold(name), status.as_u16());
     let text = screen.item("  ", &format!("{title}. {help}"));
     format!("{head}\n{text}\n{}", screen.item("  ", kind.retry_help()))
 }
 
-fn problem_json(kind: &About) -> Value {
-    let About { name, status, title, retryable, help } = kind;
+fn problem_json(kind: &ProblemKind) -> Value {
+    let ProblemKind { name, status, title, retryable, help } = kind;
     let status = status.as_u16();
     json!({ "code": name, "status": status, "title": title, "retryable": retryable, "text": help })
 }

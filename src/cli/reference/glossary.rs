@@ -59,18 +59,18 @@ fn parse_entry(section: &str) -> GlossaryEntry {
 
 /// Returns the entry for a word or for its plural. Case, hyphens and spaces do not matter.
 pub(in crate::cli) fn find(word: &str) -> Option<&'static GlossaryEntry> {
-    let word = normalized(word);
+    let word = normalize(word);
 
     // Try the word as it is, and then each way in which it could be a plural.
     let endings = [("", ""), ("s", ""), ("es", ""), ("ies", "y")];
     endings.into_iter().find_map(|(plural, singular)| {
         let form = word.strip_suffix(plural)?.to_owned() + singular;
-        words().iter().find(|entry| entry.names().any(|name| normalized(name) == form))
+        words().iter().find(|entry| entry.names().any(|name| normalize(name) == form))
     })
 }
 
 /// Normalizes a word for comparison by lowercasing it and keeping only letters and digits.
-pub(in crate::cli) fn normalized(word: &str) -> String {
+pub(in crate::cli) fn normalize(word: &str) -> String {
     word.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
@@ -109,7 +109,7 @@ mod tests {
     fn entries_are_sorted_and_have_one_or_two_sentences() {
         assert!(words().len() > 40);
         for pair in words().windows(2) {
-            assert!(normalized(&pair[0].word) < normalized(&pair[1].word), "{}", pair[1].word);
+            assert!(normalize(&pair[0].word) < normalize(&pair[1].word), "{}", pair[1].word);
         }
 
         for GlossaryEntry { word, text, .. } in words() {

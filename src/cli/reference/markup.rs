@@ -45,7 +45,7 @@ pub(in crate::cli) fn parts(text: &str) -> Vec<(Markup, &str)> {
 }
 
 /// Returns the spans in `text` that have the given kind of markup.
-pub(in crate::cli) fn marked(text: &str, kind: Markup) -> impl Iterator<Item = &str> {
+pub(in crate::cli) fn spans_of_kind(text: &str, kind: Markup) -> impl Iterator<Item = &str> {
     parts(text).into_iter().filter(move |(found, _)| *found == kind).map(|(_, part)| part)
 }
 
@@ -91,7 +91,7 @@ pub(in crate::cli) struct Screen {
 }
 
 impl Screen {
-    pub(in crate::cli) fn of_stdout() -> Self {
+    pub(in crate::cli) fn for_stdout() -> Self {
         let width = TerminalSize::of(io::stdout()).map_or(COLUMNS_MAX, |size| size.columns);
         let is_color_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || std::env::var_os("TERM").is_some_and(|name| name == "dumb");

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::settings::SettingFlags;
 use crate::cli::CliError;
 use crate::cli::output::{self, Output};
-use crate::config::{Config as NodeConfig, StatedSetting, derived};
+use crate::config::{Config as NodeConfig, RawSetting, derived_value};
 
 /// Print every setting with its value and origin.
 ///
@@ -48,11 +48,11 @@ impl Config {
                 entry.setting.meaning,
             ]);
         }
-        output::line(&output::rendered(&table))
+        output::line(&output::render_table(&table))
     }
 }
 
 /// Returns a setting's value as it was written, or its default if that depends on other settings.
-fn effective_value(stated: &StatedSetting, config: &NodeConfig) -> String {
-    stated.text.clone().or_else(|| derived(config, stated.setting)).unwrap_or_default()
+fn effective_value(stated: &RawSetting, config: &NodeConfig) -> String {
+    stated.text.clone().or_else(|| derived_value(config, stated.setting)).unwrap_or_default()
 }

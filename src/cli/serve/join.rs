@@ -90,10 +90,10 @@ fn join_config(config: Config, command: &str, mode: JoinMode) -> Result<Config, 
 /// cases are allowed: a replacement that is not a member yet, and a member that restarts itself to
 /// fetch lost data.
 fn check_data_dir_unused(config: &Config) -> Result<(), CliError> {
-    let identity = a3_storage::identity_of(&config.data_dir)
+    let identity = a3_storage::read_identity(&config.data_dir)
         .map_err(|e| CliError::Configuration(e.to_string()))?;
 
-    match identity.filter(Identity::is_whole_member) {
+    match identity.filter(Identity::is_intact_member) {
         None => Ok(()),
         Some(identity) => Err(CliError::Configuration(format!(
             "{} is not empty: it belongs to {}, instance {}. Start that instance with a3 serve, \

@@ -15,9 +15,9 @@ use clap::Args;
 use rustix::process::{Signal, getpid, kill_process};
 
 use super::{CliError, output};
-use crate::cli::dev_control::state::left_marker;
+use crate::cli::dev_control::state::leave_marker_path;
 use crate::config::Config;
-use crate::server::{Ended, ServeError, logging};
+use crate::server::{ServeError, ShutdownReason, logging};
 use crate::system;
 use parent::ParentPipe;
 use settings::SettingFlags;
@@ -54,7 +54,7 @@ impl Serve {
 
         // glibc hides its tuning variable from privileged processes. Without our own marker, such
         // a process would re-execute itself forever.
-        let variables = crate::server::memory::missing_variables(&config);
+        let variables = crate::server::memory::missing_allocator_variables(&config);
         if !variables.is_empty()
             && std::env::var_os(ALLOCATORS_TUNED_ENV).is_none()
             && self.settings.can_load_again()
@@ -73,14 +73,18 @@ impl Serve {
         startup_message: Option<String>,
     ) -> Result<ExitCode, CliError> {
         match self.run_once(config, startup_message)? {
-            Ended::Stopped => Ok(ExitCode::SUCCESS),
-            Ended::StartAgain => {
+            ShutdownReason::Stopped => Ok(ExitCode::SUCCESS),
+            ShutdownReason::Restart => {
                 Err(CliError::Failed(format!("cannot restart the node: {}", reexec(&[]))))
             }
         }
     }
 
-    fn run_once(self, config: Config, startup_message: Option<String>) -> Result<Ended, CliError> {
+    fn run_once(
+        self,
+        config: Config,
+        startup_message: Option<String>,
+    ) -> Result<ShutdownReason, CliError> {
         system::disable_huge_pages();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
@@ -109,7 +113,7 @@ impl Serve {
 
 /// Whether the node is about to bootstrap a cluster without other nodes.
 fn starts_alone(config: &Config) -> bool {
-    let is_new = a3_storage::identity_of(&config.data_dir)
+    let is_new = a3_storage::read_identity(&config.data_dir)
         .is_ok_and(|identity| identity.is_none_or(|identity| identity.cluster.is_none()));
     is_new && config.seeds.is_empty() && config.cluster_size == 1
 }
@@ -133,7 +137,7 @@ fn reexec(variables: &[(&str, &str)]) -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
 
-    match system::own_binary() {
+    match system::binary_path() {
         Ok(binary) => {
             Command::new(binary).arg0(name).args(arguments).envs(variables.iter().copied()).exec()
         }
@@ -152,9 +156,12 @@ impl From<ServeError> for CliError {
 }
 
 /// Runs the node until it stops or its parent process exits.
-async fn serve_for_parent(config: Config, dev_dir: Option<PathBuf>) -> Result<Ended, CliError> {
+async fn serve_for_parent(
+    config: Config,
+    dev_dir: Option<PathBuf>,
+) -> Result<ShutdownReason, CliError> {
     let pipe_error = |e| CliError::Failed(format!("cannot read the pipe on stdin: {e}"));
-    let left_marker = dev_dir.as_ref().map(|dir| left_marker(dir, std::process::id()));
+    let left_marker = dev_dir.as_ref().map(|dir| leave_marker_path(dir, std::process::id()));
     let mut parent = ParentPipe::open(dev_dir, config.node).map_err(pipe_error)?;
     let dev = parent.dev_hooks().await.map_err(pipe_error)?;
 

@@ -21,7 +21,7 @@ use tokio::net::unix::pipe;
 
 use crate::cli::CliError;
 use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::{REPLY_BYTES_MAX, ask_for};
+use crate::cli::dev_control::socket::{REPLY_BYTES_MAX, send_request};
 use crate::cli::dev_control::state::DevState;
 use crate::http::{DevPanel, DevPanelError};
 use crate::server::{DevHooks, InjectedFaults};
@@ -132,7 +132,7 @@ impl DevPanel for DevParent {
         Box::pin(async {
             let request = ControlRequest::TakeDrop { node: self.me.0 };
             self.has_pending_drop.swap(false, Ordering::Relaxed)
-                && ask_for(&self.dir, &request).await.unwrap_or(false)
+                && send_request(&self.dir, &request).await.unwrap_or(false)
         })
     }
 
@@ -142,7 +142,7 @@ impl DevPanel for DevParent {
             let request: ControlRequest = serde_json::from_slice(&request)
                 .map_err(|e| DevPanelError::Refused(format!("invalid request: {e}")))?;
 
-            ask_for(&dir, &request).await.map_err(|error| match error {
+            send_request(&dir, &request).await.map_err(|error| match error {
                 CliError::Unavailable(reason) => DevPanelError::NoReply(reason),
                 error => DevPanelError::Refused(error.to_string()),
             })

@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 
 use a3_ports::Clock as _;
-use a3_storage::{RestoreError, RestoreOptions, Restored};
-use a3_types::text::counted;
+use a3_storage::{RestoreError, RestoreOptions, RestoreSummary};
+use a3_types::text::pluralize;
 use clap::Args;
 use serde_json::json;
 
@@ -84,8 +84,8 @@ impl Restore {
     }
 }
 
-fn summary(options: &RestoreOptions, restored: &Restored) -> String {
-    let Restored { about, instance, members, rebuilding } = restored;
+fn summary(options: &RestoreOptions, restored: &RestoreSummary) -> String {
+    let RestoreSummary { about, instance, members, rebuilding } = restored;
     let node = about.node;
     let dir = options.data_dir.display();
     let old_instance = about.instance;
@@ -117,7 +117,7 @@ fn summary(options: &RestoreOptions, restored: &Restored) -> String {
          Start the node with its previous settings:\n  \
          NODE_NUM={} DATA_DIR={dir} a3 serve",
         about.cluster,
-        counted(about.rows.records, "record"),
+        pluralize(about.rows.records, "record"),
         node.0
     )
 }
@@ -138,7 +138,7 @@ impl From<RestoreError> for CliError {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{BackupAbout, BackupRows, ClusterId, Epoch, InstanceId, NodeNum};
+    use a3_types::{BackupMetadata, BackupRows, ClusterId, Epoch, InstanceId, NodeNum};
     use uuid::Uuid;
 
     use super::*;
@@ -155,7 +155,7 @@ mod tests {
                 now_ms: 0,
                 features_max: None,
             };
-            let about = BackupAbout {
+            let about = BackupMetadata {
                 node: NodeNum(1),
                 instance: InstanceId(Uuid::from_u128(1)),
                 cluster: ClusterId(Uuid::from_u128(2)),
@@ -166,7 +166,7 @@ mod tests {
                 rows: BackupRows { records: 1, registers: 0, hints: 0 },
             };
             let instance = InstanceId(Uuid::from_u128(3));
-            summary(&options, &Restored { about, instance, members, rebuilding })
+            summary(&options, &RestoreSummary { about, instance, members, rebuilding })
         };
 
         assert!(summary_for(3, true).contains("the others accept the new one"));

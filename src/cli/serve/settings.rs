@@ -34,7 +34,7 @@ impl SettingFlags {
         let lossy = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let environment =
             std::env::vars_os().map(|(name, text)| (lossy(name), lossy(text))).collect();
-        let host_name = crate::system::machine_name();
+        let host_name = crate::system::host_name();
 
         let raw =
             RawConfig::gather(&ConfigSources { flags: self.flags, environment, file, host_name })?;

@@ -25,7 +25,7 @@ use crate::rest::repair::{
     ChunkBody, ConvergenceBody, KeyBody, OperationBody, PairBody, RepairBody, ScrubBody,
 };
 use crate::rest::states::CopyStatus;
-use crate::rest::{key_texts, names};
+use crate::rest::{encode_key, names};
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(convergence)).routes(routes!(repair))
@@ -125,7 +125,7 @@ fn parse_repair_request(body: &[u8]) -> Result<RepairRequest, Problem> {
 fn chunks(value: &Value) -> Option<Vec<u8>> {
     // JSON does not distinguish `1.0` from `1`, so accept both.
     let chunk = |value: &Value| {
-        (0..Span::PARTS as u8).find(|chunk| value.as_f64() == Some(f64::from(*chunk)))
+        (0..Span::FANOUT as u8).find(|chunk| value.as_f64() == Some(f64::from(*chunk)))
     };
 
     let mut chunks = value.as_array()?.iter().map(chunk).collect::<Option<Vec<u8>>>()?;
@@ -143,7 +143,7 @@ fn refusal_problem(reason: RepairRefused) -> Problem {
 }
 
 fn key_body(key: &Key) -> KeyBody {
-    let (text, key_base64) = key_texts(key.as_bytes());
+    let (text, key_base64) = encode_key(key.as_bytes());
     KeyBody { key: text.into_owned(), key_base64 }
 }
 

@@ -8,11 +8,11 @@ use a3_types::{Degradation, NodeNum, Slot, Topology};
 
 use super::change::kind;
 use crate::rest::cluster::{
-    ClusterBody, HealthBody, HintTargetBody, HintsBody, MemberBody, MovingBody, PlacementBody,
-    RingBody, ShareBody, SicknessBody, SlotBody,
+    ClusterBody, DegradationBody, HealthBody, HintTargetBody, HintsBody, MemberBody, PlacementBody,
+    RingBody, RingChangeBody, ShareBody, SlotBody,
 };
 use crate::rest::states::HealthStatus;
-use crate::rest::{key_texts, names};
+use crate::rest::{encode_key, names};
 
 impl From<ClusterView> for ClusterBody {
     fn from(view: ClusterView) -> Self {
@@ -96,7 +96,7 @@ impl From<HealthView> for HealthBody {
     }
 }
 
-fn degradation_body(view: &HealthView, node: NodeNum, degradation: Degradation) -> SicknessBody {
+fn degradation_body(view: &HealthView, node: NodeNum, degradation: Degradation) -> DegradationBody {
     let description = degradation.describe(node);
     let text = match degradation {
         Degradation::Slow => {
@@ -105,7 +105,7 @@ fn degradation_body(view: &HealthView, node: NodeNum, degradation: Degradation) 
         _ => description,
     };
 
-    SicknessBody {
+    DegradationBody {
         node: node.into(),
         cause: degradation.as_str().to_owned(),
         text,
@@ -126,9 +126,9 @@ impl From<MemberShare> for ShareBody {
     }
 }
 
-fn current_change(topology: &Topology) -> Option<MovingBody> {
+fn current_change(topology: &Topology) -> Option<RingChangeBody> {
     let moving = topology.moving.as_ref()?;
-    Some(MovingBody {
+    Some(RingChangeBody {
         since: moving.since.0,
         change: kind(&moving.change).to_owned(),
         text: topology.change_text().unwrap_or_default(),
@@ -163,7 +163,7 @@ impl From<RingView> for RingBody {
 
 impl From<PlacementView> for PlacementBody {
     fn from(view: PlacementView) -> Self {
-        let (key, key_base64) = key_texts(view.key.as_bytes());
+        let (key, key_base64) = encode_key(view.key.as_bytes());
         Self {
             key: key.into_owned(),
             key_base64,

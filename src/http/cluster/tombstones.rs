@@ -13,7 +13,7 @@ use super::no_cluster;
 use crate::http::problem::Problem;
 use crate::http::request::query::NoParameters;
 use crate::http::{Api, ApiState};
-use crate::rest::cluster::{MemberTombstonesBody, TombstonesBody, WaitingBody};
+use crate::rest::cluster::{MemberTombstonesBody, PurgeBlockerBody, TombstonesBody};
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(tombstones))
@@ -42,7 +42,7 @@ impl From<TombstonesView> for TombstonesBody {
     fn from(view: TombstonesView) -> Self {
         let TombstonesView { asked, members, waiting_for } = view;
         let blocker_body =
-            |(node, reason): (NodeNum, String)| WaitingBody { node: node.into(), reason };
+            |(node, reason): (NodeNum, String)| PurgeBlockerBody { node: node.into(), reason };
         Self {
             node: asked.into(),
             tombstones: members.iter().filter_map(|member| member.tombstones).sum(),

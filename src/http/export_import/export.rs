@@ -17,8 +17,8 @@ use bytes::Bytes;
 use super::writer::{HEADER, write_csv_row};
 use super::{CSV, FORMAT, NDJSON, TransferFormat};
 use crate::http::Api;
-use crate::http::kv::list::{CURSOR, encoded};
-use crate::http::kv::list_documents::{names_of, write_line};
+use crate::http::kv::list::{CURSOR, encode_cursor};
+use crate::http::kv::list_documents::{slot_names, write_line};
 use crate::http::kv::list_stream::{PageTimeouts, PageWriter, check_running, stream_pages};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::accept::prefers;
@@ -113,7 +113,7 @@ fn export_request(
     let partial = params.partial.unwrap_or_default();
     for (name, is_set) in [("part", is_part), ("partial", partial)] {
         if is_set && format == TransferFormat::Csv {
-            query.fault(name, "is not supported for CSV, which has no summary line");
+            query.add_error(name, "is not supported for CSV, which has no summary line");
         }
     }
     query.finish()?;
@@ -177,7 +177,7 @@ impl PageWriter for RecordWriter {
         self.bytes += lines.len();
         self.missing = self.missing.iter().chain(page.missing.iter()).collect();
         if self.is_part && (self.end.keys >= KEYS_PER_PART || self.bytes >= BYTES_PER_PART) {
-            self.end.next = page.next.as_deref().map(encoded);
+            self.end.next = page.next.as_deref().map(encode_cursor);
         }
         Ok(())
     }
@@ -189,7 +189,7 @@ impl PageWriter for RecordWriter {
     fn write_end(&self, lines: &mut Vec<u8>) {
         if self.format == TransferFormat::Ndjson {
             let end =
-                ExportEndBody { unreachable_slots: names_of(self.missing), ..self.end.clone() };
+                ExportEndBody { unreachable_slots: slot_names(self.missing), ..self.end.clone() };
             write_line(&ExportEndLine { end }, lines);
         }
     }
@@ -199,7 +199,7 @@ impl PageWriter for RecordWriter {
         if self.format == TransferFormat::Csv {
             return Err(io::Error::other("the export failed"));
         }
-        write_line(&ErrorLine { error: problem.shown(Some(id)).into() }, lines);
+        write_line(&ErrorLine { error: problem.to_document(Some(id)).into() }, lines);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use a3_node::Node;
 use a3_node::kv::import::{
-    BYTES_HELD_MAX, ImportEntry, ImportError, ImportLine, LineResult, NewWrites, Options,
+    BUFFERED_BYTES_MAX, ImportEntry, ImportError, ImportLine, LineResult, Options, WriteMode,
 };
 use a3_node::kv::request::Outcome;
 use a3_types::{Content, Key};
@@ -135,7 +135,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let _permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many imports are running"))?;
     let normal_line_bytes = line_bytes_max(api.bodies.largest_value_bytes());
-    let _memory = api.bodies.reserve(&client, 2 * normal_line_bytes + BYTES_HELD_MAX)?;
+    let _memory = api.bodies.reserve(&client, 2 * normal_line_bytes + BUFFERED_BYTES_MAX)?;
 
     let dry_run = params.dry_run.unwrap_or_default();
     let tally = Mutex::new(ImportTally::new(dry_run));
@@ -158,9 +158,9 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     };
 
     let new_writes = match (params.if_absent, params.linearizable) {
-        (Some(true), _) => NewWrites::IfAbsent,
-        (_, Some(true)) => NewWrites::Linearizable,
-        _ => NewWrites::Quorum,
+        (Some(true), _) => WriteMode::IfAbsent,
+        (_, Some(true)) => WriteMode::Linearizable,
+        _ => WriteMode::Quorum,
     };
     let options = Options { restamp, new_writes, is_admin, attempt: api.request_timeout };
 
@@ -205,7 +205,7 @@ fn response(
         ImportError::Source(problem) => (problem, None),
         ImportError::Line { number, failure } => {
             let problem = problem_of(FailedOperation::Write, failure)
-                .about(&format!("line {number} cannot be written"));
+                .with_context(&format!("line {number} cannot be written"));
             (problem, Some(number))
         }
     };
@@ -216,7 +216,7 @@ fn response(
 /// Waits until the client's token expires or is revoked, which can happen during a long import.
 async fn wait_for_token_expiry(node: &Node, holder: Option<&TokenHolder>) -> Problem {
     match holder {
-        Some(holder) => holder.rejected(node.access().ended(&holder.0).await),
+        Some(holder) => holder.rejection(node.access().wait_until_invalid(&holder.0).await),
         None => std::future::pending().await,
     }
 }

@@ -266,8 +266,9 @@ impl LineFields {
         };
 
         // An earlier import may have given a tombstone a later write time than its version.
-        let was_imported = is_tombstone && written > version.hlc && version.can_be_of(version.hlc);
-        if !version.can_be_of(written) && !was_imported {
+        let was_imported =
+            is_tombstone && written > version.hlc && version.is_plausible_at(version.hlc);
+        if !version.is_plausible_at(written) && !was_imported {
             return Err(LineError::bad(
                 "version: does not match the time in written; copy both from the same exported \
                  line",
@@ -307,7 +308,7 @@ impl LineFields {
 fn matches_checksum(key: &Key, entry: &ImportEntry, checksum: &str) -> bool {
     match entry {
         ImportEntry::Exact { version, written, content } => {
-            let record = Record::seal(key, *version, *written, content.clone());
+            let record = Record::new(key, *version, *written, content.clone());
             checksum_text(record.checksum) == checksum
         }
         ImportEntry::New { .. } => true,

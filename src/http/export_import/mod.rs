@@ -33,7 +33,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::ApiState;
-use super::request::parameter::{ParameterKind, words};
+use super::request::parameter::{ParameterKind, string_enum};
 
 pub(super) use import::IMPORTS_MAX;
 
@@ -61,7 +61,7 @@ const FORMAT: ParameterKind<TransferFormat> = ParameterKind::new(
         b"csv" => Some(TransferFormat::Csv),
         _ => None,
     },
-    || words(["ndjson", "jsonl", "csv"]),
+    || string_enum(["ndjson", "jsonl", "csv"]),
 );
 
 impl TransferFormat {

@@ -1,6 +1,6 @@
 //! Counts the results of an import.
 
-use a3_node::kv::import::{ImportEntry, ImportLine, LeftOut, LineRefusal, LineResult};
+use a3_node::kv::import::{ImportEntry, ImportLine, LineRefusal, LineResult, SkipReason};
 use a3_types::{Content, Key, NewContent};
 use bytes::Bytes;
 
@@ -84,7 +84,7 @@ impl ImportTally {
             self.body.problems.push(LineProblem {
                 line,
                 key: key.map(truncate),
-                code: code.about().name.to_owned(),
+                code: code.kind().name.to_owned(),
                 detail: truncate(detail),
             });
         }
@@ -103,9 +103,9 @@ impl ImportTally {
             LineResult::Older(Some(reason)) => {
                 let left_out = self.body.left_out.get_or_insert_default();
                 let keys = match reason {
-                    LeftOut::Changed => &mut left_out.changed,
-                    LeftOut::Deleted => &mut left_out.deleted,
-                    LeftOut::Purged => &mut left_out.purged,
+                    SkipReason::Changed => &mut left_out.changed,
+                    SkipReason::Deleted => &mut left_out.deleted,
+                    SkipReason::Purged => &mut left_out.purged,
                 };
                 keys.push(key.as_bytes());
                 &mut self.body.older
@@ -146,8 +146,8 @@ impl From<LineRefusal> for LineError {
             LineRefusal::Ahead { .. } | LineRefusal::NeedsAdmin { .. } => Code::ClockSkew,
             LineRefusal::CountNeedsAdmin => Code::NotAllowed,
             LineRefusal::TooLarge => Code::ValueTooLarge,
-            LineRefusal::Differs => Code::VersionConflict,
-            LineRefusal::EndTooFar | LineRefusal::Damaged => Code::BadLine,
+            LineRefusal::ValueConflict => Code::VersionConflict,
+            LineRefusal::ExpiryTooFar | LineRefusal::Damaged => Code::BadLine,
         };
         Self { code, detail: refusal.to_string(), key: None }
     }

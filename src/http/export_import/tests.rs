@@ -199,8 +199,7 @@ fn large_values_of_escaped_characters_round_trip() {
     let bodies = BodyBudget::new(&Options::default());
     for value in [vec![1; 512 * 1024], vec![b'\n'; 1024 * 1024], vec![b'"'; 1024 * 1024]] {
         let key = Key::new(vec![1; 1024]).unwrap();
-        let record =
-            Record::seal(&key, version_at(0x50000, 0), Hlc(0x50000), Content::value(value));
+        let record = Record::new(&key, version_at(0x50000, 0), Hlc(0x50000), Content::value(value));
 
         let mut line = Vec::new();
         let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::of(&record, true)) };
@@ -223,7 +222,7 @@ fn exported_row(key: &str, value: &str, content_type: Option<&str>) -> (Key, Rec
         content_type: content_type.map(|kind| ContentType::new(kind.to_owned()).unwrap()),
         expires_at_ms: None,
     };
-    let record = Record::seal(&key, version_at(0x50000, 0), Hlc(0x50000), content);
+    let record = Record::new(&key, version_at(0x50000, 0), Hlc(0x50000), content);
 
     let mut row = Vec::new();
     let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::of(&record, true)) };
@@ -321,7 +320,7 @@ fn records() -> impl Strategy<Value = (Key, Record)> {
             let expires_at_ms =
                 ttl.map(|ttl| (written.ms() + ttl).min(written.ms() + 999_999_999_999));
             let content = Content::Value { bytes: value.into(), content_type, expires_at_ms };
-            let record = Record::seal(&key, version, written, content);
+            let record = Record::new(&key, version, written, content);
             (key, record)
         })
 }
@@ -331,7 +330,7 @@ fn exact_record(parsed: ParsedLine) -> (Key, Record) {
     else {
         panic!("{parsed:?}");
     };
-    let record = Record::seal(&key, version, written, content);
+    let record = Record::new(&key, version, written, content);
     (key, record)
 }
 

@@ -15,7 +15,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
 use super::line::{BASE64_TYPE_PREFIX, checksum_text};
-use crate::rest::key_texts;
+use crate::rest::encode_key;
 use crate::rest::records::RecordLine;
 
 /// The header row of a CSV export.
@@ -41,7 +41,7 @@ fn csv_cost(byte: u8) -> usize {
 
 impl<'a> From<&'a ListedKey> for RecordLine<'a> {
     fn from(item: &'a ListedKey) -> Self {
-        let (key, key_base64) = key_texts(item.key.as_bytes());
+        let (key, key_base64) = encode_key(item.key.as_bytes());
         let outline = item.outline.as_ref();
         let value = outline.map(|outline| outline.value.as_deref().unwrap_or_default());
         let text = value.and_then(|value| text::as_text(value, text::json_cost));

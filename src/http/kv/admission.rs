@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::kv::batch::KEYS_AT_ONCE;
+use a3_node::kv::batch::CONCURRENT_KEYS;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 use a3_types::{Key, Level, PrefixRules};
 use tokio::time::{Instant, timeout};
@@ -129,7 +129,7 @@ impl AdmissionControl {
 
         // Estimate the number of operations, because a parsed batch would tie up more memory while
         // it waits.
-        let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, KEYS_AT_ONCE);
+        let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, CONCURRENT_KEYS);
         let share = self
             .batch_operations
             .take(client, concurrency, deadline)

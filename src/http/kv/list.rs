@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest};
-use a3_protocol::listing::behind;
+use a3_protocol::listing::position_after;
 use a3_types::Key;
 use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, LISTING_ITEMS_MAX};
 use axum::extract::State;
@@ -148,7 +148,7 @@ async fn list(
 }
 
 fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Response {
-    let cursor = page.next.as_ref().map(|position| encoded(position));
+    let cursor = page.next.as_ref().map(|position| encode_cursor(position));
     let link = cursor.as_ref().and_then(|cursor| link(request, cursor));
 
     let headers = [(CONTENT_TYPE, "application/json"), (VARY, "accept")];
@@ -163,20 +163,20 @@ fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Respons
 fn list_request(uri: &Uri, is_stream: bool) -> Result<(ListRequest, Option<Duration>), Problem> {
     let (params, mut query) = ListParameters::read(uri.query());
     if params.after.is_some() && params.cursor.is_some() {
-        query.fault(
+        query.add_error(
             "cursor",
             "must not be combined with after; the cursor already says where to continue",
         );
     }
     if is_stream && params.limit.is_some() {
-        query.fault("limit", "must not be set for a stream, which lists all keys");
+        query.add_error("limit", "must not be set for a stream, which lists all keys");
     }
     query.finish()?;
 
     let request = ListRequest {
         prefix: params.prefix.unwrap_or_default(),
         delimiter: params.delimiter.unwrap_or_default(),
-        from: params.after.as_ref().map(behind).or(params.cursor).unwrap_or_default(),
+        from: params.after.as_ref().map(position_after).or(params.cursor).unwrap_or_default(),
         limit: if is_stream {
             LISTING_ITEMS_MAX
         } else {
@@ -188,7 +188,7 @@ fn list_request(uri: &Uri, is_stream: bool) -> Result<(ListRequest, Option<Durat
     Ok((request, params.timeout))
 }
 
-pub(in crate::http) fn encoded(position: &[u8]) -> String {
+pub(in crate::http) fn encode_cursor(position: &[u8]) -> String {
     cursor::encode(CursorKind::Listing, position)
 }
 
@@ -252,7 +252,7 @@ mod tests {
         }
 
         assert_eq!(parse("limit=5", true).unwrap_err(), ["limit"]);
-        let both = format!("after=a&cursor={}", encoded(b"b"));
+        let both = format!("after=a&cursor={}", encode_cursor(b"b"));
         assert_eq!(parse(&both, false).unwrap_err(), ["cursor"]);
 
         let long = "x".repeat(KEY_BYTES_MAX + 1);

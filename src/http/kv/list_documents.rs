@@ -12,12 +12,12 @@ use serde::Serialize;
 
 use super::admission::no_permit;
 use crate::http::problem::{Code, Problem};
-use crate::rest::key_texts;
+use crate::rest::encode_key;
 use crate::rest::records::{CommonPrefixBody, ItemBody, ListingEndBody, PageBody};
 
 impl<'a> From<&'a ListedKey> for ItemBody<'a> {
     fn from(item: &'a ListedKey) -> Self {
-        let (key, key_base64) = key_texts(item.key.as_bytes());
+        let (key, key_base64) = encode_key(item.key.as_bytes());
         let outline = item.outline.as_ref();
         let value = outline.and_then(|outline| outline.value.as_ref());
         let text = value.and_then(|value| text::json_text(value));
@@ -45,7 +45,7 @@ impl<'a> From<&'a ListedKey> for ItemBody<'a> {
 
 impl<'a> From<&'a Bytes> for CommonPrefixBody<'a> {
     fn from(prefix: &'a Bytes) -> Self {
-        let (prefix, prefix_base64) = key_texts(prefix);
+        let (prefix, prefix_base64) = encode_key(prefix);
         Self { prefix, prefix_base64 }
     }
 }
@@ -58,12 +58,12 @@ impl<'a> PageBody<'a> {
             next,
             strict: page.strict,
             covered: (!page.strict).then_some(page.covered),
-            unreachable_slots: names_of(page.missing),
+            unreachable_slots: slot_names(page.missing),
         }
     }
 }
 
-pub(in crate::http) fn names_of(slots: SlotSet) -> Vec<String> {
+pub(in crate::http) fn slot_names(slots: SlotSet) -> Vec<String> {
     slots.iter().map(|slot| slot.to_string()).collect()
 }
 
@@ -71,7 +71,7 @@ impl ListingEndBody {
     pub(super) fn add(&mut self, page: &KeyPage) {
         self.items += (page.items.len() + page.common_prefixes.len()) as u64;
         self.strict &= page.strict;
-        for slot in names_of(page.missing) {
+        for slot in slot_names(page.missing) {
             if let Err(index) = self.unreachable_slots.binary_search(&slot) {
                 self.unreachable_slots.insert(index, slot);
             }
@@ -88,7 +88,7 @@ pub(super) fn problem_of(failure: ListingFailure) -> Problem {
         _ => Code::Unavailable,
     };
 
-    let slots = names_of(slots);
+    let slots = slot_names(slots);
     let detail = match slots.len() {
         0 => format!("{kind}: no key was listed before the timeout"),
         Slot::COUNT => format!("{kind}: no slot has a majority"),
@@ -135,7 +135,7 @@ mod tests {
             let content_type = Some(ContentType::new("text/plain").unwrap());
             let content =
                 Content::Value { bytes: value.into(), content_type, expires_at_ms: Some(9) };
-            RecordInfo::of(&Record::seal(&key, version, Hlc::from_ms(5), content), true)
+            RecordInfo::of(&Record::new(&key, version, Hlc::from_ms(5), content), true)
         });
         ListedKey { key, outline }
     }

@@ -52,7 +52,7 @@ pub(in crate::http) trait PageWriter: Send + Sync + 'static {
     /// # Errors
     /// If the connection must be closed early instead.
     fn write_failure(&self, problem: &Problem, id: &str, lines: &mut Vec<u8>) -> io::Result<()> {
-        write_line(&ErrorLine { error: problem.shown(Some(id)).into() }, lines);
+        write_line(&ErrorLine { error: problem.to_document(Some(id)).into() }, lines);
         Ok(())
     }
 }

@@ -37,7 +37,7 @@ use super::request::conditions::{ReadConditions, WriteConditions};
 use super::request::digest::check_digests;
 use super::request::key::{KeyInPath, key_of_path};
 use super::request::parameter::{
-    FLAG, LEVEL, PUT_TTL, ParameterKind, PutTtl, REGISTER_LEVEL, TIMEOUT, VALUE_TYPE, words,
+    FLAG, LEVEL, PUT_TTL, ParameterKind, PutTtl, REGISTER_LEVEL, TIMEOUT, VALUE_TYPE, string_enum,
 };
 use super::request::query::parameters;
 use super::request::shares::Requester;
@@ -130,8 +130,11 @@ const RESERVED_PARAMETERS: &[&str] = &[
     "level",
 ];
 
-const VIEW: ParameterKind<()> =
-    ParameterKind::new("record", |text| (text == b"record").then_some(()), || words(["record"]));
+const VIEW: ParameterKind<()> = ParameterKind::new(
+    "record",
+    |text| (text == b"record").then_some(()),
+    || string_enum(["record"]),
+);
 
 /// Read a value
 ///

@@ -114,11 +114,11 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
 
     let addition =
         parse_addition(params.add, params.min, params.max).unwrap_or_else(|(name, reason)| {
-            query.fault(name, reason);
+            query.add_error(name, reason);
             None
         });
     if !(query.has("add") || query.has("ttl") || has_body || is_patch) {
-        query.fault(
+        query.add_error(
             "ttl",
             format!(
                 "missing; a PATCH needs ttl, add, or a body with the Content-Type {MERGE_PATCH}"

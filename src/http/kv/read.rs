@@ -99,7 +99,7 @@ impl ReadForm {
     fn purpose(self) -> ReadPurpose {
         match self {
             Self::Value => ReadPurpose::Value,
-            Self::Range | Self::HeadersOnly => ReadPurpose::Part,
+            Self::Range | Self::HeadersOnly => ReadPurpose::Range,
             Self::Record => ReadPurpose::Copies,
         }
     }
@@ -136,7 +136,7 @@ async fn long_poll(
 
     let recording = RecordedOperation::read(api, &get);
     // Boxed to keep the futures of ordinary reads small.
-    let found = Box::pin(api.node.get_new(get, timeout, is_change, now + wait)).await;
+    let found = Box::pin(api.node.long_poll(get, timeout, is_change, now + wait)).await;
     recording.end_read(found.as_ref());
     found.map_err(|failure| problem_of(FailedOperation::Read, failure))
 }
@@ -150,7 +150,7 @@ pub(super) async fn look_up(
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
     let deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
-    let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Part };
+    let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Range };
     Box::pin(read_with_permit(api, client, get, timeout)).await
 }
 
@@ -171,7 +171,7 @@ async fn read_with_permit(
     };
 
     let recording = RecordedOperation::read(api, &get);
-    let found = api.node.get_waiting(get, begin_wait).await;
+    let found = api.node.get_with_backpressure(get, begin_wait).await;
     recording.end_read(found.as_ref());
     found.map_err(|failure| problem_of(FailedOperation::Read, failure))
 }

@@ -1,6 +1,6 @@
 //! Records client operations for the timeline on nodes that were started by `a3 dev`.
 
-use a3_node::kv::batch::{BatchOperation, BatchResult, NotExecuted};
+use a3_node::kv::batch::{BatchError, BatchOperation, BatchResult};
 use a3_node::kv::request::{Edit, Failure, Get, NewContent, ReadResult, Receipt, Write};
 use a3_timeline::recording::{
     ClientRequest, ClientResponse, Excerpt, Moment, Precondition, Recorder, RequestAction,
@@ -98,13 +98,13 @@ impl<'a> RecordedOperation<'a> {
         });
     }
 
-    pub(super) fn end_in_batch(self, result: &Result<BatchResult, NotExecuted>) {
+    pub(super) fn end_in_batch(self, result: &Result<BatchResult, BatchError>) {
         match result {
             Ok(BatchResult::Found(found)) => self.end_read(Ok(found)),
             Ok(BatchResult::Wrote(receipt)) => self.end_write(Ok(receipt)),
-            Err(NotExecuted::Failed(failure)) => self.end_write(Err(failure)),
-            Err(NotExecuted::Late) => self.end(|| problem_response(Code::TimedOut)),
-            Err(NotExecuted::Full) => self.end(|| problem_response(Code::BatchFull)),
+            Err(BatchError::Failed(failure)) => self.end_write(Err(failure)),
+            Err(BatchError::DeadlinePassed) => self.end(|| problem_response(Code::TimedOut)),
+            Err(BatchError::ResponseFull) => self.end(|| problem_response(Code::BatchFull)),
         }
     }
 
@@ -168,10 +168,10 @@ fn failure_response<'r>(failure: &Failure) -> ClientResponse<'r> {
 }
 
 fn problem_response<'r>(code: Code) -> ClientResponse<'r> {
-    let about = code.about();
+    let kind = code.kind();
     ClientResponse {
-        status: about.status.as_u16(),
-        problem: Some(about.name),
+        status: kind.status.as_u16(),
+        problem: Some(kind.name),
         ..ClientResponse::default()
     }
 }

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep_until};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::list_documents::{names_of, write_line};
+use super::list_documents::{slot_names, write_line};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::cursor::{self, CursorKind};
 use crate::http::request::parameter::{PREFIX, ParameterKind, TIMEOUT, custom_format};
@@ -38,7 +38,7 @@ use crate::http::request::shares::{Requester, Share};
 use crate::http::response::event_stream::raw_event_stream;
 use crate::http::server::middleware::RequestIdCell;
 use crate::http::{Api, ApiState};
-use crate::rest::key_texts;
+use crate::rest::encode_key;
 use crate::rest::records::KeyChangeBody;
 
 /// Maximum number of concurrent watches. Any more are rejected with 503.
@@ -192,7 +192,7 @@ fn problem_of(error: WatchError) -> Problem {
             Problem::new(Code::NotReady, FailureKind::NotReady.to_string())
         }
         WatchError::Failed { kind, slots, failed } => {
-            let slots = names_of(slots);
+            let slots = slot_names(slots);
             let detail = format!("{kind}: changes in {} of 256 slots could be missed", slots.len());
             Problem::new(Code::Unavailable, detail).with_slots(slots, failed)
         }
@@ -323,7 +323,7 @@ fn encode_change(change: &KeyChange) -> Vec<u8> {
         ChangeKind::Delete => ("delete", None),
         ChangeKind::Expire => ("expire", None),
     };
-    let (key, key_base64) = key_texts(change.key.as_bytes());
+    let (key, key_base64) = encode_key(change.key.as_bytes());
     let version = change.version.to_string();
 
     let mut text = format!("event: {name}\ndata: ").into_bytes();

@@ -76,16 +76,16 @@ async fn problem_page(_: NoParameters, uri: Uri) -> Result<impl IntoResponse, Pr
         .and_then(Code::from_name)
         .ok_or_else(|| Problem::new(Code::NoSuchPage, "there is no problem with this code"))?;
 
-    let about = code.about();
-    let retry_help = about.retry_help();
+    let kind = code.kind();
+    let retry_help = kind.retry_help();
     Ok(Html(format!(
         "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title>\n\
          <h1>{title}</h1>\n<p>Status {status}, code <code>{name}</code>.</p>\n\
          <p>{help}</p>\n<p>{retry_help}</p>\n</html>\n",
-        title = about.title,
-        status = about.status,
-        name = about.name,
-        help = about.help,
+        title = kind.title,
+        status = kind.status,
+        name = kind.name,
+        help = kind.help,
     )))
 }
 

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 
 /// The description of a problem code, as shown on its help page and by `a3 explain`.
 #[derive(Clone, Copy, Debug)]
-pub struct About {
+pub struct ProblemKind {
     pub name: &'static str,
     pub status: StatusCode,
     pub title: &'static str,
@@ -13,7 +13,7 @@ pub struct About {
     pub help: &'static str,
 }
 
-impl About {
+impl ProblemKind {
     /// Returns the sentence that says whether trying again may help.
     pub fn retry_help(&self) -> &'static str {
         if self.retryable {
@@ -25,8 +25,8 @@ impl About {
 }
 
 /// Describes every problem code that the API can return.
-pub fn problem_kinds() -> impl Iterator<Item = About> {
-    Code::ALL.iter().map(|code| code.about())
+pub fn problem_kinds() -> impl Iterator<Item = ProblemKind> {
+    Code::ALL.iter().map(|code| code.kind())
 }
 
 /// Defines [`Code`]. Each row gives the name, the status, whether a retry can help, the title and
@@ -43,9 +43,9 @@ macro_rules! codes {
         impl Code {
             pub(in crate::http) const ALL: &'static [Code] = &[$(Code::$variant),*];
 
-            pub(in crate::http) fn about(self) -> About {
+            pub(in crate::http) fn kind(self) -> ProblemKind {
                 match self {
-                    $(Code::$variant => About {
+                    $(Code::$variant => ProblemKind {
                         name: $name,
                         status: StatusCode::$status,
                         title: $title,
@@ -252,7 +252,7 @@ codes! {
 
 impl Code {
     pub(in crate::http) fn from_name(name: &str) -> Option<Code> {
-        Self::ALL.iter().copied().find(|code| code.about().name == name)
+        Self::ALL.iter().copied().find(|code| code.kind().name == name)
     }
 
     /// Returns the code of an error response that did not come from a handler.

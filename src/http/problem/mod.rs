@@ -23,7 +23,7 @@ use crate::rest::records::MERGE_PATCH;
 
 pub(in crate::http) use crate::rest::problem::BadParameter;
 pub(in crate::http) use codes::Code;
-pub use codes::{About, problem_kinds};
+pub use codes::{ProblemKind, problem_kinds};
 
 impl From<Check> for CheckBody {
     fn from(check: Check) -> Self {
@@ -49,14 +49,14 @@ struct Inner {
 
 impl Problem {
     pub(in crate::http) fn new(code: Code, detail: impl Into<String>) -> Self {
-        let about = code.about();
+        let kind = code.kind();
         let body = ProblemBody {
-            r#type: format!("/problems/{}", about.name),
-            title: about.title.to_owned(),
-            status: about.status.as_u16(),
+            r#type: format!("/problems/{}", kind.name),
+            title: kind.title.to_owned(),
+            status: kind.status.as_u16(),
             detail: detail.into(),
-            code: about.name.to_owned(),
-            retryable: about.retryable,
+            code: kind.name.to_owned(),
+            retryable: kind.retryable,
             ..ProblemBody::default()
         };
 
@@ -70,7 +70,7 @@ impl Problem {
 
     /// Returns a problem whose detail is the help text of its code.
     pub(in crate::http) fn of(code: Code) -> Self {
-        Self::new(code, code.about().help)
+        Self::new(code, code.kind().help)
     }
 
     /// Returns a 401 for a token that was sent but is not valid.
@@ -97,7 +97,7 @@ impl Problem {
     }
 
     /// Like [`Self::bad_parameters`], but for the fields of a JSON body.
-    pub(in crate::http) fn bad_members(fields: Vec<BadParameter>) -> Self {
+    pub(in crate::http) fn bad_fields(fields: Vec<BadParameter>) -> Self {
         let detail = match fields.as_slice() {
             [one] => format!("{}: {}", one.name, one.reason),
             many => format!("{} fields in the body are invalid", many.len()),
@@ -156,7 +156,7 @@ impl Problem {
     }
 
     /// Prefixes the detail with the part of the request that it refers to.
-    pub(in crate::http) fn about(mut self, part: &str) -> Self {
+    pub(in crate::http) fn with_context(mut self, part: &str) -> Self {
         self.0.body.detail = format!("{part}: {}", self.0.body.detail);
         self
     }
@@ -170,7 +170,7 @@ impl Problem {
     /// Gives a response this problem's status but keeps its body, for cases where that body is more
     /// useful to the client.
     pub(in crate::http) fn attach_to(mut self, mut response: Response) -> Response {
-        *response.status_mut() = self.0.code.about().status;
+        *response.status_mut() = self.0.code.kind().status;
         self.0.has_custom_body = true;
         response.extensions_mut().insert(self);
         response
@@ -212,11 +212,11 @@ impl Problem {
     /// Serializes the problem as JSON.
     pub(in crate::http) fn body(&self, request_id: &str) -> Vec<u8> {
         // Serializing to memory cannot fail, because all map keys are strings.
-        serde_json::to_vec(&self.shown(Some(request_id))).unwrap_or_default()
+        serde_json::to_vec(&self.to_document(Some(request_id))).unwrap_or_default()
     }
 
     /// Returns the problem document. Omit the request ID when embedding it in another response.
-    pub(in crate::http) fn shown(&self, request_id: Option<&str>) -> ProblemBody {
+    pub(in crate::http) fn to_document(&self, request_id: Option<&str>) -> ProblemBody {
         ProblemBody { request_id: request_id.map(str::to_owned), ..self.0.body.clone() }
     }
 
@@ -227,13 +227,13 @@ impl Problem {
             return;
         }
 
-        let about = self.0.code.about();
-        *response.status_mut() = about.status;
+        let kind = self.0.code.kind();
+        *response.status_mut() = kind.status;
         let headers = response.headers_mut();
         headers.remove(CONTENT_LENGTH);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
 
-        if about.status == StatusCode::SERVICE_UNAVAILABLE {
+        if kind.status == StatusCode::SERVICE_UNAVAILABLE {
             headers.entry(RETRY_AFTER).or_insert(HeaderValue::from_static("1"));
         }
         if let Some(challenge) = self.0.challenge {
@@ -263,7 +263,7 @@ impl<Reason: ToString> From<&(NodeNum, Reason)> for FailedReplica {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let mut response = self.0.code.about().status.into_response();
+        let mut response = self.0.code.kind().status.into_response();
         response.extensions_mut().insert(self);
         response
     }
@@ -277,11 +277,11 @@ mod tests {
 
     #[test]
     fn problem_codes_have_unique_names() {
-        let names: BTreeSet<_> = Code::ALL.iter().map(|code| code.about().name).collect();
+        let names: BTreeSet<_> = Code::ALL.iter().map(|code| code.kind().name).collect();
         assert_eq!(names.len(), Code::ALL.len());
         for code in Code::ALL {
-            assert_eq!(Code::from_name(code.about().name), Some(*code));
-            assert!(code.about().status.as_u16() >= 400);
+            assert_eq!(Code::from_name(code.kind().name), Some(*code));
+            assert!(code.kind().status.as_u16() >= 400);
         }
         assert_eq!(Code::from_name("no-such-code"), None);
     }

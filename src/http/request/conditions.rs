@@ -481,7 +481,7 @@ mod tests {
     /// Evaluates the conditions against a record that was written at 00:00:05.999.
     fn evaluate_read(fields: &[(&'static str, &str)]) -> ReadDecision {
         let content = Content::value("v");
-        let record = Record::seal(&Key::new("k").unwrap(), version(), Hlc::from_ms(5_999), content);
+        let record = Record::new(&Key::new("k").unwrap(), version(), Hlc::from_ms(5_999), content);
         ReadConditions::of(&headers(fields)).unwrap().evaluate(&record)
     }
 

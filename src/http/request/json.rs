@@ -62,14 +62,14 @@ impl JsonFields {
         self.known.push(name);
         let Some(value) = self.fields.remove(name) else {
             if default.is_none() {
-                self.fault(name, format!("missing; must be {expected}"));
+                self.add_error(name, format!("missing; must be {expected}"));
             }
             return default;
         };
 
         let value = parse(value);
         if value.is_none() {
-            self.fault(name, format!("must be {expected}"));
+            self.add_error(name, format!("must be {expected}"));
         }
         value
     }
@@ -91,10 +91,10 @@ impl JsonFields {
         kind: &ParameterKind<T>,
     ) -> Option<T> {
         let text = self.text(name)?;
-        kind.read(text.as_bytes()).map_err(|reason| self.fault(name, reason)).ok()
+        kind.read(text.as_bytes()).map_err(|reason| self.add_error(name, reason)).ok()
     }
 
-    pub(in crate::http) fn fault(&mut self, name: &str, reason: impl Into<String>) {
+    pub(in crate::http) fn add_error(&mut self, name: &str, reason: impl Into<String>) {
         // Report only the first error for each field.
         if self.errors.len() < ERRORS_MAX && !self.errors.iter().any(|error| error.name == name) {
             self.errors.push(BadParameter {
@@ -106,7 +106,7 @@ impl JsonFields {
 
     /// Returns a problem that lists the errors found so far.
     pub(in crate::http) fn problem(self) -> Problem {
-        Problem::bad_members(self.errors)
+        Problem::bad_fields(self.errors)
     }
 
     /// Returns `value`, which the caller built from the fields, provided that all were valid.
@@ -115,7 +115,10 @@ impl JsonFields {
     /// A problem that lists all errors, including any fields that the caller did not take.
     pub(in crate::http) fn finish<T>(mut self, value: Option<T>) -> Result<T, Problem> {
         for name in std::mem::take(&mut self.fields).keys() {
-            self.fault(name, format!("unknown; the valid fields are {}", self.known.join(", ")));
+            self.add_error(
+                name,
+                format!("unknown; the valid fields are {}", self.known.join(", ")),
+            );
         }
 
         match value {

@@ -45,7 +45,7 @@ impl<T> ParameterKind<T> {
     }
 
     /// Returns the schema for a JSON field of this kind.
-    pub(in crate::http) fn described(&self, help: &str) -> Schema {
+    pub(in crate::http) fn field_schema(&self, help: &str) -> Schema {
         (self.schema)().description(Some(help)).into()
     }
 
@@ -63,13 +63,13 @@ pub(in crate::http) const FLAG: ParameterKind<bool> = ParameterKind::new(
         b"false" => Some(false),
         _ => None,
     },
-    || words(["", "true", "false"]),
+    || string_enum(["", "true", "false"]),
 );
 
 pub(in crate::http) const LEVEL: ParameterKind<Level> = ParameterKind::new(
     "one, quorum, all or linearizable",
     |text| std::str::from_utf8(text).ok()?.parse().ok(),
-    || words(Level::EVERY.map(Level::as_str)),
+    || string_enum(Level::EVERY.map(Level::as_str)),
 );
 
 /// The consistency levels that are valid for a write that goes through Paxos.
@@ -77,7 +77,7 @@ pub(in crate::http) const REGISTER_LEVEL: ParameterKind<Level> = ParameterKind::
     "quorum or linearizable; a conditional write, a write with an Idempotency-Key or ttl=keep, and \
      a PATCH are always linearizable",
     |text| (LEVEL.parse)(text).filter(|level| level.suits_register()),
-    || words(["quorum", "linearizable"]),
+    || string_enum(["quorum", "linearizable"]),
 );
 
 pub(in crate::http) const PREFIX: ParameterKind<Bytes> = ParameterKind::new(
@@ -198,7 +198,7 @@ pub(in crate::http) fn custom_format(format: &str, pattern: &str) -> ObjectBuild
     text().pattern(Some(pattern)).format(Some(SchemaFormat::Custom(format.into())))
 }
 
-pub(in crate::http) fn words<const N: usize>(words: [&str; N]) -> ObjectBuilder {
+pub(in crate::http) fn string_enum<const N: usize>(words: [&str; N]) -> ObjectBuilder {
     text().enum_values(Some(words))
 }
 

@@ -70,17 +70,18 @@ impl<'a> Query<'a> {
             } else {
                 format!("unknown; the parameters of this path are {}", known.join(", "))
             };
-            return self.fault(name, reason);
+            return self.add_error(name, reason);
         };
         if self.has(name) {
-            return self.fault(name, "given more than once");
+            return self.add_error(name, "given more than once");
         }
 
         match form_decoded(value) {
             Some(value) => self.parameters.push((name, value)),
-            None => {
-                self.fault(name, "has a % without two hexadecimal digits after it; encode % as %25")
-            }
+            None => self.add_error(
+                name,
+                "has a % without two hexadecimal digits after it; encode % as %25",
+            ),
         }
     }
 
@@ -92,11 +93,11 @@ impl<'a> Query<'a> {
     ) -> Option<T> {
         let Some((_, text)) = self.parameters.iter().find(|(given, _)| *given == name) else {
             if kind.required {
-                self.fault(name, "missing");
+                self.add_error(name, "missing");
             }
             return None;
         };
-        kind.read(text).map_err(|reason| self.fault(name, reason)).ok()
+        kind.read(text).map_err(|reason| self.add_error(name, reason)).ok()
     }
 
     /// Whether the parameter is present, even if its value is invalid.
@@ -113,7 +114,7 @@ impl<'a> Query<'a> {
         });
     }
 
-    pub(in crate::http) fn fault(&mut self, name: &str, reason: impl Into<String>) {
+    pub(in crate::http) fn add_error(&mut self, name: &str, reason: impl Into<String>) {
         // Report only the first error for each parameter.
         if !self.errors.iter().any(|error| error.name == name) {
             self.errors.push(BadParameter {

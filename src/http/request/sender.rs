@@ -20,7 +20,7 @@ impl TokenHolder {
     }
 
     /// Returns the problem that explains why this client's token was rejected.
-    pub(in crate::http) fn rejected(&self, reason: TokenRejection) -> Problem {
+    pub(in crate::http) fn rejection(&self, reason: TokenRejection) -> Problem {
         let name = &self.0.name;
         match reason {
             TokenRejection::ListIncomplete => {

@@ -6,7 +6,7 @@ use a3_types::{Key, NodeNum, Record};
 use utoipa::ToSchema;
 
 use crate::rest::records::{CopyBody, ReceiptBody, RecordBody};
-use crate::rest::{key_texts, names};
+use crate::rest::{encode_key, names};
 
 /// A value, consisting of arbitrary bytes.
 #[derive(Debug, ToSchema)]
@@ -16,7 +16,7 @@ pub(in crate::http) struct ValueBytes(Vec<u8>);
 
 impl ReceiptBody {
     pub(in crate::http) fn of(key: &Key, receipt: &Receipt, message: &str) -> Self {
-        let (key, key_base64) = key_texts(key.as_bytes());
+        let (key, key_base64) = encode_key(key.as_bytes());
         Self {
             ok: true,
             message: message.to_owned(),
@@ -115,7 +115,7 @@ mod tests {
                 content_type: Some(ContentType::new("text/plain").unwrap()),
                 expires_at_ms: None,
             };
-            let record = Record::seal(&key, version, Hlc::from_ms(5), content);
+            let record = Record::new(&key, version, Hlc::from_ms(5), content);
             let summary = RecordSummary::of(&record, Hlc::from_ms(6));
             let found = ReadResult {
                 record: Some(record.clone()),

@@ -53,7 +53,7 @@ pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) 
         }
         FailureKind::NotUpgraded => return rejection(Code::NotUpgraded, &failure),
         FailureKind::KeyReused => return rejection(Code::KeyReused, &failure),
-        FailureKind::Exhausted => return rejection(Code::Exhausted, &failure),
+        FailureKind::VersionsExhausted => return rejection(Code::Exhausted, &failure),
     };
 
     let mut problem = problem.with_replies(failure.required, &failure.acked, &failure.failed);
@@ -239,7 +239,7 @@ mod tests {
             (FailureKind::ConditionFailed, 412, "precondition-failed", false),
             (FailureKind::Conflict, 409, "conflict", true),
             (FailureKind::KeyReused, 422, "idempotency-key-reused", false),
-            (FailureKind::Exhausted, 409, "condition-count-exhausted", false),
+            (FailureKind::VersionsExhausted, 409, "condition-count-exhausted", false),
         ];
 
         for (kind, status, code, retryable) in table {
@@ -281,7 +281,7 @@ mod tests {
             kind,
             outcome: Some(Outcome::Unknown),
             level,
-            required: placement.needed(level),
+            required: placement.replies_needed(level),
             placement: Some(placement.into()),
             acked: acked.into_iter().map(|(node, _)| node).collect(),
             failed: failed.into_iter().map(|(node, error)| (node, reason(error))).collect(),

@@ -299,7 +299,7 @@ pub(super) fn http_date(ms: u64) -> String {
 
 fn insert_expiry(headers: &mut HeaderMap, expires_at_ms: Option<u64>) {
     if let Some(ms) = expires_at_ms
-        && let Ok(date) = HeaderValue::from_maybe_shared(Bytes::from(date::exact(ms)))
+        && let Ok(date) = HeaderValue::from_maybe_shared(Bytes::from(date::rfc3339(ms)))
     {
         headers.insert(A3_EXPIRES_AT.clone(), date);
     }
@@ -325,7 +325,7 @@ mod tests {
         let version = Version::plain(Hlc::from_ms(5), Writer(1)).conditional().unwrap();
         let content_type = Some(ContentType::new("text/html").unwrap());
         let content = Content::Value { bytes: "<b>".into(), content_type, expires_at_ms: None };
-        Record::seal(&Key::new("k").unwrap(), version, Hlc::from_ms(5_000), content)
+        Record::new(&Key::new("k").unwrap(), version, Hlc::from_ms(5_000), content)
     }
 
     fn failed(version: Option<Version>, record: Option<Record>) -> Failure {

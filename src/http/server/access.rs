@@ -202,7 +202,7 @@ impl AccessCheck {
         };
 
         let holder = holder.insert(TokenHolder(token));
-        self.node.access().check(&holder.0).map_err(|reason| holder.rejected(reason))?;
+        self.node.access().check(&holder.0).map_err(|reason| holder.rejection(reason))?;
         if !permission.is_granted(&holder.0.grants) {
             return Err(not_allowed(&holder.0));
         }
@@ -250,7 +250,7 @@ impl AccessCheck {
     pub(super) fn enforce_validity(&self, holder: TokenHolder, response: Response) -> Response {
         let is_long_poll = response.extensions().get::<LongPolled>().is_some();
         if is_long_poll && let Err(reason) = self.node.access().check(&holder.0) {
-            let mut response = holder.rejected(reason).into_response();
+            let mut response = holder.rejection(reason).into_response();
             response.extensions_mut().insert(LongPolled);
             return response;
         }
@@ -259,7 +259,7 @@ impl AccessCheck {
             return response;
         }
         let node = Arc::clone(&self.node);
-        let rejection = async move { node.access().ended(&holder.0).await };
+        let rejection = async move { node.access().wait_until_invalid(&holder.0).await };
         response.map(|body| abort_on(rejection, body))
     }
 }

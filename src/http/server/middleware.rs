@@ -205,7 +205,10 @@ fn request_trace(
     id: &HeaderValue,
     traceparent: Option<&HeaderValue>,
 ) -> Option<Arc<Trace>> {
-    if traceparent.is_none() && !request.headers().contains_key(&X_REQUEST_ID) && !trace::wanted() {
+    if traceparent.is_none()
+        && !request.headers().contains_key(&X_REQUEST_ID)
+        && !trace::is_logging_enabled()
+    {
         return None;
     }
 
@@ -262,11 +265,12 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
 
             // Pinned first, so that the wrappers below do not copy this large future.
             let handling = pin!(handler(request));
-            let response = AssertUnwindSafe(trace::recorded(trace, recorder.clone(), handling))
-                .catch_unwind()
-                .instrument(span)
-                .await
-                .unwrap_or_else(|_| panic_response(&method));
+            let response =
+                AssertUnwindSafe(trace::with_recorder(trace, recorder.clone(), handling))
+                    .catch_unwind()
+                    .instrument(span)
+                    .await
+                    .unwrap_or_else(|_| panic_response(&method));
             if let Some(recorder) = recorder {
                 record_response(&recorder, &response);
             }
@@ -393,7 +397,7 @@ fn render_error(response: &mut Response, method: &Method, id: &HeaderValue, metr
             tracing::error!(request_id = id, %method, "request failed with an internal error")
         }
         code => {
-            let code = code.about().name;
+            let code = code.kind().name;
             tracing::debug!(request_id = id, %method, code, "{}", problem.detail())
         }
     }

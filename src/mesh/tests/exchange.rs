@@ -34,7 +34,7 @@ async fn every_request_and_reply_kind_round_trips() {
         expires_at_ms: Some(77),
     };
     let version = Version { hlc: Hlc(8), writer: Writer(3), rmw: 2 };
-    let record = Record::seal(&key, version, Hlc(6), content);
+    let record = Record::new(&key, version, Hlc(6), content);
     let requests = [
         ReplicaRequest::Write { key: key.clone(), record: record.clone() },
         ReplicaRequest::Read { key: key.clone(), part: ReadPart::Record, hints: true },

@@ -57,7 +57,7 @@ pub(super) fn write(key: &'static str, value: Vec<u8>) -> ReplicaCall {
 }
 
 fn record(key: &'static str, value: Vec<u8>) -> Record {
-    Record::seal(
+    Record::new(
         &Key::new(key).unwrap(),
         Version::plain(Hlc(5), Writer(1)),
         Hlc(5),

@@ -5,7 +5,7 @@
 //! 400 bytes. Each reply is checked to contain only what was requested.
 
 use a3_ports::{PeerReply, PeerRequest, SlotEntry};
-use a3_types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_MAX};
+use a3_types::limits::{CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_MAX, EXCHANGE_ENTRIES_MAX};
 use a3_types::{
     Agreement, ChunkHashes, ChunkState, CompareDepth, Epoch, Hlc, Key, Leaf, LeafComparison,
     LeafDifference, LeafEntry, LeafSet, PairConvergence, Record, Span, Token, Version, Writer,
@@ -47,7 +47,7 @@ fn check_spans(spans: Vec<Span>) -> Result<Vec<Span>, Malformed> {
 }
 
 pub(super) fn check_hashes(spans: &[Span], hashes: &ChunkHashes) -> Result<(), Malformed> {
-    if hashes.digests.len() != spans.len() * Span::PARTS {
+    if hashes.digests.len() != spans.len() * Span::FANOUT {
         return Err("the reply does not have 16 digests for each span".into());
     }
     Ok(())
@@ -86,7 +86,7 @@ message!(proto::RangeRequest {
     ..Default::default()
 } = LeafComparison);
 message!(proto::RangeReply {
-    wanted, records, names if names.len() <= NAMES_MAX, more, serving, ..Default::default()
+    wanted, records, names if names.len() <= DIFFERING_KEYS_MAX, more, serving, ..Default::default()
 } = LeafDifference);
 
 impl WireValue<Bytes> for Vec<LeafEntry> {
@@ -202,7 +202,7 @@ impl CallMessage for proto::SlotRequest {
                 let after = read("after", self.after)?;
                 Ok(PeerRequest::FetchSlot { epoch, slot, leaves, after })
             }
-            Leaf::IN_SLOT => {
+            Leaf::PER_SLOT => {
                 let digests = read("digests", self.digests)?;
                 Ok(PeerRequest::CompareSlot { epoch, slot, digests })
             }
@@ -285,13 +285,13 @@ impl WireValue<proto::SlotEntry> for SlotEntry {
 
 message!(proto::ConvergeReply {
     chunks if chunks.is_sorted_by(|a, b| a.chunk < b.chunk),
-    keys if keys.len() <= NAMES_MAX,
+    keys if keys.len() <= DIFFERING_KEYS_MAX,
     differing,
     scrubbed_ms,
     ..Default::default()
 } = PairConvergence);
 message!(proto::ChunkState {
-    chunk if chunk < Span::PARTS as u32, agreement, since_ms, equal_up_to_ms
+    chunk if chunk < Span::FANOUT as u32, agreement, since_ms, equal_up_to_ms
 } = ChunkState);
 enumeration!(chunk_state::Agreement { Equal, Differs, Unknown } = Agreement);
 enumeration!(converge_request::Look { Chunks, Keys, Deep } = CompareDepth);

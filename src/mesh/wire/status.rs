@@ -118,7 +118,7 @@ pub(in crate::mesh) fn connection_error(error: &(dyn Error + 'static)) -> PeerEr
     let mut next = Some(error);
     while let Some(cause) = next {
         match cause.downcast_ref() {
-            Some(HandshakeError::OtherInstance) => return PeerError::WrongRecipient,
+            Some(HandshakeError::WrongInstance) => return PeerError::WrongRecipient,
             Some(error) => return PeerError::Untrusted(error.to_string()),
             None => {}
         }

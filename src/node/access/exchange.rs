@@ -20,7 +20,7 @@ use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{AccessTokens, Informed};
+use super::{AccessTokens, Acknowledgements};
 
 /// How often a node syncs its list with a random member.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
@@ -218,7 +218,7 @@ impl AccessTokens {
     }
 
     /// Stores `entries` on all members, and merges back their versions of the same entries.
-    pub(super) async fn replicate(&self, entries: AccessEntries) -> Informed {
+    pub(super) async fn replicate(&self, entries: AccessEntries) -> Acknowledgements {
         let list = &Bytes::from(entries.encode());
         let requests = self.other_members().into_iter().map(|member| async move {
             let result = self.send(member.node, list.clone()).await;
@@ -232,7 +232,7 @@ impl AccessTokens {
         };
         let local = (self.parts.me, self.parts.store.identity().instance, local);
 
-        let mut informed = Informed::default();
+        let mut informed = Acknowledgements::default();
         for (node, instance, result) in [local].into_iter().chain(remote) {
             match result {
                 Ok(is_reliable) => {
@@ -262,7 +262,7 @@ impl AccessTokens {
         request: PeerRequest,
         timeout: Duration,
     ) -> Result<(Bytes, bool), PeerError> {
-        match self.parts.ask(node, request, timeout).await? {
+        match self.parts.call_member(node, request, timeout).await? {
             PeerReply::Access { list, unreliable } => Ok((list, !unreliable)),
             _ => Err(PeerError::Protocol("unexpected reply type".into())),
         }
@@ -272,7 +272,7 @@ impl AccessTokens {
     ///
     /// # Errors
     /// `Refused` if the request's entries could not be saved.
-    pub(crate) async fn answer(
+    pub(crate) async fn serve_sync(
         &self,
         from: Header,
         request: PeerRequest,
@@ -291,7 +291,7 @@ impl AccessTokens {
 
         let ours = &self.state.lock().list;
         let list = if partial {
-            ours.only(theirs.0.keys()).without(&theirs).encode()
+            ours.entries_for(theirs.0.keys()).without(&theirs).encode()
         } else if ours.digest() == digest {
             Vec::new()
         } else {

@@ -37,24 +37,24 @@ pub enum AccessError {
     #[error("too few members replied to confirm that the client's token has not been revoked")]
     Unconfirmed,
     #[error("the new token could not be stored on any member")]
-    NotListed(Informed),
+    NotListed(Acknowledgements),
     #[error(
         "the revocation did not reach a majority of the members, so the token may work again; \
          retry the request"
     )]
-    NoMajority(Informed),
+    NoMajority(Acknowledgements),
 }
 
 /// The members that have stored a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Informed {
+pub struct Acknowledgements {
     pub members: Vec<NodeNum>,
     /// The members that have not stored it, and why.
     pub missing: BTreeMap<NodeNum, ReplyError>,
     replies: quorum::Replies,
 }
 
-impl Informed {
+impl Acknowledgements {
     /// Returns how many members make up a majority.
     pub fn required(&self) -> usize {
         majority(self.members.len() + self.missing.len())
@@ -98,7 +98,7 @@ impl AccessTokens {
         let now_ms = self.parts.clock.wall_ms();
         let is_unlisted = {
             let state = self.state.lock();
-            state.list.judge(token, state.complete_for, now_ms)?
+            state.list.check_token(token, state.complete_for, now_ms)?
         };
         if is_unlisted {
             self.merge(AccessEntries::of(token.clone(), false));
@@ -107,7 +107,7 @@ impl AccessTokens {
     }
 
     /// Waits until a token is no longer accepted, and returns the reason.
-    pub async fn ended(&self, token: &AccessToken) -> TokenRejection {
+    pub async fn wait_until_invalid(&self, token: &AccessToken) -> TokenRejection {
         let mut changed = self.changed.subscribe();
         loop {
             if let Err(rejection) = self.check(token) {
@@ -127,7 +127,7 @@ impl AccessTokens {
     }
 
     /// Returns the list, merged with those of all members that reply.
-    pub async fn list_of_all(&self) -> AccessEntries {
+    pub async fn sync_and_list(&self) -> AccessEntries {
         if self.parts.options.needs_tokens {
             self.sync_with_all().await;
         }
@@ -163,7 +163,7 @@ impl AccessTokens {
         let topology = self.parts.routing.topology().ok_or(AccessError::NotReady)?;
         token.cluster = Some(topology.cluster_id);
         self.confirm_not_revoked(creator).await?;
-        token.creator = (!creator.is_of_command()).then(|| creator.id.clone());
+        token.creator = (!creator.is_cli_token()).then(|| creator.id.clone());
 
         let now_ms = self.parts.clock.wall_ms();
         self.state.lock().list.check_capacity(&token, now_ms).map_err(AccessError::Full)?;
@@ -187,7 +187,7 @@ impl AccessTokens {
         self.confirm_not_revoked(creator).await?;
 
         self.sync_with_all().await;
-        let entries = self.state.lock().list.as_known(entries);
+        let entries = self.state.lock().list.with_known_tokens(entries);
         let now_ms = self.parts.clock.wall_ms();
         self.state
             .lock()
@@ -196,7 +196,7 @@ impl AccessTokens {
             .map_err(AccessError::Full)?;
         self.merge(entries.clone());
 
-        let merged = self.state.lock().list.only(entries.0.keys());
+        let merged = self.state.lock().list.entries_for(entries.0.keys());
         let informed = self.replicate(merged.clone()).await;
         if !self.satisfies(quorum::is_majority, &informed.replies) {
             return Err(AccessError::NoMajority(informed));
@@ -206,7 +206,7 @@ impl AccessTokens {
 
     /// Checks with the other members that `creator` has not been revoked.
     async fn confirm_not_revoked(&self, creator: &AccessToken) -> Result<(), AccessError> {
-        if creator.is_of_command() {
+        if creator.is_cli_token() {
             return Ok(());
         }
 
@@ -225,7 +225,7 @@ impl AccessTokens {
         &self,
         id: &AccessId,
         token: Option<AccessToken>,
-    ) -> Result<Informed, AccessError> {
+    ) -> Result<Acknowledgements, AccessError> {
         self.parts.routing.topology().ok_or(AccessError::NotReady)?;
 
         let is_unknown = || token.is_none() && self.entry(id).0.is_empty();
@@ -245,7 +245,7 @@ impl AccessTokens {
     }
 
     fn entry(&self, id: &AccessId) -> AccessEntries {
-        self.state.lock().list.only([id])
+        self.state.lock().list.entries_for([id])
     }
 
     fn merge(&self, entries: AccessEntries) {
@@ -260,7 +260,7 @@ impl AccessTokens {
     /// Drops expired tokens. It uses the median clock, so that a single fast clock cannot make the
     /// cluster forget a revocation early.
     fn drop_expired(&self) {
-        if self.parts.clock.is_compared() {
+        if self.parts.clock.has_peer_sample() {
             let now_ms = self.parts.clock.median_time().earlier.ms();
             let mut state = self.state.lock();
             let dropped = state.list.drop_expired(now_ms);
@@ -297,3 +297,7 @@ impl AccessTokens {
         if has_unsaved { Err(error) } else { Ok(()) }
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use Acknowledgements as Informed;

@@ -114,7 +114,7 @@ impl NodeClock {
 
     /// Keeps the reservation ahead of the clock while timestamps are being issued. Never returns.
     /// After a store failure, it tries again when the next timestamp is requested.
-    pub async fn keep_reserved(self: Arc<Self>, store: Arc<dyn Store>) {
+    pub async fn maintain_reservation(self: Arc<Self>, store: Arc<dyn Store>) {
         let mut next_check = Instant::now();
         let mut is_failing = false;
         let mut is_rejecting = false;
@@ -130,12 +130,12 @@ impl NodeClock {
             if had_peer_clocks && next_check.elapsed() > SUSPENSION_THRESHOLD {
                 // Our samples of the peers' clocks are stale, so check our own clock against fresh
                 // ones.
-                self.compare().await;
+                self.wait_for_peer_sample().await;
             }
 
             if Instant::now() >= next_check {
                 is_rejecting = self.report_skew(is_rejecting);
-                had_peer_clocks = self.is_compared();
+                had_peer_clocks = self.has_peer_sample();
                 // Update the timeline, in case a clock correction has left the hybrid clock ahead.
                 self.advance(&mut self.state.lock(), Hlc::ZERO, self.wall_ms());
                 next_check = Instant::now() + CHECK_INTERVAL;

@@ -95,7 +95,7 @@ struct ClockState {
 
 /// A snapshot of the node's clocks.
 #[derive(Clone, Copy, Debug)]
-pub struct Reading {
+pub struct ClockReading {
     pub middle: MedianTime,
     /// The hybrid clock, or the median of the known clocks if that is later. Timestamps of other
     /// nodes are compared with this.
@@ -117,8 +117,8 @@ pub enum WallClock {
 impl NodeClock {
     /// Creates the clocks of a node. `reserved` is the reservation in the store: timestamps up to
     /// it may have been issued before the restart. No timestamp is issued before
-    /// [`Self::keep_reserved`] runs.
-    pub fn among(
+    /// [`Self::maintain_reservation`] runs.
+    pub fn with_routing(
         routing: Arc<Routing>,
         wall: Arc<dyn Clock>,
         skew_max: Duration,
@@ -149,7 +149,7 @@ impl NodeClock {
     /// Creates a clock for a single-node cluster, for tests that do not care about skew.
     #[cfg(test)]
     pub fn new(wall: Arc<dyn Clock>, skew_max: Duration, reserved: Hlc) -> Arc<Self> {
-        let clock = Self::among(Arc::default(), wall, skew_max, reserved);
+        let clock = Self::with_routing(Arc::default(), wall, skew_max, reserved);
         clock.state.lock().median_clock.set_members([NodeNum(1)].into(), 0);
         clock
     }
@@ -187,7 +187,7 @@ impl NodeClock {
     }
 
     /// Returns a conservative current time: the earlier of the wall clock and the median clock.
-    pub fn present_ms(&self) -> u64 {
+    pub fn conservative_now_ms(&self) -> u64 {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         self.member_clocks(&mut self.state.lock()).time(wall_ms, now_ms).later.ms().min(wall_ms)
@@ -215,7 +215,7 @@ impl NodeClock {
         }
     }
 
-    pub fn read(&self) -> Reading {
+    pub fn read(&self) -> ClockReading {
         self.reading(&mut self.state.lock())
     }
 
@@ -224,13 +224,13 @@ impl NodeClock {
         self.read().middle
     }
 
-    fn reading(&self, state: &mut ClockState) -> Reading {
+    fn reading(&self, state: &mut ClockState) -> ClockReading {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         let member_clocks = self.member_clocks(state);
         let middle = member_clocks.time(wall_ms, now_ms);
         let median = member_clocks.median(wall_ms, now_ms);
-        Reading { middle, latest: state.hybrid.now(median.later().ms()) }
+        ClockReading { middle, latest: state.hybrid.now(median.later().ms()) }
     }
 
     fn median(&self, state: &mut ClockState, wall_ms: u64) -> Median {
@@ -279,7 +279,7 @@ impl NodeClock {
         }
 
         let own_ms = self.wall_ms();
-        let peer_offset_ms = self.median(&mut state, own_ms).off_by_ms(wall_ms);
+        let peer_offset_ms = self.median(&mut state, own_ms).skew_ms(wall_ms);
         if !self.exceeds_skew(peer_offset_ms) {
             self.advance(&mut state, hlc, own_ms);
         }
@@ -304,7 +304,12 @@ impl NodeClock {
     pub fn observe_wall(&self, node: NodeNum, wall_ms: u64, round_trip: Duration) {
         let round_trip_ms = u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX);
         let mut state = self.state.lock();
-        self.member_clocks(&mut state).heard(node, wall_ms, round_trip_ms, self.monotonic_ms());
+        self.member_clocks(&mut state).record_sample(
+            node,
+            wall_ms,
+            round_trip_ms,
+            self.monotonic_ms(),
+        );
     }
 
     /// Returns the wall clock's offset from the median (positive if ahead), or `None` if it is
@@ -320,7 +325,7 @@ impl NodeClock {
         let now_ms = self.monotonic_ms();
         let mut state = self.state.lock();
 
-        let by_ms = self.member_clocks(&mut state).median(wall_ms, now_ms).off_by_ms(wall_ms);
+        let by_ms = self.member_clocks(&mut state).median(wall_ms, now_ms).skew_ms(wall_ms);
         if self.exceeds_skew(by_ms) {
             WallClock::Skewed { by_ms }
         } else if self.confirms(&mut state, wall_ms, now_ms) {
@@ -339,20 +344,20 @@ impl NodeClock {
 
     fn off_by_ms(&self) -> i64 {
         let wall_ms = self.wall_ms();
-        self.median(&mut self.state.lock(), wall_ms).off_by_ms(wall_ms)
+        self.median(&mut self.state.lock(), wall_ms).skew_ms(wall_ms)
     }
 
     /// Whether this node's clock is the wrong one. If two clocks differ and no other is known,
     /// neither counts as wrong.
     pub fn is_wrong(&self) -> bool {
         let wall_ms = self.wall_ms();
-        self.exceeds_skew(self.median(&mut self.state.lock(), wall_ms).surely_off_by_ms(wall_ms))
+        self.exceeds_skew(self.median(&mut self.state.lock(), wall_ms).min_skew_ms(wall_ms))
     }
 
     /// Whether another member's clock was received in the last 30 s, or there is no other member.
     /// Otherwise this node cannot know whether its own clock is right.
-    pub fn is_compared(&self) -> bool {
-        self.member_clocks(&mut self.state.lock()).is_compared(self.monotonic_ms())
+    pub fn has_peer_sample(&self) -> bool {
+        self.member_clocks(&mut self.state.lock()).can_compare(self.monotonic_ms())
     }
 
     /// Returns how many milliseconds the hybrid clock is ahead of the median, if this exceeds
@@ -366,13 +371,13 @@ impl NodeClock {
     /// Returns the members whose clocks need to be sampled. The list is usually empty, and may
     /// include this node.
     pub fn unsampled_members(&self) -> Vec<NodeNum> {
-        self.member_clocks(&mut self.state.lock()).unheard(self.monotonic_ms())
+        self.member_clocks(&mut self.state.lock()).members_to_poll(self.monotonic_ms())
     }
 
     /// Waits for a sample of another member's clock, and gives up after two seconds.
-    pub async fn compare(&self) {
+    pub async fn wait_for_peer_sample(&self) {
         let deadline = Instant::now() + PEER_CLOCK_TIMEOUT;
-        while !self.is_compared() && Instant::now() < deadline {
+        while !self.has_peer_sample() && Instant::now() < deadline {
             sleep(SAMPLE_POLL_INTERVAL).await;
         }
     }
@@ -382,13 +387,9 @@ impl NodeClock {
     }
 }
 
-#[cfg(test)]
-mod tests;
-
 // Former names, kept for compatibility.
 #[doc(hidden)]
-impl NodeClock {
-    pub fn middle(&self) -> MedianTime {
-        self.median_time()
-    }
-}
+pub use ClockReading as Reading;
+
+#[cfg(test)]
+mod tests;

@@ -37,13 +37,14 @@ impl World {
     /// Starts a clock from the reservation on disk, along with its reservation task.
     async fn start(&self) -> (Arc<NodeClock>, JoinHandle<()>) {
         let reserved = self.store.clock_reservation().await.unwrap();
-        let clock = NodeClock::among(
+        let clock = NodeClock::with_routing(
             Arc::clone(&self.routing),
             Arc::clone(&self.wall) as _,
             SKEW_MAX,
             reserved,
         );
-        let driver = Arc::clone(&clock).keep_reserved(Arc::clone(&self.store) as Arc<dyn Store>);
+        let driver =
+            Arc::clone(&clock).maintain_reservation(Arc::clone(&self.store) as Arc<dyn Store>);
         #[expect(clippy::disallowed_methods, reason = "the test aborts the task itself")]
         let driver = tokio::spawn(driver);
         (clock, driver)
@@ -164,10 +165,10 @@ async fn wall_clock_far_ahead_issues_no_timestamp_until_corrected() {
     let world = World::of_three();
     world.wall.set(NOW_MS + HOUR_MS);
     let (clock, _driver) = world.start().await;
-    assert!(!clock.is_compared());
+    assert!(!clock.has_peer_sample());
 
     sample_peers(&clock);
-    assert!(clock.is_compared());
+    assert!(clock.has_peer_sample());
     assert_eq!(clock.skewed_by_ms(), Some(HOUR_MS as i64 - 20));
     assert_eq!(clock.issue_reserved(Hlc::ZERO).await, None);
     assert_eq!(clock.median_time(), exactly(NOW_MS + 20), "values expire by the other clocks");
@@ -366,6 +367,6 @@ async fn present_is_ahead_of_neither_the_wall_clock_nor_the_median_clock() {
         [(NOW_MS + 90_000, NOW_MS + 20), (NOW_MS - 90_000, NOW_MS - 90_000)]
     {
         world.wall.set(wall_ms);
-        assert_eq!(clock.present_ms(), present_ms);
+        assert_eq!(clock.conservative_now_ms(), present_ms);
     }
 }

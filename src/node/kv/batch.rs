@@ -7,7 +7,8 @@
 //! Invariants:
 //! - Operations on one key run one after the other, in the given order. Those on different keys run
 //!   in any order.
-//! - An operation with the result [`NotExecuted::Late`] or [`NotExecuted::Full`] has no effect.
+//! - An operation with the result [`BatchError::DeadlinePassed`] or [`BatchError::ResponseFull`]
+//!   has no effect.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,12 +22,12 @@ use super::request::{ConditionalPut, Failure, Get, ReadResult, Receipt, Write};
 use crate::Node;
 
 /// How many keys a batch works on concurrently.
-pub const KEYS_AT_ONCE: usize = 64;
+pub const CONCURRENT_KEYS: usize = 64;
 /// The maximum number of conditional writes to one key that are sent in a single message. This
 /// bounds the reply, in which each verdict may contain a small value.
 const SEQUENCE_LENGTH_MAX: usize = 32;
 /// A batch starts no more reads once it has read this many bytes. The reads that are already
-/// running can exceed the limit by up to [`KEYS_AT_ONCE`] values.
+/// running can exceed the limit by up to [`CONCURRENT_KEYS`] values.
 const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
@@ -54,13 +55,13 @@ pub enum BatchResult {
 
 /// Why an operation has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NotExecuted {
+pub enum BatchError {
     /// The operation was executed and failed.
     Failed(Failure),
     /// The deadline of the batch passed before the operation could start.
-    Late,
+    DeadlinePassed,
     /// The value does not fit within the response's memory budget.
-    Full,
+    ResponseFull,
 }
 
 impl Node {
@@ -71,7 +72,7 @@ impl Node {
         operations: Vec<BatchOperation>,
         deadline: Instant,
         reserve_memory: impl Fn(&[u8]) -> bool,
-    ) -> Vec<Result<BatchResult, NotExecuted>> {
+    ) -> Vec<Result<BatchResult, BatchError>> {
         let bytes_read = AtomicUsize::new(0);
         let groups = group_by_key(operations).into_iter().map(|group| async {
             let (indexes, operations): (Vec<_>, Vec<_>) = group.into_iter().unzip();
@@ -79,7 +80,8 @@ impl Node {
                 self.execute_in_order(operations, deadline, &bytes_read, &reserve_memory).await;
             indexes.into_iter().zip(results)
         });
-        let results: Vec<_> = stream::iter(groups).buffer_unordered(KEYS_AT_ONCE).collect().await;
+        let results: Vec<_> =
+            stream::iter(groups).buffer_unordered(CONCURRENT_KEYS).collect().await;
 
         let mut results: Vec<_> = results.into_iter().flatten().collect();
         results.sort_unstable_by_key(|(index, _)| *index);
@@ -94,7 +96,7 @@ impl Node {
         deadline: Instant,
         bytes_read: &AtomicUsize,
         reserve_memory: &impl Fn(&[u8]) -> bool,
-    ) -> Vec<Result<BatchResult, NotExecuted>> {
+    ) -> Vec<Result<BatchResult, BatchError>> {
         let mut results = Vec::with_capacity(operations.len());
         let mut operations = operations.into_iter();
         while let Some(operation) = operations.next() {
@@ -102,7 +104,7 @@ impl Node {
             let result =
                 self.execute_operation(operation, deadline, bytes_read, reserve_memory).await;
             let has_failed =
-                matches!(&result, Err(NotExecuted::Failed(f)) if !f.kind.is_normal_result());
+                matches!(&result, Err(BatchError::Failed(f)) if !f.kind.is_normal_result());
             results.push(result);
 
             let sequence = leading_sequence(operations.as_slice());
@@ -112,7 +114,7 @@ impl Node {
                 && self.check_joined(Level::Linearizable).is_ok()
             {
                 for result in Box::pin(self.conditional.put_sequence(&sequence, deadline)).await {
-                    results.push(result.map(BatchResult::Wrote).map_err(NotExecuted::Failed));
+                    results.push(result.map(BatchResult::Wrote).map_err(BatchError::Failed));
                     operations.next();
                 }
             }
@@ -126,23 +128,23 @@ impl Node {
         deadline: Instant,
         bytes_read: &AtomicUsize,
         reserve_memory: &impl Fn(&[u8]) -> bool,
-    ) -> Result<BatchResult, NotExecuted> {
+    ) -> Result<BatchResult, BatchError> {
         if Instant::now() >= deadline {
-            return Err(NotExecuted::Late);
+            return Err(BatchError::DeadlinePassed);
         }
 
         match operation {
             BatchOperation::Get(_) if bytes_read.load(Ordering::Relaxed) >= VALUE_BYTES_MAX => {
-                Err(NotExecuted::Full)
+                Err(BatchError::ResponseFull)
             }
             BatchOperation::Get(get) => {
-                let found = self.get(get).await.map_err(NotExecuted::Failed)?;
+                let found = self.get(get).await.map_err(BatchError::Failed)?;
                 bytes_read.fetch_add(found.value().len(), Ordering::Relaxed);
                 let fits = reserve_memory(found.value());
-                if fits { Ok(BatchResult::Found(found)) } else { Err(NotExecuted::Full) }
+                if fits { Ok(BatchResult::Found(found)) } else { Err(BatchError::ResponseFull) }
             }
             BatchOperation::Write(write) => {
-                self.write(write).await.map(BatchResult::Wrote).map_err(NotExecuted::Failed)
+                self.write(write).await.map(BatchResult::Wrote).map_err(BatchError::Failed)
             }
         }
     }
@@ -177,6 +179,10 @@ fn group_by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperati
     }
     groups
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {BatchError as NotExecuted, CONCURRENT_KEYS as KEYS_AT_ONCE};
 
 #[cfg(test)]
 mod tests {

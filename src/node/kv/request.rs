@@ -30,7 +30,7 @@ pub enum ReadPurpose {
     /// Every home replica is asked for its version, to show the copies side by side.
     Copies,
     /// The client wants a byte range of the value, and will probably request more ranges soon.
-    Part,
+    Range,
 }
 
 #[derive(Clone, Debug)]
@@ -170,7 +170,7 @@ pub enum FailureKind {
         "the key has had too many conditional writes since its last unconditional write; PUT the \
          key once without a condition"
     )]
-    Exhausted,
+    VersionsExhausted,
 }
 
 impl FailureKind {
@@ -256,7 +256,7 @@ impl Failure {
         acked: Vec<NodeNum>,
         failed: Vec<(NodeNum, ReplyError)>,
     ) -> Self {
-        let required = placement.needed(level);
+        let required = placement.replies_needed(level);
         let placement = Some(Arc::new(placement.clone()));
         Self { required, placement, acked, failed, ..Self::unsent(kind, level) }
     }

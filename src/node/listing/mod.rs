@@ -222,7 +222,7 @@ impl Lister {
                         Ok(_) => Err("sent an unexpected reply".to_owned()),
                         Err(error) => Err(error.to_string()),
                     };
-                    machine.on_answer(number, reply, &reachability)
+                    machine.on_reply(number, reply, &reachability)
                 }
                 ScanEvent::Silence(number) => machine.on_silence(number, &reachability),
                 ScanEvent::Deadline => return page_at_deadline(machine),

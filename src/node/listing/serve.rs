@@ -11,7 +11,7 @@ impl Lister {
     ///
     /// # Errors
     /// `Refused` if this node cannot scan the slots.
-    pub async fn answer(
+    pub async fn serve_scan(
         &self,
         from: NodeNum,
         epoch: Epoch,

@@ -73,7 +73,7 @@ impl Wiring for Cluster {
             Some(Mode::Slow(delay)) => sleep(delay).await,
             Some(Mode::OnlyScans) | None => {}
         }
-        lister.answer(from, epoch, scan).await
+        lister.serve_scan(from, epoch, scan).await
     }
 
     fn is_connected(&self, _: NodeNum, to: NodeNum) -> bool {
@@ -107,7 +107,7 @@ impl Cluster {
         let key = Key::new(name.to_owned()).unwrap();
         let ring = self.lister(ONE).parts.routing.ring().unwrap();
         let hlc = Hlc::from_ms(NOW_MS);
-        let record = Record::seal(&key, Version::plain(hlc, Writer(1)), hlc, Content::value("v"));
+        let record = Record::new(&key, Version::plain(hlc, Writer(1)), hlc, Content::value("v"));
         for node in ring.placement(ring.token(&key).slot()).home_replicas() {
             self.stores[&node].put(&key, record.clone());
         }
@@ -209,11 +209,11 @@ async fn rebuilding_replica_serves_no_scans() {
     };
     let one = cluster.lister(ONE);
     let epoch = one.parts.routing.epoch();
-    assert!(one.answer(TWO, epoch, scan.clone()).await.is_ok());
-    assert!(one.answer(NodeNum(9), epoch, scan.clone()).await.is_err(), "n9 is not a member");
+    assert!(one.serve_scan(TWO, epoch, scan.clone()).await.is_ok());
+    assert!(one.serve_scan(NodeNum(9), epoch, scan.clone()).await.is_err(), "n9 is not a member");
 
     cluster.stores[&ONE].fail_with(Some(StoreError::Damaged("a page".into())));
-    assert!(one.answer(TWO, epoch, scan).await.is_err());
+    assert!(one.serve_scan(TWO, epoch, scan).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,14 +24,14 @@ struct WaitState {
 }
 
 impl Callers {
-    pub(crate) fn note(&self, node: NodeNum) {
+    pub(crate) fn record(&self, node: NodeNum) {
         if !self.has_enough.load(Ordering::Relaxed) {
             self.state.lock().callers.insert(node);
         }
     }
 
     /// Returns the members that have yet to connect. Call this only after the node has joined.
-    pub(crate) fn awaited(&self, parts: &NodeParts) -> Vec<NodeNum> {
+    pub(crate) fn missing_callers(&self, parts: &NodeParts) -> Vec<NodeNum> {
         if self.has_enough.load(Ordering::Relaxed) {
             return Vec::new();
         }
@@ -43,7 +43,7 @@ impl Callers {
 
         let mut state = self.state.lock();
         let wait_time = state.waiting_since.get_or_insert_with(Instant::now).elapsed();
-        let awaited = reached::awaited(&reachable_peers, &state.callers, wait_time);
+        let awaited = reached::missing_connections(&reachable_peers, &state.callers, wait_time);
         self.has_enough.fetch_or(awaited.is_empty(), Ordering::Relaxed);
         awaited
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use a3_ports::log;
 use a3_ports::metrics::{self, Gauge};
-use a3_protocol::peers::diagnosis::{Diagnosis, Measures, PeerMeasure};
+use a3_protocol::peers::diagnosis::{Diagnosis, Measurements, PeerLatency};
 use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_types::{Degradation, Member, NodeNum};
 use tokio::time::{Instant, sleep};
@@ -63,19 +63,19 @@ pub(crate) async fn run(parts: NodeParts) {
     }
 }
 
-fn measure(parts: &NodeParts, members: &[Member]) -> Measures {
+fn measure(parts: &NodeParts, members: &[Member]) -> Measurements {
     let own_zone = members.iter().find(|member| member.node == parts.me).map(|me| &me.zone);
     let measure_peer = |member: &Member| {
         let node = member.node;
         let trip = parts.health.round_trip(member.node);
         let is_in_other_zone = Some(&member.zone) != own_zone;
-        Some(PeerMeasure { node, ms: trip.ms()?, best_ms: trip.best_ms(), is_in_other_zone })
+        Some(PeerLatency { node, ms: trip.ms()?, best_ms: trip.best_ms(), is_in_other_zone })
     };
 
     // Silence means nothing until the node has found its cluster and started gossiping.
     let is_gossiping = parts.directory.info(parts.me).is_some();
     let silence_max = parts.options.gossip_interval * SILENT_INTERVALS_MAX;
-    Measures {
+    Measurements {
         vitals: parts.store.vitals(),
         peers: members.iter().filter_map(measure_peer).collect(),
         gets_no_calls: is_gossiping && parts.health.since_last_call() > silence_max,
@@ -87,7 +87,7 @@ fn log_changes(parts: &NodeParts, old: &ClusterHealthView, new: &ClusterHealthVi
         if !old.has(node, degradation) {
             let cause = degradation.describe(node);
             log::warn!("{cause}: {}", degradation.advice(node));
-            parts.events.note(node, EventKind::Membership, format!("is degraded: {cause}"));
+            parts.events.record(node, EventKind::Membership, format!("is degraded: {cause}"));
         }
     }
 
@@ -95,7 +95,7 @@ fn log_changes(parts: &NodeParts, old: &ClusterHealthView, new: &ClusterHealthVi
         if !new.has(node, degradation) && parts.health.is_reachable(node) {
             log::info!(%node, cause = degradation.as_str(), "a member has recovered");
             let text = format!("has recovered ({})", degradation.as_str());
-            parts.events.note(node, EventKind::Membership, text);
+            parts.events.record(node, EventKind::Membership, text);
         }
     }
 }

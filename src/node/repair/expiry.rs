@@ -53,7 +53,7 @@ pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
 /// Deletes the stored results of idempotent writes once their retention period is over.
 async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
-    while clock.is_compared() {
+    while clock.has_peer_sample() {
         let deleted =
             store.expire_results(clock.median_time().earlier, ROWS_PER_TRANSACTION).await?;
         if deleted == 0 {
@@ -72,7 +72,7 @@ pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
     let topology = parts.routing.topology();
     let has_missed_purge =
         topology.is_some_and(|topology| !parts.missed_slots(&topology).is_empty());
-    if !clock.is_compared() || has_missed_purge {
+    if !clock.has_peer_sample() || has_missed_purge {
         return Ok(());
     }
 
@@ -115,7 +115,7 @@ mod tests {
     fn value(n: u64) -> Record {
         let content =
             Content::Value { bytes: "v".into(), content_type: None, expires_at_ms: Some(WALL + n) };
-        Record::seal(
+        Record::new(
             &key(n),
             Version::plain(Hlc::from_ms(WALL), Writer(1)),
             Hlc::from_ms(WALL),

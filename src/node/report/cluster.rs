@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::NodeState;
-use a3_protocol::peers::service::{Ability, takes_conditions, takes_writes};
+use a3_protocol::peers::service::{Ability, can_serve_conditional_writes, can_serve_writes};
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::{Ring, SlotHealth};
 use a3_types::{Hlc, Key, Member, NodeNum, Slot};
@@ -103,20 +103,21 @@ impl Node {
         let health_view = self.parts.health.view();
 
         // A degraded member may still be able to serve a request, but not within its timeout.
-        let limit =
-            |node| if serves(node) { Ability::allowed(node, &ring) } else { Ability::Nothing };
+        let limit = |node| {
+            if serves(node) { Ability::allowed_by_topology(node, &ring) } else { Ability::Nothing }
+        };
         let eventual_ability = |node| Ability::of(node, &health_view).min(limit(node));
-        let timely_ability = |node| Ability::in_time(node, &health_view).min(limit(node));
+        let timely_ability = |node| Ability::unless_slow(node, &health_view).min(limit(node));
 
         let placements = || Slot::all().map(|slot| ring.placement(slot));
         let slots_without_writes =
-            placements().filter(|p| !takes_writes(p, timely_ability)).count();
+            placements().filter(|p| !can_serve_writes(p, timely_ability)).count();
         let slots_without_conditions =
-            placements().filter(|p| !takes_conditions(p, timely_ability)).count();
+            placements().filter(|p| !can_serve_conditional_writes(p, timely_ability)).count();
 
         let health = if slots.full == Slot::COUNT && health_view.degraded().is_empty() {
             ClusterHealth::Healthy
-        } else if placements().all(|placement| takes_writes(placement, eventual_ability)) {
+        } else if placements().all(|placement| can_serve_writes(placement, eventual_ability)) {
             ClusterHealth::Degraded
         } else {
             ClusterHealth::Unavailable
@@ -196,8 +197,8 @@ impl Node {
     }
 
     /// Logs an event about this node.
-    pub(crate) fn note(&self, text: &str) {
-        self.parts.events.note(self.identity.node, EventKind::Membership, text);
+    pub(crate) fn record_event(&self, text: &str) {
+        self.parts.events.record(self.identity.node, EventKind::Membership, text);
     }
 
     /// Returns this node's wall clock, in Unix milliseconds.
@@ -212,7 +213,7 @@ impl Node {
 
     /// Returns a time that is guaranteed not to be in the future, in Unix milliseconds.
     pub fn present_ms(&self) -> u64 {
-        self.parts.clock.present_ms()
+        self.parts.clock.conservative_now_ms()
     }
 
     /// Returns a timestamp that the hybrid clock had reached at the given Unix second.
@@ -256,7 +257,7 @@ impl SlotCounts {
             match ring.placement(slot).health(&serves) {
                 SlotHealth::Full => counts.full += 1,
                 SlotHealth::Quorum => counts.quorum_only += 1,
-                SlotHealth::StoodIn => {}
+                SlotHealth::SloppyQuorum => {}
                 SlotHealth::Lost => counts.unavailable += 1,
             }
         }

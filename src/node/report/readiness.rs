@@ -1,7 +1,7 @@
 //! The checks that decide whether this node is ready to serve clients.
 
 use a3_ports::NodeState;
-use a3_protocol::topology::bootstrap::list;
+use a3_protocol::topology::bootstrap::format_nodes;
 use a3_types::Degradation;
 
 use crate::Node;
@@ -55,10 +55,10 @@ impl Node {
         let detail = if has_joined {
             format!("epoch {}", self.parts.routing.epoch())
         } else if has_topology {
-            let rebuild_status = self.transfer.waiting();
+            let rebuild_status = self.transfer.rebuild_status();
             rebuild_status.unwrap_or_else(|| "is comparing its clock with the other members".into())
         } else {
-            self.rollback.waiting().unwrap_or_else(|| self.bootstrap.waiting())
+            self.rollback.wait_reason().unwrap_or_else(|| self.bootstrap.wait_reason())
         };
         Check { name: "cluster", ok: has_joined, detail }
     }
@@ -86,7 +86,7 @@ impl Node {
 
     /// Returns a failed check until enough members have connected to this node since its startup.
     fn check_reached(&self) -> Option<Check> {
-        let awaited = self.callers.awaited(&self.parts);
+        let awaited = self.callers.missing_callers(&self.parts);
         if awaited.is_empty() {
             return None;
         }
@@ -94,7 +94,7 @@ impl Node {
         let detail = format!(
             "is waiting for a connection from {}. If this persists, check the firewall and make \
              sure that {} points to this node (ADVERTISE_ADDR)",
-            list(&awaited),
+            format_nodes(&awaited),
             self.parts.options.mesh_address
         );
         Some(Check { name: "reached", ok: false, detail })

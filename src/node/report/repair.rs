@@ -56,7 +56,7 @@ impl Node {
         let (view, progress) = self.operations.begin(id, "repair", request.dry_run, now_ms);
         let kind = if request.dry_run { "repair dry run" } else { "repair" };
         let text = format!("started a {kind} at a client's request: {id}");
-        self.parts.events.note(me, EventKind::Repair, text);
+        self.parts.events.record(me, EventKind::Repair, text);
 
         let parts = self.parts.clone();
         let driver = Arc::clone(&self.anti_entropy);
@@ -65,7 +65,7 @@ impl Node {
             let state = run_repair(&driver, &parts.health, &peers, &request, &progress).await;
 
             let text = format!("finished {kind} {id}: {}", outcome_text(&state));
-            parts.events.note(me, EventKind::Repair, text);
+            parts.events.record(me, EventKind::Repair, text);
             operations.end(id, state, parts.clock.wall_ms());
         }));
         Ok(view)

@@ -96,7 +96,7 @@ impl SelfReport {
             self.requests_per_second.store(requests - before, Ordering::Relaxed);
 
             let mut latency = self.latency.lock();
-            latency.p99_us = latency.window.update(self.coordinator.took());
+            latency.p99_us = latency.window.update(self.coordinator.latency_counts());
         }
     }
 

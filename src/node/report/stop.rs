@@ -8,7 +8,7 @@ use std::time::Duration;
 use a3_ports::{NodeInfo, NodeState};
 use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::service::{Ability, StopCost};
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use a3_types::{Degradation, Member, NodeNum};
 use futures_util::future::join_all;
 
@@ -42,7 +42,7 @@ impl MemberReports {
     fn ability(&self, node: NodeNum) -> Ability {
         let is_serving = self.infos.get(&node).is_some_and(|info| info.state == NodeState::Serving);
         if is_serving && !self.health_view.has(node, Degradation::Unreached) {
-            Ability::in_time(node, &self.health_view)
+            Ability::unless_slow(node, &self.health_view)
         } else {
             Ability::Nothing
         }
@@ -69,11 +69,11 @@ impl Node {
         if !cost.is_acceptable() {
             reasons.extend(others().filter_map(|node| reports.describe_problem(node)));
             if cost.without_writes > 0 {
-                let slots = counted(cost.without_writes, "slot");
+                let slots = pluralize(cost.without_writes, "slot");
                 reasons.push(format!("{slots} would stop accepting writes"));
             }
             if cost.without_conditions > 0 {
-                let slots = counted(cost.without_conditions, "slot");
+                let slots = pluralize(cost.without_conditions, "slot");
                 reasons.push(format!("{slots} would stop accepting conditional writes"));
             }
         }
@@ -82,7 +82,7 @@ impl Node {
         for node in others().filter(|node| reports.ability(*node) >= Ability::Writes) {
             let hints = reports.hints_owed_to(node);
             if hints > 0 {
-                reasons.push(format!("{node} is still waiting for {}", counted(hints, "hint")));
+                reasons.push(format!("{node} is still waiting for {}", pluralize(hints, "hint")));
             }
         }
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::testing::fakes::{FakeStore, topology};
 use crate::testing::parts::options;
-use crate::testing::world::{Seeded, Tasks};
+use crate::testing::world::{SeededEntropy, Tasks};
 use crate::{Node, Options, Ports};
 
 /// The one-way latency between two nodes.
@@ -92,7 +92,7 @@ impl Cluster {
                 peers: Arc::new(Link { cluster: Arc::clone(&cluster), me: member.node }),
                 store: store.clone(),
                 clock: clock.clone(),
-                entropy: Seeded::new(member.node.0.into()),
+                entropy: SeededEntropy::new(member.node.0.into()),
                 spawn: cluster.tasks.clone(),
             };
             let options = Options {

@@ -10,7 +10,7 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     /// Returns the delay before the next retry, given the number of retries so far.
-    pub(crate) fn after(self, retries: u32) -> Duration {
+    pub(crate) fn delay(self, retries: u32) -> Duration {
         self.first.saturating_mul(2_u32.saturating_pow(retries)).min(self.max)
     }
 }
@@ -18,6 +18,6 @@ impl Backoff {
 #[test]
 fn delay_doubles_up_to_the_limit() {
     let backoff = Backoff { first: Duration::from_millis(4), max: Duration::from_millis(20) };
-    let delays = [0, 1, 2, 3, u32::MAX].map(|retries| backoff.after(retries).as_millis());
+    let delays = [0, 1, 2, 3, u32::MAX].map(|retries| backoff.delay(retries).as_millis());
     assert_eq!(delays, [4, 8, 16, 20, 20]);
 }

@@ -75,7 +75,7 @@ impl MemberDirectory {
     }
 
     /// Stores a self-report and returns true, unless the instance's stored one is at least as new.
-    pub(crate) fn learn(&self, info: NodeInfo) -> bool {
+    pub(crate) fn update_info(&self, info: NodeInfo) -> bool {
         let InfoVersion { node, instance, .. } = info.stamp;
         let mut entries = self.0.write();
         let entry = entries.entry(node).or_insert_with(|| MemberEntry::unknown(instance));

@@ -41,7 +41,7 @@ impl EventLog {
     }
 
     /// Adds an event about `node`. The text is displayed after the node's name, as in "n2 is down".
-    pub fn note(&self, node: NodeNum, kind: EventKind, text: impl Into<String>) {
+    pub fn record(&self, node: NodeNum, kind: EventKind, text: impl Into<String>) {
         let at_ms = self.clock.wall_ms();
         let text = truncate(text.into());
         let mut buffer = self.buffer.lock();
@@ -132,7 +132,7 @@ mod tests {
     fn log_keeps_and_numbers_the_last_thousand_events() {
         let events = EventLog::new(FakeClock::at(0));
         for n in 1..=1_200 {
-            events.note(N1, EventKind::Repair, format!("did {n}"));
+            events.record(N1, EventKind::Repair, format!("did {n}"));
         }
 
         let all = events.after(0);
@@ -153,20 +153,20 @@ mod tests {
         let count = || events.after(0).len();
 
         for _ in 0..3 {
-            events.note(N2, EventKind::Membership, "is down");
+            events.record(N2, EventKind::Membership, "is down");
         }
         assert_eq!(count(), 1);
 
-        events.note(N1, EventKind::Membership, "is down");
-        events.note(N2, EventKind::Repair, "is down");
+        events.record(N1, EventKind::Membership, "is down");
+        events.record(N2, EventKind::Repair, "is down");
         assert_eq!(count(), 3, "another node or kind makes a new event");
 
-        events.note(N2, EventKind::Membership, "answers again");
-        events.note(N2, EventKind::Membership, "is down");
+        events.record(N2, EventKind::Membership, "answers again");
+        events.record(N2, EventKind::Membership, "is down");
         assert_eq!(count(), 5);
 
         wall.set(DEDUPLICATION_WINDOW_MS);
-        events.note(N2, EventKind::Membership, "is down");
+        events.record(N2, EventKind::Membership, "is down");
         assert_eq!(events.after(5).last().map(|e| e.at_ms), Some(DEDUPLICATION_WINDOW_MS));
     }
 

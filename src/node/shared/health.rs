@@ -161,7 +161,7 @@ impl PeerHealthTable {
     }
 
     /// Records a reply's latency. Late replies and refusals count too.
-    pub fn answered(&self, node: NodeNum, latency: Duration) {
+    pub fn on_reply(&self, node: NodeNum, latency: Duration) {
         self.update(node, |health| health.on_reply(latency.as_micros() as u64));
     }
 
@@ -176,7 +176,7 @@ impl PeerHealthTable {
         let has_recovered = update(&mut self.entries.lock().entry(node).or_default().health);
         if has_recovered {
             tracing::info!(target: LOG_TARGET, %node, "a member is replying to requests again");
-            self.events.note(node, EventKind::Membership, "is replying to requests again");
+            self.events.record(node, EventKind::Membership, "is replying to requests again");
             self.record_recovery(node);
         }
     }
@@ -194,7 +194,7 @@ impl PeerHealthTable {
                 %node,
                 "a member is not replying to requests; using fallbacks instead"
             );
-            self.events.note(
+            self.events.record(
                 node,
                 EventKind::Membership,
                 "is not replying to requests, so fallbacks are used instead",
@@ -203,7 +203,7 @@ impl PeerHealthTable {
     }
 
     /// Sets the liveness that gossip reports.
-    pub fn gossip(&self, node: NodeNum, liveness: Liveness) {
+    pub fn set_liveness(&self, node: NodeNum, liveness: Liveness) {
         // If no peer can reach this node, it receives no gossip and would consider everyone down.
         // In that case, rely on replies alone.
         let is_down =
@@ -241,7 +241,7 @@ impl PeerHealthTable {
     }
 
     /// Subscribes to the number of times that each node has become reachable again.
-    pub fn returns(&self) -> Follower<BTreeMap<NodeNum, u64>> {
+    pub fn follow_recoveries(&self) -> Follower<BTreeMap<NodeNum, u64>> {
         self.recoveries.follow()
     }
 
@@ -251,14 +251,6 @@ impl PeerHealthTable {
 
     fn now_us(&self) -> u64 {
         self.started_at.elapsed().as_micros() as u64
-    }
-}
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-impl PeerHealthTable {
-    pub fn picture(&self) -> Arc<ClusterHealthView> {
-        self.view()
     }
 }
 
@@ -282,7 +274,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn peer_is_unreachable_when_disconnected_down_or_timing_out() {
         let (peers, health) = world();
-        let mut returns = health.returns();
+        let mut returns = health.follow_recoveries();
         assert_eq!(health.reachability(OTHER), Reachability::Reachable);
         assert_eq!(health.liveness(OTHER), Liveness::Suspect);
 
@@ -291,11 +283,11 @@ mod tests {
         assert!(!health.is_reachable(OTHER));
         peers.set(OTHER, |_| Err(PeerError::TimedOut));
 
-        health.gossip(OTHER, Liveness::Down);
+        health.set_liveness(OTHER, Liveness::Down);
         assert_eq!(health.reachability(OTHER), Reachability::LastResort);
         assert!(!health.is_reachable(OTHER));
         assert!(returns.changed().now_or_never().is_none());
-        health.gossip(OTHER, Liveness::Alive);
+        health.set_liveness(OTHER, Liveness::Alive);
         assert!(returns.changed().now_or_never().is_some());
 
         for _ in 0..3 {
@@ -304,7 +296,7 @@ mod tests {
             health.on_timeout(OTHER);
         }
         assert_eq!(health.reachability(OTHER), Reachability::LastResort);
-        health.answered(OTHER, Duration::from_millis(1));
+        health.on_reply(OTHER, Duration::from_millis(1));
         assert_eq!(health.reachability(OTHER), Reachability::Reachable);
         assert!(returns.changed().now_or_never().is_some());
     }
@@ -336,7 +328,7 @@ mod tests {
             health.on_timeout(ME);
             sleep(Duration::from_secs(1)).await;
         }
-        health.gossip(ME, Liveness::Down);
+        health.set_liveness(ME, Liveness::Down);
 
         assert_eq!(health.reachability(ME), Reachability::Reachable);
         assert_eq!(health.liveness(ME), Liveness::Alive);
@@ -347,7 +339,7 @@ mod tests {
     async fn own_timeout_grows_with_a_slow_disk() {
         let (_, health) = world();
         for _ in 0..1_000 {
-            health.answered(ME, Duration::from_millis(100));
+            health.on_reply(ME, Duration::from_millis(100));
         }
         assert!(health.timeout(ME) >= Duration::from_millis(300));
     }

@@ -6,7 +6,7 @@
 //! restart.
 
 use a3_ports::Store;
-use a3_protocol::repair::missed_floors::{Missed, ReportedFloors};
+use a3_protocol::repair::missed_floors::{MissedFloors, ReportedFloors};
 use a3_types::{Epoch, SlotSet, Topology};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
@@ -17,7 +17,7 @@ pub struct MissedSlots {
     /// Wakes the task that transfers the slots.
     pub(crate) changed: Notify,
     /// Wakes the task that asks the members for their floors.
-    pub(crate) suspected: Notify,
+    pub(crate) floors_needed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl MissedSlots {
     }
 
     /// Compares the reported floors with those in the store.
-    pub(crate) fn check(&self, topology: &Topology, store: &dyn Store) -> Missed {
+    pub(crate) fn check(&self, topology: &Topology, store: &dyn Store) -> MissedFloors {
         let mut state = self.state.write();
         let missed =
             state.reported.missed(topology, store.identity().node, |slot| store.floor(slot));

@@ -9,7 +9,7 @@
 //! - A fenced instance (the topology lists another instance under its number) has no ring.
 //! - Requests always go to the instances that their topology lists. A topology's addresses are
 //!   registered before it is activated, and replaced instances can no longer override them
-//!   ([`Routing::introduce`]).
+//!   ([`Routing::set_member_address`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -71,7 +71,7 @@ impl Routing {
     }
 
     /// Returns the current epoch if `instance` is not the current incarnation of member `node`.
-    pub fn epoch_without(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
+    pub fn epoch_if_unlisted(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
         let newest = self.newest.read();
         let topology = newest.as_ref()?.ring.topology();
         let is_listed = topology.member(node).is_some_and(|member| member.instance == instance);
@@ -187,7 +187,7 @@ impl Routing {
     }
 
     /// Sets an instance's mesh address, provided that the current topology lists the instance.
-    pub fn introduce(
+    pub fn set_member_address(
         &self,
         peers: &dyn Peers,
         (node, instance): (NodeNum, InstanceId),
@@ -273,7 +273,7 @@ mod tests {
     use a3_ports::NodeStateStore;
     use a3_ports::testing::ModelStore;
     use a3_protocol::topology::change::{TopologyRequest, abort, begin};
-    use a3_protocol::topology::recovery::{MemberCondition, recovered};
+    use a3_protocol::topology::recovery::{MemberCondition, recovered_topology};
     use a3_types::{Content, Hlc, InstanceId, Key, Record, Version, Writer};
 
     use super::*;
@@ -296,7 +296,7 @@ mod tests {
     }
 
     fn record(key: &Key) -> Record {
-        Record::seal(key, Version::plain(Hlc(5), Writer(1)), Hlc(5), Content::value("v"))
+        Record::new(key, Version::plain(Hlc(5), Writer(1)), Hlc(5), Content::value("v"))
     }
 
     #[tokio::test]
@@ -359,12 +359,12 @@ mod tests {
         let (store, slot, key) = store_with_leftover_key(&routing);
 
         let conditions = [
-            (ME, MemberCondition::Whole),
+            (ME, MemberCondition::Intact),
             (TWO, MemberCondition::Lost),
             (NodeNum(3), MemberCondition::Lost),
         ]
         .into();
-        let alone = recovered(routing.ring().unwrap().topology(), &conditions, 9);
+        let alone = recovered_topology(routing.ring().unwrap().topology(), &conditions, 9);
         assert_eq!(alone.home_replicas(slot), [ME]);
 
         let before = routing.epoch();
@@ -396,10 +396,10 @@ mod tests {
         let conditions = [
             (ME, MemberCondition::Rebuilding),
             (TWO, MemberCondition::Lost),
-            (NodeNum(3), MemberCondition::Whole),
+            (NodeNum(3), MemberCondition::Intact),
         ]
         .into();
-        let next = recovered(ring.topology(), &conditions, 9);
+        let next = recovered_topology(ring.topology(), &conditions, 9);
         routing.adopt(&*store, &*FakePeers::new(), Arc::new(next)).await.unwrap();
         assert_eq!(fetched.map(|key| store.record(&key).is_some()), [true, false]);
     }
@@ -436,7 +436,7 @@ mod tests {
         let peers = FakePeers::new();
         routing.install(topology(1, 3, 2));
         let before = routing.ring().unwrap().topology().member(TWO).unwrap().instance;
-        let set_address = |instance| routing.introduce(&*peers, (TWO, instance), "h:1");
+        let set_address = |instance| routing.set_member_address(&*peers, (TWO, instance), "h:1");
 
         set_address(before);
         let (next, after) = replaced(TWO);

@@ -20,35 +20,35 @@ pub(crate) struct BackgroundThrottle<'a> {
     previous_count: u64,
     started_at: Instant,
     /// Whether the peer reported client traffic in its last reply.
-    pub(crate) peer_serves: bool,
+    pub(crate) peer_has_clients: bool,
 }
 
 impl<'a> BackgroundThrottle<'a> {
-    pub(crate) fn of(served: &'a ClientRequestCount) -> Self {
+    pub(crate) fn new(served: &'a ClientRequestCount) -> Self {
         Self {
             served,
             previous_count: served.total(),
             started_at: Instant::now(),
-            peer_serves: false,
+            peer_has_clients: false,
         }
     }
 
     /// Starts timing a step. Time spent before this call does not lengthen the next pause.
-    pub(crate) fn begin(&mut self) {
+    pub(crate) fn start_step(&mut self) {
         self.started_at = Instant::now();
     }
 
     /// Finishes a step, and pauses if there was client traffic during it.
-    pub(crate) async fn rest(&mut self) {
+    pub(crate) async fn finish_step(&mut self) {
         let served = self.served.total();
-        if self.peer_serves || served != self.previous_count {
+        if self.peer_has_clients || served != self.previous_count {
             sleep((self.started_at.elapsed() / WORK_TO_PAUSE_RATIO).min(PAUSE_MAX)).await;
         }
 
         // Requests during the pause count toward the next step, so that even light traffic is
         // noticed.
         self.previous_count = served;
-        self.begin();
+        self.start_step();
     }
 }
 
@@ -74,21 +74,21 @@ mod tests {
     async fn rest(throttle: &mut BackgroundThrottle<'_>, work_ms: u64) -> u128 {
         sleep(Duration::from_millis(work_ms)).await;
         let started_at = Instant::now();
-        throttle.rest().await;
+        throttle.finish_step().await;
         started_at.elapsed().as_millis()
     }
 
     #[tokio::test(start_paused = true)]
     async fn throttle_pauses_for_half_a_step_while_clients_are_served() {
         let served = ClientRequestCount::default();
-        let mut throttle = BackgroundThrottle::of(&served);
+        let mut throttle = BackgroundThrottle::new(&served);
         assert_eq!(rest(&mut throttle, 20).await, 0);
 
         served.add(1);
         assert_eq!(rest(&mut throttle, 20).await, 10);
         assert_eq!(rest(&mut throttle, 20).await, 0);
 
-        throttle.peer_serves = true;
+        throttle.peer_has_clients = true;
         assert_eq!(rest(&mut throttle, 30).await, 15);
         assert_eq!(rest(&mut throttle, 5_000).await, PAUSE_MAX.as_millis());
     }

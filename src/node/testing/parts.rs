@@ -8,7 +8,7 @@ use a3_ports::{NodeStateStore, Peers};
 use a3_types::{Hlc, Topology};
 
 use super::fakes::{FakeClock, FakeStore};
-use super::world::{Seeded, Tasks};
+use super::world::{SeededEntropy, Tasks};
 use crate::clock::NodeClock;
 use crate::parts::NodeParts;
 use crate::{Options, Ports};
@@ -29,7 +29,7 @@ pub(crate) fn new_parts(
         peers,
         store: store.clone(),
         clock: wall.clone(),
-        entropy: Seeded::new(store.identity().node.0.into()),
+        entropy: SeededEntropy::new(store.identity().node.0.into()),
         spawn: tasks.clone(),
     };
     NodeParts::new(options(), ports, Hlc::ZERO)

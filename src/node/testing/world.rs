@@ -18,15 +18,15 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::fakes::Disk;
 
-pub(crate) struct Seeded(Mutex<StdRng>);
+pub(crate) struct SeededEntropy(Mutex<StdRng>);
 
-impl Seeded {
+impl SeededEntropy {
     pub(crate) fn new(seed: u64) -> Arc<Self> {
         Arc::new(Self(Mutex::new(StdRng::seed_from_u64(seed))))
     }
 }
 
-impl Entropy for Seeded {
+impl Entropy for SeededEntropy {
     fn u64(&self) -> u64 {
         self.0.lock().next_u64()
     }
@@ -68,12 +68,12 @@ type DropFilter = Box<dyn Fn(&str, &str, &PeerRequest) -> bool + Send>;
 
 /// Connects the hosts, and decides what happens to their messages.
 pub(crate) struct Network {
-    entropy: Arc<Seeded>,
+    entropy: Arc<SeededEntropy>,
     hosts: Mutex<BTreeMap<String, Arc<dyn Host>>>,
     /// How many messages per thousand are lost.
-    pub(crate) lost: Mutex<u64>,
+    pub(crate) loss_per_mille: Mutex<u64>,
     /// How many requests per thousand are delivered twice.
-    pub(crate) doubled: Mutex<u64>,
+    pub(crate) duplicates_per_mille: Mutex<u64>,
     request_filter: Mutex<DropFilter>,
     reply_filter: Mutex<DropFilter>,
 }
@@ -81,10 +81,10 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn new(seed: u64) -> Arc<Self> {
         Arc::new(Self {
-            entropy: Seeded::new(seed),
+            entropy: SeededEntropy::new(seed),
             hosts: Mutex::default(),
-            lost: Mutex::new(0),
-            doubled: Mutex::new(0),
+            loss_per_mille: Mutex::new(0),
+            duplicates_per_mille: Mutex::new(0),
             request_filter: Mutex::new(Box::new(|_, _, _| false)),
             reply_filter: Mutex::new(Box::new(|_, _, _| false)),
         })
@@ -117,7 +117,7 @@ impl Network {
     /// Waits for one network hop, or forever if the message is lost.
     async fn travel(&self) {
         sleep(Duration::from_micros(500 + self.entropy.below(1500))).await;
-        if self.entropy.below(1000) < *self.lost.lock() {
+        if self.entropy.below(1000) < *self.loss_per_mille.lock() {
             std::future::pending().await
         }
     }
@@ -151,7 +151,7 @@ impl Network {
             return Err(PeerError::WrongRecipient);
         }
 
-        if self.entropy.below(1000) < *self.doubled.lock() {
+        if self.entropy.below(1000) < *self.duplicates_per_mille.lock() {
             host.answer(from, request.clone()).await.ok();
             self.travel().await;
         }

@@ -65,16 +65,20 @@ pub struct RecoveryView {
     pub epoch: Epoch,
     /// Why a recovery would be refused, or `None` if it would not be.
     pub refused: Option<String>,
-    pub members: Vec<FoundMember>,
+    pub members: Vec<MemberProbe>,
     pub losses: Losses,
 }
 
 /// The result of probing one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FoundMember {
+pub struct MemberProbe {
     pub member: Member,
     /// `None` if it is not known yet.
     pub condition: Option<MemberCondition>,
     /// Why the condition is unknown, or why the member is considered lost or rebuilding.
     pub reason: Option<String>,
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use MemberProbe as FoundMember;

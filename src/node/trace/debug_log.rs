@@ -40,7 +40,7 @@ pub(crate) fn reply_received(
     version: Version,
     reply: &ReplicaResult,
 ) {
-    if !trace::wanted() {
+    if !trace::is_logging_enabled() {
         return;
     }
 

@@ -29,13 +29,16 @@ tokio::task_local! {
 }
 
 /// Runs `work` with `trace` as the current request ID.
-pub fn carried<F: Future>(trace: Option<Arc<Trace>>, work: F) -> impl Future<Output = F::Output> {
-    recorded(trace, None, work)
+pub fn with_trace<F: Future>(
+    trace: Option<Arc<Trace>>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    with_recorder(trace, None, work)
 }
 
 /// Runs `work` with `trace` as the current request ID, and records its steps if there is a
 /// recorder.
-pub fn recorded<F: Future>(
+pub fn with_recorder<F: Future>(
     trace: Option<Arc<Trace>>,
     recorder: Option<Arc<Recorder>>,
     work: F,
@@ -61,7 +64,7 @@ impl TraceContext {
     }
 
     pub(crate) fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
-        recorded(self.trace, self.recorder, work).instrument(self.span)
+        with_recorder(self.trace, self.recorder, work).instrument(self.span)
     }
 }
 
@@ -84,7 +87,7 @@ pub(crate) fn note(label: &str, detail: &str) {
 
 /// Whether this node logs request events. If so, every request needs an ID, even if its client did
 /// not send one.
-pub fn wanted() -> bool {
+pub fn is_logging_enabled() -> bool {
     tracing::enabled!(target: "a3::events", tracing::Level::DEBUG)
 }
 
@@ -102,12 +105,19 @@ pub fn span(trace: Option<&Trace>) -> Span {
 
 /// Returns the trace to attach to outgoing requests, with `span` as their parent.
 #[cfg(feature = "otlp")]
-pub fn within(span: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
-    otlp::within(span, trace)
+pub fn child_of(span: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
+    otlp::child_of(span, trace)
 }
 
 /// Returns the trace to attach to outgoing requests. Without OpenTelemetry, it is unchanged.
 #[cfg(not(feature = "otlp"))]
-pub fn within(_: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
+pub fn child_of(_: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
     trace
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {
+    child_of as within, is_logging_enabled as wanted, with_recorder as recorded,
+    with_trace as carried,
+};

@@ -19,7 +19,7 @@ pub(super) fn set_remote_parent(span: &Span, trace: &Trace) {
 }
 
 /// Returns a copy of `trace` that has `span` as its parent.
-pub(super) fn within(span: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
+pub(super) fn child_of(span: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
     let trace = trace?;
     let context = span.context();
     let local = context.span().span_context().clone();

@@ -55,7 +55,7 @@ impl Watches {
             // A replica may report a change before the others have stored it, so read again
             // shortly.
             if version < reported_version {
-                sleep_until(deadline.min(Instant::now() + REREAD_BACKOFF.after(rereads))).await;
+                sleep_until(deadline.min(Instant::now() + REREAD_BACKOFF.delay(rereads))).await;
                 rereads += 1;
                 continue;
             }

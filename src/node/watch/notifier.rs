@@ -131,7 +131,7 @@ impl ChangeNotifier {
             while !self.waiters.lock().is_empty() {
                 tokio::select! {
                     biased;
-                    () = log.grown(position.seq) => {}
+                    () = log.wait_for_change_after(position.seq) => {}
                     () = self.waiter_added.notified() => continue,
                 }
                 sleep(BATCH_DELAY).await;

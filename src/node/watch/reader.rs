@@ -238,7 +238,7 @@ impl LogReader {
         let wait_ms = wait.as_millis() as u32;
         let request = ChangesRequest {
             watched: self.watched.clone(),
-            from: self.machine.place(node),
+            from: self.machine.position(node),
             wait_ms,
         };
 
@@ -251,7 +251,7 @@ impl LogReader {
             let deadline = Instant::now() + wait + REPLY_MARGIN;
             let reply = if node == watches.parts.me {
                 // This node reads its own log directly, even if it can reach no peer.
-                timeout_at(deadline, watches.answer(node, epoch, request))
+                timeout_at(deadline, watches.serve_changes(node, epoch, request))
                     .await
                     .unwrap_or(Err(PeerError::TimedOut))
             } else {

@@ -15,7 +15,7 @@ impl Watches {
     /// # Errors
     /// `Refused` if this node cannot serve its log, or `Overloaded` if too many requests are
     /// waiting.
-    pub async fn answer(
+    pub async fn serve_changes(
         &self,
         from: NodeNum,
         epoch: Epoch,

@@ -51,7 +51,7 @@ impl Watches {
         if let Ok(mut reader) =
             LogReader::begin(&self, all_keys, POLL_TIMEOUT, None, deadline).await
         {
-            reader.machine.keep_repeats();
+            reader.machine.track_duplicates();
             let bytes_max = self.memory.feed_bytes(self.member_count());
             let feed = Feed::new(progress(&reader), Some(bytes_max));
             *self.shared.lock() = SharedReader::Running(Arc::clone(&feed));
@@ -78,7 +78,7 @@ async fn publish_changes(mut reader: LogReader, feed: &Feed) -> Result<(), Watch
         let deadline =
             if changes.is_empty() { Instant::now() + POLL_TIMEOUT } else { next_batch_at };
         changes.extend(reader.next(deadline).await?);
-        repeats.extend(reader.machine.take_repeats());
+        repeats.extend(reader.machine.take_duplicates());
 
         let pending = changes.iter().chain(repeats.iter().map(|(change, _)| change));
         let key_bytes: usize = pending.map(|change| change.key.as_bytes().len()).sum();
@@ -103,6 +103,6 @@ fn progress(reader: &LogReader) -> Progress {
     Progress {
         cursor: Arc::new(reader.machine.cursor()),
         busy_members: reader.machine.busy_members(reader.now_ms()),
-        reports: reader.machine.reports(),
+        reports: reader.machine.last_sequence(),
     }
 }

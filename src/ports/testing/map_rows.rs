@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use a3_protocol::listing::tell_all;
+use a3_protocol::listing::scan_rows;
 use a3_protocol::repair::purge::{self, RegisterAge};
 use a3_protocol::replica::{self, HintRule, WriteRule};
 use a3_types::{
@@ -40,7 +40,7 @@ pub struct MapRows {
     /// Keys whose records are damaged.
     pub damaged: BTreeSet<Key>,
     /// Keys whose registers are damaged.
-    pub lost: BTreeSet<Key>,
+    pub damaged_registers: BTreeSet<Key>,
     /// Rows with a damaged key.
     pub strays: Vec<(Slot, Vec<u8>)>,
     /// Slots without hash sums, as after a crash.
@@ -48,7 +48,7 @@ pub struct MapRows {
     /// Slots in which a damaged row rejected a write.
     pub rejecting: SlotSet,
     /// The number of records that were read for `leaf_contents`.
-    pub listed: Cell<u64>,
+    pub records_listed: Cell<u64>,
 }
 
 impl MapRows {
@@ -134,13 +134,13 @@ impl Rows for MapRows {
         let info = |key, record| {
             (!self.damaged.contains(key)).then(|| RecordInfo::of(record, scan.values))
         };
-        tell_all(in_slots.map(|(key, record)| (key.clone(), info(key, record))), scan)
+        scan_rows(in_slots.map(|(key, record)| (key.clone(), info(key, record))), scan)
     }
 
     fn apply(&mut self, wall_ms: u64, batch: &[(Token, ReplicaRequest)]) -> Vec<ReplicaReply> {
         let mut apply_request = |(token, request): &(Token, ReplicaRequest)| match request {
             ReplicaRequest::Write { key, record } => {
-                self.write(token.slot(), key, record, Some(self.kept(token.slot()).floor))
+                self.write(token.slot(), key, record, Some(self.slot_floor(token.slot()).floor))
             }
             ReplicaRequest::Hint { target, key, record, counted } => self.hint(Hint {
                 target: *target,
@@ -177,7 +177,7 @@ impl Rows for MapRows {
             self.hints.values().filter(|hint| hints && hint.key == *key).map(|hint| &hint.record);
         let copies = self.records.get(key).into_iter().chain(kept);
         let newest = copies.max_by_key(|record| record.order());
-        let floor = self.kept(slot).floor;
+        let floor = self.slot_floor(slot).floor;
 
         match part {
             ReadPart::Record => ReplicaReply::Record { record: newest.cloned(), floor },
@@ -224,9 +224,9 @@ impl Rows for MapRows {
     }
 
     fn leaf_sums(&self, seed: TokenSeed, slot: Slot) -> Option<Vec<HashSum>> {
-        let mut sums = vec![HashSum::default(); Leaf::IN_SLOT];
+        let mut sums = vec![HashSum::default(); Leaf::PER_SLOT];
         for (token, sum) in self.sums(seed).filter(|(token, _)| token.slot() == slot) {
-            sums[Leaf::of(token).within_slot()].add(sum);
+            sums[Leaf::of(token).index_in_slot()].add(sum);
         }
         (!self.uncounted.contains(slot)).then_some(sums)
     }
@@ -257,9 +257,9 @@ impl Rows for MapRows {
             }
         }
         contents.intact.sort_unstable();
-        self.listed.set(self.listed.get() + contents.intact.len() as u64);
+        self.records_listed.set(self.records_listed.get() + contents.intact.len() as u64);
 
-        let lost = self.lost.iter().filter(|key| key.token(seed).slot() == slot);
+        let lost = self.damaged_registers.iter().filter(|key| key.token(seed).slot() == slot);
         contents.lost = lost.map(|key| key.as_bytes().to_vec()).collect();
         let strays = self.strays.iter().filter(|(of, _)| *of == slot);
         contents.strays = strays.map(|(_, name)| (slot.0.into(), name.clone())).collect();
@@ -313,7 +313,7 @@ impl Rows for MapRows {
         self.registers.retain(|key, _| key.token(seed).slot() != slot);
         self.floors.remove(&slot);
         self.damaged.retain(|key| key.token(seed).slot() != slot);
-        self.lost.retain(|key| key.token(seed).slot() != slot);
+        self.damaged_registers.retain(|key| key.token(seed).slot() != slot);
         self.strays.retain(|(of, _)| *of != slot);
         (before - self.records.len() - self.registers.len()) as u64
     }
@@ -404,11 +404,11 @@ impl Rows for MapRows {
         self.results.extract_if(.., |_, result| result.until_ms <= now.ms()).count() as u64
     }
 
-    fn kept(&self, slot: Slot) -> SlotFloor {
+    fn slot_floor(&self, slot: Slot) -> SlotFloor {
         self.floors.get(&slot).copied().unwrap_or_default()
     }
 
-    fn raise(&mut self, floors: &[(Slot, SlotFloor)]) {
+    fn raise_floors(&mut self, floors: &[(Slot, SlotFloor)]) {
         for (slot, floor) in floors {
             let kept = self.floors.entry(*slot).or_default();
             *kept = kept.merge(floor);
@@ -427,7 +427,7 @@ impl Rows for MapRows {
 
         SlotSurvey {
             slot,
-            floor: self.kept(slot).floor,
+            floor: self.slot_floor(slot).floor,
             tombstones: tombstones().count() as u64,
             orphans: orphans().count() as u64,
             promised: registers().map(|(_, promised)| promised).max().unwrap_or_default(),
@@ -445,7 +445,7 @@ impl Rows for MapRows {
         all.filter(|r| r.written <= up_to).map(|r| r.version).max().unwrap_or_default()
     }
 
-    fn hinted(&self, up_to: Hlc) -> SlotSet {
+    fn slots_with_hints(&self, up_to: Hlc) -> SlotSet {
         self.hints
             .values()
             .filter(|hint| hint.record.written <= up_to)
@@ -454,7 +454,7 @@ impl Rows for MapRows {
     }
 
     fn unsettled(&self, seed: TokenSeed, slot: Slot) -> SealResult {
-        let kept = self.kept(slot);
+        let kept = self.slot_floor(slot);
         let open = |register: &Register, record: Option<&Record>| {
             purge::is_unsettled(register, record.map(|r| &r.version), &kept)
         };
@@ -463,7 +463,7 @@ impl Rows for MapRows {
             register.as_ref().is_some_and(|r| open(r, record.as_ref()))
         });
 
-        let damaged = self.lost.iter().any(|key| key.token(seed).slot() == slot);
+        let damaged = self.damaged_registers.iter().any(|key| key.token(seed).slot() == slot);
         SealResult {
             unsettled: open.map(|(key, ..)| key).collect(),
             damaged,
@@ -472,7 +472,7 @@ impl Rows for MapRows {
     }
 
     fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult {
-        let floor = self.kept(drop.slot).floor;
+        let floor = self.slot_floor(drop.slot).floor;
         let mut dropped = DropResult::default();
         if floor.merge(&drop.floor) != floor {
             return dropped;

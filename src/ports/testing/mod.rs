@@ -33,7 +33,7 @@ pub struct DiskState<R: ?Sized = MapRows> {
     pub proposal: Option<Arc<Topology>>,
     pub vote: Option<Vote>,
     pub access: Arc<AccessList>,
-    pub reserved: Hlc,
+    pub clock_reservation: Hlc,
     pub mark: u64,
     pub rows: Box<R>,
 }
@@ -46,7 +46,7 @@ impl<R: Rows + ?Sized> DiskState<R> {
             proposal: None,
             vote: None,
             access: Arc::default(),
-            reserved: Hlc::ZERO,
+            clock_reservation: Hlc::ZERO,
             mark: 0,
             rows,
         }
@@ -116,11 +116,11 @@ pub trait DiskAccess: Send + Sync + 'static {
     fn set_aside(&self) {}
 
     /// Called when a record is stored by a slot transfer or an expiry, rather than by a request.
-    fn stored(&self, _: &Key, _: &Record) {}
+    fn on_stored(&self, _: &Key, _: &Record) {}
 
-    fn purged(&self, _: &SlotEntry) {}
+    fn on_purged(&self, _: &SlotEntry) {}
 
-    fn floor_raised(&self, _: Slot, _: &Floor) {}
+    fn on_floor_raised(&self, _: Slot, _: &Floor) {}
 
     fn trace(&self, _: fmt::Arguments<'_>) {}
 }

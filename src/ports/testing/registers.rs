@@ -16,7 +16,7 @@ impl MapRows {
         ballot: Ballot,
         results_of: &[u128],
     ) -> ReplicaReply {
-        let kept = self.kept(slot);
+        let kept = self.slot_floor(slot);
         let (promised, last) = self.registers.get(key).map_or_else(Default::default, |register| {
             (register.promised, register.accepted.as_ref().map(|accepted| accepted.ballot))
         });
@@ -38,7 +38,7 @@ impl MapRows {
         let find =
             |of| Ok::<_, Infallible>(self.results.get(&(slot, ResultId::of(key, of))).copied());
         let rows = self.results.len() as u64;
-        let Ok(results) = register::found_results(results_of, accepted.as_ref(), rows, find);
+        let Ok(results) = register::look_up_results(results_of, accepted.as_ref(), rows, find);
         ReplicaReply::Promised(Box::new(Promise { accepted, record, floor, results }))
     }
 
@@ -51,7 +51,7 @@ impl MapRows {
     ) -> ReplicaReply {
         let promised = self.registers.get(key).map_or(Ballot::default(), |r| r.promised);
         if let Err(promised) =
-            register::accept(promised, self.kept(slot).refused_up_to(), accepted.ballot)
+            register::accept(promised, self.slot_floor(slot).refused_up_to(), accepted.ballot)
         {
             return ReplicaReply::Preempted { promised };
         }
@@ -67,7 +67,7 @@ impl MapRows {
     pub(super) fn release_copy(&mut self, key: &Key) {
         if let Some(row) = self.records.get(key).map(|row| (row.version, row.checksum))
             && let Some(Register { accepted: Some(accepted), .. }) = self.registers.get_mut(key)
-            && let Some(stub) = stub::under_row(key, accepted, row, self.copy_bytes_max)
+            && let Some(stub) = stub::replace_if_redundant(key, accepted, row, self.copy_bytes_max)
         {
             *accepted = stub;
         }

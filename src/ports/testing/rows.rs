@@ -53,16 +53,16 @@ pub trait Rows: Send {
     fn drop_slot(&mut self, seed: TokenSeed, slot: Slot) -> u64;
 
     /// Returns the floor and the seal of a slot.
-    fn kept(&self, slot: Slot) -> SlotFloor;
+    fn slot_floor(&self, slot: Slot) -> SlotFloor;
 
     /// Merges floors and seals.
-    fn raise(&mut self, floors: &[(Slot, SlotFloor)]);
+    fn raise_floors(&mut self, floors: &[(Slot, SlotFloor)]);
 
     fn survey(&self, seed: TokenSeed, slot: Slot) -> SlotSurvey;
 
     fn greatest_tombstone(&self, seed: TokenSeed, slot: Slot, up_to: Hlc) -> Version;
 
-    fn hinted(&self, up_to: Hlc) -> SlotSet;
+    fn slots_with_hints(&self, up_to: Hlc) -> SlotSet;
 
     fn unsettled(&self, seed: TokenSeed, slot: Slot) -> SealResult;
 

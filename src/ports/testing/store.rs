@@ -93,7 +93,7 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
                 .change_log()
                 .add(expired.iter().map(|(key, tombstone)| KeyChange::of(key, tombstone)));
             for (key, tombstone) in &expired {
-                access.stored(key, tombstone);
+                access.on_stored(key, tombstone);
                 access.trace(format_args!(
                     "stores {key:?} {:?} because the value expired",
                     tombstone.version
@@ -144,7 +144,7 @@ impl<A: DiskAccess> HashTreeStore for ModelStore<A> {
         let disk = self.disk().lock();
         match disk.seed() {
             Some(seed) => disk.rows.leaf_sums(seed, slot),
-            None => Some(vec![HashSum::default(); Leaf::IN_SLOT]),
+            None => Some(vec![HashSum::default(); Leaf::PER_SLOT]),
         }
     }
 
@@ -175,7 +175,7 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
         assert!(after.is_none(), "a slot is one page");
         self.read(|disk| {
             let entries = disk.seed().map(|seed| disk.rows.slot(seed, slot)).unwrap_or_default();
-            SlotPage { entries, floor: disk.rows.kept(slot).floor, next: None }
+            SlotPage { entries, floor: disk.rows.slot_floor(slot).floor, next: None }
         })
     }
 
@@ -184,7 +184,7 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
         self.change(move |disk| {
             for (_, (key, record, register)) in &entries {
                 if let Some(record) = record {
-                    access.stored(key, record);
+                    access.on_stored(key, record);
                 }
                 access.change_log().add(record.iter().map(|record| KeyChange::of(key, record)));
                 let version = record.as_ref().map(|r| r.version);
@@ -306,21 +306,21 @@ impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
     }
 
     fn clock_reservation(&self) -> StoreFuture<Hlc> {
-        self.read(|disk| disk.reserved)
+        self.read(|disk| disk.clock_reservation)
     }
 
     fn reserve_clock(&self, until: Hlc) -> StoreFuture<()> {
-        self.change(move |disk| disk.reserved = until)
+        self.change(move |disk| disk.clock_reservation = until)
     }
 
     fn release_clock(&self, last: Hlc) -> StoreFuture<()> {
-        self.change(move |disk| disk.reserved = last)
+        self.change(move |disk| disk.clock_reservation = last)
     }
 }
 
 impl<A: DiskAccess> PurgeStore for ModelStore<A> {
     fn floor(&self, slot: Slot) -> SlotFloor {
-        self.disk().lock().rows.kept(slot)
+        self.disk().lock().rows.slot_floor(slot)
     }
 
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>> {
@@ -332,14 +332,14 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
     }
 
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet> {
-        self.read(|disk| disk.rows.hinted(up_to))
+        self.read(|disk| disk.rows.slots_with_hints(up_to))
     }
 
     fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>> {
         let access = self.0.clone();
         self.change_in_order(move |disk| {
             let seal = |slot| (slot, SlotFloor { sealed: up_to, ..SlotFloor::default() });
-            disk.rows.raise(&slots.iter().map(seal).collect::<Vec<_>>());
+            disk.rows.raise_floors(&slots.iter().map(seal).collect::<Vec<_>>());
 
             let Some(seed) = disk.seed() else { return Vec::new() };
             let sealed: Vec<SealResult> =
@@ -355,11 +355,11 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
         let access = self.0.clone();
         self.change_in_order(move |disk| {
             for (slot, floor) in &floors {
-                access.floor_raised(*slot, floor);
+                access.on_floor_raised(*slot, floor);
             }
 
             let kept = |(slot, floor)| (slot, SlotFloor { floor, ..SlotFloor::default() });
-            disk.rows.raise(&floors.into_iter().map(kept).collect::<Vec<_>>());
+            disk.rows.raise_floors(&floors.into_iter().map(kept).collect::<Vec<_>>());
         })
     }
 
@@ -378,7 +378,7 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
                 dropped += disk.rows.purge(seed, &drop, age);
                 let after = disk.rows.slot(seed, drop.slot);
                 for entry in before.iter().filter(|entry| !after.contains(entry)) {
-                    access.purged(entry);
+                    access.on_purged(entry);
                 }
             }
             dropped

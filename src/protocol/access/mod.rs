@@ -119,7 +119,7 @@ impl AccessList {
     }
 
     /// Returns the entries with these IDs, skipping unknown ones.
-    pub fn only<'a>(&self, ids: impl IntoIterator<Item = &'a AccessId>) -> AccessEntries {
+    pub fn entries_for<'a>(&self, ids: impl IntoIterator<Item = &'a AccessId>) -> AccessEntries {
         let found = ids.into_iter().filter_map(|id| Some((id.clone(), self.get(id)?.clone())));
         AccessEntries(found.collect())
     }
@@ -134,7 +134,7 @@ impl AccessList {
     ///
     /// # Errors
     /// Fails if the token is revoked, expired or from another cluster, or cannot be checked yet.
-    pub fn judge(
+    pub fn check_token(
         &self,
         token: &AccessToken,
         complete_for: Option<ClusterId>,
@@ -147,7 +147,7 @@ impl AccessList {
         if token.is_expired(now_ms) {
             return Err(TokenRejection::Expired);
         }
-        if token.is_of_command() {
+        if token.is_cli_token() {
             return Ok(false);
         }
 
@@ -196,7 +196,7 @@ impl AccessList {
 
     /// Replaces each token with the copy in this list, if there is one. Backups are unsigned, so
     /// trusting their expiry times would let a forged entry end a revocation early.
-    pub fn as_known(&self, mut entries: AccessEntries) -> AccessEntries {
+    pub fn with_known_tokens(&self, mut entries: AccessEntries) -> AccessEntries {
         for (id, listed) in &mut entries.0 {
             if let Some(known) = self.get(id) {
                 listed.token.clone_from(&known.token);
@@ -271,16 +271,4 @@ impl AccessList {
 fn hash_entry(id: &AccessId, listed: &ListedToken) -> u64 {
     // Serialization cannot fail; see `AccessEntries::encode`.
     xxh3_64(&serde_json::to_vec(&(id, listed)).unwrap_or_default())
-}
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-impl AccessList {
-    pub fn check_room(&self, token: &AccessToken, now_ms: u64) -> Result<(), String> {
-        self.check_capacity(token, now_ms)
-    }
-
-    pub fn check_room_for_all(&self, entries: &AccessEntries, now_ms: u64) -> Result<(), String> {
-        self.check_capacity_for_all(entries, now_ms)
-    }
 }

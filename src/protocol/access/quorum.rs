@@ -42,7 +42,7 @@ mod tests {
 
     use super::*;
     use crate::topology::change::{TopologyRequest, begin};
-    use crate::topology::testing::{founded, newcomer};
+    use crate::topology::testing::{initial_topology, newcomer};
 
     /// Builds replies from a bitmask of nodes.
     fn replies(nodes: u32) -> Replies {
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn starting_node_finds_every_revocation_even_during_a_change() {
         for members in 2..=6 {
-            let before = founded(members, 1);
+            let before = initial_topology(members, 1);
             let joins = TopologyRequest::Join(newcomer(members + 1, u128::from(members) + 1));
             let changes = [joins, TopologyRequest::Leave(NodeNum(members))];
 
@@ -81,9 +81,12 @@ mod tests {
         let with_new = |nodes| {
             let mut replies = replies(nodes);
             replies.insert(InstanceId(Uuid::from_u128(3)), false);
-            has_every_revocation(&founded(3, 2), &replies)
+            has_every_revocation(&initial_topology(3, 2), &replies)
         };
         assert_eq!([0b00, 0b01, 0b11].map(with_new), [false, false, true]);
-        assert!(has_every_revocation(&founded(2, 2), &replies(0b01)), "one of two starts alone");
+        assert!(
+            has_every_revocation(&initial_topology(2, 2), &replies(0b01)),
+            "one of two starts alone"
+        );
     }
 }

@@ -118,14 +118,14 @@ fn uppercase_revocation_from_an_old_release_takes_effect() {
     let token = token(0xabc, None);
     let mut list = list_of([(token.clone(), false)]);
     list.merge(AccessEntries::decode(br#"{"000000000ABC":{"revoked":true}}"#).unwrap());
-    assert_eq!(list.judge(&token, Some(cluster()), NOW_MS), Err(TokenRejection::Revoked));
+    assert_eq!(list.check_token(&token, Some(cluster()), NOW_MS), Err(TokenRejection::Revoked));
 }
 
 #[test]
 fn incomplete_list_accepts_only_commands() {
-    let command = AccessToken::of_command(AccessId("c".into()), NOW_S);
+    let command = AccessToken::for_cli(AccessId("c".into()), NOW_S);
     let list = list_of([(token(1, None), true), (token(2, None), false)]);
-    let verdict = |token| list.judge(&token, None, NOW_MS);
+    let verdict = |token| list.check_token(&token, None, NOW_MS);
 
     assert_eq!(verdict(token(1, None)), Err(TokenRejection::Revoked));
     assert_eq!(verdict(token(2, None)), Err(TokenRejection::ListIncomplete));
@@ -149,6 +149,6 @@ fn token_of_another_cluster_is_rejected_and_an_unknown_one_is_listed() {
         (legacy(2, NOW_S), Ok(true)),
         (legacy(2, NOW_S - 60), Err(TokenRejection::OtherCluster)),
     ] {
-        assert_eq!(list.judge(&token, Some(cluster()), NOW_MS), verdict, "{token:?}");
+        assert_eq!(list.check_token(&token, Some(cluster()), NOW_MS), verdict, "{token:?}");
     }
 }

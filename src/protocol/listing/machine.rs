@@ -25,7 +25,7 @@ use a3_types::{Hlc, Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotS
 use bytes::Bytes;
 
 use super::sources::{ScanFailure, ScanSources};
-use super::{Coverage, behind, common, prefix_end};
+use super::{Coverage, common_prefix, position_after, prefix_end};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::ReachabilityOf;
 use crate::topology::ring::Ring;
@@ -197,7 +197,7 @@ impl ListingMachine {
     }
 
     /// Handles a source's reply to a scan, or its failure.
-    pub fn on_answer(
+    pub fn on_reply(
         &mut self,
         number: usize,
         reply: Result<ScanPage, String>,
@@ -432,20 +432,21 @@ impl ListingMachine {
                 source.rescan_after(&key);
             }
         }
-        self.advance(Some(behind(&key)));
+        self.advance(Some(position_after(&key)));
     }
 
     /// Adds the key or its common prefix to the page. `outline` is `None` if it could not be read.
     fn list(&mut self, key: Key, outline: Option<RecordInfo>) {
-        match common(&self.request.prefix, &self.request.delimiter, &key) {
+        match common_prefix(&self.request.prefix, &self.request.delimiter, &key) {
             Some(common) => {
                 self.bytes += common.len();
                 self.common_prefixes.push(Bytes::copy_from_slice(common));
                 self.advance(prefix_end(common));
             }
             None => {
-                let next = behind(&key);
-                self.bytes += key.as_bytes().len() + outline.as_ref().map_or(0, RecordInfo::weight);
+                let next = position_after(&key);
+                self.bytes +=
+                    key.as_bytes().len() + outline.as_ref().map_or(0, RecordInfo::message_bytes);
                 self.items.push(ListedKey { key, outline });
                 self.advance(Some(next));
             }

@@ -14,7 +14,7 @@ mod tests;
 mod tombstone_tests;
 
 pub use machine::{KeyPage, ListRequest, ListedKey, ListingMachine, ListingState, ScanToSend};
-pub use scan_page::{ScanPageBuilder, ScanStep, tell_all};
+pub use scan_page::{ScanPageBuilder, ScanStep, scan_rows};
 
 use a3_types::{Key, Level, NodeNum};
 use bytes::Bytes;
@@ -45,7 +45,7 @@ impl Coverage {
 }
 
 /// Returns the first position after a key.
-pub fn behind(key: &Key) -> Bytes {
+pub fn position_after(key: &Key) -> Bytes {
     [key.as_bytes(), &[0]].concat().into()
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
 
 /// Returns the common prefix of a key that begins with `prefix`. It ends with the first delimiter
 /// after `prefix`. `None` if there is no such delimiter, or `delimiter` is empty.
-pub fn common<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Option<&'a [u8]> {
+pub fn common_prefix<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Option<&'a [u8]> {
     if delimiter.is_empty() {
         return None;
     }
@@ -72,7 +72,10 @@ pub fn common<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Option<&'a [
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use ListingMachine as ListingFold;
+pub use {
+    ListingMachine as ListingFold, common_prefix as common, position_after as behind,
+    scan_rows as tell_all,
+};
 
 #[cfg(test)]
 mod position_tests {
@@ -81,13 +84,13 @@ mod position_tests {
 
     #[test]
     fn next_position_follows_a_key_or_its_common_prefix() {
-        assert_eq!(&behind(&key("a"))[..], b"a\0");
+        assert_eq!(&position_after(&key("a"))[..], b"a\0");
         assert_eq!(prefix_end(b"ab").as_deref(), Some(&b"ac"[..]));
         assert_eq!(prefix_end(b"a\xff\xff").as_deref(), Some(&b"b"[..]));
         assert_eq!((prefix_end(b"\xff"), prefix_end(b"")), (None, None));
 
         let common_prefix = |prefix: &str, delimiter: &str, k: &str| {
-            common(prefix.as_bytes(), delimiter.as_bytes(), &key(k))
+            common_prefix(prefix.as_bytes(), delimiter.as_bytes(), &key(k))
                 .map(|c| String::from_utf8_lossy(c).into_owned())
         };
         assert_eq!(common_prefix("", "/", "a/b/c").as_deref(), Some("a/"));

@@ -8,13 +8,13 @@ use a3_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use a3_types::{Key, RecordInfo, ScanEntry, ScanPage, ScanRequest};
 use bytes::Bytes;
 
-use super::{behind, common, prefix_end};
+use super::{common_prefix, position_after, prefix_end};
 
 /// Tells the replica where to continue its scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScanStep {
     /// Continue with the next key.
-    On,
+    Continue,
     /// Skip ahead to the first key at or after this position.
     Skip(Bytes),
     /// Stop, because the page is complete.
@@ -39,17 +39,17 @@ impl<'a> ScanPageBuilder<'a> {
 
     /// Adds a key, and returns where the scan should continue. `copy` is the key's newest copy, or
     /// `None` if one of its copies is damaged.
-    pub fn tell(&mut self, key: Key, copy: Option<RecordInfo>) -> ScanStep {
+    pub fn push(&mut self, key: Key, copy: Option<RecordInfo>) -> ScanStep {
         if !key.as_bytes().starts_with(&self.scan.prefix) {
             return ScanStep::Stop;
         }
 
-        self.bytes += key.as_bytes().len() + copy.as_ref().map_or(0, RecordInfo::weight);
+        self.bytes += key.as_bytes().len() + copy.as_ref().map_or(0, RecordInfo::message_bytes);
         let is_live = copy.as_ref().is_some_and(|copy| copy.is_live(self.scan.now));
         let skipped_prefix = if is_live { self.count_live_key(&key) } else { None };
         let next = match &skipped_prefix {
             Some(common) => prefix_end(common),
-            None => Some(behind(&key)),
+            None => Some(position_after(&key)),
         };
         self.page.entries.push(ScanEntry { key, copy, skips: skipped_prefix.is_some() });
 
@@ -59,7 +59,7 @@ impl<'a> ScanPageBuilder<'a> {
             self.page.next = Some(next);
             return ScanStep::Stop;
         }
-        if skipped_prefix.is_some() { ScanStep::Skip(next) } else { ScanStep::On }
+        if skipped_prefix.is_some() { ScanStep::Skip(next) } else { ScanStep::Continue }
     }
 
     fn is_full(&self) -> bool {
@@ -70,7 +70,7 @@ impl<'a> ScanPageBuilder<'a> {
 
     /// Counts a live key. Returns its common prefix if the rest of that prefix can now be skipped.
     fn count_live_key(&mut self, key: &Key) -> Option<Bytes> {
-        let Some(common) = common(&self.scan.prefix, &self.scan.delimiter, key) else {
+        let Some(common) = common_prefix(&self.scan.prefix, &self.scan.delimiter, key) else {
             self.listed_count += 1;
             return None;
         };
@@ -88,7 +88,7 @@ impl<'a> ScanPageBuilder<'a> {
     }
 
     /// Ends the page early. All keys before `next` must already have been added.
-    pub fn cut(&mut self, next: Bytes) {
+    pub fn end_at(&mut self, next: Bytes) {
         self.page.next = Some(next);
     }
 
@@ -98,7 +98,7 @@ impl<'a> ScanPageBuilder<'a> {
 }
 
 /// Runs a scan over in-memory rows, which must be sorted by key.
-pub fn tell_all(
+pub fn scan_rows(
     rows: impl IntoIterator<Item = (Key, Option<RecordInfo>)>,
     scan: &ScanRequest,
 ) -> ScanPage {
@@ -114,8 +114,8 @@ pub fn tell_all(
             continue;
         }
 
-        match builder.tell(key, copy) {
-            ScanStep::On => {}
+        match builder.push(key, copy) {
+            ScanStep::Continue => {}
             ScanStep::Skip(next) => from = next,
             ScanStep::Stop => break,
         }

@@ -14,7 +14,7 @@ use a3_types::{Key, Level, NodeNum, ScanEntry, ScanPage, Slot, SlotSet};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Coverage, behind};
+use super::{Coverage, position_after};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::{Reachability, ReachabilityOf};
 use crate::topology::ring::{Placement, Ring};
@@ -99,7 +99,7 @@ impl ScanSource {
         // They may belong to its remaining slots.
         if let Some(gap) = self.entries.iter().position(|entry| entry.skips && is_unassigned(entry))
         {
-            let next = behind(&self.entries[gap].key);
+            let next = position_after(&self.entries[gap].key);
             self.entries.truncate(gap);
             self.restart_from(next);
         }
@@ -109,7 +109,7 @@ impl ScanSource {
     /// Drops all entries, so that the next scan returns the keys that were skipped after `key`.
     pub(super) fn rescan_after(&mut self, key: &Key) {
         self.entries.clear();
-        self.restart_from(behind(key));
+        self.restart_from(position_after(key));
     }
 
     fn restart_from(&mut self, next: Bytes) {

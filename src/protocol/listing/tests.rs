@@ -87,7 +87,7 @@ fn replica_returns_one_live_key_per_common_prefix() {
     ];
     let rows = || rows.map(|(name, live)| (key(name), Some(outline(1, live))));
     let page_of = |scan: &ScanRequest| {
-        let page = tell_all(rows(), scan);
+        let page = scan_rows(rows(), scan);
         let names: Vec<String> = page
             .entries
             .iter()
@@ -156,7 +156,7 @@ impl World {
             .iter()
             .filter(|(key, _)| here(key))
             .map(|(key, copy)| (key.clone(), copy.clone()));
-        let page = tell_all(rows, &to_send.scan);
+        let page = scan_rows(rows, &to_send.scan);
         Ok(ScanPage { doubtful: replica.doubtful, ..page })
     }
 
@@ -193,7 +193,7 @@ impl World {
                         more
                     } else {
                         let reply = self.reply(&to_send);
-                        machine.on_answer(to_send.number, reply, &reachability)
+                        machine.on_reply(to_send.number, reply, &reachability)
                     }
                 }
             };
@@ -242,7 +242,7 @@ impl World {
             {
                 continue;
             }
-            match common(&request.prefix, &request.delimiter, key) {
+            match common_prefix(&request.prefix, &request.delimiter, key) {
                 Some(common) => drop(prefixes.insert(Bytes::copy_from_slice(common))),
                 None => keys.push(key.clone()),
             }
@@ -438,15 +438,15 @@ fn failed_page_keeps_only_keys_listed_before_the_failure() {
 
     let scans = machine.start(&|_| Reachability::Reachable);
     let first = world.reply(&scans[0]).unwrap();
-    machine.on_answer(scans[0].number, Ok(first), &|_| Reachability::Reachable);
+    machine.on_reply(scans[0].number, Ok(first), &|_| Reachability::Reachable);
 
     let mut short = scans[1].clone();
     short.scan.limit = 100;
     let short_page = world.reply(&short).unwrap();
-    let more = machine.on_answer(scans[1].number, Ok(short_page), &|_| Reachability::Reachable);
+    let more = machine.on_reply(scans[1].number, Ok(short_page), &|_| Reachability::Reachable);
     assert_eq!((machine.state(), more.len()), (ListingState::Waiting, 1));
 
-    machine.on_answer(more[0].number, Err("gone".into()), &|_| Reachability::Reachable);
+    machine.on_reply(more[0].number, Err("gone".into()), &|_| Reachability::Reachable);
     assert_eq!(machine.state(), ListingState::Failed);
     assert!(machine.has_advanced());
 
@@ -535,7 +535,7 @@ fn page_keeps_listed_keys_after_a_topology_change() {
     for to_send in machine.start(&all_reachable) {
         // The limit is so small that no reply has all keys.
         let few = ScanToSend { scan: ScanRequest { limit: 6, ..to_send.scan.clone() }, ..to_send };
-        machine.on_answer(few.number, world.reply(&few), &all_reachable);
+        machine.on_reply(few.number, world.reply(&few), &all_reachable);
     }
     assert!(machine.has_advanced());
     assert!(machine.state() == ListingState::Waiting);
@@ -548,7 +548,7 @@ fn page_keeps_listed_keys_after_a_topology_change() {
     );
     while machine.state() == ListingState::Waiting {
         let to_send = in_flight.pop().unwrap();
-        in_flight.extend(machine.on_answer(to_send.number, world.reply(&to_send), &all_reachable));
+        in_flight.extend(machine.on_reply(to_send.number, world.reply(&to_send), &all_reachable));
     }
 
     let listed: Vec<Key> = machine.into_page().items.into_iter().map(|item| item.key).collect();

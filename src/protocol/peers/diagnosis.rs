@@ -18,7 +18,7 @@ const STUCK_COMMIT_THRESHOLD: Duration = Duration::from_secs(2);
 const REPORTED_ROUND_TRIP_MS_MIN: u32 = 10;
 
 #[derive(Clone, Copy, Debug)]
-pub struct PeerMeasure {
+pub struct PeerLatency {
     pub node: NodeNum,
     pub ms: u32,
     pub best_ms: u32,
@@ -27,15 +27,15 @@ pub struct PeerMeasure {
 
 /// A snapshot of everything that a node measures about itself and its peers.
 #[derive(Clone, Debug, Default)]
-pub struct Measures {
+pub struct Measurements {
     pub vitals: Vitals,
     /// The peers that reply to probes, sorted by node number.
-    pub peers: Vec<PeerMeasure>,
+    pub peers: Vec<PeerLatency>,
     /// Whether gossip from the other members has stopped arriving.
     pub gets_no_calls: bool,
 }
 
-impl Measures {
+impl Measurements {
     /// Whether this node currently shows the symptom of a degradation.
     fn indicate(&self, degradation: Degradation) -> bool {
         match degradation {
@@ -59,7 +59,7 @@ pub struct Diagnosis {
 
 impl Diagnosis {
     /// Builds the report for these measurements. `now` must come from a monotonic clock.
-    pub fn report(&mut self, measures: &Measures, now: Duration) -> HealthReport {
+    pub fn report(&mut self, measures: &Measurements, now: Duration) -> HealthReport {
         // Only symptoms that are observed again carry over, so an interruption resets the timer.
         let previous_onsets = std::mem::take(&mut self.onsets);
         let mut has_persisted = |node: Option<NodeNum>, degradation: Degradation| {
@@ -96,7 +96,7 @@ fn reporting_delay(degradation: Degradation) -> Duration {
     }
 }
 
-fn is_slow(peer: &PeerMeasure, all: &[PeerMeasure]) -> bool {
+fn is_slow(peer: &PeerLatency, all: &[PeerLatency]) -> bool {
     let others = all.iter().filter(|other| other.node != peer.node);
     let mut others: Vec<u32> = others.map(|other| other.ms).collect();
     others.sort_unstable();
@@ -108,22 +108,29 @@ fn is_slow(peer: &PeerMeasure, all: &[PeerMeasure]) -> bool {
     peer.ms > baseline_ms.saturating_mul(3).saturating_add(100)
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {Measurements as Measures, PeerLatency as PeerMeasure};
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn peers(round_trips: &[(u32, u32, bool)]) -> Measures {
-        let peer = |(&(ms, best_ms, is_in_other_zone), node)| PeerMeasure {
+    fn peers(round_trips: &[(u32, u32, bool)]) -> Measurements {
+        let peer = |(&(ms, best_ms, is_in_other_zone), node)| PeerLatency {
             node: NodeNum(node),
             ms,
             best_ms,
             is_in_other_zone,
         };
-        Measures { peers: round_trips.iter().zip(2..).map(peer).collect(), ..Measures::default() }
+        Measurements {
+            peers: round_trips.iter().zip(2..).map(peer).collect(),
+            ..Measurements::default()
+        }
     }
 
     /// Returns the report after the measurements have been the same for a minute.
-    fn steady_report(measures: &Measures) -> HealthReport {
+    fn steady_report(measures: &Measurements) -> HealthReport {
         let mut diagnosis = Diagnosis::default();
         diagnosis.report(measures, Duration::ZERO);
         diagnosis.report(measures, Duration::from_secs(60))
@@ -166,7 +173,8 @@ mod tests {
 
     #[test]
     fn node_without_calls_is_unreached_only_if_others_reply_to_it() {
-        let without_calls = |measures| steady_report(&Measures { gets_no_calls: true, ..measures });
+        let without_calls =
+            |measures| steady_report(&Measurements { gets_no_calls: true, ..measures });
         assert_eq!(without_calls(peers(&[(1, 1, false)])).sicknesses, [Degradation::Unreached]);
         assert_eq!(without_calls(peers(&[])), HealthReport::default());
     }
@@ -174,7 +182,7 @@ mod tests {
     #[test]
     fn disk_is_frozen_if_a_commit_stays_stuck() {
         let vitals = Vitals { commit_delay: STUCK_COMMIT_THRESHOLD, ..Vitals::default() };
-        let measures = Measures { vitals, ..Measures::default() };
+        let measures = Measurements { vitals, ..Measurements::default() };
         assert!(Diagnosis::default().report(&measures, Duration::ZERO).sicknesses.is_empty());
         assert_eq!(steady_report(&measures).sicknesses, [Degradation::DiskFrozen]);
     }

@@ -149,18 +149,6 @@ fn slow_by_majority(reports: &BTreeMap<NodeNum, HealthReport>) -> impl Iterator<
 #[doc(hidden)]
 pub use ClusterHealthView as HealthPicture;
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-impl ClusterHealthView {
-    pub fn sick(&self) -> &[(NodeNum, Degradation)] {
-        self.degraded()
-    }
-
-    pub fn sicknesses(&self, of: NodeNum) -> impl Iterator<Item = Degradation> {
-        self.degradations(of)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -61,9 +61,9 @@ pub struct LatencyWindow {
 
 impl LatencyWindow {
     /// Number of updates that the window covers.
-    pub const LOOKS: usize = 10;
+    pub const SNAPSHOTS_MAX: usize = 10;
 
-    /// Adds the current counts. Returns the p99 over the last [`Self::LOOKS`] updates.
+    /// Adds the current counts. Returns the p99 over the last [`Self::SNAPSHOTS_MAX`] updates.
     pub fn update(&mut self, counts: Vec<u64>) -> Option<u64> {
         let now = counts.iter().copied();
         let p99 = match self.snapshots.front() {
@@ -72,7 +72,7 @@ impl LatencyWindow {
         };
 
         self.snapshots.push_back(counts);
-        if self.snapshots.len() > Self::LOOKS {
+        if self.snapshots.len() > Self::SNAPSHOTS_MAX {
             self.snapshots.pop_front();
         }
         p99
@@ -127,7 +127,7 @@ mod tests {
 
         counts[bucket(100)] = 5;
         let p99s: Vec<_> =
-            (0..LatencyWindow::LOOKS).map(|_| window.update(counts.clone())).collect();
+            (0..LatencyWindow::SNAPSHOTS_MAX).map(|_| window.update(counts.clone())).collect();
         assert!(p99s.iter().all(|us| us.is_some_and(|us| us < 1_000)), "{p99s:?}");
         assert_eq!(window.update(counts), None, "there were no recent replies");
     }

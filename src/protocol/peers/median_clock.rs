@@ -62,13 +62,13 @@ impl Median {
 
     /// Returns how far `wall_ms` is ahead of the median, using the farther of the two middle
     /// values.
-    pub fn off_by_ms(&self, wall_ms: u64) -> i64 {
+    pub fn skew_ms(&self, wall_ms: u64) -> i64 {
         self.distances(wall_ms)[1]
     }
 
-    /// Like [`Self::off_by_ms`], but uses the nearer value. With only two clocks, nobody can tell
+    /// Like [`Self::skew_ms`], but uses the nearer value. With only two clocks, nobody can tell
     /// which one is wrong, so the result is 0 for both.
-    pub fn surely_off_by_ms(&self, wall_ms: u64) -> i64 {
+    pub fn min_skew_ms(&self, wall_ms: u64) -> i64 {
         self.distances(wall_ms)[0]
     }
 
@@ -107,7 +107,7 @@ impl MedianClock {
 
     /// Records another node's wall clock from a reply that took `took_ms`. Most calls change
     /// nothing, and are cheap.
-    pub fn heard(&mut self, node: NodeNum, wall_ms: u64, took_ms: u64, now_ms: u64) {
+    pub fn record_sample(&mut self, node: NodeNum, wall_ms: u64, took_ms: u64, now_ms: u64) {
         let previous = self.samples.get(&node).copied();
         if took_ms >= REPLY_MS_MAX
             || previous.is_some_and(|sample| now_ms < sample.sampled_at_ms + SAMPLE_INTERVAL_MS)
@@ -129,7 +129,7 @@ impl MedianClock {
     }
 
     /// Whether another member's clock is available for comparison, or this node is the only member.
-    pub fn is_compared(&mut self, now_ms: u64) -> bool {
+    pub fn can_compare(&mut self, now_ms: u64) -> bool {
         self.refresh(now_ms);
         self.members.len() < 2 || !self.offsets_ms.is_empty()
     }
@@ -152,7 +152,7 @@ impl MedianClock {
 
     /// Returns the members without a recent clock sample, including this node, or an empty list if
     /// most samples are fresh. They must be polled because gossip may be too slow to refresh them.
-    pub fn unheard(&self, now_ms: u64) -> Vec<NodeNum> {
+    pub fn members_to_poll(&self, now_ms: u64) -> Vec<NodeNum> {
         let is_recent = |node: &NodeNum| {
             self.samples
                 .get(node)
@@ -263,7 +263,12 @@ mod tests {
     fn clock_with(members: u16, others: &[i64]) -> MedianClock {
         let mut clock = clock(members);
         for (n, other) in others.iter().enumerate() {
-            clock.heard(NodeNum(n as u16 + 2), WALL.saturating_add_signed(*other), 0, 5_000);
+            clock.record_sample(
+                NodeNum(n as u16 + 2),
+                WALL.saturating_add_signed(*other),
+                0,
+                5_000,
+            );
         }
         clock
     }
@@ -336,7 +341,7 @@ mod tests {
     #[test]
     fn clocks_are_requested_before_too_few_are_known() {
         let all = |clock: &MedianClock, now_ms| {
-            clock.unheard(now_ms).iter().map(|node| node.0).collect::<Vec<_>>()
+            clock.members_to_poll(now_ms).iter().map(|node| node.0).collect::<Vec<_>>()
         };
         assert!(all(&clock(1), 0).is_empty());
         assert!(all(&MedianClock::default(), 0).is_empty());
@@ -358,7 +363,7 @@ mod tests {
 
         clock.set_members([1].map(NodeNum).into(), 5_000);
         assert_eq!(clock.time(WALL, 5_000), both(WALL));
-        assert!(clock.is_compared(5_000), "there is no other member to compare with");
+        assert!(clock.can_compare(5_000), "there is no other member to compare with");
     }
 
     #[test]
@@ -366,7 +371,7 @@ mod tests {
         let off = |own: i64, others: &[i64]| {
             let wall_ms = WALL.saturating_add_signed(own);
             let median = clock_with(5, others).median(wall_ms, 5_000);
-            [median.off_by_ms(wall_ms), median.surely_off_by_ms(wall_ms)]
+            [median.skew_ms(wall_ms), median.min_skew_ms(wall_ms)]
         };
 
         assert_eq!(
@@ -385,9 +390,9 @@ mod tests {
     #[test]
     fn jump_in_our_own_clock_takes_effect_immediately() {
         let mut clock = clock(2);
-        clock.heard(NodeNum(2), WALL, 0, 1_000);
+        clock.record_sample(NodeNum(2), WALL, 0, 1_000);
         let off = |clock: &mut MedianClock, wall_ms: u64, now_ms| {
-            clock.median(wall_ms, now_ms).off_by_ms(wall_ms)
+            clock.median(wall_ms, now_ms).skew_ms(wall_ms)
         };
 
         assert_eq!(off(&mut clock, WALL + 500, 1_500), 0);
@@ -398,34 +403,34 @@ mod tests {
     #[test]
     fn clock_is_sampled_every_100_ms_and_counts_for_30_seconds() {
         let mut clock = clock(2);
-        assert!(!clock.is_compared(0));
+        assert!(!clock.can_compare(0));
 
-        clock.heard(NodeNum(2), WALL - HOUR as u64, 0, 0);
-        clock.heard(NodeNum(2), WALL, 0, 99);
+        clock.record_sample(NodeNum(2), WALL - HOUR as u64, 0, 0);
+        clock.record_sample(NodeNum(2), WALL, 0, 99);
         assert_eq!(
             clock.time(WALL + 30_000, 30_000).earlier,
             Hlc::from_ms(WALL + 30_000 - HOUR as u64)
         );
-        assert!(clock.is_compared(30_000));
-        assert!(!clock.is_compared(30_001));
+        assert!(clock.can_compare(30_000));
+        assert!(!clock.can_compare(30_001));
         assert_eq!(clock.time(WALL + 30_001, 30_001), both(WALL + 30_001));
     }
 
     #[test]
     fn slow_reply_does_not_make_a_clock_look_slow() {
         let mut clock = clock(2);
-        clock.heard(NodeNum(2), WALL, 1_000, 1_000);
-        assert!(!clock.is_compared(1_000), "the reply may have waited in a buffer");
+        clock.record_sample(NodeNum(2), WALL, 1_000, 1_000);
+        assert!(!clock.can_compare(1_000), "the reply may have waited in a buffer");
 
-        clock.heard(NodeNum(2), WALL, 2, 1_000);
-        clock.heard(NodeNum(2), WALL + 100, 900, 2_000);
+        clock.record_sample(NodeNum(2), WALL, 2, 1_000);
+        clock.record_sample(NodeNum(2), WALL + 100, 900, 2_000);
         assert_eq!(
             clock.time(WALL + 1_000, 2_000),
             both(WALL + 1_000),
             "the earlier sample is still possible"
         );
 
-        clock.heard(NodeNum(2), WALL + 500, 400, 3_000);
+        clock.record_sample(NodeNum(2), WALL + 500, 400, 3_000);
         assert_eq!(
             clock.time(WALL + 2_000, 3_000).earlier,
             Hlc::from_ms(WALL + 500),
@@ -436,9 +441,9 @@ mod tests {
     #[test]
     fn extreme_clocks_of_peers_never_panic() {
         let mut clock = clock(3);
-        clock.heard(NodeNum(2), u64::MAX, 999, 0);
-        clock.heard(NodeNum(3), 0, 0, u64::MAX / 2);
-        assert!(clock.median(u64::MAX, u64::MAX / 2).off_by_ms(0) <= 0);
+        clock.record_sample(NodeNum(2), u64::MAX, 999, 0);
+        clock.record_sample(NodeNum(3), 0, 0, u64::MAX / 2);
+        assert!(clock.median(u64::MAX, u64::MAX / 2).skew_ms(0) <= 0);
         assert!(clock.time(u64::MAX, u64::MAX / 2).later > Hlc::ZERO);
     }
 }

@@ -14,7 +14,7 @@ const ALL_MEMBERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the members that this node is still waiting for. `reachable` lists the members that it
 /// can reach, and `callers` those that have connected to it.
-pub fn awaited(
+pub fn missing_connections(
     reachable: &[NodeNum],
     callers: &BTreeSet<NodeNum>,
     elapsed: Duration,
@@ -28,6 +28,10 @@ pub fn awaited(
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use missing_connections as awaited;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -37,9 +41,12 @@ mod tests {
         let [two, three] = [2, 3].map(NodeNum);
         let only_two = BTreeSet::from([two]);
         let none = BTreeSet::new();
-        assert_eq!(awaited(&[two, three], &only_two, Duration::ZERO), [three]);
-        assert_eq!(awaited(&[two], &only_two, Duration::ZERO), [], "n3 is dead");
-        assert_eq!(awaited(&[two, three], &only_two, ALL_MEMBERS_TIMEOUT), []);
-        assert_eq!(awaited(&[two, three], &none, 100 * ALL_MEMBERS_TIMEOUT), [two, three]);
+        assert_eq!(missing_connections(&[two, three], &only_two, Duration::ZERO), [three]);
+        assert_eq!(missing_connections(&[two], &only_two, Duration::ZERO), [], "n3 is dead");
+        assert_eq!(missing_connections(&[two, three], &only_two, ALL_MEMBERS_TIMEOUT), []);
+        assert_eq!(
+            missing_connections(&[two, three], &none, 100 * ALL_MEMBERS_TIMEOUT),
+            [two, three]
+        );
     }
 }

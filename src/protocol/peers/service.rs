@@ -32,12 +32,12 @@ impl Ability {
 
     /// Returns what a member may do given its role in the topology. For example, a joining or
     /// leaving member may not store hints.
-    pub fn allowed(node: NodeNum, ring: &Ring) -> Self {
+    pub fn allowed_by_topology(node: NodeNum, ring: &Ring) -> Self {
         if ring.topology().transient_member() == Some(node) { Self::Writes } else { Self::Hints }
     }
 
     /// Like [`Self::of`], but does not rely on a slow member, which may not respond in time.
-    pub fn in_time(node: NodeNum, health_view: &ClusterHealthView) -> Self {
+    pub fn unless_slow(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         if health_view.has(node, Degradation::Slow) {
             Self::Nothing
         } else {
@@ -47,7 +47,7 @@ impl Ability {
 }
 
 /// Whether a plain write can reach a quorum, using hints if necessary.
-pub fn takes_writes(placement: &Placement, ability: impl Fn(NodeNum) -> Ability) -> bool {
+pub fn can_serve_writes(placement: &Placement, ability: impl Fn(NodeNum) -> Ability) -> bool {
     let takes_hints = |node: &NodeNum| ability(*node) == Ability::Hints;
     let fallbacks = |set: &WriteSet| placement.fallbacks_of(set).filter(takes_hints).count();
     placement.can_read(|node| ability(node) >= Ability::Reads)
@@ -55,7 +55,10 @@ pub fn takes_writes(placement: &Placement, ability: impl Fn(NodeNum) -> Ability)
 }
 
 /// Whether a conditional write can reach a majority of the home replicas.
-pub fn takes_conditions(placement: &Placement, ability: impl Fn(NodeNum) -> Ability) -> bool {
+pub fn can_serve_conditional_writes(
+    placement: &Placement,
+    ability: impl Fn(NodeNum) -> Ability,
+) -> bool {
     placement.meets(Level::Quorum, |node| ability(node) >= Ability::Writes)
 }
 
@@ -77,9 +80,9 @@ impl StopCost {
 
         let mut cost = Self::default();
         for placement in Slot::all().map(|slot| ring.placement(slot)) {
-            if !takes_writes(placement, ability_after) {
+            if !can_serve_writes(placement, ability_after) {
                 cost.without_writes += 1;
-            } else if !takes_conditions(placement, ability_after) {
+            } else if !can_serve_conditional_writes(placement, ability_after) {
                 if placement.meets(Level::All, is_healthy) {
                     cost.with_two_copies += 1;
                 } else {
@@ -107,12 +110,13 @@ pub struct ChangeCost {
 
 impl ChangeCost {
     pub fn of(before: &Ring, during: &Ring, ability: impl Fn(NodeNum) -> Ability) -> Self {
-        let ability_during = |node| ability(node).min(Ability::allowed(node, during));
+        let ability_during = |node| ability(node).min(Ability::allowed_by_topology(node, during));
         let loses_service = |slot: &Slot| {
             let old = before.placement(*slot);
             let new = during.placement(*slot);
-            (takes_writes(old, &ability) && !takes_writes(new, ability_during))
-                || (takes_conditions(old, &ability) && !takes_conditions(new, ability_during))
+            (can_serve_writes(old, &ability) && !can_serve_writes(new, ability_during))
+                || (can_serve_conditional_writes(old, &ability)
+                    && !can_serve_conditional_writes(new, ability_during))
         };
 
         Self {
@@ -139,7 +143,7 @@ fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> Ability) -> BTreeS
             .any(|node| !SlotSources::to_catch_up(placement, *node).is_satisfied(&up, dead_leaver));
 
         for &node in &down {
-            let is_source = placement.kept(node) && Some(node) != dead_leaver;
+            let is_source = placement.was_home(node) && Some(node) != dead_leaver;
             if placement.remains_home(node) || (lacks_sources && is_source) {
                 blockers.insert(node);
             }
@@ -148,15 +152,19 @@ fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> Ability) -> BTreeS
     blockers
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {can_serve_conditional_writes as takes_conditions, can_serve_writes as takes_writes};
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::topology::testing::founded;
+    use crate::topology::testing::initial_topology;
 
     fn may_stop_n1(members: u16, copies: u8, n2: Ability) -> bool {
-        let ring = Ring::new(Arc::new(founded(members, copies)));
+        let ring = Ring::new(Arc::new(initial_topology(members, copies)));
         let ability = |node| if node == NodeNum(2) { n2 } else { Ability::Hints };
         StopCost::of(&ring, NodeNum(1), ability).is_acceptable()
     }
@@ -171,7 +179,7 @@ mod tests {
             (2, Request::Leave(n1), true, true),
             (3, Request::ReplicationFactor(2), true, true),
         ] {
-            let before = Ring::new(Arc::new(founded(3, copies)));
+            let before = Ring::new(Arc::new(initial_topology(3, copies)));
             let during = Ring::new(Arc::new(begin(before.topology(), &request).unwrap()));
             let cost_if =
                 |of_n3| {

@@ -1,7 +1,7 @@
 //! Quorum reads, writes and imports: whom to contact, and when enough replicas have replied.
 //!
 //! The drivers in `a3_node::kv::coordinator` pass each event to a state machine: a reply
-//! (`on_answer`, `on_write`, `on_hint`), a peer's timeout (`on_silence`) or the deadline. The state
+//! (`on_reply`, `on_write`, `on_hint`), a peer's timeout (`on_silence`) or the deadline. The state
 //! machine returns the requests to send next. It uses no clock and no randomness. It counts replies
 //! for each write set ([`Replies`]), and a slot that moves has two of them.
 //!
@@ -15,7 +15,7 @@ mod read;
 mod replies;
 mod write;
 
-pub use import::{ImportMachine, ImportState, ImportTerms, ImportVerdict};
+pub use import::{ImportMachine, ImportOptions, ImportState, ImportVerdict};
 pub use read::{ReadMachine, ReadToSend};
 pub use replies::{QuorumState, Replies, Reply};
 pub use write::{WriteMachine, WriteState, WriteToSend};
@@ -27,11 +27,10 @@ pub type ReachabilityOf<'a> = &'a dyn Fn(NodeNum) -> Reachability;
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use ImportMachine as ImportFold;
-#[doc(hidden)]
-pub use ReadMachine as ReadFold;
-#[doc(hidden)]
-pub use WriteMachine as WriteFold;
+pub use {
+    ImportMachine as ImportFold, ImportOptions as ImportTerms, ReadMachine as ReadFold,
+    WriteMachine as WriteFold,
+};
 
 #[cfg(test)]
 pub(super) mod testing {
@@ -81,7 +80,7 @@ pub(super) mod testing {
 
     pub(super) fn record(version: Version, value: Option<&'static str>) -> Record {
         let content = value.map_or(Content::Tombstone, Content::value);
-        Record::seal(&key(), version, version.hlc, content)
+        Record::new(&key(), version, version.hlc, content)
     }
 
     pub(super) fn key() -> Key {

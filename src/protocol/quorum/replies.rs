@@ -229,7 +229,7 @@ impl<T> Replies<T> {
 
     /// Returns the replies of nodes that owned the slot before the current topology change.
     pub(crate) fn given_before_change(&self) -> impl Iterator<Item = (NodeNum, &T)> {
-        self.given().filter(|(n, _)| self.placement.kept(*n))
+        self.given().filter(|(n, _)| self.placement.was_home(*n))
     }
 
     /// Returns the replicas that replied, and the reason why each of the others did not.

@@ -27,7 +27,7 @@ fn touch(op: u8, condition: Condition, ttl_ms: u64) -> ProposerMachine {
 fn value(version: Version) -> Record {
     let content =
         Content::Value { bytes: "row".into(), content_type: None, expires_at_ms: Some(10) };
-    Record::seal(&key(), version, Hlc(5), content)
+    Record::new(&key(), version, Hlc(5), content)
 }
 
 /// Returns replicas that have the value, after or before its expiry.
@@ -181,7 +181,7 @@ fn touch_changes_only_the_expiry_and_needs_a_live_value() {
     let touched = replicas.cells[0].row.clone().unwrap();
     let content =
         Content::Value { bytes: "row".into(), content_type: None, expires_at_ms: Some(99) };
-    assert_eq!(touched, Record::seal(&key(), v(5, 2), Hlc(10), content));
+    assert_eq!(touched, Record::new(&key(), v(5, 2), Hlc(10), content));
 
     assert_eq!(
         result_of(&mut replicas, touch(2, Condition::default(), 0), 20, EVERYWHERE),

@@ -31,7 +31,7 @@ use super::promised_state::PromisedState;
 ///
 /// # Errors
 /// Propagates any error from `find`.
-pub fn found_results<E>(
+pub fn look_up_results<E>(
     idempotency_keys: &[u128],
     accepted: Option<&Accepted>,
     rows: u64,

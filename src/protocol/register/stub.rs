@@ -24,7 +24,7 @@ pub fn is_stub(record: &Record) -> bool {
 /// the value should be kept.
 ///
 /// Duplicates of up to `copy_bytes_max` bytes, including the key, are not worth rewriting.
-pub fn under_row(
+pub fn replace_if_redundant(
     key: &Key,
     accepted: &Accepted,
     (version, checksum): (Version, u64),
@@ -62,8 +62,12 @@ fn stub_of(key: &Key, record: &Record) -> Record {
     let bytes = record.checksum.to_le_bytes().to_vec().into();
     let content =
         Content::Value { bytes, content_type: None, expires_at_ms: Some(STUB_EXPIRES_AT_MS) };
-    Record::seal(key, record.version, record.written, content)
+    Record::new(key, record.version, record.written, content)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use replace_if_redundant as under_row;
 
 #[cfg(test)]
 mod tests {
@@ -84,7 +88,7 @@ mod tests {
             (record(v(5, 2), "rival"), 6, false),
             (record(v(6, 0), "newer"), 6, false),
         ] {
-            let stub = under_row(
+            let stub = replace_if_redundant(
                 &key(),
                 &state(accepted.clone()),
                 (row.version, row.checksum),

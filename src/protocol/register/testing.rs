@@ -7,7 +7,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::proposer::{ProposerMachine, ProposerStep};
-use super::{accept, found_results, prepare};
+use super::{accept, look_up_results, prepare};
 use crate::peers::median_clock::MedianTime;
 use crate::quorum::testing::all_up;
 pub(super) use crate::quorum::testing::{nodes, placement};
@@ -55,7 +55,7 @@ impl Cell {
 
         let rows = other_results + self.results.len() as u64;
         let find = |key| Ok::<_, ()>(self.results.iter().rfind(|r| r.request.key == key).copied());
-        let results = found_results(results_of, accepted.as_ref(), rows, find).unwrap();
+        let results = look_up_results(results_of, accepted.as_ref(), rows, find).unwrap();
 
         let promise = Promise { accepted, record: self.row.clone(), floor: self.floor, results };
         ReplicaReply::Promised(Box::new(promise))
@@ -194,7 +194,7 @@ impl Replicas {
             } else {
                 Err(PeerError::TimedOut)
             };
-            let step = machine.on_answer(node, reply, self.now, &all_up);
+            let step = machine.on_reply(node, reply, self.now, &all_up);
             if step != ProposerStep::Wait {
                 return step;
             }
@@ -284,7 +284,7 @@ pub(super) fn key() -> Key {
 }
 
 pub(super) fn record(version: Version, value: &'static str) -> Record {
-    Record::seal(&key(), version, version.hlc, Content::value(value))
+    Record::new(&key(), version, version.hlc, Content::value(value))
 }
 
 pub(super) fn v(hlc: u64, rmw: u32) -> Version {

@@ -85,8 +85,8 @@ pub struct HandoffSchedule {
 
 impl HandoffSchedule {
     /// Returns the targets whose delivery should start now. Each delivery counts as running until
-    /// [`Self::ended`] is called. `routes` must list every target that has hints, with a route that
-    /// at least some of them can take. All other targets are forgotten.
+    /// [`Self::on_delivery_finished`] is called. `routes` must list every target that has hints,
+    /// with a route that at least some of them can take. All other targets are forgotten.
     pub fn start(&mut self, routes: &[(NodeNum, HintRoute)], now_ms: u64) -> Vec<NodeNum> {
         self.targets
             .retain(|node, target| target.is_running || routes.iter().any(|(n, _)| n == node));
@@ -109,7 +109,7 @@ impl HandoffSchedule {
     }
 
     /// Records that a delivery has finished, and backs off if it failed. `random` provides jitter.
-    pub fn ended(&mut self, node: NodeNum, ok: bool, now_ms: u64, random: u64) {
+    pub fn on_delivery_finished(&mut self, node: NodeNum, ok: bool, now_ms: u64, random: u64) {
         let Some(target) = self.targets.get_mut(&node) else { return };
         target.is_running = false;
 
@@ -152,7 +152,7 @@ mod tests {
 
     use super::HintRoute::{Blocked, Direct, Rerouted};
     use super::*;
-    use crate::topology::testing::founded;
+    use crate::topology::testing::initial_topology;
 
     const A: NodeNum = NodeNum(1);
     const B: NodeNum = NodeNum(2);
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(schedule.start(&[(A, Direct), (B, Blocked)], 0), [A]);
         assert_eq!(schedule.start(&[(A, Direct), (B, Direct)], 1), [B]);
         assert_eq!(schedule.start(&[(A, Direct), (B, Direct)], 2), []);
-        schedule.ended(A, true, 3, 0);
+        schedule.on_delivery_finished(A, true, 3, 0);
         assert_eq!(schedule.start(&[(A, Direct), (B, Direct)], 3), [A]);
     }
 
@@ -176,7 +176,7 @@ mod tests {
             for _ in 0..12 {
                 assert_eq!(schedule.start(&[(A, Direct)], now), [A]);
                 assert_eq!(schedule.next_ms(), None);
-                schedule.ended(A, false, now, random);
+                schedule.on_delivery_finished(A, false, now, random);
                 let next = schedule.next_ms().unwrap();
                 assert_eq!(schedule.start(&[(A, Direct)], next - 1), []);
                 waits.push(next - now);
@@ -198,7 +198,7 @@ mod tests {
         for _ in 0..10 {
             let at = schedule.next_ms().unwrap_or(0);
             schedule.start(&[(A, Direct)], at);
-            schedule.ended(A, false, at, 0);
+            schedule.on_delivery_finished(A, false, at, 0);
         }
 
         let now = schedule.next_ms().unwrap() - 1_000;
@@ -211,11 +211,11 @@ mod tests {
     fn direct_delivery_does_not_wait_after_a_failed_reroute() {
         let mut schedule = HandoffSchedule::default();
         assert_eq!(schedule.start(&[(A, Rerouted)], 0), [A]);
-        schedule.ended(A, false, 0, u64::MAX);
+        schedule.on_delivery_finished(A, false, 0, u64::MAX);
         assert_eq!(schedule.start(&[(A, Rerouted)], 1), []);
         assert_eq!(schedule.start(&[(A, Direct)], 1), [A]);
 
-        schedule.ended(A, false, 1, u64::MAX);
+        schedule.on_delivery_finished(A, false, 1, u64::MAX);
         assert_eq!(
             schedule.start(&[(A, Rerouted)], 2),
             [],
@@ -229,7 +229,7 @@ mod tests {
     /// Returns a ring of members 1 to 4 with two copies. `change` may move slot 0 away from members
     /// 2 and 3.
     fn ring(change: impl FnOnce(&mut Topology)) -> Ring {
-        let mut topology = founded(4, 2);
+        let mut topology = initial_topology(4, 2);
         topology.ring[0] = vec![NodeNum(2), NodeNum(3)];
         change(&mut topology);
         Ring::new(Arc::new(topology))
@@ -312,9 +312,9 @@ mod tests {
         let mut schedule = HandoffSchedule::default();
         schedule.start(&[(A, Direct)], 0);
         schedule.start(&[], 0);
-        schedule.ended(A, false, 0, 0);
+        schedule.on_delivery_finished(A, false, 0, 0);
         schedule.start(&[], 0);
         assert_eq!(schedule.next_ms(), None);
-        schedule.ended(A, true, 0, 0);
+        schedule.on_delivery_finished(A, true, 0, 0);
     }
 }

@@ -15,10 +15,10 @@
 //! #         Some(self.leaves(slot)?.into_iter().sum())
 //! #     }
 //! #     fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>> {
-//! #         let mut sums = vec![HashSum::default(); Leaf::IN_SLOT];
+//! #         let mut sums = vec![HashSum::default(); Leaf::PER_SLOT];
 //! #         for &token in self.0.iter().filter(|token| token.slot() == slot) {
 //! #             let hash = HashSum::of(token, &Version::default(), 0);
-//! #             sums[Leaf::of(token).within_slot()].add(hash);
+//! #             sums[Leaf::of(token).index_in_slot()].add(hash);
 //! #         }
 //! #         Some(sums)
 //! #     }
@@ -63,7 +63,7 @@ pub const IN_FLIGHT_MS: u64 = 5_000;
 
 /// Returns the slots that both nodes replicate. Moving slots are excluded, because a slot transfer
 /// brings their new replicas up to date.
-pub fn shared(ring: &Ring, one: NodeNum, other: NodeNum) -> SlotSet {
+pub fn shared_slots(ring: &Ring, one: NodeNum, other: NodeNum) -> SlotSet {
     let is_shared = |slot: &Slot| match &ring.placement(*slot).write_sets[..] {
         [homes] => homes.contains(&one) && homes.contains(&other),
         _ => false,
@@ -84,11 +84,11 @@ pub trait SlotSums {
 /// Returns the digests of each span's sixteen children in order, counting only `slots`. A slot
 /// whose sums are being recomputed counts as empty, and so shows up as a difference.
 pub fn digests(sums: &dyn SlotSums, slots: &SlotSet, spans: &[Span]) -> Vec<Digest> {
-    let mut digests = Vec::with_capacity(spans.len() * Span::PARTS);
+    let mut digests = Vec::with_capacity(spans.len() * Span::FANOUT);
 
     // The spans of one slot are adjacent, so its leaves are fetched once for all of them.
     let mut cached_leaves: Option<(Slot, Vec<HashSum>)> = None;
-    for part in spans.iter().flat_map(|span| span.parts()) {
+    for part in spans.iter().flat_map(|span| span.children()) {
         let sum = match part.slot() {
             // The top level: a chunk of sixteen slots.
             None => slots_in_span(part)
@@ -104,7 +104,7 @@ pub fn digests(sums: &dyn SlotSums, slots: &SlotSet, spans: &[Span]) -> Vec<Dige
                     cached_leaves = Some((slot, sums.leaves(slot).unwrap_or_default()));
                 }
                 let leaves = cached_leaves.as_ref().map_or(&[][..], |(_, leaves)| leaves);
-                part.leaves().filter_map(|leaf| leaves.get(leaf.within_slot()).copied()).sum()
+                part.leaves().filter_map(|leaf| leaves.get(leaf.index_in_slot()).copied()).sum()
             }
         };
         digests.push(sum.digest());
@@ -120,7 +120,7 @@ fn slots_in_span(part: Span) -> impl Iterator<Item = Slot> {
 
 /// Returns the parts of these spans whose digests differ, in order.
 pub fn differing(spans: &[Span], ours: &[Digest], theirs: &[Digest]) -> Vec<Span> {
-    let parts = spans.iter().flat_map(|span| span.parts());
+    let parts = spans.iter().flat_map(|span| span.children());
     let pairs = ours.iter().zip(theirs);
     parts.zip(pairs).filter(|(_, (ours, theirs))| ours != theirs).map(|(part, _)| part).collect()
 }
@@ -210,7 +210,7 @@ pub type LeafBatch<'a> = (&'a [Leaf], &'a [(LeafEntry, Key)]);
 
 /// Splits a slot's leaves and their `entries` into batches of at most `entries_max` records. A leaf
 /// is never split, even if it exceeds the limit. `entries` must be sorted by token.
-pub fn lots<'a>(
+pub fn split_into_batches<'a>(
     leaves: &'a [Leaf],
     entries: &'a [(LeafEntry, Key)],
     entries_max: usize,
@@ -236,6 +236,10 @@ pub fn lots<'a>(
     }
     batches
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {shared_slots as shared, split_into_batches as lots};
 
 #[cfg(test)]
 mod tests {
@@ -352,13 +356,16 @@ mod tests {
         let leaves = [Leaf(0), Leaf(1), Leaf(2), Leaf(3)];
         let entries = side.entries();
         let sizes = |max| {
-            lots(&leaves, &entries, max).iter().map(|(l, h)| (l.len(), h.len())).collect::<Vec<_>>()
+            split_into_batches(&leaves, &entries, max)
+                .iter()
+                .map(|(l, h)| (l.len(), h.len()))
+                .collect::<Vec<_>>()
         };
 
         assert_eq!(sizes(100), [(4, 10)]);
         assert_eq!(sizes(8), [(2, 8), (2, 2)]);
         assert_eq!(sizes(1), [(1, 4), (1, 4), (1, 2), (1, 0)]);
-        assert!(lots(&[], &[], 1).is_empty());
+        assert!(split_into_batches(&[], &[], 1).is_empty());
     }
 
     fn side() -> impl Strategy<Value = Side> {
@@ -394,7 +401,7 @@ mod tests {
 
             let mut found = Differences::default();
             let mut listed = 0;
-            for (batch, entries) in lots(&leaves, &ours, 3) {
+            for (batch, entries) in split_into_batches(&leaves, &ours, 3) {
                 let theirs: Vec<LeafEntry> = theirs
                     .iter()
                     .map(|(e, _)| *e)

@@ -30,7 +30,7 @@ pub fn has_missed(topology: &Topology, own: &SlotFloor, floor: Hlc) -> bool {
 }
 
 /// Whether the node has owned the slot since before any pending change.
-pub fn is_settled_replica(topology: &Topology, node: NodeNum, slot: Slot) -> bool {
+pub fn is_established_replica(topology: &Topology, node: NodeNum, slot: Slot) -> bool {
     topology.previous_replicas(slot).unwrap_or(topology.home_replicas(slot)).contains(&node)
 }
 
@@ -40,7 +40,7 @@ pub struct ReportedFloors(BTreeMap<InstanceId, (Epoch, BTreeMap<Slot, Hlc>)>);
 
 /// The slots in which a replica has missed a floor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Missed {
+pub struct MissedFloors {
     pub slots: SlotSet,
     /// For each of these slots, the members that it can be copied from.
     pub sources: Vec<(Slot, NodeNum)>,
@@ -56,7 +56,7 @@ impl ReportedFloors {
 
     /// Discards the floor that an instance reported, once the slot has been copied from it. The
     /// report may have been out of date by the time of the transfer.
-    pub fn transferred(&mut self, slot: Slot, from: InstanceId) {
+    pub fn on_slot_transferred(&mut self, slot: Slot, from: InstanceId) {
         if let Some((_, floors)) = self.0.get_mut(&from) {
             floors.remove(&slot);
         }
@@ -68,8 +68,8 @@ impl ReportedFloors {
         topology: &Topology,
         me: NodeNum,
         own: impl Fn(Slot) -> SlotFloor,
-    ) -> Missed {
-        let mut missed = Missed::default();
+    ) -> MissedFloors {
+        let mut missed = MissedFloors::default();
         for (instance, (epoch, floors)) in &self.0 {
             let member = topology.members.iter().find(|member| member.instance == *instance);
             for (slot, floor) in floors {
@@ -77,7 +77,7 @@ impl ReportedFloors {
                     continue;
                 }
 
-                let is_replica = |node| is_settled_replica(topology, node, *slot);
+                let is_replica = |node| is_established_replica(topology, node, *slot);
                 if *epoch > topology.epoch {
                     // Our topology may have been rolled back too, in which case its pending change
                     // may have completed long ago.
@@ -97,14 +97,18 @@ impl ReportedFloors {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {MissedFloors as Missed, is_established_replica as is_settled_replica};
+
 #[cfg(test)]
 mod tests {
     use a3_types::Floor;
 
     use super::*;
     use crate::topology::change::{TopologyRequest, begin};
-    use crate::topology::consensus::replaced;
-    use crate::topology::testing::{founded, newcomer};
+    use crate::topology::consensus::with_replacement;
+    use crate::topology::testing::{initial_topology, newcomer};
 
     const FLOOR: Hlc = Hlc(50);
 
@@ -117,7 +121,7 @@ mod tests {
     }
 
     /// Returns what a node without floors has missed after these reports.
-    fn missed(topology: &Topology, me: u16, reports: &[DiskReport]) -> Missed {
+    fn missed(topology: &Topology, me: u16, reports: &[DiskReport]) -> MissedFloors {
         let mut reported = ReportedFloors::default();
         for report in reports {
             reported.insert(report);
@@ -130,7 +134,7 @@ mod tests {
         let sealed = |at| SlotFloor { sealed: Hlc(at), ..SlotFloor::default() };
         let floor = Floor { written: FLOOR, ..Floor::default() };
         let transferred = SlotFloor { floor, ..SlotFloor::default() };
-        let topology = founded(3, 3);
+        let topology = initial_topology(3, 3);
 
         let found =
             [sealed(49), sealed(50), transferred].map(|own| has_missed(&topology, &own, FLOOR));
@@ -142,33 +146,34 @@ mod tests {
 
     #[test]
     fn only_shared_slots_are_missed() {
-        let topology = founded(3, 2);
+        let topology = initial_topology(3, 2);
         let shared =
             || Slot::all().filter(|slot| !topology.home_replicas(*slot).contains(&NodeNum(3)));
         let sources = shared().map(|slot| (slot, NodeNum(1))).collect();
         assert_eq!(
             missed(&topology, 2, &[report(&topology)]),
-            Missed { slots: shared().collect(), sources }
+            MissedFloors { slots: shared().collect(), sources }
         );
     }
 
     #[test]
     fn member_that_gains_a_slot_has_missed_only_a_floor_of_a_later_epoch() {
-        let joining = begin(&founded(3, 3), &TopologyRequest::Join(newcomer(4, 4))).unwrap();
-        assert_eq!(missed(&joining, 4, &[report(&joining)]), Missed::default());
+        let joining =
+            begin(&initial_topology(3, 3), &TopologyRequest::Join(newcomer(4, 4))).unwrap();
+        assert_eq!(missed(&joining, 4, &[report(&joining)]), MissedFloors::default());
 
         let later = DiskReport { epoch: Epoch(9), ..report(&joining) };
-        let waits = Missed { slots: joining.moving_slots().collect(), sources: Vec::new() };
+        let waits = MissedFloors { slots: joining.moving_slots().collect(), sources: Vec::new() };
         assert_eq!(missed(&joining, 4, &[later]), waits);
     }
 
     #[test]
     fn replica_stops_waiting_for_a_floor_that_is_lost() {
-        let topology = founded(3, 3);
-        let without_it = replaced(&topology, &newcomer(1, 11)).unwrap();
-        assert_eq!(missed(&without_it, 2, &[report(&topology)]), Missed::default());
+        let topology = initial_topology(3, 3);
+        let without_it = with_replacement(&topology, &newcomer(1, 11)).unwrap();
+        assert_eq!(missed(&without_it, 2, &[report(&topology)]), MissedFloors::default());
 
         let rebuilding = DiskReport { floors: Vec::new(), ..report(&topology) };
-        assert_eq!(missed(&topology, 2, &[report(&topology), rebuilding]), Missed::default());
+        assert_eq!(missed(&topology, 2, &[report(&topology), rebuilding]), MissedFloors::default());
     }
 }

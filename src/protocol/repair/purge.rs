@@ -280,7 +280,7 @@ mod tests {
             accepted: Some(Accepted {
                 ballot: Ballot { hlc: Hlc(hlc), writer: Writer(1) },
                 op: OpId(uuid::Uuid::nil()),
-                record: written.map(|v| Record::seal(&key, version(v), Hlc(v), content.clone())),
+                record: written.map(|v| Record::new(&key, version(v), Hlc(v), content.clone())),
                 recent: IdempotencyHistory::NONE,
             }),
         };

@@ -41,7 +41,7 @@ pub struct RolledBack {
 
 /// The rollback counters that arrived with a peer's message.
 #[derive(Clone, Copy, Debug)]
-pub struct MarksHeard {
+pub struct ReceivedMarks {
     pub from: (NodeNum, InstanceId),
     /// The sender's own mark.
     pub mark: Option<u64>,
@@ -76,7 +76,7 @@ impl Marks {
     ///
     /// # Errors
     /// Fails if the message proves that this node's disk was rolled back.
-    pub fn receive(&mut self, received: &MarksHeard, own: u64) -> Result<(), RolledBack> {
+    pub fn receive(&mut self, received: &ReceivedMarks, own: u64) -> Result<(), RolledBack> {
         let (member, instance) = received.from;
         let known = self.peers.get(&instance).copied().unwrap_or_default();
         if let Some(remembered) = received.remembered {
@@ -98,7 +98,7 @@ impl Marks {
     ///
     /// # Errors
     /// Fails if the report proves that this node's disk was rolled back.
-    pub fn receive_passed_on(
+    pub fn receive_relayed(
         &mut self,
         report: &DiskReport,
         me: InstanceId,
@@ -119,7 +119,7 @@ impl Marks {
     }
 
     /// Returns the highest known mark of each other member.
-    pub fn to_pass_on(&self, topology: &Topology) -> Vec<(InstanceId, u64)> {
+    pub fn marks_to_relay(&self, topology: &Topology) -> Vec<(InstanceId, u64)> {
         let instances = topology.members.iter().map(|member| member.instance);
         let known = instances.filter_map(|instance| Some((instance, self.peers.get(&instance)?)));
         let marks = known.map(|(instance, peer)| (instance, peer.mark.max(peer.relayed_mark)));
@@ -190,19 +190,23 @@ pub fn only_copies(ring: &Ring, me: NodeNum) -> Vec<Slot> {
     Slot::all().filter(is_only_copy).collect()
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ReceivedMarks as MarksHeard;
+
 #[cfg(test)]
 mod tests {
     use uuid::Uuid;
 
     use super::*;
     use crate::topology::change::{TopologyRequest, begin};
-    use crate::topology::testing::{founded, newcomer};
+    use crate::topology::testing::{initial_topology, newcomer};
 
     const ONE: InstanceId = InstanceId(Uuid::from_u128(1));
     const TWO: InstanceId = InstanceId(Uuid::from_u128(2));
 
-    fn received(from: InstanceId, mark: u64, remembered: Option<u64>) -> MarksHeard {
-        MarksHeard { from: (NodeNum(7), from), mark: Some(mark), remembered }
+    fn received(from: InstanceId, mark: u64, remembered: Option<u64>) -> ReceivedMarks {
+        ReceivedMarks { from: (NodeNum(7), from), mark: Some(mark), remembered }
     }
 
     #[test]
@@ -250,32 +254,32 @@ mod tests {
 
     #[test]
     fn relayed_mark_reveals_a_rollback_without_false_alarms() {
-        let topology = founded(3, 3);
+        let topology = initial_topology(3, 3);
         let [first, older, third] = [0, 1, 2].map(|at| topology.members[at].instance);
         let report = |marks: &Marks, instance| DiskReport {
             node: NodeNum(7),
             instance,
             epoch: topology.epoch,
-            marks: marks.to_pass_on(&topology),
+            marks: marks.marks_to_relay(&topology),
             floors: Vec::new(),
         };
 
         let mut running = Marks::new(0);
         let mut restarted = Marks::new(0);
         running.receive(&received(older, 105, Some(0)), 0).unwrap();
-        restarted.receive_passed_on(&report(&running, third), first, None).unwrap();
+        restarted.receive_relayed(&report(&running, third), first, None).unwrap();
         assert_eq!(restarted.remembered(older), 0, "the mark may be from the node's current run");
 
         let relayed = report(&restarted, first);
         assert_eq!(
-            Marks::new(100).receive_passed_on(&relayed, older, None),
+            Marks::new(100).receive_relayed(&relayed, older, None),
             Err(RolledBack { member: NodeNum(7), remembered: 105, held: 100 })
         );
-        assert_eq!(Marks::new(100).receive_passed_on(&relayed, older, Some(105)), Ok(()));
+        assert_eq!(Marks::new(100).receive_relayed(&relayed, older, Some(105)), Ok(()));
     }
 
     fn ring(members: u16, rf: u8) -> Ring {
-        Ring::new(founded(members, rf).into())
+        Ring::new(initial_topology(members, rf).into())
     }
 
     #[test]
@@ -318,7 +322,7 @@ mod tests {
         let rollback = RolledBack { member: NodeNum(2), remembered: 70, held: 3 };
         let joining = |members| {
             let join = TopologyRequest::Join(newcomer(members + 1, 99));
-            Ring::new(begin(&founded(members, 1), &join).unwrap().into())
+            Ring::new(begin(&initial_topology(members, 1), &join).unwrap().into())
         };
         let keeps_instance = |members, me| {
             let renewal = renewal(&joining(members), NodeNum(me), rollback);

@@ -19,7 +19,7 @@
 //! committed topology from any of them.
 //!
 //! Caveat: if the proposer is permanently lost between acceptance and commit, the others wait,
-//! since no node can know whether it committed. [`BootstrapMachine::waiting`] then reports a
+//! since no node can know whether it committed. [`BootstrapMachine::waiting_reason`] then reports a
 //! missing node. No data was stored by then, so the data directories may be deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +53,7 @@ pub enum JoinMode {
     #[default]
     Any,
     /// Like `Any`, but the instance never takes part in a bootstrap.
-    Later,
+    JoinOnly,
     /// Join as a new member. The node number must be unused.
     New,
     /// Replace the member that has the same node number.
@@ -65,14 +65,14 @@ impl JoinMode {
     ///
     /// # Errors
     /// Fails if a new member's number is taken, or if there is no member to replace.
-    pub fn check_granted(
+    pub fn check_allowed(
         self,
         topology: &Topology,
         me: &Announcement,
     ) -> Result<(), BootstrapConflict> {
         let cluster = topology.cluster_id;
         let node = me.node;
-        let members = || list(topology.members.iter().map(|m| &m.node));
+        let members = || format_nodes(topology.members.iter().map(|m| &m.node));
 
         match (self, topology.member(node)) {
             (JoinMode::New, Some(member)) if member.instance != me.instance => {
@@ -133,7 +133,7 @@ impl BootstrapMachine {
 
     /// Records another node's announcement. Conflicts are ignored here, because an announcement may
     /// be stale, and only a reply proves that the other node is still alive.
-    pub fn announced(&mut self, other: Announcement, now: Duration) {
+    pub fn on_announcement(&mut self, other: Announcement, now: Duration) {
         self.reported_addresses.insert(other.mesh_address.clone(), now);
         if other.node != self.me.node && self.mismatch(&other).is_none() {
             self.record_announcement(other, now);
@@ -144,7 +144,7 @@ impl BootstrapMachine {
     ///
     /// # Errors
     /// Fails if the two nodes have the same number or incompatible settings.
-    pub fn answered(
+    pub fn on_reply(
         &mut self,
         address: &str,
         announcements: Vec<Announcement>,
@@ -179,12 +179,12 @@ impl BootstrapMachine {
     }
 
     /// Records that a request to an address failed or timed out.
-    pub fn failed(&mut self, address: &str, reason: String) {
+    pub fn on_failure(&mut self, address: &str, reason: String) {
         self.failures.insert(address.to_owned(), reason);
     }
 
     /// Records that the node at `address` knows of an existing cluster.
-    pub fn member_heard(&mut self, address: &str, now: Duration) {
+    pub fn on_existing_cluster(&mut self, address: &str, now: Duration) {
         self.expire(now);
         self.members.insert(address.to_owned(), now);
         self.has_seen_cluster = true;
@@ -197,7 +197,7 @@ impl BootstrapMachine {
     }
 
     /// Forgets failures at addresses that are no longer in use, for example after a DNS change.
-    pub fn keep_failures_at(&mut self, addresses: &BTreeSet<String>) {
+    pub fn retain_failures(&mut self, addresses: &BTreeSet<String>) {
         self.failures.retain(|address, _| addresses.contains(address));
     }
 
@@ -238,7 +238,7 @@ impl BootstrapMachine {
     }
 
     /// Returns this node's announcement, followed by those of its peers.
-    pub fn heard(&self) -> Vec<Announcement> {
+    pub fn announcements(&self) -> Vec<Announcement> {
         std::iter::once(&self.me)
             .chain(self.peers.values().map(|peer| &peer.announcement))
             .cloned()
@@ -254,7 +254,7 @@ impl BootstrapMachine {
         let lower = sender.min(self.me.node);
         let involves_lowest = self.peers.keys().next().is_none_or(|(lowest, _)| lower <= *lowest);
         if involves_lowest || self.peers.len() < LARGE_CLUSTER_PEERS_MIN {
-            self.heard()
+            self.announcements()
         } else {
             vec![self.me.clone()]
         }
@@ -273,7 +273,7 @@ impl BootstrapMachine {
 
     /// Returns how long to wait before bootstrapping a single-node cluster, or `None` if this node
     /// must not do so. All seeds must point to this node, and no member may have contacted it.
-    pub fn alone_after(&self, seeds: &[String]) -> Option<Duration> {
+    pub fn solo_bootstrap_delay(&self, seeds: &[String]) -> Option<Duration> {
         // Only a loopback address is certain to point to this node. A DNS name or a load balancer
         // may lead to a different node next time.
         let is_own = |seed: &String| {
@@ -291,7 +291,7 @@ impl BootstrapMachine {
     /// Returns the first members of a new cluster, if this node must propose it. This node must
     /// have the lowest number, and exactly `CLUSTER_SIZE` instances must have received each other's
     /// announcements. A node never bootstraps alone this way.
-    pub fn ready(&self, now: Duration) -> Option<Vec<Announcement>> {
+    pub fn founders_to_propose(&self, now: Duration) -> Option<Vec<Announcement>> {
         let instances: BTreeSet<NodeInstance> =
             self.peers.keys().copied().chain([self.me.node_instance()]).collect();
         let numbers: BTreeSet<NodeNum> = instances.iter().map(|(node, _)| *node).collect();
@@ -310,14 +310,14 @@ impl BootstrapMachine {
             return None;
         }
 
-        let mut founders = self.heard();
+        let mut founders = self.announcements();
         founders.sort_by_key(|founder| founder.node);
         Some(founders)
     }
 
     /// Tells the operator what this node is waiting for, and which addresses it cannot reach. The
     /// text is worded to follow the name of the node.
-    pub fn waiting(&self) -> String {
+    pub fn waiting_reason(&self) -> String {
         let mut text = self.describe_blocker();
         for (address, reason) in &self.failures {
             text.push_str(&format!("; {address} {reason}"));
@@ -350,7 +350,7 @@ impl BootstrapMachine {
         }
 
         let size = usize::from(self.me.cluster_size);
-        let names = list(by_number.keys());
+        let names = format_nodes(by_number.keys());
         if size < 2 {
             "is waiting for a seed that already belongs to a cluster (a node with other nodes in \
              SEEDS never bootstraps on its own; to create a cluster, set CLUSTER_SIZE to the \
@@ -380,7 +380,7 @@ fn is_loopback(address: &str) -> bool {
 }
 
 /// Formats nodes as a comma-separated list, such as `n1, n2`.
-pub fn list<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> String {
+pub fn format_nodes<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> String {
     nodes.into_iter().map(NodeNum::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -500,7 +500,7 @@ pub fn may_serve(
         }),
         None => {
             let node = me.node;
-            let members = list(topology.members.iter().map(|m| &m.node));
+            let members = format_nodes(topology.members.iter().map(|m| &m.node));
             Err(match cluster {
                 Some(cluster) => BootstrapConflict::Removed {
                     cluster,
@@ -517,4 +517,4 @@ pub fn may_serve(
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use BootstrapMachine as BootstrapFold;
+pub use {BootstrapMachine as BootstrapFold, format_nodes as list};

@@ -36,7 +36,7 @@ pub enum InvalidChange {
     #[error("{0} is already a member")]
     Member(NodeNum),
     #[error("the change would have no effect")]
-    Nothing,
+    NoEffect,
     #[error("another topology change is in progress: {0}")]
     UnderWay(String),
     #[error(
@@ -71,9 +71,9 @@ pub enum InvalidChange {
     #[error("{what} must be between {low} and {high}")]
     OutOfRange { what: &'static str, low: u64, high: u64 },
     #[error("the cluster already has {MEMBERS_MAX} members, which is the maximum")]
-    TooMany,
+    TooManyMembers,
     #[error("the cluster has run out of writer numbers")]
-    Exhausted,
+    WritersExhausted,
     #[error("a recovery cannot be aborted; it finishes once all copies have been restored")]
     Recovery,
 }
@@ -118,7 +118,10 @@ pub fn begin(topology: &Topology, request: &TopologyRequest) -> Result<Topology,
 /// # Errors
 /// Fails like [`begin`], or if the member holds the only copy of a slot, because the change could
 /// then never complete.
-pub fn begin_without(topology: &Topology, leaver: NodeNum) -> Result<Topology, InvalidChange> {
+pub fn begin_dead_member_removal(
+    topology: &Topology,
+    leaver: NodeNum,
+) -> Result<Topology, InvalidChange> {
     let next = begin(topology, &TopologyRequest::Leave(leaver))?;
 
     let holds_only_copy = topology
@@ -153,7 +156,7 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
 
             let before = std::mem::replace(&mut next.members[index].weight, *weight);
             if before == *weight {
-                Err(InvalidChange::Nothing)
+                Err(InvalidChange::NoEffect)
             } else {
                 Ok(TopologyChange::Weight { node: *node, before })
             }
@@ -170,7 +173,7 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
 
             let before = std::mem::replace(&mut next.members[index].zone, zone.clone());
             if before == *zone {
-                Err(InvalidChange::Nothing)
+                Err(InvalidChange::NoEffect)
             } else {
                 Ok(TopologyChange::Zone { node: *node, before })
             }
@@ -187,7 +190,7 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
 
             let before = std::mem::replace(&mut next.rf, *rf);
             if before == *rf {
-                Err(InvalidChange::Nothing)
+                Err(InvalidChange::NoEffect)
             } else {
                 Ok(TopologyChange::ReplicationFactor)
             }
@@ -201,11 +204,11 @@ fn join(next: &mut Topology, newcomer: &Announcement) -> Result<TopologyChange, 
         return Err(InvalidChange::Member(newcomer.node));
     }
     if next.members.len() >= MEMBERS_MAX {
-        return Err(InvalidChange::TooMany);
+        return Err(InvalidChange::TooManyMembers);
     }
 
     let writer = next.next_writer;
-    next.next_writer = Writer(writer.0.checked_add(1).ok_or(InvalidChange::Exhausted)?);
+    next.next_writer = Writer(writer.0.checked_add(1).ok_or(InvalidChange::WritersExhausted)?);
     next.members.push(newcomer.to_member(writer));
     next.members.sort_by_key(|m| m.node);
     Ok(TopologyChange::Join { node: newcomer.node })
@@ -290,6 +293,10 @@ pub(super) fn is_change_step(topology: &Topology, proposal: &Topology) -> bool {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use begin_dead_member_removal as begin_without;
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -299,11 +306,11 @@ mod tests {
 
     use super::*;
     use crate::topology::ring::Ring;
-    use crate::topology::testing::{founded, newcomer};
+    use crate::topology::testing::{initial_topology, newcomer};
 
     #[test]
     fn joining_member_gets_its_share_alongside_the_old_replicas() {
-        let old = founded(3, 2);
+        let old = initial_topology(3, 2);
         let next = begin(&old, &TopologyRequest::Join(newcomer(4, 4))).unwrap();
         next.check().unwrap();
 
@@ -342,7 +349,7 @@ mod tests {
 
     #[test]
     fn leaving_node_is_a_member_until_the_change_is_complete() {
-        let old = founded(4, 3);
+        let old = initial_topology(4, 3);
         let next = begin(&old, &TopologyRequest::Leave(NodeNum(2))).unwrap();
         next.check().unwrap();
         assert!(next.member(NodeNum(2)).is_some());
@@ -356,7 +363,7 @@ mod tests {
 
     #[test]
     fn invalid_changes_are_rejected() {
-        let old = founded(3, 3);
+        let old = initial_topology(3, 3);
         let rejection = |request: TopologyRequest| begin(&old, &request).unwrap_err();
 
         assert_eq!(
@@ -379,7 +386,7 @@ mod tests {
             rejection(TopologyRequest::ReplicationFactor(0)),
             InvalidChange::OutOfRange { .. }
         ));
-        assert_eq!(rejection(TopologyRequest::Weight(NodeNum(1), 1)), InvalidChange::Nothing);
+        assert_eq!(rejection(TopologyRequest::Weight(NodeNum(1), 1)), InvalidChange::NoEffect);
         assert_eq!(
             rejection(TopologyRequest::Weight(NodeNum(1), 0)),
             InvalidChange::TooFew { rf: 3, left: 2 }
@@ -390,16 +397,16 @@ mod tests {
         ));
 
         assert_eq!(
-            begin_without(&founded(4, 1), NodeNum(4)),
+            begin_dead_member_removal(&initial_topology(4, 1), NodeNum(4)),
             Err(InvalidChange::OnlyCopy(NodeNum(4)))
         );
         assert_eq!(
-            begin_without(&founded(2, 2), NodeNum(2)),
+            begin_dead_member_removal(&initial_topology(2, 2), NodeNum(2)),
             Err(InvalidChange::TooFew { rf: 2, left: 1 })
         );
         for rf in [2, 3] {
             assert!(
-                begin_without(&founded(4, rf), NodeNum(4)).is_ok(),
+                begin_dead_member_removal(&initial_topology(4, rf), NodeNum(4)).is_ok(),
                 "another copy of each slot is left"
             );
         }
@@ -427,7 +434,7 @@ mod tests {
         fn only_valid_steps_are_accepted(
             requests in prop::collection::vec((requests(), any::<bool>()), 1..12),
         ) {
-            let mut current = founded(3, 2);
+            let mut current = initial_topology(3, 2);
             for (request, aborted) in requests {
                 let Ok(next) = begin(&current, &request) else { continue };
                 prop_assert!(next.check().is_ok(), "{:?}", next.check());

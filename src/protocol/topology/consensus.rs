@@ -29,7 +29,7 @@ use a3_types::{
 
 /// Returns the topology in which the new instance replaces the member of the same number. `None` if
 /// no member has that number, or if the instance is already that member.
-pub fn replaced(topology: &Topology, newcomer: &Announcement) -> Option<Topology> {
+pub fn with_replacement(topology: &Topology, newcomer: &Announcement) -> Option<Topology> {
     let mut next = topology.clone();
     let member = next
         .members
@@ -105,7 +105,7 @@ fn is_replacement_step(topology: &Topology, proposal: &Topology) -> bool {
     let Some(member) = proposal.member(node) else { return false };
 
     let newcomer = super::change::announcement_of(member, topology.rf);
-    replaced(topology, &newcomer).as_ref() == Some(proposal)
+    with_replacement(topology, &newcomer).as_ref() == Some(proposal)
 }
 
 fn is_feature_step(topology: &Topology, proposal: &Topology) -> bool {
@@ -194,10 +194,14 @@ impl VoteRound {
     }
 
     /// Returns the highest competing ballot that a voter has promised.
-    pub fn outbid(&self) -> Option<Ballot> {
+    pub fn preempted_by(&self) -> Option<Ballot> {
         self.preempted_by
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use with_replacement as replaced;
 
 #[cfg(test)]
 mod tests {
@@ -206,7 +210,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::topology::testing::{founded, newcomer};
+    use crate::topology::testing::{initial_topology, newcomer};
 
     fn ballot(hlc: u64, writer: u32) -> Ballot {
         Ballot { hlc: Hlc(hlc), writer: Writer(writer) }
@@ -214,21 +218,25 @@ mod tests {
 
     #[test]
     fn new_instance_keeps_the_slots_and_gets_a_new_writer_number() {
-        let old = founded(3, 2);
-        let next = replaced(&old, &newcomer(2, 20)).unwrap();
+        let old = initial_topology(3, 2);
+        let next = with_replacement(&old, &newcomer(2, 20)).unwrap();
         next.check().unwrap();
 
         let member = next.member(NodeNum(2)).unwrap();
         assert_eq!((member.writer, next.next_writer, next.epoch), (Writer(4), Writer(5), Epoch(2)));
         assert_eq!((&next.ring, replaced_members(&old, &next)), (&old.ring, vec![NodeNum(2)]));
-        assert_eq!(replaced(&old, &newcomer(2, 2)), None, "the instance is a member already");
-        assert_eq!(replaced(&old, &newcomer(9, 20)), None, "no member has this number");
+        assert_eq!(
+            with_replacement(&old, &newcomer(2, 2)),
+            None,
+            "the instance is a member already"
+        );
+        assert_eq!(with_replacement(&old, &newcomer(9, 20)), None, "no member has this number");
     }
 
     #[test]
     fn only_one_step_from_the_current_topology_gets_votes() {
-        let old = founded(3, 2);
-        let next = replaced(&old, &newcomer(2, 20)).unwrap();
+        let old = initial_topology(3, 2);
+        let next = with_replacement(&old, &newcomer(2, 20)).unwrap();
         let request_vote = |epoch, proposal: Option<&Topology>| {
             vote(&old, None, Epoch(epoch), ballot(1, 1), proposal)
         };
@@ -236,7 +244,7 @@ mod tests {
         assert!(request_vote(2, None).is_ok());
         assert_eq!(request_vote(3, None), Err(None));
 
-        let mut two = replaced(&next, &newcomer(3, 30)).unwrap();
+        let mut two = with_replacement(&next, &newcomer(3, 30)).unwrap();
         two.epoch = Epoch(2);
         let mut same_writer = next.clone();
         same_writer.members[1].writer = Writer(2);
@@ -253,23 +261,23 @@ mod tests {
     #[test]
     fn loss_is_one_step_and_raises_the_base_of_its_slots_only() {
         let slots = |numbers: [u8; 2]| numbers.map(Slot).into();
-        let first = with_loss(&founded(3, 1), slots([1, 2]), Hlc(50)).unwrap();
+        let first = with_loss(&initial_topology(3, 1), slots([1, 2]), Hlc(50)).unwrap();
         let second = with_loss(&first, slots([2, 3]), Hlc(7)).unwrap();
 
         assert!(is_next_epoch(&first, &second));
-        assert!(!is_next_epoch(&founded(3, 1), &second));
+        assert!(!is_next_epoch(&initial_topology(3, 1), &second));
         let second = Topology::decode(&second.encode()).unwrap();
         let bases = [0, 1, 2, 3].map(|slot| second.base_after_loss(Slot(slot)).hlc.0);
         assert_eq!(bases, [0, 50, 51, 51], "a base never falls, even if the clock does");
 
-        let mixed = Topology { features: Features::default(), ..founded(3, 1) };
+        let mixed = Topology { features: Features::default(), ..initial_topology(3, 1) };
         assert_eq!(with_loss(&mixed, slots([1, 2]), Hlc(50)), None);
     }
 
     #[test]
     fn votes_never_return_to_a_lower_ballot() {
-        let old = founded(3, 2);
-        let next = replaced(&old, &newcomer(2, 20)).unwrap();
+        let old = initial_topology(3, 2);
+        let next = with_replacement(&old, &newcomer(2, 20)).unwrap();
         let promised = vote(&old, None, Epoch(2), ballot(5, 1), None).unwrap();
         let request_vote =
             |ballot, proposal| vote(&old, Some(promised.clone()), Epoch(2), ballot, proposal);
@@ -292,7 +300,7 @@ mod tests {
     /// Runs proposers that may stop at any step, over messages that may be lost. Returns each
     /// topology that got a majority: all must be equal.
     fn chosen_topologies(members: u16, steps: &[(u8, u8, bool)]) -> Vec<Topology> {
-        let old = founded(members, 2);
+        let old = initial_topology(members, 2);
         let mut votes: Vec<Option<Vote>> = vec![None; members.into()];
         let mut chosen_topologies = Vec::new();
 
@@ -301,7 +309,7 @@ mod tests {
                 u64::from(*proposer) + step as u64 % 3,
                 u32::from(*proposer) + 1 + 100 * step as u32,
             );
-            let own = replaced(
+            let own = with_replacement(
                 &old,
                 &newcomer(1 + u16::from(*proposer) % members, 100 + u128::from(*proposer)),
             )

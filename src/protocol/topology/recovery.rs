@@ -11,8 +11,8 @@
 //!   partition recover, the later recovery is kept.
 //! - The last surviving rows of a slot are kept, whichever member holds them. A member drops its
 //!   rows only if the slot has an intact replica.
-//! - A recovery cancels pending rebuilds ([`is_between`]), because two rebuilding members would
-//!   otherwise wait for each other. They catch up like newly joined members instead.
+//! - A recovery cancels pending rebuilds ([`happened_between`]), because two rebuilding members
+//!   would otherwise wait for each other. They catch up like newly joined members instead.
 //! - The recovery is encoded as a change of the replication factor to its current value, so that
 //!   older releases can read the topology.
 //!
@@ -35,7 +35,7 @@ const EPOCH_JUMP_MIN: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberCondition {
     /// The member replies, and has everything that it acknowledged.
-    Whole,
+    Intact,
     /// The member replies, but does not have all its slots yet.
     Rebuilding,
     /// The member does not reply.
@@ -80,7 +80,7 @@ fn copies_left(topology: &Topology, intact: &BTreeSet<NodeNum>, slot: Slot) -> (
 
 /// Returns the slots that are lost or at risk.
 pub fn slots_with_losses(topology: &Topology, conditions: &Conditions) -> BTreeSet<Slot> {
-    let intact = members_in_condition(conditions, MemberCondition::Whole);
+    let intact = members_in_condition(conditions, MemberCondition::Intact);
     let is_unsafe = |slot: &Slot| {
         let (left, copies) = copies_left(topology, &intact, *slot);
         !quorums_overlap(left, copies)
@@ -90,7 +90,7 @@ pub fn slots_with_losses(topology: &Topology, conditions: &Conditions) -> BTreeS
 
 /// Classifies the slots by how many intact copies they have left.
 pub fn losses(topology: &Topology, conditions: &Conditions) -> Losses {
-    let intact = members_in_condition(conditions, MemberCondition::Whole);
+    let intact = members_in_condition(conditions, MemberCondition::Intact);
     let mut losses = Losses::default();
     for slot in Slot::all() {
         let (left, copies) = copies_left(topology, &intact, slot);
@@ -108,7 +108,7 @@ pub fn losses(topology: &Topology, conditions: &Conditions) -> Losses {
 /// Whether the cluster cannot continue without a recovery: no majority can vote, or a new instance
 /// has too few sources for its rebuild.
 pub fn is_needed(topology: &Topology, conditions: &Conditions) -> bool {
-    let intact = members_in_condition(conditions, MemberCondition::Whole);
+    let intact = members_in_condition(conditions, MemberCondition::Intact);
     let lost = members_in_condition(conditions, MemberCondition::Lost);
 
     let voters = topology.voters().count();
@@ -140,7 +140,7 @@ pub fn is_needed_without(topology: &Topology, down: &[NodeNum], rebuilding: &[No
         } else if rebuilding.contains(&node) {
             MemberCondition::Rebuilding
         } else {
-            MemberCondition::Whole
+            MemberCondition::Intact
         }
     };
     let conditions = topology.members.iter().map(|m| (m.node, condition(m.node))).collect();
@@ -153,7 +153,7 @@ fn sources(topology: &Topology, conditions: &Conditions, slot: Slot) -> Vec<Node
     let after = topology.home_replicas(slot);
     let before = topology.previous_replicas(slot).unwrap_or(after);
     let gained = || after.iter().filter(|node| !before.contains(node));
-    let is_intact = |node: &&NodeNum| conditions.get(node) == Some(&MemberCondition::Whole);
+    let is_intact = |node: &&NodeNum| conditions.get(node) == Some(&MemberCondition::Intact);
     let is_survivor = |node: &&NodeNum| {
         conditions.get(node).is_some_and(|condition| *condition != MemberCondition::Lost)
     };
@@ -173,12 +173,12 @@ fn sources(topology: &Topology, conditions: &Conditions, slot: Slot) -> Vec<Node
 }
 
 /// Whether a recovery took place between these epochs. Any other step advances the epoch by one.
-pub fn is_between(older: Epoch, newer: Epoch) -> bool {
+pub fn happened_between(older: Epoch, newer: Epoch) -> bool {
     newer.0 >= older.0.saturating_add(EPOCH_JUMP_MIN)
 }
 
 /// Returns the topology without the lost members.
-pub fn recovered(topology: &Topology, conditions: &Conditions, now_ms: u64) -> Topology {
+pub fn recovered_topology(topology: &Topology, conditions: &Conditions, now_ms: u64) -> Topology {
     let lost = members_in_condition(conditions, MemberCondition::Lost);
     let mut next = topology.clone();
     next.epoch = Epoch(now_ms.max(topology.epoch.0 + EPOCH_JUMP_MIN));
@@ -211,14 +211,18 @@ pub fn recovered(topology: &Topology, conditions: &Conditions, now_ms: u64) -> T
     next
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {happened_between as is_between, recovered_topology as recovered};
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
-    use super::MemberCondition::{Lost, Rebuilding, Whole};
+    use super::MemberCondition::{Intact, Lost, Rebuilding};
     use super::*;
     use crate::topology::change::{TopologyRequest, begin, complete};
-    use crate::topology::testing::{founded, newcomer};
+    use crate::topology::testing::{initial_topology, newcomer};
 
     const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -237,13 +241,13 @@ mod tests {
             (3, 3, Losses { at_risk: 256, ..Losses::default() }),
             (5, 5, Losses { at_risk: 256, ..Losses::default() }),
         ] {
-            let old = founded(size, rf);
+            let old = initial_topology(size, rf);
             let conditions: Conditions =
-                (1..=size).map(|n| (NodeNum(n), if n == 1 { Whole } else { Lost })).collect();
+                (1..=size).map(|n| (NodeNum(n), if n == 1 { Intact } else { Lost })).collect();
             assert!(is_needed(&old, &conditions), "{size} members");
             assert_eq!(losses(&old, &conditions), expected_losses, "{size} members");
 
-            let next = recovered(&old, &conditions, NOW_MS);
+            let next = recovered_topology(&old, &conditions, NOW_MS);
             next.check().unwrap();
             assert_eq!((members(&next), next.epoch, next.rf), (vec![(1, 1)], Epoch(NOW_MS), rf));
             assert_eq!((&next.moving, next.next_writer), (&None, old.next_writer));
@@ -257,9 +261,9 @@ mod tests {
 
     #[test]
     fn slots_are_copied_from_the_remaining_replicas() {
-        let old = founded(5, 3);
-        let conditions = found(&[Whole, Whole, Lost, Lost, Lost]);
-        let next = recovered(&old, &conditions, NOW_MS);
+        let old = initial_topology(5, 3);
+        let conditions = found(&[Intact, Intact, Lost, Lost, Lost]);
+        let next = recovered_topology(&old, &conditions, NOW_MS);
         next.check().unwrap();
 
         let tally = losses(&old, &conditions);
@@ -281,19 +285,19 @@ mod tests {
     #[test]
     fn recovery_is_needed_only_if_members_cannot_continue() {
         for (size, rf, conditions, needed) in [
-            (3, 3, &[Whole, Whole, Whole][..], false),
-            (3, 3, &[Whole, Whole, Lost], false),
-            (3, 3, &[Whole, Rebuilding, Whole], false),
-            (3, 3, &[Whole, Rebuilding, Lost], true),
-            (3, 3, &[Whole, Rebuilding, Rebuilding], true),
-            (2, 2, &[Whole, Rebuilding], false),
-            (2, 2, &[Whole, Lost], true),
-            (4, 4, &[Whole, Whole, Lost, Lost], true),
-            (5, 2, &[Whole, Whole, Whole, Lost, Lost], true),
-            (5, 1, &[Whole, Whole, Whole, Lost, Lost], false),
+            (3, 3, &[Intact, Intact, Intact][..], false),
+            (3, 3, &[Intact, Intact, Lost], false),
+            (3, 3, &[Intact, Rebuilding, Intact], false),
+            (3, 3, &[Intact, Rebuilding, Lost], true),
+            (3, 3, &[Intact, Rebuilding, Rebuilding], true),
+            (2, 2, &[Intact, Rebuilding], false),
+            (2, 2, &[Intact, Lost], true),
+            (4, 4, &[Intact, Intact, Lost, Lost], true),
+            (5, 2, &[Intact, Intact, Intact, Lost, Lost], true),
+            (5, 1, &[Intact, Intact, Intact, Lost, Lost], false),
         ] {
             assert_eq!(
-                is_needed(&founded(size, rf), &found(conditions)),
+                is_needed(&initial_topology(size, rf), &found(conditions)),
                 needed,
                 "{size} {rf} {conditions:?}"
             );
@@ -317,23 +321,23 @@ mod tests {
 
     #[test]
     fn rebuilding_members_get_their_copies_back() {
-        let old = founded(3, 3);
-        let next = recovered(&old, &found(&[Rebuilding, Whole, Rebuilding]), NOW_MS);
+        let old = initial_topology(3, 3);
+        let next = recovered_topology(&old, &found(&[Rebuilding, Intact, Rebuilding]), NOW_MS);
         next.check().unwrap();
         assert_eq!(members(&next), [(1, 1), (2, 1), (3, 1)]);
         assert_eq!(
             placement_after_recovery(&old, &next, [1, 2]),
             ([1, 2, 3].map(NodeNum).into(), Some(vec![NodeNum(2)]))
         );
-        assert!(is_between(old.epoch, next.epoch));
-        assert!(!is_between(next.epoch, Epoch(next.epoch.0 + 9)));
+        assert!(happened_between(old.epoch, next.epoch));
+        assert!(!happened_between(next.epoch, Epoch(next.epoch.0 + 9)));
     }
 
     #[test]
     fn rebuilding_member_keeps_the_last_rows_of_a_slot() {
-        let old = founded(3, 2);
-        let conditions = found(&[Rebuilding, Lost, Whole]);
-        let next = recovered(&old, &conditions, NOW_MS);
+        let old = initial_topology(3, 2);
+        let conditions = found(&[Rebuilding, Lost, Intact]);
+        let next = recovered_topology(&old, &conditions, NOW_MS);
         next.check().unwrap();
 
         let both: Vec<NodeNum> = [1, 3].map(NodeNum).into();
@@ -346,7 +350,11 @@ mod tests {
         }
         assert!(losses(&old, &conditions).lost > 0, "some slots have no whole replica left");
 
-        let none_whole = recovered(&founded(3, 3), &found(&[Lost, Rebuilding, Rebuilding]), NOW_MS);
+        let none_whole = recovered_topology(
+            &initial_topology(3, 3),
+            &found(&[Lost, Rebuilding, Rebuilding]),
+            NOW_MS,
+        );
         none_whole.check().unwrap();
         assert_eq!(
             (members(&none_whole), &none_whole.moving),
@@ -358,17 +366,17 @@ mod tests {
     /// n4 joined while n3 was down, and caught up. Then n3 came back, and n1 and n2 were lost.
     #[test]
     fn copy_made_by_a_change_is_kept_along_with_an_older_one() {
-        let old = begin(&founded(3, 3), &TopologyRequest::Join(newcomer(4, 4))).unwrap();
+        let old = begin(&initial_topology(3, 3), &TopologyRequest::Join(newcomer(4, 4))).unwrap();
         let slot =
             old.moving_slots().find(|slot| old.home_replicas(*slot).contains(&NodeNum(3))).unwrap();
 
-        let next = recovered(&old, &found(&[Lost, Lost, Whole, Whole]), NOW_MS);
+        let next = recovered_topology(&old, &found(&[Lost, Lost, Intact, Intact]), NOW_MS);
         next.check().unwrap();
         let mut kept = next.previous_replicas(slot).unwrap_or(next.home_replicas(slot)).to_vec();
         kept.sort();
         assert_eq!(kept, [3, 4].map(NodeNum));
 
-        let one_left = recovered(&old, &found(&[Lost, Whole, Whole, Whole]), NOW_MS);
+        let one_left = recovered_topology(&old, &found(&[Lost, Intact, Intact, Intact]), NOW_MS);
         let complete =
             old.previous_replicas(slot).unwrap().iter().copied().filter(|node| node.0 != 1);
         assert_eq!(
@@ -381,26 +389,27 @@ mod tests {
     /// n4 joined and caught up. Then n1 and n2 lost their disks, and each waits for the other.
     #[test]
     fn only_complete_copy_of_a_slot_is_kept() {
-        let old = begin(&founded(3, 2), &TopologyRequest::Join(newcomer(4, 4))).unwrap();
+        let old = begin(&initial_topology(3, 2), &TopologyRequest::Join(newcomer(4, 4))).unwrap();
         let matches = |slot: &Slot| {
             old.previous_replicas(*slot).is_some_and(|nodes| !nodes.contains(&NodeNum(3)))
         };
         let slot = old.moving_slots().find(matches).unwrap();
 
-        let next = recovered(&old, &found(&[Rebuilding, Rebuilding, Whole, Whole]), NOW_MS);
+        let next =
+            recovered_topology(&old, &found(&[Rebuilding, Rebuilding, Intact, Intact]), NOW_MS);
         let sources = next.previous_replicas(slot).unwrap_or(next.home_replicas(slot));
         assert!(sources.contains(&NodeNum(4)), "{sources:?}");
     }
 
     #[test]
     fn every_majority_of_sources_has_the_last_whole_replica() {
-        let old = begin(&founded(5, 3), &TopologyRequest::ReplicationFactor(5)).unwrap();
+        let old = begin(&initial_topology(5, 3), &TopologyRequest::ReplicationFactor(5)).unwrap();
         let slot = Slot::all()
             .find(|slot| old.previous_replicas(*slot).unwrap().contains(&NodeNum(1)))
             .unwrap();
         let others =
             old.previous_replicas(slot).unwrap().iter().copied().filter(|node| node.0 != 1);
-        let mut conditions = found(&[Whole; 5]);
+        let mut conditions = found(&[Intact; 5]);
         conditions.extend(others.map(|node| (node, Lost)));
 
         let kept = sources(&old, &conditions, slot);
@@ -413,14 +422,14 @@ mod tests {
 
     #[test]
     fn second_recovery_has_a_higher_epoch_at_any_clock_time() {
-        let old = founded(3, 3);
-        let first = recovered(&old, &found(&[Whole, Whole, Lost]), NOW_MS);
-        let second = recovered(&first, &found(&[Whole, Lost]), 5);
+        let old = initial_topology(3, 3);
+        let first = recovered_topology(&old, &found(&[Intact, Intact, Lost]), NOW_MS);
+        let second = recovered_topology(&first, &found(&[Intact, Lost]), 5);
         assert_eq!(second.epoch, Epoch(NOW_MS + EPOCH_JUMP_MIN));
     }
 
     fn conditions(size: u16) -> impl Strategy<Value = Conditions> {
-        let condition = prop_oneof![Just(Whole), Just(Rebuilding), Just(Lost)];
+        let condition = prop_oneof![Just(Intact), Just(Rebuilding), Just(Lost)];
         prop::collection::vec(condition, usize::from(size)).prop_map(|found| self::found(&found))
     }
 
@@ -436,7 +445,7 @@ mod tests {
             request in 0u8..4,
             again in any::<bool>(),
         ) {
-            let mut old = founded(size, rf);
+            let mut old = initial_topology(size, rf);
             let request = match request {
                 0 => Some(TopologyRequest::Join(newcomer(9, 99))),
                 1 => Some(TopologyRequest::Leave(NodeNum(1))),
@@ -450,13 +459,13 @@ mod tests {
                 .entry(alive)
                 .and_modify(|found| {
                     if *found == Lost {
-                        *found = Whole
+                        *found = Intact
                     }
                 })
-                .or_insert(Whole);
+                .or_insert(Intact);
 
             for _ in 0..=u8::from(again) {
-                let next = recovered(&old, &conditions, NOW_MS);
+                let next = recovered_topology(&old, &conditions, NOW_MS);
                 prop_assert!(next.check().is_ok(), "{:?}", next.check());
                 prop_assert!(next.epoch > old.epoch);
                 let listed = |node: &NodeNum| next.member(*node).is_some();
@@ -480,7 +489,7 @@ mod tests {
                         kept
                     );
 
-                    let intact = |node: &NodeNum| conditions[node] == Whole;
+                    let intact = |node: &NodeNum| conditions[node] == Intact;
                     let had =
                         old.previous_replicas(slot).unwrap_or_else(|| old.home_replicas(slot));
                     let last =

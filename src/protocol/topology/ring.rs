@@ -116,7 +116,7 @@ fn place(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
     // Every other member is a fallback.
     let others = nearest.iter().copied().filter(|node| !placement.is_home(*node));
     placement.fallbacks = others.collect();
-    let gains = |node: &NodeNum| placement.remains_home(*node) && !placement.kept(*node);
+    let gains = |node: &NodeNum| placement.remains_home(*node) && !placement.was_home(*node);
     placement.gaining = nearest.iter().copied().filter(gains).collect();
     placement
 }
@@ -154,7 +154,7 @@ impl Placement {
 
     /// Whether the node was a home replica before the pending topology change, if there is one.
     /// Such a node has had the whole slot from the start.
-    pub fn kept(&self, node: NodeNum) -> bool {
+    pub fn was_home(&self, node: NodeNum) -> bool {
         self.write_sets.first().is_some_and(|set| set.contains(&node))
     }
 
@@ -165,7 +165,7 @@ impl Placement {
 
     /// Returns how many replies the consistency level requires. For a moving slot, this is the
     /// larger of its two quorums.
-    pub fn needed(&self, level: Level) -> usize {
+    pub fn replies_needed(&self, level: Level) -> usize {
         self.write_sets.iter().map(|set| level.required(set.len())).max().unwrap_or(0)
     }
 
@@ -216,7 +216,7 @@ impl Placement {
         } else if self.meets(Level::Quorum, &reachable) {
             SlotHealth::Quorum
         } else if self.can_read(reachable) {
-            SlotHealth::StoodIn
+            SlotHealth::SloppyQuorum
         } else {
             SlotHealth::Lost
         }
@@ -229,7 +229,7 @@ pub enum SlotHealth {
     /// There is no quorum, or it consists only of fallbacks, which accept writes but lack old data.
     Lost,
     /// A quorum is reachable only with the help of fallbacks.
-    StoodIn,
+    SloppyQuorum,
     /// A majority of every write set is reachable.
     Quorum,
     /// Every home replica is reachable.
@@ -240,7 +240,7 @@ pub enum SlotHealth {
 mod tests {
     use super::*;
     use crate::topology::change::{self, TopologyRequest};
-    use crate::topology::testing::{founded, newcomer, topology};
+    use crate::topology::testing::{initial_topology, newcomer, topology};
 
     #[test]
     fn preference_list_has_each_member_once_and_homes_first() {
@@ -265,7 +265,7 @@ mod tests {
     /// Compares the fallbacks with a naive walk from each slot, both during and after a change.
     #[test]
     fn fallbacks_are_in_the_order_of_a_walk_around_the_ring() {
-        let old = founded(6, 2);
+        let old = initial_topology(6, 2);
         let changes = [
             TopologyRequest::Join(newcomer(7, 7)),
             TopologyRequest::Leave(NodeNum(2)),
@@ -302,7 +302,7 @@ mod tests {
         let without = |down: &'static [u16]| placement.health(move |n| !down.contains(&n.0));
         assert_eq!(without(&[]), SlotHealth::Full);
         assert_eq!(without(&[3]), SlotHealth::Full);
-        assert_eq!(without(&[2]), SlotHealth::StoodIn);
+        assert_eq!(without(&[2]), SlotHealth::SloppyQuorum);
         assert_eq!(without(&[2, 3]), SlotHealth::Lost);
 
         let three = Ring::new(topology(1, 3, 3));
@@ -313,7 +313,7 @@ mod tests {
             |down: &'static [u16]| five.placement(Slot(0)).health(move |n| !down.contains(&n.0));
         assert_eq!(
             (without(&[1, 2]), without(&[1, 2, 4])),
-            (SlotHealth::StoodIn, SlotHealth::StoodIn)
+            (SlotHealth::SloppyQuorum, SlotHealth::SloppyQuorum)
         );
         assert_eq!(
             without(&[1, 2, 3]),

@@ -123,7 +123,7 @@ pub(super) mod tests {
     use crate::topology::bootstrap::first_topology;
     use crate::topology::change::{self, TopologyRequest};
     use crate::topology::planner;
-    use crate::topology::testing::{founded, newcomer};
+    use crate::topology::testing::{initial_topology, newcomer};
 
     pub(crate) fn founder(node: u16, zone: Option<&str>, weight: u32, rf: u8) -> Announcement {
         let zone = zone.map(str::to_owned);
@@ -136,7 +136,8 @@ pub(super) mod tests {
 
     #[test]
     fn join_gives_slots_only_to_the_new_member() {
-        let moves = moves_of(&founded(3, 2), &TopologyRequest::Join(founder(4, None, 1, 2)));
+        let moves =
+            moves_of(&initial_topology(3, 2), &TopologyRequest::Join(founder(4, None, 1, 2)));
         assert_eq!((moves.slots, moves.copies, moves.ideal), (128, 128, 128));
 
         let [.., newcomer] = &moves.parts[..] else { panic!("four parts") };
@@ -153,7 +154,7 @@ pub(super) mod tests {
 
     #[test]
     fn slots_of_a_leaving_member_go_to_the_others() {
-        let moves = moves_of(&founded(4, 3), &TopologyRequest::Leave(NodeNum(2)));
+        let moves = moves_of(&initial_topology(4, 3), &TopologyRequest::Leave(NodeNum(2)));
         let leaver = &moves.parts[1];
         assert_eq!((leaver.before, leaver.after, leaver.given_up.len()), (192, 0, 192));
         assert_eq!((moves.slots, moves.copies, moves.ideal), (192, 192, 192));
@@ -161,10 +162,10 @@ pub(super) mod tests {
 
     #[test]
     fn lower_replication_factor_moves_no_copies() {
-        let moves = moves_of(&founded(3, 3), &TopologyRequest::ReplicationFactor(2));
+        let moves = moves_of(&initial_topology(3, 3), &TopologyRequest::ReplicationFactor(2));
         assert_eq!((moves.slots, moves.copies, moves.ideal), (256, 0, 0));
 
-        let more = moves_of(&founded(3, 2), &TopologyRequest::ReplicationFactor(3));
+        let more = moves_of(&initial_topology(3, 2), &TopologyRequest::ReplicationFactor(3));
         assert_eq!((more.slots, more.copies, more.ideal), (256, 256, 256));
     }
 
@@ -201,7 +202,7 @@ pub(super) mod tests {
             which in 0u16..9,
             what in 0u8..4,
         ) {
-            let before = founded(n, rf);
+            let before = initial_topology(n, rf);
             let node = NodeNum(which % n + 1);
             let request = match what {
                 0 => TopologyRequest::Join(founder(n + 1, None, 1, rf)),

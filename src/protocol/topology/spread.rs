@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use a3_types::{Member, NodeNum, Slot, Topology};
 
 use super::planner;
@@ -63,8 +63,8 @@ impl Spread {
                 "the replication factor is {}, but each key has {}, because the cluster has {} \
                  with slots",
                 topology.rf,
-                counted(copies, "copy"),
-                counted(eligible.len(), "member")
+                pluralize(copies, "copy"),
+                pluralize(eligible.len(), "member")
             ));
         }
 
@@ -82,7 +82,7 @@ impl Spread {
             .iter()
             .filter(|share| share.slots.abs_diff(share.by_weight) > 1)
             .map(|s| {
-                format!("{} has {} instead of {}", s.node, counted(s.slots, "slot"), s.by_weight)
+                format!("{} has {} instead of {}", s.node, pluralize(s.slots, "slot"), s.by_weight)
             })
             .collect();
         if !mismatches.is_empty() {

@@ -55,7 +55,7 @@ pub fn newcomer(node: u16, instance: u128) -> Announcement {
 }
 
 /// Returns the first topology of nodes 1 to `nodes`.
-pub fn founded(nodes: u16, rf: u8) -> Topology {
+pub fn initial_topology(nodes: u16, rf: u8) -> Topology {
     let founders: Vec<_> =
         (1..=nodes).map(|n| Announcement { rf, ..newcomer(n, n.into()) }).collect();
     first_topology(&founders, ClusterId(Uuid::from_u128(9)))

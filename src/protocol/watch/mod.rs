@@ -138,7 +138,7 @@ pub struct WatchMachine {
     slots: SlotSet,
     members: BTreeMap<NodeNum, FollowedLog>,
     reported: ReportedVersions,
-    /// The changes for [`Self::take_repeats`], or `None` if this watch is not a feed.
+    /// The changes for [`Self::take_duplicates`], or `None` if this watch is not a feed.
     duplicates: Option<Vec<(KeyChange, u64)>>,
     /// The watch resumed from a cursor.
     has_cursor: bool,
@@ -217,7 +217,7 @@ impl WatchMachine {
     }
 
     /// Returns the position from which to continue reading a member's log.
-    pub fn place(&self, node: NodeNum) -> Option<LogPosition> {
+    pub fn position(&self, node: NodeNum) -> Option<LogPosition> {
         match self.members.get(&node)?.state {
             FollowState::Unknown => None,
             FollowState::Following(at) | FollowState::Recovering { at, .. } => Some(at),
@@ -332,19 +332,19 @@ impl WatchMachine {
         new_changes
     }
 
-    /// Turns this watch into a feed, which must collect duplicates for [`Self::take_repeats`].
-    pub fn keep_repeats(&mut self) {
+    /// Turns this watch into a feed, which must collect duplicates for [`Self::take_duplicates`].
+    pub fn track_duplicates(&mut self) {
         self.duplicates = Some(Vec::new());
     }
 
     /// Returns the duplicates that were suppressed since the last call. Each entry holds the key's
     /// newest change and the sequence number under which it was last reported.
-    pub fn take_repeats(&mut self) -> Vec<(KeyChange, u64)> {
+    pub fn take_duplicates(&mut self) -> Vec<(KeyChange, u64)> {
         self.duplicates.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Returns the sequence number of the most recently reported change.
-    pub fn reports(&self) -> u64 {
+    pub fn last_sequence(&self) -> u64 {
         self.reported.last_sequence()
     }
 

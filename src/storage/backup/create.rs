@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter, Gauge};
 use a3_ports::{Backup, BackupError, StoreError, log};
-use a3_types::{BackupAbout, Epoch, Identity, TokenSeed};
+use a3_types::{BackupMetadata, Epoch, Identity, TokenSeed};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -221,7 +221,7 @@ struct Digest {
 }
 
 struct VerifiedBackup {
-    about: BackupAbout,
+    about: BackupMetadata,
     digest: Digest,
     contents: Contents,
 }
@@ -382,7 +382,7 @@ impl BackupJob {
     }
 
     /// Verifies every page and row, and returns the description.
-    fn verify(&self, conn: &Connection) -> Result<BackupAbout, BackupError> {
+    fn verify(&self, conn: &Connection) -> Result<BackupMetadata, BackupError> {
         let cancellation = Arc::clone(&self.cancellation);
         conn.progress_handler(INSTRUCTIONS_PER_CHECK, Some(move || cancellation.is_cancelled()))
             .map_err(sqlite_error)?;
@@ -401,7 +401,7 @@ impl BackupJob {
             InvalidBackup::Sqlite(error) => sqlite_error(error),
         })?;
 
-        Ok(BackupAbout {
+        Ok(BackupMetadata {
             node,
             instance,
             cluster,

@@ -22,7 +22,7 @@ use std::fmt;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use a3_types::{BackupAbout, BackupRows, Content, Key, NodeNum, Record, TokenSeed, text};
+use a3_types::{BackupMetadata, BackupRows, Content, Key, NodeNum, Record, TokenSeed, text};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use rusqlite::{Connection, OpenFlags};
@@ -39,7 +39,7 @@ use crate::startup::page_check;
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     #[error("{}: this is not a valid backup: {reason}", path.display())]
-    Invalid { path: PathBuf, reason: String },
+    Unsound { path: PathBuf, reason: String },
     #[error("{} cannot be read: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
     /// SQLite failed for a reason other than damage, so the backup may be intact.
@@ -57,7 +57,7 @@ pub enum ExportError {
 
 impl ExportError {
     fn invalid(file: &Path, reason: impl Into<String>) -> Self {
-        Self::Invalid { path: file.to_owned(), reason: reason.into() }
+        Self::Unsound { path: file.to_owned(), reason: reason.into() }
     }
 
     fn sqlite(file: &Path, error: &rusqlite::Error) -> Self {
@@ -79,7 +79,7 @@ impl ExportError {
 
 /// The result of a complete export.
 #[derive(Debug)]
-pub struct Exported {
+pub struct ExportSummary {
     pub rows: BackupRows,
     pub node: ExportedNode,
 }
@@ -129,7 +129,7 @@ struct Totals<'a> {
     /// The number of lines that are hints. `records` does not include them.
     hints: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    backup: Option<&'a BackupAbout>,
+    backup: Option<&'a BackupMetadata>,
 }
 
 enum ExportAbort {
@@ -147,13 +147,13 @@ impl From<InvalidBackup> for ExportAbort {
 ///
 /// # Errors
 /// See [`ExportError`]. The lines printed by then are correct, but not complete.
-pub fn export(file: &Path, out: &mut dyn Write) -> Result<Exported, ExportError> {
+pub fn export(file: &Path, out: &mut dyn Write) -> Result<ExportSummary, ExportError> {
     if stopped::is_database(file) {
-        return Ok(Exported { rows: export_database(file, out)?, node: ExportedNode(None) });
+        return Ok(ExportSummary { rows: export_database(file, out)?, node: ExportedNode(None) });
     }
 
-    let BackupAbout { rows, node, .. } = export_backup(file, out)?;
-    Ok(Exported { rows, node: ExportedNode(Some(node)) })
+    let BackupMetadata { rows, node, .. } = export_backup(file, out)?;
+    Ok(ExportSummary { rows, node: ExportedNode(Some(node)) })
 }
 
 fn export_database(file: &Path, out: &mut dyn Write) -> Result<BackupRows, ExportError> {
@@ -192,7 +192,7 @@ fn print_database(database: &mut StoppedDatabase, out: &mut dyn Write) -> io::Re
     Ok(BackupRows { records, hints, registers: 0 })
 }
 
-fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupAbout, ExportError> {
+fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupMetadata, ExportError> {
     let (conn, about) = open_backup(file)?;
     let seed = TokenSeed::of(about.cluster);
     let export_error = |abort| ExportError::aborted(file, abort);
@@ -222,7 +222,7 @@ fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupAbout, Export
 }
 
 /// Opens a backup read-only, and checks its header, description and pages.
-fn open_backup(file: &Path) -> Result<(Connection, BackupAbout), ExportError> {
+fn open_backup(file: &Path) -> Result<(Connection, BackupMetadata), ExportError> {
     let io_error = |source| ExportError::Io { path: file.to_owned(), source };
     let sqlite_error = |error| ExportError::sqlite(file, &error);
     if let Some(reason) = page_check::check_header(file).map_err(io_error)? {
@@ -304,7 +304,7 @@ mod tests {
         for value in contents {
             let bytes = value.len();
             let version = Version::plain(Hlc(5), Writer(1));
-            let record = Record::seal(&key, version, version.hlc, Content::value(value.clone()));
+            let record = Record::new(&key, version, version.hlc, Content::value(value.clone()));
             let mut out = Vec::new();
             print(&mut out, &line(&key, &record)).unwrap();
 

@@ -4,9 +4,9 @@
 //! [`restore`] makes a data directory from a backup, and [`export`] prints its records.
 //!
 //! A backup is the whole database, as written by `VACUUM INTO`, plus a `backup` table. That table's
-//! only row contains a description of the backup ([`BackupAbout`], as JSON) and a checksum. A live
-//! database can never have this table, because its schema must match exactly. If the disk has no
-//! space for a copy, the description follows the last page instead ([`in_place`]).
+//! only row contains a description of the backup ([`BackupMetadata`], as JSON) and a checksum. A
+//! live database can never have this table, because its schema must match exactly. If the disk has
+//! no space for a copy, the description follows the last page instead ([`in_place`]).
 //!
 //! Invariants:
 //! - A node sends a backup only after the copy was verified: SQLite checked all pages, and every
@@ -21,14 +21,14 @@ mod stopped;
 mod verify;
 
 pub(crate) use create::{BackupSource, Backups};
-pub use export::{ExportError, Exported, ExportedNode, export};
-pub use restore::{RestoreError, RestoreOptions, Restored, restore};
+pub use export::{ExportError, ExportSummary, ExportedNode, export};
+pub use restore::{RestoreError, RestoreOptions, RestoreSummary, restore};
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use a3_types::BackupAbout;
+use a3_types::BackupMetadata;
 use rusqlite::{Connection, OptionalExtension, params};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -42,7 +42,7 @@ const CREATE_BACKUP_TABLE: &str =
 const DESCRIPTION_MAGIC: &[u8] = b"a3.store backup\n";
 
 /// Writes the description into a copy.
-fn write_description(conn: &Connection, about: &BackupAbout) -> rusqlite::Result<()> {
+fn write_description(conn: &Connection, about: &BackupMetadata) -> rusqlite::Result<()> {
     // The description contains only strings and numbers, so serializing it cannot fail.
     let text = serde_json::to_string(about).unwrap_or_default();
     conn.execute(CREATE_BACKUP_TABLE, [])?;
@@ -54,7 +54,7 @@ fn write_description(conn: &Connection, about: &BackupAbout) -> rusqlite::Result
 }
 
 /// Encodes the description page of an in-place backup, without the trailing zeros.
-fn description_page(about: &BackupAbout) -> Vec<u8> {
+fn description_page(about: &BackupMetadata) -> Vec<u8> {
     let text = serde_json::to_vec(about).unwrap_or_default();
     [DESCRIPTION_MAGIC, &xxh3_64(&text).to_be_bytes(), &text].concat()
 }
@@ -76,7 +76,7 @@ fn read_description_page(path: &Path, offset: u64) -> Option<(String, u64)> {
 }
 
 /// Reads and verifies a backup's description, from either its table or its appended page.
-fn read_description(conn: &Connection, path: &Path) -> Result<BackupAbout, InvalidBackup> {
+fn read_description(conn: &Connection, path: &Path) -> Result<BackupMetadata, InvalidBackup> {
     let damaged = |reason: &str| InvalidBackup::Damaged(reason.to_owned());
     let table: Option<String> = conn
         .query_row("SELECT sql FROM sqlite_schema WHERE name = 'backup'", [], |row| row.get(0))

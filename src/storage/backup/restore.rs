@@ -46,8 +46,8 @@ use a3_protocol::repair::rollback::only_copies;
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
-    Announcement, BackupAbout, BackupRows, Features, Hlc, Identity, InstanceId, Key, NodeNum, Slot,
-    TokenSeed, Topology, Writer,
+    Announcement, BackupMetadata, BackupRows, Features, Hlc, Identity, InstanceId, Key, NodeNum,
+    Slot, TokenSeed, Topology, Writer,
 };
 use rusqlite::{Connection, OpenFlags, params};
 
@@ -83,8 +83,8 @@ pub struct RestoreOptions {
 }
 
 #[derive(Clone, Debug)]
-pub struct Restored {
-    pub about: BackupAbout,
+pub struct RestoreSummary {
+    pub about: BackupMetadata,
     pub instance: InstanceId,
     /// The number of members as of the backup.
     pub members: usize,
@@ -113,7 +113,7 @@ pub enum RestoreError {
     )]
     NewerSchema { path: PathBuf, found: u32 },
     #[error("{}: this is not a valid backup: {reason}", path.display())]
-    Invalid { path: PathBuf, reason: String },
+    Unsound { path: PathBuf, reason: String },
     #[error("{}: this is not a file", path.display())]
     NotAFile { path: PathBuf },
     #[error(
@@ -138,7 +138,10 @@ fn io_error(path: &Path) -> impl Fn(io::Error) -> RestoreError {
 /// # Errors
 /// See [`RestoreError`]. No node starts from an unfinished directory, and the next
 /// restore starts over.
-pub fn restore(options: &RestoreOptions, entropy: &dyn Entropy) -> Result<Restored, RestoreError> {
+pub fn restore(
+    options: &RestoreOptions,
+    entropy: &dyn Entropy,
+) -> Result<RestoreSummary, RestoreError> {
     let RestoreOptions { file, data_dir, .. } = options;
     let mut source = open_backup(file, data_dir)?;
     let dir = DataDir::open(data_dir)?;
@@ -269,7 +272,7 @@ fn remove_restored_files(dir: &Path) -> io::Result<()> {
 /// A copy of the backup that has been verified, migrated and stripped of its description.
 struct VerifiedCopy {
     conn: Connection,
-    about: BackupAbout,
+    about: BackupMetadata,
     topology: Topology,
 }
 
@@ -313,7 +316,7 @@ impl Restore<'_> {
     }
 
     /// Reads the description, and checks that the backup is for this node and has a usable schema.
-    fn check_description(&self, conn: &Connection) -> Result<BackupAbout, RestoreError> {
+    fn check_description(&self, conn: &Connection) -> Result<BackupMetadata, RestoreError> {
         let schema: u32 = conn
             .pragma_query_value(None, "user_version", |row| row.get(0))
             .map_err(|e| self.classify(e))?;
@@ -353,7 +356,7 @@ impl Restore<'_> {
         })
     }
 
-    fn verify_rows(&self, conn: &Connection, about: &BackupAbout) -> Result<(), RestoreError> {
+    fn verify_rows(&self, conn: &Connection, about: &BackupMetadata) -> Result<(), RestoreError> {
         let rows =
             verify::rows(conn, TokenSeed::of(about.cluster)).map_err(|e| self.classify(e))?;
         if rows == about.rows {
@@ -373,7 +376,7 @@ impl Restore<'_> {
         &self,
         copy: VerifiedCopy,
         entropy: &dyn Entropy,
-    ) -> Result<(Restored, Identity), RestoreError> {
+    ) -> Result<(RestoreSummary, Identity), RestoreError> {
         let VerifiedCopy { conn, about, mut topology } = copy;
         let instance = InstanceId(entropy.uuid());
         let peers = topology.members.iter().filter(|member| member.node != about.node);
@@ -400,7 +403,10 @@ impl Restore<'_> {
             rebuilding,
             ..Identity::fresh(about.node, instance)
         };
-        Ok((Restored { members: topology.members.len(), about, instance, rebuilding }, identity))
+        Ok((
+            RestoreSummary { members: topology.members.len(), about, instance, rebuilding },
+            identity,
+        ))
     }
 
     /// Returns the next topology of a single-node cluster, in which `instance` replaces the old one
@@ -412,7 +418,7 @@ impl Restore<'_> {
         instance: InstanceId,
     ) -> Result<Topology, RestoreError> {
         let mut next =
-            consensus::replaced(topology, &announcement(self.options, topology, instance))
+            consensus::with_replacement(topology, &announcement(self.options, topology, instance))
                 .ok_or_else(|| self.invalid("its topology does not list the node"))?;
 
         let reservation = singletons::clock_reservation(conn).map_err(|e| self.invalid(e))?;
@@ -443,7 +449,7 @@ impl Restore<'_> {
     }
 
     fn invalid(&self, reason: impl Display) -> RestoreError {
-        RestoreError::Invalid { path: self.options.file.clone(), reason: reason.to_string() }
+        RestoreError::Unsound { path: self.options.file.clone(), reason: reason.to_string() }
     }
 
     fn sqlite_error(&self, error: &rusqlite::Error) -> RestoreError {

@@ -318,7 +318,7 @@ mod tests {
     fn write(content: Content) -> Mutation {
         let key = Key::new("k").unwrap();
         let written = Hlc(1);
-        let record = Record::seal(&key, Version::plain(written, Writer(1)), written, content);
+        let record = Record::new(&key, Version::plain(written, Writer(1)), written, content);
         Mutation::Write { token: Token(0), key, record }
     }
 

@@ -111,7 +111,7 @@ impl Batch<'_> {
 
         let find = |idempotency_key| self.find_result(slot, ResultId::of(key, idempotency_key));
         let results =
-            rules::found_results(results_of, accepted.as_ref(), self.result_count(), find)?;
+            rules::look_up_results(results_of, accepted.as_ref(), self.result_count(), find)?;
 
         if ballot > promised {
             register::put_promise(conn, slot, key, ballot, state.as_ref())?;

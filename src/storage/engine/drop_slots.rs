@@ -96,7 +96,7 @@ impl Batch<'_> {
     /// to them. The row's real key is unknown too, so the whole cache has to be cleared.
     fn mark_uncertain(&mut self, slot: Slot, count: SlotCount) {
         self.engine.cache.clear();
-        let leaf = Leaf((slot.index() * Leaf::IN_SLOT) as u16);
+        let leaf = Leaf((slot.index() * Leaf::PER_SLOT) as u16);
         self.counter_changes.rows.push(HashTreeChange {
             leaf,
             count,

@@ -82,7 +82,7 @@ impl Batch<'_> {
                 }
             }
         }
-        Ok(MutationOutcome::Expired(tombstones))
+        Ok(MutationOutcome::Ended(tombstones))
     }
 
     /// Replaces one expired value with its tombstone. Returns `None` if the list entry is stale.

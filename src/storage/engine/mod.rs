@@ -343,11 +343,11 @@ impl<'e> Batch<'e> {
             Mutation::DropCovered { floor, keys } => self.drop_covered(floor, keys).map(Dropped),
             Mutation::DropSlot { seed, slot } => self.drop_slot(*seed, *slot),
             Mutation::DropOldCopies => self.drop_old_copies().map(done),
-            Mutation::RaiseFloors(floors) => self.raise_floors(floors).map(done),
+            Mutation::Raise(floors) => self.raise_floors(floors).map(done),
             Mutation::Purge { seed, drop, age, keys } => {
                 self.purge(*seed, drop, *age, keys).map(Purged)
             }
-            Mutation::DeleteDamaged { seed, slot, rows } => {
+            Mutation::Discard { seed, slot, rows } => {
                 self.delete_damaged(*seed, *slot, rows).map(Dropped)
             }
             Mutation::ExpireDue { now, limit } => self.expire_due(*now, *limit),

@@ -85,7 +85,7 @@ pub enum Mutation {
     /// Drops the next batch of redundant values that an older release left in registers.
     DropOldCopies,
     /// Raises the purge floor and the ballot cutoff (seal) of each slot.
-    RaiseFloors(Vec<(Slot, SlotFloor)>),
+    Raise(Vec<(Slot, SlotFloor)>),
     /// Purges those keys that are eligible. Each key is paired with its timestamp in the tombstone
     /// list, if it is listed there.
     Purge {
@@ -95,7 +95,7 @@ pub enum Mutation {
         keys: Vec<(Vec<u8>, Option<Hlc>)>,
     },
     /// Deletes these rows, identified by their raw slot and key, if they are damaged.
-    DeleteDamaged {
+    Discard {
         seed: TokenSeed,
         slot: Slot,
         rows: Vec<(i64, Vec<u8>)>,
@@ -173,7 +173,7 @@ impl Mutation {
             | Mutation::ReleaseClock(_)
             | Mutation::Mark(_)
             | Mutation::MergeEntries(_)
-            | Mutation::RaiseFloors(_)
+            | Mutation::Raise(_)
             | Mutation::DropSlot { .. } => true,
             Mutation::Write { .. }
             | Mutation::Hint { .. }
@@ -184,7 +184,7 @@ impl Mutation {
             | Mutation::Purge { .. }
             | Mutation::DropCovered { .. }
             | Mutation::DropOldCopies
-            | Mutation::DeleteDamaged { .. } => false,
+            | Mutation::Discard { .. } => false,
         }
     }
 }
@@ -194,14 +194,14 @@ impl Mutation {
 pub enum MutationOutcome {
     /// For `Write`, `Hint`, `Prepare`, `Accept` and `Remember`.
     Reply(ReplicaReply),
-    /// For `DropHints`, `DropCovered`, `ExpireResults` and `DeleteDamaged`: the number of deleted
+    /// For `DropHints`, `DropCovered`, `ExpireResults` and `Discard`: the number of deleted
     /// rows.
     Dropped(u64),
     /// For `DropSlot`: the number of deleted records and registers, and whether there may be more.
     DroppedPart(u64, bool),
     Purged(DropResult),
     /// For `ExpireDue`: the keys with their tombstones.
-    Expired(Vec<(Key, Record)>),
+    Ended(Vec<(Key, Record)>),
     Done,
     /// The mutation hit a damaged part of the database. `MergeEntries` still merges the intact
     /// keys.

@@ -58,7 +58,8 @@ impl Batch<'_> {
     ) -> rusqlite::Result<Option<Accepted>> {
         let conn = &self.engine.conn;
         let row = row::unverified_version(conn, slot, key)?;
-        let stub = row.and_then(|row| stub::under_row(key, accepted, row, INLINE_BYTES_MAX));
+        let stub =
+            row.and_then(|row| stub::replace_if_redundant(key, accepted, row, INLINE_BYTES_MAX));
         let Some(stub) = stub else { return Ok(None) };
 
         let is_intact = record::verify(conn, slot, key)?.is_some_and(|row| row.intact.is_some());
@@ -103,7 +104,12 @@ impl Batch<'_> {
         } else {
             register::load_accepted(conn, slot, key, &state)?
         };
-        let stub = stub::under_row(key, &accepted, (row.version, row.checksum), INLINE_BYTES_MAX);
+        let stub = stub::replace_if_redundant(
+            key,
+            &accepted,
+            (row.version, row.checksum),
+            INLINE_BYTES_MAX,
+        );
         let Some(stub) = stub else { return Ok(None) };
 
         let released_id = match state.large {

@@ -1,7 +1,7 @@
 //! Stores the results of writes with idempotency keys. They go to the result log if possible, and
 //! to the sorted `results` table otherwise.
 
-use a3_types::limits::RESULTS_KEPT_MS;
+use a3_types::limits::RESULT_RETENTION_MS;
 use a3_types::{Hlc, IdempotencyRecord, ResultId, Slot, StoredResult};
 use rusqlite::params;
 
@@ -110,7 +110,8 @@ impl Batch<'_> {
         let next = last.saturating_add(1).max(position_at(result.until_ms));
         // If the clock was once wrong, the end of the log may lie far in the future. Results
         // appended there would pile up instead of expiring.
-        let expires_in_time = next < position_at(result.until_ms.saturating_add(RESULTS_KEPT_MS));
+        let expires_in_time =
+            next < position_at(result.until_ms.saturating_add(RESULT_RETENTION_MS));
         self.log.last_position = Some(if expires_in_time { next } else { last });
         Ok(expires_in_time.then_some(next))
     }

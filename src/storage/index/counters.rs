@@ -306,7 +306,7 @@ impl Counters {
     pub(crate) fn restore(&self, slot: Slot, count: SlotCount, leaves: &[HashSum]) {
         let mut rows = self.rows.lock();
         rows.merge(slot, count, 1);
-        rows.tree.replace(slot, leaves, &[HashSum::default(); Leaf::IN_SLOT]);
+        rows.tree.replace(slot, leaves, &[HashSum::default(); Leaf::PER_SLOT]);
         rows.recounts[slot.index()] = RecountState {
             is_due: false,
             has_exact_totals: true,

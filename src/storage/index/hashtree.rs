@@ -98,8 +98,8 @@ impl HashTree {
 }
 
 fn leaves_of(slot: Slot) -> impl Iterator<Item = Leaf> {
-    let first = slot.index() * Leaf::IN_SLOT;
-    (first..first + Leaf::IN_SLOT).map(|leaf| Leaf(leaf as u16))
+    let first = slot.index() * Leaf::PER_SLOT;
+    (first..first + Leaf::PER_SLOT).map(|leaf| Leaf(leaf as u16))
 }
 
 pub(super) fn encode(leaves: &[HashSum]) -> Vec<u8> {
@@ -109,7 +109,7 @@ pub(super) fn encode(leaves: &[HashSum]) -> Vec<u8> {
 /// Returns `None` unless the bytes encode exactly one slot's leaves.
 pub(super) fn decode(bytes: &[u8]) -> Option<Vec<HashSum>> {
     let (leaves, rest) = bytes.as_chunks::<{ HashSum::BYTES }>();
-    if leaves.len() != Leaf::IN_SLOT || !rest.is_empty() {
+    if leaves.len() != Leaf::PER_SLOT || !rest.is_empty() {
         return None;
     }
 
@@ -153,7 +153,7 @@ mod tests {
         let before = tree.leaves(slot);
         tree.add(Leaf(0x0305), sum(20));
 
-        let mut found = vec![HashSum::default(); Leaf::IN_SLOT];
+        let mut found = vec![HashSum::default(); Leaf::PER_SLOT];
         found[5] = sum(300);
         tree.replace(slot, &found, &before);
 

@@ -86,7 +86,7 @@ fn count_rows(
     seed: Option<TokenSeed>,
 ) -> rusqlite::Result<SlotRecount> {
     let mut count = SlotCount::default();
-    let mut leaves = vec![HashSum::default(); Leaf::IN_SLOT];
+    let mut leaves = vec![HashSum::default(); Leaf::PER_SLOT];
     let mut select = conn.prepare_cached(row::WALK_OUTLINES)?;
     let mut rows = select.query(params![slot.0, &[] as &[u8]])?;
 
@@ -108,7 +108,7 @@ fn count_rows(
         if let Some(token) = token
             && let Some(sum) = sum_of(row, token, raw_key)?
         {
-            leaves[Leaf::of(token).within_slot()].add(sum);
+            leaves[Leaf::of(token).index_in_slot()].add(sum);
         }
     }
 

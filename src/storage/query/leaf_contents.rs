@@ -27,7 +27,7 @@ const CHUNK_BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub(crate) struct LeafScan {
     seed: TokenSeed,
     slot: Slot,
-    leaves: [bool; Leaf::IN_SLOT],
+    leaves: [bool; Leaf::PER_SLOT],
     found: LeafContents,
     /// The key after which to continue. It is empty at the start of the slot.
     after: Vec<u8>,
@@ -38,9 +38,9 @@ pub(crate) struct LeafScan {
 impl LeafScan {
     /// Ignores leaves of other slots.
     pub(crate) fn new(seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> Self {
-        let mut is_selected = [false; Leaf::IN_SLOT];
+        let mut is_selected = [false; Leaf::PER_SLOT];
         for leaf in leaves.iter().filter(|leaf| leaf.slot() == slot) {
-            is_selected[leaf.within_slot()] = true;
+            is_selected[leaf.index_in_slot()] = true;
         }
 
         Self {
@@ -95,7 +95,7 @@ impl LeafScan {
             };
 
             rows_read += 1;
-            if self.leaves[Leaf::of(token).within_slot()] {
+            if self.leaves[Leaf::of(token).index_in_slot()] {
                 bytes += self.add_row(conn, metrics, row, token, raw_key)?;
             }
             if rows_read >= CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_MAX {
@@ -155,7 +155,7 @@ impl ChunkedScan for LeafScan {
             self.read_records(conn, metrics)
         }?;
 
-        let registers_follow = !self.at_registers && self.leaves == [true; Leaf::IN_SLOT];
+        let registers_follow = !self.at_registers && self.leaves == [true; Leaf::PER_SLOT];
         let has_more = next.is_some() || registers_follow;
         self.at_registers |= next.is_none();
         self.after = next.unwrap_or_default();

@@ -20,7 +20,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use a3_ports::StoreError;
-use a3_protocol::listing::{ScanPageBuilder, ScanStep, behind};
+use a3_protocol::listing::{ScanPageBuilder, ScanStep, position_after};
 use a3_types::{Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, TokenSeed};
 use bytes::Bytes;
 use rusqlite::{Connection, params};
@@ -161,12 +161,12 @@ impl<'a> ScanMerge<'a> {
             // the maximum number. End the page after it.
             let is_tombstone = copy.as_ref().is_some_and(|copy| copy.tombstone);
             let is_last = self.scan.omitted_max > 0 && has_row && is_tombstone;
-            let resume_at = is_last.then(|| behind(&key));
+            let resume_at = is_last.then(|| position_after(&key));
 
-            match builder.tell(key, copy) {
-                ScanStep::On => {
+            match builder.push(key, copy) {
+                ScanStep::Continue => {
                     if let Some(resume_at) = resume_at {
-                        builder.cut(resume_at);
+                        builder.end_at(resume_at);
                         break;
                     }
                 }
@@ -292,7 +292,7 @@ impl<'a> ScanMerge<'a> {
         if range.next.is_some()
             && let Some((last, _)) = range.buffer.back()
         {
-            range.next = Some(behind(last));
+            range.next = Some(position_after(last));
         }
         Ok(())
     }

@@ -38,7 +38,7 @@ impl HashTreeStore for SqliteStore {
         let Some(seed) = seed_of(&self.identity.lock()) else {
             return std::future::ready(Ok(0)).boxed();
         };
-        dropped_row_count(self.mutate(Mutation::DeleteDamaged { seed, slot, rows }))
+        dropped_row_count(self.mutate(Mutation::Discard { seed, slot, rows }))
     }
 
     fn set_aside(&self, damage: &str) {

@@ -54,8 +54,7 @@ impl PurgeStore for SqliteStore {
 
     fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>> {
         let seal = SlotFloor { sealed: up_to, ..SlotFloor::default() };
-        let commit =
-            self.mutate(Mutation::RaiseFloors(slots.iter().map(|slot| (slot, seal)).collect()));
+        let commit = self.mutate(Mutation::Raise(slots.iter().map(|slot| (slot, seal)).collect()));
         let pool = self.pool.clone();
         let floors = self.floors.clone();
 
@@ -74,9 +73,7 @@ impl PurgeStore for SqliteStore {
 
     fn raise_floors(&self, floors: Vec<(Slot, Floor)>) -> StoreFuture<()> {
         let without_seal = |(slot, floor)| (slot, SlotFloor { floor, ..SlotFloor::default() });
-        ignore_outcome(
-            self.mutate(Mutation::RaiseFloors(floors.into_iter().map(without_seal).collect())),
-        )
+        ignore_outcome(self.mutate(Mutation::Raise(floors.into_iter().map(without_seal).collect())))
     }
 
     fn drop_tombstones(

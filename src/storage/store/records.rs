@@ -115,7 +115,7 @@ impl RecordStore for SqliteStore {
                 return Ok(Vec::new());
             }
             match submit_mutation(&writes, Mutation::ExpireDue { now, limit }).await? {
-                MutationOutcome::Expired(tombstones) => Ok(tombstones),
+                MutationOutcome::Ended(tombstones) => Ok(tombstones),
                 _ => Ok(Vec::new()),
             }
         }

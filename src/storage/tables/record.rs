@@ -46,7 +46,7 @@ pub(crate) fn is_value_of(
 ) -> rusqlite::Result<bool> {
     let Some(blob) = open_blob(conn, id)? else { return Ok(false) };
 
-    let mut hash = record_of(RecordInfo::of(record, false), Bytes::new()).open_checksum(key);
+    let mut hash = record_of(RecordInfo::of(record, false), Bytes::new()).partial_checksum(key);
     let mut buffer = vec![0; PIECE_BYTES.min(blob.len())];
     for offset in (0..blob.len()).step_by(PIECE_BYTES) {
         let length = blob.read_at(&mut buffer, offset)?;

@@ -126,7 +126,7 @@ impl Rows for SqlRows {
 
     fn expire_due(&mut self, _: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
         match self.change(0, &[Mutation::ExpireDue { now, limit }]).as_slice() {
-            [MutationOutcome::Expired(tombstones)] => tombstones.clone(),
+            [MutationOutcome::Ended(tombstones)] => tombstones.clone(),
             other => panic!("expected tombstones, got {other:?}"),
         }
     }
@@ -156,28 +156,31 @@ impl Rows for SqlRows {
         self.drop_rows(Mutation::ExpireResults { now, limit: 1 << 30 })
     }
 
-    fn kept(&self, slot: Slot) -> SlotFloor {
+    fn slot_floor(&self, slot: Slot) -> SlotFloor {
         self.0.floors.get(slot)
     }
 
-    fn raise(&mut self, floors: &[(Slot, SlotFloor)]) {
-        self.change(0, &[Mutation::RaiseFloors(floors.to_vec())]);
+    fn raise_floors(&mut self, floors: &[(Slot, SlotFloor)]) {
+        self.change(0, &[Mutation::Raise(floors.to_vec())]);
     }
 
     fn survey(&self, _: TokenSeed, slot: Slot) -> SlotSurvey {
-        self.0.run_scan(SurveyScan::new(slot, self.kept(slot).floor, None)).expect(INTACT).found
+        self.0
+            .run_scan(SurveyScan::new(slot, self.slot_floor(slot).floor, None))
+            .expect(INTACT)
+            .found
     }
 
     fn greatest_tombstone(&self, _: TokenSeed, slot: Slot, up_to: Hlc) -> Version {
         self.0.run_scan(GreatestTombstoneScan::new(slot, up_to)).expect(INTACT).found
     }
 
-    fn hinted(&self, up_to: Hlc) -> SlotSet {
+    fn slots_with_hints(&self, up_to: Hlc) -> SlotSet {
         self.0.run_scan(HintedSlotsScan::new(up_to)).expect(INTACT).found
     }
 
     fn unsettled(&self, _: TokenSeed, slot: Slot) -> SealResult {
-        self.0.run_scan(UnsettledScan::new(slot, self.kept(slot))).expect(INTACT).found
+        self.0.run_scan(UnsettledScan::new(slot, self.slot_floor(slot))).expect(INTACT).found
     }
 
     fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult {

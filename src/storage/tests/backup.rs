@@ -116,7 +116,7 @@ impl BackupFile {
         Self { dir, options }
     }
 
-    pub(super) fn restore(&self) -> Result<Restored, RestoreError> {
+    pub(super) fn restore(&self) -> Result<RestoreSummary, RestoreError> {
         restore(&self.options, &TestEntropy)
     }
 

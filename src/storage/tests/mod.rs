@@ -93,7 +93,7 @@ fn version(hlc: u64) -> Version {
 }
 
 fn record(key: &Key, hlc: u64, content: Content) -> Record {
-    Record::seal(key, version(hlc), Hlc(hlc), content)
+    Record::new(key, version(hlc), Hlc(hlc), content)
 }
 
 fn write(text: &str, hlc: u64, value: impl Into<bytes::Bytes>) -> ReplicaRequest {

@@ -72,7 +72,7 @@ fn any_record(key: Key) -> impl Strategy<Value = Record> {
                 content_type: None,
                 expires_at_ms: expires_in_ms.map(|ms| version.hlc.0 + ms),
             });
-            Record::seal(&key, version, version.hlc, content)
+            Record::new(&key, version, version.hlc, content)
         },
     )
 }
@@ -151,7 +151,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         1 => (0u64..20)
             .prop_map(|kept_before_ms| Mutation::DropHints { kept_before_ms, limit: 100 }),
         2 => (any_slot(), any_floor(), 0u64..4).prop_map(|(slot, floor, sealed)| {
-            Mutation::RaiseFloors(vec![(slot, SlotFloor { floor, sealed: Hlc(sealed) })])
+            Mutation::Raise(vec![(slot, SlotFloor { floor, sealed: Hlc(sealed) })])
         }),
         1 => any_floor().prop_map(|floor| {
             let keys = keys().map(|key| (key.token(seed()), key)).to_vec();
@@ -188,8 +188,8 @@ fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome
                 map.merge_entries(&entries);
                 MutationOutcome::Done
             }
-            Mutation::RaiseFloors(floors) => {
-                map.raise(&floors);
+            Mutation::Raise(floors) => {
+                map.raise_floors(&floors);
                 MutationOutcome::Done
             }
             Mutation::DropHints { kept_before_ms, .. } => {
@@ -202,7 +202,7 @@ fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome
                 MutationOutcome::DroppedPart(map.drop_slot(seed, slot), false)
             }
             Mutation::ExpireDue { now, limit } => {
-                MutationOutcome::Expired(map.expire_due(seed(), now, limit))
+                MutationOutcome::Ended(map.expire_due(seed(), now, limit))
             }
             Mutation::ExpireResults { now, .. } => {
                 MutationOutcome::Dropped(map.expire_results(now))
@@ -232,7 +232,7 @@ fn observable_state(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<>
     let of_slot = |slot: Slot| {
         let leaves: Vec<Leaf> = Span::of_slot(slot).leaves().collect();
         let purge_mutation =
-            (rows.kept(slot), rows.survey(seed(), slot), rows.unsettled(seed(), slot));
+            (rows.slot_floor(slot), rows.survey(seed(), slot), rows.unsettled(seed(), slot));
         let tombstones = rows.greatest_tombstone(seed(), slot, Hlc(2));
         let contents = rows.leaf_contents(seed(), slot, &leaves[1..]);
         let results = rows.results(slot, None, 100);
@@ -262,7 +262,7 @@ fn observable_state(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<>
         (hints, after, totals),
         of_slots,
         scans,
-        (sums, rows.records(&keys), rows.hinted(Hlc(2))),
+        (sums, rows.records(&keys), rows.slots_with_hints(Hlc(2))),
     )
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use a3_ports::ReplicaReply;
-use a3_types::limits::RESULTS_KEPT_MS;
+use a3_types::limits::RESULT_RETENTION_MS;
 use a3_types::{
     Ballot, Hlc, IdempotencyId, IdempotencyRecord, IdempotentResult, Key, NodeNum, ResultId, Slot,
     Version,
@@ -17,7 +17,7 @@ use crate::database::connection::SyncMode;
 use crate::engine::{BatchTime, Engine, Mutation, MutationOutcome};
 
 const SLOT: Slot = Slot(7);
-const STEP_MS: u64 = RESULTS_KEPT_MS / 4;
+const STEP_MS: u64 = RESULT_RETENTION_MS / 4;
 
 fn open(dir: &Path, logged_results_max: usize) -> Engine {
     let engine = Engine::open(&dir.join("db"), NodeNum(1), SyncMode::Normal, 0).unwrap();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use a3_ports::RecordStore;
-use a3_protocol::listing::tell_all;
+use a3_protocol::listing::scan_rows;
 use a3_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use a3_types::{RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
 use bytes::Bytes;
@@ -27,10 +27,10 @@ pub(super) fn every_slot() -> ScanRequest {
     }
 }
 
-/// The page that `tell_all` makes from an ordered map.
+/// The page that `scan_rows` makes from an ordered map.
 fn model(records: &BTreeMap<Key, Record>, scan: &ScanRequest) -> ScanPage {
     let here = records.iter().filter(|(key, _)| scan.slots.contains(key.token(seed()).slot()));
-    tell_all(
+    scan_rows(
         here.map(|(key, record)| (key.clone(), Some(RecordInfo::of(record, scan.values)))),
         scan,
     )

@@ -35,14 +35,14 @@ fn check(engine: &Engine, records: &BTreeMap<Key, Record>) {
         leaves[Leaf::of(key.token(seed())).index()].add(sum_of(key, record));
     }
     let slots: Vec<Option<HashSum>> =
-        leaves.chunks(Leaf::IN_SLOT).map(|slot| Some(slot.iter().copied().sum())).collect();
+        leaves.chunks(Leaf::PER_SLOT).map(|slot| Some(slot.iter().copied().sum())).collect();
     assert_eq!(engine.slot_sums(), slots);
 
     let used: BTreeSet<Slot> =
         records.keys().map(|key| key.token(seed()).slot()).chain([Slot(0)]).collect();
     for slot in used {
-        let first = slot.index() * Leaf::IN_SLOT;
-        assert_eq!(engine.leaf_sums(slot).unwrap(), leaves[first..first + Leaf::IN_SLOT]);
+        let first = slot.index() * Leaf::PER_SLOT;
+        assert_eq!(engine.leaf_sums(slot).unwrap(), leaves[first..first + Leaf::PER_SLOT]);
 
         let of_slot = records
             .iter()
@@ -55,7 +55,7 @@ fn check(engine: &Engine, records: &BTreeMap<Key, Record>) {
             .iter()
             .map(|leaf| contents.leaves.remove(leaf).unwrap_or_default())
             .collect::<Vec<_>>();
-        assert_eq!(found, leaves[first..first + Leaf::IN_SLOT]);
+        assert_eq!(found, leaves[first..first + Leaf::PER_SLOT]);
         assert_eq!(contents, LeafContents { intact, ..LeafContents::default() });
     }
 
@@ -231,8 +231,8 @@ fn slot_stays_uncertain_if_damage_appears_during_a_recount() {
     let snapshot = engine.counters.snapshot(slot);
 
     // The recount reads the intact row. Then the row is damaged and overwritten.
-    let mut leaves = vec![HashSum::default(); Leaf::IN_SLOT];
-    leaves[Leaf::of(damaged_key.token(seed())).within_slot()] =
+    let mut leaves = vec![HashSum::default(); Leaf::PER_SLOT];
+    leaves[Leaf::of(damaged_key.token(seed())).index_in_slot()] =
         sum_of(&damaged_key, &records[&damaged_key]);
     engine.conn.execute("UPDATE records SET hlc = hlc + 64 WHERE key = x'6b33'", []).unwrap();
     let newer = record(&damaged_key, 100, Content::value("new"));
@@ -270,7 +270,7 @@ fn slot_with_a_damaged_key_is_recounted_after_a_listing() {
 
     // The recount left the row out. A tree that was only updated by writes would still have it,
     // until the slot is listed.
-    let mut stale = vec![HashSum::default(); Leaf::IN_SLOT];
+    let mut stale = vec![HashSum::default(); Leaf::PER_SLOT];
     stale[7] = HashSum { hash: 1, records: 1 };
     engine.counters.restore(slot, Default::default(), &stale);
 

@@ -16,7 +16,7 @@ pub use crate::observation::{
 };
 pub use collector::Collector;
 pub use history::{ActiveFault, RecentKey};
-pub use network::{RecordedHandler, RecordedPeers};
+pub use network::{RecordingHandler, RecordingPeers};
 pub use recorder::Recorder;
 
 fn now() -> Moment {
@@ -32,3 +32,7 @@ fn now() -> Moment {
 fn spawn(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     std::thread::Builder::new().name("a3-timeline".into()).spawn(work).map(drop)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {RecordingHandler as RecordedHandler, RecordingPeers as RecordedPeers};

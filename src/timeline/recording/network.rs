@@ -19,13 +19,13 @@ use crate::observation::{MessageLoss, Observation, Reaction, RecordExcerpt, Subj
 type PeerFuture = BoxFuture<'static, Result<PeerReply, PeerError>>;
 
 /// Records outgoing messages. It sits above fault injection, so it also sees dropped messages.
-pub struct RecordedPeers {
+pub struct RecordingPeers {
     pub me: NodeNum,
     pub inner: Arc<dyn Peers>,
     pub recorder: Arc<Recorder>,
 }
 
-impl Peers for RecordedPeers {
+impl Peers for RecordingPeers {
     fn send(&self, to: NodeNum, call: ReplicaCall, mut reply_to: ReplyTo) {
         let is_local = to == self.me;
         if let Some((kind, subject)) = describe(&call, is_local) {
@@ -85,12 +85,12 @@ fn record_fetches(recorder: &Recorder, from: NodeNum, result: &Result<PeerReply,
 }
 
 /// Records incoming messages, and how the node reacts to them.
-pub struct RecordedHandler {
+pub struct RecordingHandler {
     pub inner: Arc<dyn PeerHandler>,
     pub recorder: Arc<Recorder>,
 }
 
-impl PeerHandler for RecordedHandler {
+impl PeerHandler for RecordingHandler {
     fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, batch: Deliveries) {
         let tap = |Delivery { call, mut reply_to }| {
             let is_local = instance.is_none();

@@ -32,7 +32,7 @@ impl Span {
     pub const ALL: Span = Span { digits: 0, bits: 0 };
     /// The length of a leaf's token prefix, in hexadecimal digits.
     pub const DIGITS_MAX: u8 = 4;
-    pub const PARTS: usize = 16;
+    pub const FANOUT: usize = 16;
 
     /// Returns `None` if `digits` is too large or `bits` does not fit in that many digits.
     pub fn new(digits: u8, bits: u16) -> Option<Self> {
@@ -62,8 +62,8 @@ impl Span {
     }
 
     /// Returns the span's sixteen children, in order. A leaf has none.
-    pub fn parts(self) -> impl Iterator<Item = Span> {
-        let count = if self.digits < Self::DIGITS_MAX { Self::PARTS as u16 } else { 0 };
+    pub fn children(self) -> impl Iterator<Item = Span> {
+        let count = if self.digits < Self::DIGITS_MAX { Self::FANOUT as u16 } else { 0 };
         (0..count).map(move |part| Span { digits: self.digits + 1, bits: self.bits << 4 | part })
     }
 
@@ -101,8 +101,8 @@ impl fmt::Debug for Span {
 pub struct Leaf(pub u16);
 
 impl Leaf {
-    pub const IN_SLOT: usize = 256;
-    pub const COUNT: usize = Slot::COUNT * Self::IN_SLOT;
+    pub const PER_SLOT: usize = 256;
+    pub const COUNT: usize = Slot::COUNT * Self::PER_SLOT;
 
     pub fn of(token: Token) -> Self {
         Self((token.0 >> 48) as u16)
@@ -112,7 +112,7 @@ impl Leaf {
         Slot((self.0 >> 8) as u8)
     }
 
-    pub fn within_slot(self) -> usize {
+    pub fn index_in_slot(self) -> usize {
         usize::from(self.0 as u8)
     }
 
@@ -303,7 +303,7 @@ impl LeafSet {
 
 impl fmt::Debug for LeafSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {} leaves", self.count(), Leaf::IN_SLOT)
+        write!(f, "{} of {} leaves", self.count(), Leaf::PER_SLOT)
     }
 }
 
@@ -341,20 +341,20 @@ mod tests {
     #[test]
     fn parts_of_a_span_cover_it_exactly() {
         assert_eq!(
-            Span::ALL.parts().collect::<Vec<_>>(),
+            Span::ALL.children().collect::<Vec<_>>(),
             (0..16).map(Span::chunk).collect::<Vec<_>>()
         );
 
         let slot = Span::of_slot(Slot(0x3f));
         assert_eq!(slot.to_string(), "3f*");
-        let leaves: Vec<Leaf> = slot.parts().flat_map(Span::leaves).collect();
+        let leaves: Vec<Leaf> = slot.children().flat_map(Span::leaves).collect();
         assert_eq!(leaves, slot.leaves().collect::<Vec<_>>());
         assert_eq!((leaves[0], leaves[255]), (Leaf(0x3f00), Leaf(0x3fff)));
         assert!(leaves.iter().all(
             |leaf| leaf.slot() == Slot(0x3f) && Span::of_leaf(*leaf).slot() == Some(Slot(0x3f))
         ));
 
-        assert_eq!(Span::of_leaf(leaves[0]).parts().count(), 0);
+        assert_eq!(Span::of_leaf(leaves[0]).children().count(), 0);
         assert_eq!((Span::ALL.slot(), Span::chunk(3).slot()), (None, None));
         assert_eq!((Span::new(5, 0), Span::new(1, 16)), (None, None));
     }
@@ -375,7 +375,7 @@ mod tests {
     #[test]
     fn leaf_is_the_prefix_of_its_tokens() {
         let leaf = Leaf::of(Token(0x1234_5678_9abc_def0));
-        assert_eq!((leaf, leaf.slot(), leaf.within_slot()), (Leaf(0x1234), Slot(0x12), 0x34));
+        assert_eq!((leaf, leaf.slot(), leaf.index_in_slot()), (Leaf(0x1234), Slot(0x12), 0x34));
     }
 
     #[test]

@@ -127,7 +127,7 @@ impl HealthReport {
     }
 
     /// Whether the reports differ enough to change other nodes' decisions.
-    pub fn differs_much(&self, other: &Self) -> bool {
+    pub fn differs_significantly(&self, other: &Self) -> bool {
         let is_worse = |a: &Self, b: &Self| {
             a.distances.iter().any(|now| {
                 let then = b.distance(now.node);

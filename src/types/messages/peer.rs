@@ -139,7 +139,7 @@ pub enum Agreement {
 pub struct PairConvergence {
     /// The chunks in which the two members share slots.
     pub chunks: Vec<ChunkState>,
-    /// Keys that differ, in order, up to [`limits::NAMES_MAX`](crate::limits::NAMES_MAX).
+    /// Keys that differ, in order, up to [`DIFFERING_KEYS_MAX`](crate::limits::DIFFERING_KEYS_MAX).
     pub keys: Vec<Key>,
     /// At least this many keys differ; 0 if only chunks were compared.
     pub differing: u64,
@@ -386,7 +386,7 @@ pub struct NodeInfo {
 impl NodeInfo {
     /// Whether the difference is significant enough to tell other nodes immediately. Small changes
     /// in statistics are not.
-    pub fn differs_much(&self, other: &Self) -> bool {
+    pub fn differs_significantly(&self, other: &Self) -> bool {
         // A relative threshold keeps updates rare as the counts grow.
         let is_large_change = |a: u64, b: u64| a.abs_diff(b) > a.max(b) / 4;
         let hints = |info: &Self| info.hints.iter().map(|(_, count, _)| count).sum();
@@ -412,7 +412,7 @@ impl NodeInfo {
         } = self;
 
         is_large_change(*keys, other.keys)
-            || health.differs_much(&other.health)
+            || health.differs_significantly(&other.health)
             || is_large_change(hints(self), hints(other))
             || (mesh_address, http_address, zone)
                 != (&other.mesh_address, &other.http_address, &other.zone)

@@ -264,11 +264,3 @@ impl ReplyError {
 }
 
 pub type ReplicaResult = Result<ReplicaReply, PeerError>;
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-impl ReplyError {
-    pub fn lacks_room(&self) -> bool {
-        self.lacks_space()
-    }
-}

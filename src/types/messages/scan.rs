@@ -88,7 +88,7 @@ impl RecordInfo {
     }
 
     /// Returns the approximate size in a message, in bytes, without the key.
-    pub fn weight(&self) -> usize {
+    pub fn message_bytes(&self) -> usize {
         let content_type = self.content_type.as_ref().map_or(0, |kind| kind.bytes().len());
         56 + content_type + self.value.as_ref().map_or(0, Bytes::len)
     }

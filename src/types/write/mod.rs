@@ -175,7 +175,7 @@ mod tests {
             expires_at_ms: Some(7),
         };
         let version = Version::plain(Hlc(1), Writer(1));
-        let record = |content| Record::seal(&Key::new("k").unwrap(), version, Hlc(1), content);
+        let record = |content| Record::new(&Key::new("k").unwrap(), version, Hlc(1), content);
         let touched = |ttl, live: Option<Content>| {
             Edit::Touch { ttl: Ttl::from_ms(ttl) }
                 .apply(live.map(record).as_ref(), Hlc::from_ms(10))
@@ -200,9 +200,8 @@ mod tests {
         };
         let edit = Edit::Update { update: Update::Add(Addition::of(2)), ttl: Ttl::from_ms(90) };
         let add_to = |live: Option<Content>| {
-            let record = |content| {
-                Record::seal(&Key::new("k").unwrap(), Version::default(), Hlc(1), content)
-            };
+            let record =
+                |content| Record::new(&Key::new("k").unwrap(), Version::default(), Hlc(1), content);
             edit.apply(live.map(record).as_ref(), Hlc::from_ms(10)).unwrap()
         };
 

@@ -42,7 +42,7 @@ impl Disk {
 
     /// Returns the greatest version that was purged in this slot.
     pub(crate) fn floor(&self, slot: Slot) -> Version {
-        self.content.lock().rows.kept(slot).floor.version
+        self.content.lock().rows.slot_floor(slot).floor.version
     }
 
     /// Returns the number of tombstones, and of registers without a record, in this slot.
@@ -73,13 +73,13 @@ impl Disk {
         let content = self.content.lock();
         let Some(seed) = content.seed() else { return true };
 
-        let mut leaves = vec![HashSum::default(); Leaf::IN_SLOT];
+        let mut leaves = vec![HashSum::default(); Leaf::PER_SLOT];
         let mut slot_sum = HashSum::default();
         for (key, record, _) in content.rows.slot(seed, slot) {
             let Some(record) = record else { continue };
             let token = key.token(seed);
             let sum = HashSum::of(token, &record.version, record.checksum);
-            leaves[Leaf::of(token).index() % Leaf::IN_SLOT].add(sum);
+            leaves[Leaf::of(token).index() % Leaf::PER_SLOT].add(sum);
             slot_sum.add(sum);
         }
 

@@ -326,11 +326,11 @@ impl DiskAccess for SimStore {
         Vitals { is_full: self.disk.is_full(), commit_delay, ..Vitals::default() }
     }
 
-    fn stored(&self, key: &Key, record: &Record) {
+    fn on_stored(&self, key: &Key, record: &Record) {
         self.disk.record_log.stored(key, record);
     }
 
-    fn purged(&self, (key, record, register): &SlotEntry) {
+    fn on_purged(&self, (key, record, register): &SlotEntry) {
         let version = record.as_ref().map(|r| r.version);
         self.trace(format_args!("purges {key:?} {version:?}, {register:?}"));
         if let Some(tombstone) = record {
@@ -338,7 +338,7 @@ impl DiskAccess for SimStore {
         }
     }
 
-    fn floor_raised(&self, slot: Slot, floor: &Floor) {
+    fn on_floor_raised(&self, slot: Slot, floor: &Floor) {
         if self.disk.watched.lock().contains(&slot) {
             self.trace(format_args!("raises the floor of {slot} to {floor:?}"));
         }

@@ -140,7 +140,7 @@ fn copy(content: &Content) -> Option<Content> {
         proposal: content.proposal.clone(),
         vote: content.vote.clone(),
         access: content.access.clone(),
-        reserved: content.reserved,
+        clock_reservation: content.clock_reservation,
         mark: content.mark,
     })
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use a3_node::topology::consensus::DOWN_FOR;
+use a3_node::topology::consensus::DEAD_MEMBER_TIMEOUT;
 use a3_node::topology::consensus::recover::RecoveryFailure;
 use a3_ports::{Entropy, PeerHandler};
 use a3_types::{InstanceId, NodeNum, Slot, majority};
@@ -199,7 +199,7 @@ async fn recover(world: &World, random: &SimRng) -> Outcome {
     }
 
     pause_clients(world).await;
-    sleep(DOWN_FOR).await;
+    sleep(DEAD_MEMBER_TIMEOUT).await;
     world.clients.set_paused(false);
     force_recovery(world, survivor, &lost_instances).await?;
 

@@ -4,14 +4,14 @@
 use std::collections::VecDeque;
 
 use a3_types::limits::LISTING_ITEMS_MAX;
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Serialize};
 
 use super::directory::ClusterBackup;
 use super::with_retries;
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, shown};
+use crate::cli::arguments::{KeyArg, display_key};
 use crate::cli::client::{Client, Host, fetch};
 use crate::rest::key_bytes;
 use crate::rest::problem::SomeKeys;
@@ -127,9 +127,9 @@ impl Prefixes {
                 let reason = format!(
                     "the backup contains no key that begins with {}; check the prefix, or specify \
                      an older backup",
-                    shown(prefix)
+                    display_key(prefix)
                 );
-                return Err(CliError::of_file(&backup.path, reason));
+                return Err(CliError::for_path(&backup.path, reason));
             };
 
             for line in self.matching_records(&backup.read(part)?) {
@@ -166,7 +166,7 @@ impl Differences {
     pub(super) fn summary(&self, missing_effect: &str, different_effect: &str) -> String {
         let line = |keys: &SomeKeys, noun, effect| {
             let names = if keys.count > 0 { format!(": {}", keys.names()) } else { String::new() };
-            format!("{} {effect}{names}\n", counted(keys.count, noun))
+            format!("{} {effect}{names}\n", pluralize(keys.count, noun))
         };
 
         line(&self.missing, "missing key", missing_effect)

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use a3_ports::Clock as _;
-use a3_types::text::counted;
-use a3_types::units::about_bytes;
+use a3_types::text::pluralize;
+use a3_types::units::human_bytes;
 use http_body_util::BodyExt as _;
 use hyper::header::HeaderMap;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -107,7 +107,7 @@ fn prune_old_backups(
     };
 
     for old in backups_to_prune(&backups, &new.manifest.cluster_id, keep, is_intact) {
-        fs::remove_dir_all(&old.path).map_err(|e| CliError::of_file(&old.path, e))?;
+        fs::remove_dir_all(&old.path).map_err(|e| CliError::for_path(&old.path, e))?;
     }
     Ok(())
 }
@@ -190,7 +190,7 @@ async fn download_part(host: &Host, path: &str) -> Result<(Vec<u8>, ExportEndBod
 }
 
 fn format_size(manifest: &Manifest) -> String {
-    format!("{}, {}", counted(manifest.keys, "key"), about_bytes(manifest.bytes()))
+    format!("{}, {}", pluralize(manifest.keys, "key"), human_bytes(manifest.bytes()))
 }
 
 fn report(

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use a3_storage::sync_directory;
 use a3_types::Slot;
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use time::UtcDateTime;
@@ -79,7 +79,7 @@ impl Manifest {
             gaps.push("some writes may be only on members that were down".to_owned());
         }
         if self.damaged > 0 {
-            gaps.push(format!("it lacks {}", counted(self.damaged, "damaged key")));
+            gaps.push(format!("it lacks {}", pluralize(self.damaged, "damaged key")));
         }
 
         (!gaps.is_empty()).then(|| gaps.join("; "))
@@ -163,7 +163,7 @@ impl ClusterBackup {
         }
 
         let file = path.join(MANIFEST_FILE);
-        let manifest_error = |reason: String| CliError::of_file(&file, reason);
+        let manifest_error = |reason: String| CliError::for_path(&file, reason);
         if !file.try_exists().map_err(|e| manifest_error(e.to_string()))? {
             let is_backup = timestamp_name(path).is_some() || path.join(part_name(1)).exists();
             let reason = "the file is missing, so this backup cannot be verified; a3 import can \
@@ -189,7 +189,7 @@ impl ClusterBackup {
 
     /// Returns the backups in `dir`, newest first, and a separate list of the unreadable ones.
     pub(super) fn list_in(dir: &Path) -> Result<(Vec<Self>, Vec<UnreadableBackup>), CliError> {
-        let entries = fs::read_dir(dir).map_err(|e| CliError::of_file(dir, e))?;
+        let entries = fs::read_dir(dir).map_err(|e| CliError::for_path(dir, e))?;
 
         let mut backups = Vec::new();
         let mut errors = Vec::new();
@@ -226,13 +226,13 @@ impl ClusterBackup {
     /// Returns the path of a file after checking that it exists and has the expected size.
     fn checked_path(&self, stored: &StoredFile) -> Result<PathBuf, CliError> {
         let name = safe_file_name(&stored.file)
-            .ok_or_else(|| CliError::of_file(&self.path, "the manifest is damaged"))?;
+            .ok_or_else(|| CliError::for_path(&self.path, "the manifest is damaged"))?;
         let path = self.path.join(name);
 
-        let metadata = fs::metadata(&path).map_err(|e| CliError::of_file(&path, e))?;
+        let metadata = fs::metadata(&path).map_err(|e| CliError::for_path(&path, e))?;
         if metadata.len() != stored.bytes {
             let reason = "the file is corrupt: its size does not match the manifest";
-            return Err(CliError::of_file(&path, reason));
+            return Err(CliError::for_path(&path, reason));
         }
         Ok(path)
     }
@@ -240,11 +240,11 @@ impl ClusterBackup {
     /// Reads a file and verifies it against the manifest.
     pub(super) fn read(&self, stored: &StoredFile) -> Result<Vec<u8>, CliError> {
         let path = self.checked_path(stored)?;
-        let bytes = fs::read(&path).map_err(|e| CliError::of_file(&path, e))?;
+        let bytes = fs::read(&path).map_err(|e| CliError::for_path(&path, e))?;
 
         if hex(digest(&SHA256, &bytes).as_ref()) != stored.sha256 {
             let reason = "the file is corrupt: its SHA-256 does not match the manifest";
-            return Err(CliError::of_file(&path, reason));
+            return Err(CliError::for_path(&path, reason));
         }
         Ok(bytes)
     }
@@ -300,7 +300,7 @@ pub(super) fn latest_complete(backups: &[ClusterBackup]) -> Result<&ClusterBacku
 
     if latest_per_cluster.len() > 1 {
         let line = |ClusterBackup { path, manifest }: &&ClusterBackup| {
-            format!("\n  {}: {}", path.display(), counted(manifest.keys, "key"))
+            format!("\n  {}: {}", path.display(), pluralize(manifest.keys, "key"))
         };
         let lines: String = latest_per_cluster.iter().map(line).collect();
         return Err(format!("found backups of several clusters; specify one of these:{lines}"));

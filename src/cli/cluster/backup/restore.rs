@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use a3_ports::Clock as _;
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::{BodyExt as _, Full};
@@ -27,13 +27,13 @@ use super::{
     MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, members_to_start, with_retries,
 };
 use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key, shown};
+use crate::cli::arguments::{KeyArg, display_key, key_parser};
 use crate::cli::client::{Client, Host, credentials, fetch, open, root_cause};
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output, ask_yes_no};
 use crate::rest::cluster::HealthBody;
 use crate::rest::problem::{ImportBody, ProblemBody};
-use crate::rest::tokens::{RESTORED_MAX, TokensBody};
+use crate::rest::tokens::{TOKENS_PER_RESTORE_MAX, TokensBody};
 use crate::security::ClusterCa;
 use crate::system::SystemClock;
 
@@ -44,7 +44,7 @@ const PART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RestoreArgs {
     /// Restore only keys with this prefix, and skip access tokens. May be repeated.
-    #[arg(long, value_parser = key())]
+    #[arg(long, value_parser = key_parser())]
     prefix: Vec<KeyArg>,
     /// Restore deleted keys and overwrite newer values. Shows a preview and asks for confirmation.
     #[arg(long, conflicts_with = "missing")]
@@ -172,8 +172,8 @@ impl RestoreArgs {
         let replaced = if self.overwrite { differences.different.count } else { 0 };
         let action = format!(
             "bring back {} and replace {}",
-            counted(missing, "key"),
-            counted(replaced, "value")
+            pluralize(missing, "key"),
+            pluralize(replaced, "value")
         );
 
         match ask_yes_no(&format!("{action}?"))? {
@@ -197,8 +197,8 @@ impl Restore<'_> {
         self.note(&format!(
             "{} has {}, saved on {}",
             path.display(),
-            counted(manifest.keys, "key"),
-            output::time(Some(manifest.started_ms))
+            pluralize(manifest.keys, "key"),
+            output::format_time(Some(manifest.started_ms))
         ));
 
         for warning in [warning, manifest.outage_warning()].into_iter().flatten() {
@@ -282,7 +282,7 @@ impl Restore<'_> {
                     Difference::Same | Difference::Expired => continue,
                 };
                 if lists_keys {
-                    listing += &format!("{label:<9}  {}\n", shown(&record.key));
+                    listing += &format!("{label:<9}  {}\n", display_key(&record.key));
                 }
             }
 
@@ -397,7 +397,7 @@ impl Restore<'_> {
         }
 
         let tokens = serde_json::from_slice(&self.backup.read(file)?)
-            .map_err(|e| CliError::of_file(&path.join(&file.file), e))?;
+            .map_err(|e| CliError::for_path(&path.join(&file.file), e))?;
         (report.tokens, report.revocations) =
             upload_tokens(&self.client, self.host, tokens).await?;
 
@@ -465,11 +465,12 @@ fn choose_backup(
         )));
     }
 
-    let chosen = chosen.map_err(|reason| CliError::of_file(path, reason))?;
+    let chosen = chosen.map_err(|reason| CliError::for_path(path, reason))?;
     let newer = backups.first().filter(|backup| backup.path != chosen.path);
     let warning = newer.map(|ClusterBackup { path, manifest }| {
-        let reason =
-            manifest.gaps().unwrap_or_else(|| format!("it has {}", counted(manifest.keys, "key")));
+        let reason = manifest
+            .gaps()
+            .unwrap_or_else(|| format!("it has {}", pluralize(manifest.keys, "key")));
         format!("The newer backup {} was skipped: {reason}.", path.display())
     });
     Ok((chosen.clone(), warning))
@@ -507,7 +508,7 @@ async fn upload_tokens(
     // Send the revoked tokens first, in case the valid ones fill up the cluster's token list.
     tokens.sort_by_key(|token| !token.revoked);
 
-    for batch in tokens.chunks(RESTORED_MAX) {
+    for batch in tokens.chunks(TOKENS_PER_RESTORE_MAX) {
         let body = Some(json!({ "tokens": batch }));
         let send = async || client.send_json(Method::PATCH, host, "/tokens", body.clone()).await;
         with_retries(host, send).await?;

@@ -1,6 +1,6 @@
 //! Tracks what a restore wrote and what it skipped, and decides whether it succeeded.
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use serde::Serialize;
 
 use super::compare::Differences;
@@ -94,7 +94,7 @@ impl RestoreReport {
         if let Some(first) = self.first_refusal {
             failures.push(format!(
                 "the cluster refused {}. The first one is {first}",
-                counted(self.refused, "key")
+                pluralize(self.refused, "key")
             ));
         }
 
@@ -104,7 +104,7 @@ impl RestoreReport {
             failures.push(format!(
                 "the cluster still lacks {}. Run the command again with --missing. That also \
                  restores keys that clients have deleted, so consider adding --prefix",
-                counted(missing, "key")
+                pluralize(missing, "key")
             ));
         }
 
@@ -114,7 +114,8 @@ impl RestoreReport {
     pub(super) fn summary(&self) -> String {
         let counts = [self.stored, self.unchanged, self.older, self.expired, self.refused];
         let header = ["STORED", "UNCHANGED", "OLDER", "EXPIRED", "REFUSED"];
-        let mut text = output::rows(&header, &[counts.map(|count| count.to_string()).to_vec()]);
+        let mut text =
+            output::render_rows(&header, &[counts.map(|count| count.to_string()).to_vec()]);
 
         let reasons = [
             (&self.left_out.changed, "with a newer value, such as a counter that began anew"),
@@ -123,7 +124,7 @@ impl RestoreReport {
         ];
         for (keys, reason) in reasons.iter().filter(|(keys, _)| keys.count > 0) {
             text +=
-                &format!("\nLeft out {} {reason}: {}", counted(keys.count, "key"), keys.names());
+                &format!("\nLeft out {} {reason}: {}", pluralize(keys.count, "key"), keys.names());
         }
         if reasons.iter().any(|(keys, _)| keys.count > 0) {
             text += "\n--dry-run lists all keys that differ from the backup. To roll some of them \
@@ -131,15 +132,17 @@ impl RestoreReport {
         }
 
         if self.parts_skipped > 0 {
-            text +=
-                &format!("\nAn earlier run had restored {}.", counted(self.parts_skipped, "part"));
+            text += &format!(
+                "\nAn earlier run had restored {}.",
+                pluralize(self.parts_skipped, "part")
+            );
         }
         if self.tokens + self.revocations > 0 {
             text += &format!(
                 "\nRestored {} and {}. Any tokens that were revoked after the backup must be \
                  revoked again.",
-                counted(self.tokens, "access token"),
-                counted(self.revocations, "revocation")
+                pluralize(self.tokens, "access token"),
+                pluralize(self.revocations, "revocation")
             );
         }
         if let Some(warning) = &self.warning {

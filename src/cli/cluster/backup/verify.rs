@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use serde_json::json;
 
 use super::directory::{ClusterBackup, Manifest, TOKENS_FILE};
@@ -43,7 +43,7 @@ impl Damage {
         let has_wrong_count =
             damaged.is_empty() && keys != manifest.keys.saturating_add(manifest.damaged);
         if has_unlisted_tokens || has_wrong_count {
-            let error = CliError::of_file(path, "the manifest does not match the backup's files");
+            let error = CliError::for_path(path, "the manifest does not match the backup's files");
             damaged.push((String::new(), error));
         }
 
@@ -96,7 +96,7 @@ pub(super) fn run(path: &Path, output: Output) -> Result<(), CliError> {
         };
 
         if !output.is_json() {
-            output::verbatim(&format!("{dir}: {}, {state}", counted(keys, "key")))?;
+            output::verbatim(&format!("{dir}: {}, {state}", pluralize(keys, "key")))?;
         }
         results.push(json!({ "folder": dir, "keys": keys, "state": state }));
         failures.extend(damage);

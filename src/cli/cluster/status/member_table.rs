@@ -1,6 +1,6 @@
 //! The table of members in `a3 status`. Unknown values are shown as `?`.
 
-use a3_types::units::about_bytes;
+use a3_types::units::human_bytes;
 
 use crate::cli::cluster::node_report::NodeReport;
 use crate::cli::output;
@@ -36,7 +36,7 @@ pub(super) fn render(members: &[MemberBody], reports: &[NodeReport], is_wide: bo
 
     let rows: Vec<_> =
         members.iter().zip(reports).map(|(member, report)| row(member, report)).collect();
-    output::rows(header, &rows)
+    output::render_rows(header, &rows)
 }
 
 fn narrow_row(member: &MemberBody, report: &NodeReport) -> Vec<String> {
@@ -55,7 +55,7 @@ fn narrow_row(member: &MemberBody, report: &NodeReport) -> Vec<String> {
 }
 
 fn wide_row(member: &MemberBody, report: &NodeReport) -> Vec<String> {
-    let format_bytes = |bytes: f64| about_bytes(bytes as u64);
+    let format_bytes = |bytes: f64| human_bytes(bytes as u64);
 
     vec![
         member.id.to_string(),
@@ -102,7 +102,7 @@ fn keys_cell(member: &MemberBody, report: &NodeReport) -> String {
 }
 
 fn size_cell(member: &MemberBody, report: &NodeReport) -> String {
-    optional_cell(report.bytes.map(|n| n as u64).or(member.bytes), about_bytes)
+    optional_cell(report.bytes.map(|n| n as u64).or(member.bytes), human_bytes)
 }
 
 fn optional_cell<T>(value: Option<T>, format: impl FnOnce(T) -> String) -> String {

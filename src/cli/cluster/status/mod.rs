@@ -9,17 +9,17 @@ mod member_table;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use clap::Args;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::health::{is_dev_fault, ready, summary};
+use super::health::{check_ready, is_dev_fault, summary};
 use super::node_report::{self, BEHIND_PROXY, NodeReport};
 use super::{ring, topology, zones};
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, within};
+use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
 use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HealthBody, MemberBody, TombstonesBody};
 use crate::rest::repair::{ConvergenceBody, OperationsBody};
@@ -107,13 +107,13 @@ impl Status {
 
 async fn fetch_status(client: &Client, host: &Host) -> Result<(RawStatus, StatusReport), CliError> {
     let fetch_value =
-        async |path| within(QUERY_TIMEOUT, host, fetch::<Value>(client, host, path)).await;
+        async |path| with_timeout(QUERY_TIMEOUT, host, fetch::<Value>(client, host, path)).await;
 
-    let response = within(QUERY_TIMEOUT, host, client.get(host, "/cluster")).await?;
+    let response = with_timeout(QUERY_TIMEOUT, host, client.get(host, "/cluster")).await?;
     let cluster = match response.success() {
         // A node that has not joined a cluster explains why in its readiness check.
         Err(error) if error.is_unavailable() => {
-            ready(client, host, QUERY_TIMEOUT).await?;
+            check_ready(client, host, QUERY_TIMEOUT).await?;
             return Err(error);
         }
         response => response?.json()?,
@@ -226,7 +226,7 @@ fn copies_line(report: &StatusReport) -> String {
         .collect();
     if differing.len() > LISTED_PAIRS_MAX {
         let more = differing.split_off(LISTED_PAIRS_MAX).len();
-        differing.push(format!("and {}", counted(more, "more pair")));
+        differing.push(format!("and {}", pluralize(more, "more pair")));
     }
 
     if differing.is_empty() {
@@ -269,7 +269,7 @@ fn damage_lines(report: &StatusReport) -> Vec<String> {
     let mut lines = Vec::new();
     for (member, node) in report.members() {
         if let Some(rows) = node.damaged_rows.filter(|rows| *rows > 0.0) {
-            let rows = counted(rows, "damaged row");
+            let rows = pluralize(rows, "damaged row");
             lines.push(format!("{} found {rows} since it started", member.id));
         }
     }
@@ -343,7 +343,7 @@ fn failures(report: &StatusReport) -> Vec<String> {
 
     let unavailable = report.health.slots_unavailable;
     if unavailable > 0 {
-        problems.push(format!("{} cannot be served", counted(unavailable, "slot")));
+        problems.push(format!("{} cannot be served", pluralize(unavailable, "slot")));
     }
     problems
 }
@@ -372,8 +372,8 @@ fn member_failure(member: &MemberBody, node: &NodeReport, cluster: &ClusterBody)
 fn cluster_line(cluster: &ClusterBody, is_wide: bool) -> String {
     let ClusterBody { node, cluster_id, epoch, rf, features, members, .. } = cluster;
     let members_with_slots = members.iter().filter(|member| member.slots > 0).count();
-    let copies = ring::copies(*rf, members_with_slots);
-    let members = counted(members.len(), "member");
+    let copies = ring::describe_replication(*rf, members_with_slots);
+    let members = pluralize(members.len(), "member");
 
     let mut line = format!("epoch {epoch}, {members}, {copies}, as seen by {node}");
     if is_wide {

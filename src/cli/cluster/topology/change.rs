@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use a3_types::text::counted;
-use a3_types::units::{about_bytes, show_duration};
+use a3_types::text::pluralize;
+use a3_types::units::{human_bytes, show_duration};
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 
 use super::request::RequestedChange;
 use crate::cli::CliError;
-use crate::cli::arguments::{duration, wait_for};
-use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, within};
+use crate::cli::arguments::{parse_duration_arg, wait_for};
+use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
 use crate::cli::output::terminal::progress;
 use crate::cli::output::{self, Output, from_json};
 use crate::rest::cluster::ClusterBody;
@@ -39,7 +39,7 @@ pub(in crate::cli) struct Change {
     abort: bool,
     /// Wait for the change to finish, with an optional time limit.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true,
-        value_parser = duration, conflicts_with = "abort")]
+        value_parser = parse_duration_arg, conflicts_with = "abort")]
     wait: Option<Option<Duration>>,
     #[command(flatten)]
     target: HostArgs,
@@ -141,7 +141,7 @@ impl NodeCandidates<'_> {
     async fn query_any(&mut self) -> Result<(Option<Value>, ClusterBody), CliError> {
         let mut last_error = CliError::Unavailable("there are no nodes to query".into());
         for (index, host) in self.hosts.clone().into_iter().enumerate() {
-            match within(POLL_TIMEOUT, &host, self.query(&host)).await {
+            match with_timeout(POLL_TIMEOUT, &host, self.query(&host)).await {
                 Ok((change, cluster)) => {
                     self.hosts.swap(0, index);
                     self.add_members(&host, &cluster);
@@ -177,7 +177,7 @@ impl NodeCandidates<'_> {
 /// Returns a one-line summary of a change in progress.
 pub(in crate::cli) fn summary(change: &ChangeBody) -> String {
     let ChangeBody { text, since, slots, .. } = change;
-    let moving = counted(slots, "slot");
+    let moving = pluralize(slots, "slot");
     format!("{text}: in progress since epoch {since}, moving {moving}{}", progress_details(change))
 }
 
@@ -234,12 +234,12 @@ fn render(change: &ChangeBody, outcome: Option<&str>) -> String {
             node.to_string(),
             slots,
             keys.to_string(),
-            about_bytes(*bytes),
+            human_bytes(*bytes),
             error.to_owned(),
         ]);
     }
 
-    format!("{}\n\n{}", lines.join("\n"), output::rendered(&table))
+    format!("{}\n\n{}", lines.join("\n"), output::render_table(&table))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use a3_types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
 use clap::Args;
 
 use crate::cli::CliError;
-use crate::cli::arguments::{NodeArg, duration, wait_for};
+use crate::cli::arguments::{NodeArg, parse_duration_arg, wait_for};
 use crate::cli::client::{Client, HostArgs, block_on};
 use crate::cli::output::{self, Output, ask_yes_no, from_json};
 use crate::rest::topology::PlanBody;
@@ -120,7 +120,7 @@ struct StartChangeArgs {
     /// Wait for the change to finish, with an optional time limit. Exits with code 1 if the change
     /// is aborted.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true,
-        value_parser = duration)]
+        value_parser = parse_duration_arg)]
     wait: Option<Option<Duration>>,
     /// Start without asking for confirmation. Without a terminal, such as in a script, the change
     /// starts even without --yes, and a warning is printed.

@@ -1,8 +1,8 @@
 //! `a3 plan`: shows what a topology change would move, without starting it.
 
 use a3_types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
-use a3_types::text::counted;
-use a3_types::units::about_bytes;
+use a3_types::text::pluralize;
+use a3_types::units::human_bytes;
 use clap::{Args, Subcommand};
 
 use super::request::RequestedChange;
@@ -96,14 +96,14 @@ pub(super) fn render(plan: &PlanBody) -> String {
 
     let mut lines = vec![format!("plan: {text} (from epoch {epoch})")];
     if rf != rf_before {
-        lines.push(format!("{} of each key instead of {rf_before}", counted(rf, "copy")));
+        lines.push(format!("{} of each key instead of {rf_before}", pluralize(rf, "copy")));
     }
 
-    let bytes = about_bytes(*bytes_estimate);
+    let bytes = human_bytes(*bytes_estimate);
     lines.push(format!("{slots} of 256 slots get other replicas"));
     lines.push(format!(
         "moves {}, about {bytes}; the minimum is {copies_ideal}",
-        counted(copies, "slot copy")
+        pluralize(copies, "slot copy")
     ));
     lines.extend(plan.warnings.iter().map(|warning| format!("warning: {warning}")));
 
@@ -133,11 +133,11 @@ fn member_table(members: &[PlanMemberBody]) -> String {
             member.slots_by_weight.to_string(),
             member.gained.to_string(),
             member.given_up.to_string(),
-            about_bytes(member.bytes_estimate),
+            human_bytes(member.bytes_estimate),
         ]);
     }
 
-    output::rendered(&table)
+    output::render_table(&table)
 }
 
 #[cfg(test)]

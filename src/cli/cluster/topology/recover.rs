@@ -142,7 +142,7 @@ fn render(recovery: &RecoveryBody) -> String {
         ]
     };
     let rows: Vec<_> = recovery.members.iter().map(row).collect();
-    let table = output::rows(&["NODE", "STATE", "ADDRESS", "INSTANCE", "REASON"], &rows);
+    let table = output::render_rows(&["NODE", "STATE", "ADDRESS", "INSTANCE", "REASON"], &rows);
 
     let mut sections = vec![format!("{} has epoch {}", recovery.node, recovery.epoch), table];
     if recovery.refused.is_none() {

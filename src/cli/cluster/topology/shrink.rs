@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +32,7 @@ impl StartChangeArgs {
         if !leaving.is_empty() && remaining < usize::from(cluster.rf) {
             return Err(CliError::Failed(format!(
                 "{} cannot hold {} copies of each key; no members were removed",
-                counted(remaining, "member"),
+                pluralize(remaining, "member"),
                 cluster.rf
             )));
         }

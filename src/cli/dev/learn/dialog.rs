@@ -15,8 +15,8 @@ use crate::cli::dev::lessons::lesson::{
 use crate::cli::dev::lessons::runner::{CommandResult, LessonRunner};
 use crate::cli::dev::lessons::setup::{REQUIREMENTS, SetupChange, join_phrases};
 use crate::cli::output::terminal::TerminalSize;
-use crate::cli::reference::glossary::normalized;
-use crate::cli::reference::markup::{Markup, Screen, marked};
+use crate::cli::reference::glossary::normalize;
+use crate::cli::reference::markup::{Markup, Screen, spans_of_kind};
 use crate::cli::{CliError, output};
 
 /// The maximum length of a line that the learner types, in bytes.
@@ -82,7 +82,7 @@ struct Page {
 
 impl Page {
     fn show(&mut self, text: &str) -> Result<(), CliError> {
-        self.rows += TerminalSize::of(io::stdout()).map_or(0, |size| size.rows_of(text));
+        self.rows += TerminalSize::of(io::stdout()).map_or(0, |size| size.wrapped_height(text));
         output::line(text)
     }
 
@@ -97,7 +97,7 @@ impl Page {
 
         io::stdin().is_terminal()
             && rows_to_keep > 0
-            && rows_to_keep + size.rows_of(text) + PROMPT_ROWS > size.rows
+            && rows_to_keep + size.wrapped_height(text) + PROMPT_ROWS > size.rows
     }
 }
 
@@ -406,11 +406,11 @@ pub(super) fn chosen_option(options: &[String], line: &str) -> Option<usize> {
         return Some(number - 1);
     }
 
-    let word = normalized(line);
+    let word = normalize(line);
     let is_match = |index: &usize| {
         let option = options[*index].as_str();
-        let mut names = option.split(' ').take(1).chain(marked(option, Markup::Code));
-        !word.is_empty() && names.any(|name| normalized(name) == word)
+        let mut names = option.split(' ').take(1).chain(spans_of_kind(option, Markup::Code));
+        !word.is_empty() && names.any(|name| normalize(name) == word)
     };
     // Take the first match even if it is ambiguous, so that `yes` never reaches the shell.
     (0..options.len()).find(is_match)

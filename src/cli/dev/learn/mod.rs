@@ -164,7 +164,7 @@ impl Learn {
             "The lessons use the `a3 dev` that is running on this machine. They kill its nodes, \
              and overwrite some keys."
         };
-        let screen = Screen::of_stdout();
+        let screen = Screen::for_stdout();
         let console = session.console_url().await?;
         output::line(&screen.text(&format!("{cluster} You can watch it at {console}")))?;
 

@@ -99,7 +99,7 @@ pub(in crate::cli) struct LessonRunner {
 impl LessonRunner {
     /// Creates a runner for the cluster in this directory.
     pub(in crate::cli) fn new(dir: &Path) -> Result<Self, CliError> {
-        let binary = crate::system::own_binary()
+        let binary = crate::system::binary_path()
             .map_err(|e| CliError::Failed(format!("cannot locate the a3 binary: {e}")))?;
         Ok(Self {
             dir: dir.to_owned(),

@@ -80,7 +80,7 @@ impl CounterWorkload {
             } else if !self.clients.contains_key(&row.node) && self.clients.len() < NODES_MAX {
                 let stop = CancellationToken::new();
                 for strategy in strategies.iter().cloned() {
-                    let host = Host::of(row.http.clone());
+                    let host = Host::from_address(row.http.clone());
                     spawn.spawn(Box::pin(strategy.run_client(row.node, host, stop.clone())));
                 }
                 self.clients.insert(row.node, stop.drop_guard());

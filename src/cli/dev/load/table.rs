@@ -10,8 +10,10 @@ pub(in crate::cli::dev) fn render(report: &LoadReport, show_cases: bool) -> Stri
     let header = ["WAY", "REFUSED", "STALE READS", "LOST ADDITIONS", "LATENCY"];
     let rows: Vec<Vec<String>> = report.ways.iter().map(row).collect();
     let state = if report.running { "have been counting" } else { "have stopped; they counted" };
-    let mut parts =
-        vec![format!("the clients {state} for {} s", report.seconds), output::rows(&header, &rows)];
+    let mut parts = vec![
+        format!("the clients {state} for {} s", report.seconds),
+        output::render_rows(&header, &rows),
+    ];
 
     if !report.marks.is_empty() {
         let marks = report.marks.iter().map(|mark| format!("{} at {} s", mark.text, mark.second));

@@ -8,16 +8,16 @@ use a3_timeline::{EventKind, Timeline, draw};
 use clap::{Args, ValueEnum};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use crate::cli::arguments::{KeyArg, key};
+use crate::cli::arguments::{KeyArg, key_parser};
 use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::{ask_for, find};
+use crate::cli::dev_control::socket::{find_cluster_dir, send_request};
 use crate::cli::{CliError, output};
 use service::{RecentKeyRow, TimelineReply};
 
 #[derive(Debug, Args)]
 pub(super) struct TimelineArgs {
     /// Key to show [default: list the most recently used keys].
-    #[arg(value_parser = key(), required_if_eq("format", "svg"))]
+    #[arg(value_parser = key_parser(), required_if_eq("format", "svg"))]
     key: Option<KeyArg>,
     /// Start at this Unix time, in milliseconds.
     #[arg(long, value_name = "MS")]
@@ -54,7 +54,7 @@ impl TimelineArgs {
     async fn print(&self) -> Result<(), CliError> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
-            None => find().await?,
+            None => find_cluster_dir().await?,
         };
         let Some(KeyArg(key)) = &self.key else { return self.print_keys(&dir).await };
 
@@ -67,7 +67,7 @@ impl TimelineArgs {
     }
 
     async fn print_keys(&self, dir: &Path) -> Result<(), CliError> {
-        let mut keys: Vec<RecentKeyRow> = ask_for(dir, &ControlRequest::Keys).await?;
+        let mut keys: Vec<RecentKeyRow> = send_request(dir, &ControlRequest::Keys).await?;
         keys.retain(|row| Some(row.at_ms) >= self.since);
 
         if self.format == TimelineFormat::Json {
@@ -79,7 +79,7 @@ impl TimelineArgs {
 
         let rows: Vec<_> =
             keys.into_iter().map(|row| vec![row.key, row.requests.to_string()]).collect();
-        output::line(&output::rows(&["KEY", "REQUESTS"], &rows))
+        output::line(&output::render_rows(&["KEY", "REQUESTS"], &rows))
     }
 }
 
@@ -94,7 +94,8 @@ pub(super) async fn fetch(
 ) -> Result<Timeline, CliError> {
     a3_types::Key::new(key.to_vec()).map_err(|error| CliError::Usage(error.to_string()))?;
     let key = percent_encode(key, NON_ALPHANUMERIC).to_string();
-    let reply: TimelineReply = ask_for(dir, &ControlRequest::Timeline { key, since_ms }).await?;
+    let reply: TimelineReply =
+        send_request(dir, &ControlRequest::Timeline { key, since_ms }).await?;
     Ok(reply.timeline)
 }
 

@@ -13,8 +13,8 @@ use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::CliError;
-use crate::cli::arguments::{duration, shown};
-use crate::cli::client::{Client, Host, key_path, within};
+use crate::cli::arguments::{display_key, parse_duration_arg};
+use crate::cli::client::{Client, Host, key_path, with_timeout};
 use crate::cli::dev_control::request::{ConsoleRequest, ControlRequest};
 use crate::cli::dev_control::state::{DevState, PAUSED, RUNNING};
 use crate::system::SystemClock;
@@ -61,7 +61,7 @@ pub(in crate::cli::dev) fn timeline(
     let timeline = timeline.ok_or_else(|| {
         CliError::NotFound(format!(
             "no recent events for the key {}; read or write it first",
-            shown(&key)
+            display_key(&key)
         ))
     })?;
     Ok(TimelineReply { svg: draw(&timeline), timeline })
@@ -70,7 +70,7 @@ pub(in crate::cli::dev) fn timeline(
 pub(in crate::cli::dev) fn recent_keys(collector: &Collector) -> Vec<RecentKeyRow> {
     let keys = collector.recent_keys(SystemClock.wall_ms()).into_iter();
     keys.map(|recent| RecentKeyRow {
-        key: shown(&recent.key),
+        key: display_key(&recent.key),
         path: key_path(&recent.key).split_off("/kv/".len()),
         at_ms: recent.at_ms,
         requests: recent.requests,
@@ -124,7 +124,7 @@ pub(in crate::cli::dev) fn send(
 
     let (method, path, headers) =
         to_http(request).map_err(|error| CliError::Usage(error.to_string()))?;
-    let host = Host::of(row.http.clone());
+    let host = Host::from_address(row.http.clone());
     let body = match &request.value {
         Some(value) if method == Method::PUT => value.clone(),
         _ => String::new(),
@@ -134,7 +134,7 @@ pub(in crate::cli::dev) fn send(
         let client = Client::new();
         let response = client.send(method, &host, &path, headers, body.into());
         // The console sees the response in the timeline, so it is not needed here.
-        let _ = within(SEND_TIMEOUT, &host, response).await;
+        let _ = with_timeout(SEND_TIMEOUT, &host, response).await;
     }));
     Ok(())
 }
@@ -157,7 +157,7 @@ fn to_http(
     if method == Method::PUT
         && let Some(ttl) = &request.ttl
     {
-        let ttl = Ttl::from_ms(duration(ttl)?.as_millis().try_into()?)
+        let ttl = Ttl::from_ms(parse_duration_arg(ttl)?.as_millis().try_into()?)
             .ok_or("the ttl must be between 1ms and 9999d")?;
         path += &format!("&ttl={}ms", ttl.ms());
     }

@@ -166,7 +166,7 @@ async fn replication_factor(
     responses((status = 200, description = "The current topology change.", body = ChangeBody)),
 )]
 async fn change(State(api): Api, _: NoParameters) -> Result<Json<ChangeBody>, Problem> {
-    let view = api.node.change().await.ok_or_else(|| problem(ChangeFailure::None))?;
+    let view = api.node.change().await.ok_or_else(|| problem(ChangeFailure::NoPendingChange))?;
     let rate = api.change_progress.estimate(&view, Instant::now());
     Ok(Json(ChangeBody::of(view, rate)))
 }
@@ -207,7 +207,7 @@ fn problem(failure: ChangeFailure) -> Problem {
         ChangeFailure::Unfit(_) => Code::ChangeUnfit,
         ChangeFailure::NotReady => Code::NotReady,
         ChangeFailure::Undecided => Code::ChangeUndecided,
-        ChangeFailure::None => Code::NoSuchChange,
+        ChangeFailure::NoPendingChange => Code::NoSuchChange,
     };
 
     let problem = Problem::new(code, failure.to_string());
@@ -260,10 +260,10 @@ mod tests {
             (400, "bad-body".into(), null.clone())
         );
         for other in [
-            InvalidChange::Nothing,
+            InvalidChange::NoEffect,
             InvalidChange::Member(NodeNum(1)),
             InvalidChange::TooFew { rf: 3, left: 2 },
-            InvalidChange::TooMany,
+            InvalidChange::TooManyMembers,
         ] {
             assert_eq!(invalid(other), (409, "change-unfit".into(), null.clone()));
         }
@@ -273,6 +273,6 @@ mod tests {
             of(ChangeFailure::Undecided),
             (504, "change-undecided".into(), "unknown".into())
         );
-        assert_eq!(of(ChangeFailure::None), (404, "no-such-change".into(), null));
+        assert_eq!(of(ChangeFailure::NoPendingChange), (404, "no-such-change".into(), null));
     }
 }

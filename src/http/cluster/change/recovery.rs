@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use a3_node::topology::consensus::recover::RecoveryFailure;
-use a3_node::topology::views::{FoundMember, RecoveryView};
+use a3_node::topology::views::{MemberProbe, RecoveryView};
 use a3_protocol::topology::recovery::{Losses, MemberCondition};
 use axum::Json;
 use axum::body::Body;
@@ -89,11 +89,11 @@ fn problem(failure: &RecoveryFailure) -> Problem {
     Problem::new(code, failure.to_string())
 }
 
-impl From<FoundMember> for RecoveryMemberBody {
-    fn from(found: FoundMember) -> Self {
-        let FoundMember { member, condition, reason } = found;
+impl From<MemberProbe> for RecoveryMemberBody {
+    fn from(found: MemberProbe) -> Self {
+        let MemberProbe { member, condition, reason } = found;
         let state = match condition {
-            Some(MemberCondition::Whole) => FoundState::Whole,
+            Some(MemberCondition::Intact) => FoundState::Whole,
             Some(MemberCondition::Rebuilding) => FoundState::Rebuilding,
             Some(MemberCondition::Lost) => FoundState::Lost,
             None => FoundState::Unclear,

@@ -39,7 +39,7 @@ pub(super) fn plan(body: &[u8]) -> Result<TopologyRequest, Problem> {
         }
         Some("replication-factor") => fields.rf().map(TopologyRequest::ReplicationFactor),
         _ => {
-            fields.fault("change", "must be join, leave, weight, zone or replication-factor");
+            fields.add_error("change", "must be join, leave, weight, zone or replication-factor");
             return Err(fields.problem());
         }
     };
@@ -59,11 +59,14 @@ pub(super) fn member(node: NodeNum, body: &[u8]) -> Result<TopologyRequest, Prob
         (true, false) => weight.map(|weight| TopologyRequest::Weight(node, weight)),
         (false, true) => zone.map(|zone| TopologyRequest::Zone(node, zone)),
         (true, true) => {
-            fields.fault("zone", "must not be combined with weight; change one of them at a time");
+            fields.add_error(
+                "zone",
+                "must not be combined with weight; change one of them at a time",
+            );
             None
         }
         (false, false) => {
-            fields.fault("weight", "missing; send weight or zone");
+            fields.add_error("weight", "missing; send weight or zone");
             None
         }
     };

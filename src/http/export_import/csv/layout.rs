@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use csv_core::ReaderBuilder;
 
 use super::CELLS_MAX;
@@ -117,7 +117,7 @@ impl CsvLayout {
             b'\t' => "tab".to_owned(),
             separator => format!("\"{}\"", char::from(separator)),
         };
-        let columns = counted(self.columns.iter().flatten().count(), "column");
+        let columns = pluralize(self.columns.iter().flatten().count(), "column");
         format!("CSV, {separator}, {encoding}, {columns}")
     }
 }
@@ -222,7 +222,7 @@ fn columns(
         errors.push(BadParameter { name: excerpt(cell), reason });
     }
 
-    if errors.is_empty() { Ok(columns) } else { Err(Problem::bad_members(errors)) }
+    if errors.is_empty() { Ok(columns) } else { Err(Problem::bad_fields(errors)) }
 }
 
 /// Builds the error for a file in which no header was found, with advice based on its first lines.
@@ -236,7 +236,7 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
     let actual = format!("line {number} is {:?}", excerpt(&String::from_utf8_lossy(line)));
     if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
         let reason = format!("column not found; {actual}");
-        return Problem::bad_members(vec![BadParameter { name: excerpt(name), reason }]);
+        return Problem::bad_fields(vec![BadParameter { name: excerpt(name), reason }]);
     }
 
     let next_row = lines.next().map(|(_, line)| guess_cells(line)).unwrap_or_default();
@@ -280,7 +280,7 @@ fn is_shell_safe(name: &str) -> bool {
 }
 
 fn bad_header(reason: String) -> Problem {
-    Problem::bad_members(vec![BadParameter { name: "key".into(), reason }])
+    Problem::bad_fields(vec![BadParameter { name: "key".into(), reason }])
 }
 
 fn excerpt(text: &str) -> String {

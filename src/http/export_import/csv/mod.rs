@@ -18,7 +18,7 @@ use bytes::{Buf, Bytes};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use serde_json::json;
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 pub(super) use layout::CsvLayout;
 use layout::TWO_ROW_HEADER_ADVICE;
 
@@ -296,7 +296,7 @@ impl CsvRows {
         } else {
             row.cells.to_string()
         };
-        let columns = counted(self.layout.columns.len(), "column");
+        let columns = pluralize(self.layout.columns.len(), "column");
         LineError::bad(format!("the header has {columns}, but the row has {cells}"))
     }
 }

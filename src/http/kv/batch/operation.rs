@@ -70,7 +70,7 @@ impl ParsedOperation {
             Some("merge") => merge(fields, defaults),
             Some("touch") => touch(fields, defaults),
             _ => {
-                fields.fault("op", "must be get, put, delete, add, merge or touch");
+                fields.add_error("op", "must be get, put, delete, add, merge or touch");
                 Err(fields.problem())
             }
         }
@@ -116,7 +116,7 @@ fn touch(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperat
     let key = fields.key();
     let ttl = fields.parameter("ttl", &NEW_TTL);
     if ttl.is_none() {
-        fields.fault("ttl", "missing");
+        fields.add_error("ttl", "missing");
     }
 
     let edit = Edit::Touch { ttl: ttl.flatten() };
@@ -127,7 +127,7 @@ fn add(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperatio
     let key = fields.key();
     let [amount, min, max] = ["add", "min", "max"].map(|name| fields.integer(name));
     let addition = parse_addition(amount.or(Some(1)), min, max).unwrap_or_else(|(name, reason)| {
-        fields.fault(name, reason);
+        fields.add_error(name, reason);
         None
     });
 
@@ -185,15 +185,16 @@ impl JsonFields {
     fn bytes(&mut self, text: &'static str, base64: &'static str) -> Option<Bytes> {
         match (self.text(text), self.text(base64)) {
             (Some(text), None) => Some(text.into()),
-            (None, Some(encoded)) => {
-                BASE64.read(encoded.as_bytes()).map_err(|reason| self.fault(base64, reason)).ok()
-            }
+            (None, Some(encoded)) => BASE64
+                .read(encoded.as_bytes())
+                .map_err(|reason| self.add_error(base64, reason))
+                .ok(),
             (Some(_), Some(_)) => {
-                self.fault(base64, format!("must not be combined with {text}"));
+                self.add_error(base64, format!("must not be combined with {text}"));
                 None
             }
             (None, None) => {
-                self.fault(text, format!("missing; send {text} or {base64}"));
+                self.add_error(text, format!("missing; send {text} or {base64}"));
                 None
             }
         }
@@ -241,7 +242,7 @@ impl JsonFields {
     ) {
         match HeaderValue::from_str(&text) {
             Ok(value) => drop(headers.insert(header, value)),
-            Err(_) => self.fault(name, "must be visible ASCII characters"),
+            Err(_) => self.add_error(name, "must be visible ASCII characters"),
         }
     }
 }
@@ -293,7 +294,7 @@ pub(super) struct BatchOperationBody {
 // the descriptions.
 
 fn ttl_schema() -> Schema {
-    PUT_TTL.described(
+    PUT_TTL.field_schema(
         "Like `?ttl=` of a PUT or a PATCH. A touch requires it. Only a put accepts `keep`.",
     )
 }
@@ -306,7 +307,7 @@ fn value_schema() -> Schema {
 }
 
 fn level_schema() -> Schema {
-    LEVEL.described("The consistency level for this operation.")
+    LEVEL.field_schema("The consistency level for this operation.")
 }
 
 fn idempotency_key_schema() -> Schema {
@@ -351,7 +352,7 @@ mod tests {
 
     async fn invalid_fields(value: Value) -> Vec<String> {
         let problem = of(value, None).await.unwrap_err();
-        let body = serde_json::to_value(problem.shown(None)).unwrap();
+        let body = serde_json::to_value(problem.to_document(None)).unwrap();
         let listed = body["parameters"].as_array().map(Vec::as_slice).unwrap_or_default();
         listed.iter().map(|fault| fault["name"].as_str().unwrap().to_owned()).collect()
     }

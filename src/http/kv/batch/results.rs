@@ -1,9 +1,9 @@
 //! Converts the results of a batch to the same JSON documents that standalone requests return.
 
-use a3_node::kv::batch::{BatchResult, NotExecuted};
+use a3_node::kv::batch::{BatchError, BatchResult};
 use a3_node::kv::request::{Outcome, ReadResult};
 use a3_types::Version;
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use axum::http::StatusCode;
 
 use super::operation::{ParsedOperation, Verb};
@@ -17,7 +17,7 @@ impl<'a> BatchBody<'a> {
     /// `node_results` must contain one result for each valid item, in the same order.
     pub(super) fn of(
         items: &'a [Result<ParsedOperation, Problem>],
-        node_results: &'a [Result<BatchResult, NotExecuted>],
+        node_results: &'a [Result<BatchResult, BatchError>],
     ) -> Self {
         let mut node_results = node_results.iter();
         let result = |item: &'a Result<ParsedOperation, Problem>| match item {
@@ -36,14 +36,14 @@ impl<'a> BatchBody<'a> {
         let done = results.len() - failed;
         let message = format!(
             "{}: {done} succeeded, {failed} failed (a batch is not atomic)",
-            counted(results.len(), "operation")
+            pluralize(results.len(), "operation")
         );
         Self { ok: failed == 0, message, done, failed, results }
     }
 }
 
 impl<'a> ResultBody<'a> {
-    fn of(item: &'a ParsedOperation, result: &'a Result<BatchResult, NotExecuted>) -> Self {
+    fn of(item: &'a ParsedOperation, result: &'a Result<BatchResult, BatchError>) -> Self {
         match (result, &item.verb) {
             (Ok(BatchResult::Found(found)), Verb::Get(conditions)) => {
                 Self::from_read(item, found, conditions)
@@ -56,14 +56,16 @@ impl<'a> ResultBody<'a> {
                 Problem::new(Code::Internal, "the result does not match the type of operation"),
                 None,
             ),
-            (Err(NotExecuted::Failed(failure)), Verb::Write(kind)) if kind.lacks_value(failure) => {
+            (Err(BatchError::Failed(failure)), Verb::Write(kind)) if kind.lacks_value(failure) => {
                 Self::from_problem(
                     no_value(&item.key, None).with_outcome(Outcome::NotApplied),
                     None,
                 )
             }
-            (Err(NotExecuted::Full), _) => Self::from_problem(Problem::of(Code::BatchFull), None),
-            (Err(NotExecuted::Late), verb) => {
+            (Err(BatchError::ResponseFull), _) => {
+                Self::from_problem(Problem::of(Code::BatchFull), None)
+            }
+            (Err(BatchError::DeadlinePassed), verb) => {
                 let problem = Problem::new(
                     Code::TimedOut,
                     "the batch timed out before this operation started",
@@ -73,7 +75,7 @@ impl<'a> ResultBody<'a> {
                     None,
                 )
             }
-            (Err(NotExecuted::Failed(failure)), verb) => {
+            (Err(BatchError::Failed(failure)), verb) => {
                 let operation =
                     if verb.writes() { FailedOperation::Write } else { FailedOperation::Read };
                 let version = failure.failed_condition.as_ref().and_then(|current| current.version);
@@ -112,8 +114,8 @@ impl<'a> ResultBody<'a> {
     }
 
     fn from_problem(problem: Problem, version: Option<Version>) -> Self {
-        let status = problem.code().about().status;
-        Self { problem: Some(problem.shown(None)), ..Self::from_status(status, version) }
+        let status = problem.code().kind().status;
+        Self { problem: Some(problem.to_document(None)), ..Self::from_status(status, version) }
     }
 
     fn from_status(status: StatusCode, version: Option<Version>) -> Self {

@@ -63,7 +63,7 @@ pub(super) fn promise() -> impl Strategy<Value = Promise> {
 
 fn stored(value: Vec<u8>) -> Record {
     let key = Key::new("k").unwrap();
-    Record::seal(&key, Version::plain(Hlc(5), Writer(1)), Hlc(5), Content::value(value))
+    Record::new(&key, Version::plain(Hlc(5), Writer(1)), Hlc(5), Content::value(value))
 }
 
 fn state(record: Option<Record>) -> Accepted {

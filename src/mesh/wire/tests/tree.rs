@@ -1,6 +1,6 @@
 //! Generators, validation tests and size checks for repair messages.
 
-use a3_types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_MAX};
+use a3_types::limits::{CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_MAX, EXCHANGE_ENTRIES_MAX};
 use a3_types::{
     Agreement, ChunkHashes, ChunkState, CompareDepth, Digest, Leaf, LeafComparison, LeafDifference,
     LeafEntry, LeafSet, PairConvergence, Register, ResultId, SlotSet, Token,
@@ -151,7 +151,7 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
 
     let slot = (epoch(), any::<u8>(), any::<u64>(), leaf_set(), floor());
     let slot = slot.prop_map(|(epoch, slot, digest, differing, floor)| {
-        let digests = vec![Digest(digest); Leaf::IN_SLOT];
+        let digests = vec![Digest(digest); Leaf::PER_SLOT];
         (
             PeerRequest::CompareSlot { epoch, slot: Slot(slot), digests },
             PeerReply::SlotCompared { differing, floor },
@@ -271,8 +271,12 @@ fn replies_outside_their_request_are_rejected() {
         read_reply(&comparison, records(None)),
         "records: record: the field is missing",
     );
-    let many = proto::RangeReply { names: vec!["k".into(); NAMES_MAX + 1], ..Default::default() };
-    assert_rejected(read_reply(&names_only, many), "validation failed: names.len() <= NAMES_MAX");
+    let many =
+        proto::RangeReply { names: vec!["k".into(); DIFFERING_KEYS_MAX + 1], ..Default::default() };
+    assert_rejected(
+        read_reply(&names_only, many),
+        "validation failed: names.len() <= DIFFERING_KEYS_MAX",
+    );
 }
 
 /// Returns a request for the page after this key.
@@ -326,7 +330,7 @@ fn malformed_convergence_is_rejected() {
     let read = |chunks| proto::ConvergeReply { chunks, ..Default::default() }.read();
     assert_rejected(
         read(vec![state(16, 1)]),
-        "chunks: validation failed: chunk < Span::PARTS as u32",
+        "chunks: validation failed: chunk < Span::FANOUT as u32",
     );
     assert_rejected(read(vec![state(1, 0)]), "chunks: agreement: the value is unknown");
     assert_rejected(read(vec![state(1, 9)]), "chunks: agreement: the value is unknown");
@@ -335,8 +339,11 @@ fn malformed_convergence_is_rejected() {
         "validation failed: chunks.is_sorted_by(|a, b| a.chunk < b.chunk)",
     );
 
-    let many = proto::ConvergeReply { keys: vec!["k".into(); NAMES_MAX + 1], ..Default::default() };
-    assert_rejected(many.read(), "validation failed: keys.len() <= NAMES_MAX");
+    let many = proto::ConvergeReply {
+        keys: vec!["k".into(); DIFFERING_KEYS_MAX + 1],
+        ..Default::default()
+    };
+    assert_rejected(many.read(), "validation failed: keys.len() <= DIFFERING_KEYS_MAX");
     let vague = proto::ConvergeRequest { look: 7, with: 1, header: None };
     assert_rejected(vague.read(), "look: the value is unknown");
 }
@@ -363,7 +370,7 @@ fn round_in_sync_takes_at_most_400_bytes() {
         let request = PeerRequest::GetChunkHash { epoch, left_out, spans };
         let mut request = proto::ChunkHashRequest::write(request).unwrap();
         request.header = wire_header(u16::MAX);
-        let digests = vec![Digest(u64::MAX); Span::PARTS];
+        let digests = vec![Digest(u64::MAX); Span::FANOUT];
         let reply = PeerReply::ChunkHashes(ChunkHashes { left_out, digests });
         let mut reply = proto::ChunkHashReply::write(reply).unwrap();
         reply.header = wire_header(1);

@@ -133,7 +133,9 @@ impl ConditionalWrites {
     /// Rejects a proposal that was sent long ago, for example while this node was paused. Another
     /// proposer may have applied it since, and the record of that may have expired.
     pub(crate) fn check_proposal_age(&self, sent_at: Hlc) -> Result<(), PeerError> {
-        let age = Duration::from_millis(self.parts.clock.present_ms().saturating_sub(sent_at.ms()));
+        let age = Duration::from_millis(
+            self.parts.clock.conservative_now_ms().saturating_sub(sent_at.ms()),
+        );
         if age > self.parts.options.results_kept / 2 {
             return Err(PeerError::Refused("the proposal is too old".into()));
         }
@@ -144,7 +146,7 @@ impl ConditionalWrites {
     ///
     /// # Errors
     /// This node is not accepting proposals. Nothing was written.
-    pub async fn answer(
+    pub async fn serve_proposal(
         self: &Arc<Self>,
         proposal: Proposal,
         followers: Vec<Proposal>,
@@ -225,7 +227,7 @@ fn client_result(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt,
         }
         Verdict::KeyReused => failure(FailureKind::KeyReused),
         Verdict::Conflict => failure(FailureKind::Conflict),
-        Verdict::Exhausted => failure(FailureKind::Exhausted),
+        Verdict::Exhausted => failure(FailureKind::VersionsExhausted),
         Verdict::Unavailable { required, acked, failed } => {
             let reasons = failed.iter().map(|(_, reason)| reason);
             let mut reasons = reasons.filter(|reason| **reason != ReplyError::NoReply).peekable();

@@ -46,7 +46,7 @@ impl ActiveBatch<'_> {
 }
 
 pub(super) fn quorum_size(ring: &Ring, key: &Key) -> usize {
-    ring.placement(ring.token(key).slot()).needed(Level::Linearizable)
+    ring.placement(ring.token(key).slot()).replies_needed(Level::Linearizable)
 }
 
 /// Returns the verdict of an operation whose proposer did not report back.
@@ -270,7 +270,7 @@ impl ConditionalWrites {
 
         if let Some(unused_ballot) = batch.unused_ballot {
             let reachability = self.coordinator.reachability();
-            return Ok(batch.machine.lock().prepare_kept(unused_ballot, first, &reachability));
+            return Ok(batch.machine.lock().prepare_reusing(unused_ballot, first, &reachability));
         }
         let next = self.new_ballot(batch, first.hlc).await?;
         Ok(batch.machine.lock().prepare(first, next, &self.coordinator.reachability()))
@@ -307,7 +307,7 @@ impl ConditionalWrites {
                 batch.machine.lock().move_to(Arc::clone(&batch.placement));
                 Ok(ProposerStep::BackOff { above: Hlc::ZERO })
             }
-            Ok(_) if from != self.parts.me && !self.parts.clock.is_compared() => {
+            Ok(_) if from != self.parts.me && !self.parts.clock.has_peer_sample() => {
                 // This process was suspended, and needs fresh replies to learn the current time.
                 batch.machine.lock().move_to(Arc::clone(&batch.placement));
                 Ok(ProposerStep::BackOff { above: Hlc::ZERO })
@@ -316,7 +316,7 @@ impl ConditionalWrites {
                 let reply = reply.and_then(|reply| check_intact(batch.key, reply));
                 let reachability = self.coordinator.reachability();
                 let mut machine = batch.machine.lock();
-                Ok(machine.on_answer(from, reply, self.parts.clock.median_time(), &reachability))
+                Ok(machine.on_reply(from, reply, self.parts.clock.median_time(), &reachability))
             }
         }
     }
@@ -334,7 +334,7 @@ impl ConditionalWrites {
 
         let key = batch.key.clone();
         let epoch = batch.ring.epoch();
-        if trace::wanted() {
+        if trace::is_logging_enabled() {
             debug_log::write(self.parts.me, &key, &record, &batch.machine.lock().replicas());
         }
 
@@ -356,7 +356,7 @@ impl ConditionalWrites {
         // A cached ballot may simply be stale, so its rejection is not a sign of contention.
         let is_outdated =
             batch.unused_ballot.take().is_some() && !batch.machine.lock().may_have_written_any();
-        let delay_max = if is_outdated { Duration::ZERO } else { BALLOT_BACKOFF.after(retries) };
+        let delay_max = if is_outdated { Duration::ZERO } else { BALLOT_BACKOFF.delay(retries) };
 
         let delay = Duration::from_micros(self.parts.entropy.below(delay_max.as_micros() as u64));
         let retry_at = Instant::now() + delay;

@@ -75,7 +75,9 @@ impl Wiring for Net {
         let proposer = Arc::clone(&self.proposers.lock()[&to]);
         match self.mode(to) {
             Mode::Up | Mode::Overloaded => {
-                proposer.answer(*proposal, Vec::new(), Duration::from_millis(timeout_ms)).await
+                proposer
+                    .serve_proposal(*proposal, Vec::new(), Duration::from_millis(timeout_ms))
+                    .await
             }
             Mode::Down => Err(PeerError::Unreachable),
             Mode::NoProposer => Err(PeerError::Refused("not now".into())),
@@ -124,7 +126,9 @@ fn world_with(rf: u8, wall_ms: impl Fn(NodeNum) -> u64) -> World {
         let wall = FakeClock::at(wall_ms(me));
         let parts =
             node_parts(net.peers_of(me), &net.disks[&me], &wall, &tasks, Arc::clone(&topology));
-        tasks.spawn(Box::pin(Arc::clone(&parts.clock).keep_reserved(Arc::clone(&parts.store))));
+        tasks.spawn(Box::pin(
+            Arc::clone(&parts.clock).maintain_reservation(Arc::clone(&parts.store)),
+        ));
         let coordinator = Coordinator::new(&parts);
         let conditional = ConditionalWrites::new(&parts, &coordinator);
         net.proposers.lock().insert(me, Arc::clone(&conditional));
@@ -148,7 +152,7 @@ impl World {
             content_type: None,
             expires_at_ms: Some(expires_at_ms),
         };
-        let value = Record::seal(&self.key, version, version.hlc, content);
+        let value = Record::new(&self.key, version, version.hlc, content);
         for disk in self.net.disks.values() {
             disk.apply(ReplicaRequest::Write { key: self.key.clone(), record: value.clone() });
         }

@@ -76,7 +76,7 @@ impl Broadcast<'_> {
                 round.mark_counted(
                     tag,
                     counted_nodes.len(),
-                    placement.needed(Level::Quorum),
+                    placement.replies_needed(Level::Quorum),
                     is_met,
                 );
             }

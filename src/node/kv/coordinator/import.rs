@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use a3_ports::{CallKind, Refusal, ReplicaReply};
 use a3_protocol::quorum::{
-    ImportMachine, ImportState, ImportTerms, ImportVerdict, WriteMachine, WriteToSend,
+    ImportMachine, ImportOptions, ImportState, ImportVerdict, WriteMachine, WriteToSend,
 };
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Content, Epoch, Hlc, Key, Level, NewContent, Record, Version};
@@ -57,7 +57,7 @@ pub(crate) enum ImportOutcome {
 
 /// Why an imported value was skipped as outdated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeftOut {
+pub enum SkipReason {
     /// The key has a different value.
     Changed,
     /// The key has a tombstone.
@@ -85,7 +85,7 @@ pub(crate) struct ActiveImport {
     /// replicas have stored the record but others will never accept it.
     pub(super) replacement: Option<Record>,
     /// What to report if the record turns out to be outdated, based on the most recent read.
-    skip_reason: Option<LeftOut>,
+    skip_reason: Option<SkipReason>,
 }
 
 impl ActiveImport {
@@ -106,11 +106,11 @@ impl ActiveImport {
 
     /// Returns why the record was skipped as outdated, or `None` if skipping it did not lose a
     /// value.
-    pub(crate) fn skip_reason(&self) -> Option<LeftOut> {
+    pub(crate) fn skip_reason(&self) -> Option<SkipReason> {
         if self.record.is_tombstone() {
             None
         } else if self.replacement.is_some() {
-            Some(LeftOut::Purged)
+            Some(SkipReason::Purged)
         } else {
             self.skip_reason
         }
@@ -119,16 +119,16 @@ impl ActiveImport {
     fn update_skip_reason(&mut self, existing: Option<&Record>, purged_up_to: Version) {
         let line = &self.record;
         self.skip_reason = match existing.map(|record| (record.version, &record.content)) {
-            None if line.version <= purged_up_to => Some(LeftOut::Purged),
+            None if line.version <= purged_up_to => Some(SkipReason::Purged),
             // An earlier import has already retracted this line.
-            Some((version, _)) if version == line.version.expiry() => Some(LeftOut::Purged),
-            Some((_, Content::Tombstone)) => Some(LeftOut::Deleted),
+            Some((version, _)) if version == line.version.expiry() => Some(SkipReason::Purged),
+            Some((_, Content::Tombstone)) => Some(SkipReason::Deleted),
             Some((version, Content::Value { bytes, .. }))
                 if version != line.version && has_value(line, bytes) =>
             {
                 None
             }
-            _ => Some(LeftOut::Changed),
+            _ => Some(SkipReason::Changed),
         };
     }
 
@@ -218,7 +218,7 @@ impl Coordinator {
             // The send fails if the caller was dropped. Nothing else needs the result.
             let _ = sender.send(result);
         };
-        self.parts.spawn.spawn(Box::pin(trace::carried(trace::current(), attempt)));
+        self.parts.spawn.spawn(Box::pin(trace::with_trace(trace::current(), attempt)));
 
         // The task is only dropped without a result when the node is stopping.
         receiver
@@ -249,7 +249,7 @@ impl Coordinator {
             match outcome {
                 ImportOutcome::Done(ImportVerdict::Older { take_back: true }) => {
                     let written = import.record.written.max(self.now());
-                    import.replacement = Some(Record::seal(
+                    import.replacement = Some(Record::new(
                         &import.key,
                         import.record.version.expiry(),
                         written,
@@ -325,7 +325,7 @@ impl Coordinator {
         if import.record.is_tombstone() {
             let version = import.record.version;
             let written = import.record.written.max(self.now());
-            import.record = Record::seal(&import.key, version, written, Content::Tombstone);
+            import.record = Record::new(&import.key, version, written, Content::Tombstone);
         }
         Ok(None)
     }
@@ -343,7 +343,7 @@ impl Coordinator {
             import.was_sent = true;
 
             let wall_ms = self.parts.clock.wall_ms();
-            let mut terms = ImportTerms::at(import.record.written, wall_ms, may_have_created);
+            let mut terms = ImportOptions::at(import.record.written, wall_ms, may_have_created);
             // Only recent records may be hinted, and we cannot tell a record's age while the hybrid
             // clock runs ahead.
             terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();

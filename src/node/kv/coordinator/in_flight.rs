@@ -126,7 +126,7 @@ impl RequestsInFlight {
                 if let Some(round_trip) = self.on_reply(tag.from(), now)
                     && reply.is_ok()
                 {
-                    health.answered(tag.from(), round_trip);
+                    health.on_reply(tag.from(), round_trip);
                 }
                 RequestEvent::Reply(tag, reply)
             }

@@ -39,7 +39,7 @@ use crate::parts::NodeParts;
 use crate::trace;
 
 pub(crate) use broadcast::Broadcast;
-pub use import::LeftOut;
+pub use import::SkipReason;
 pub(crate) use import::{ActiveImport, ImportOutcome};
 use late_replies::LateReplies;
 use metrics::Metrics;
@@ -86,7 +86,7 @@ impl Coordinator {
 
     /// Returns how many client operations have completed in each bucket of
     /// [`a3_protocol::peers::latency`] since the node started.
-    pub(crate) fn took(&self) -> Vec<u64> {
+    pub(crate) fn latency_counts(&self) -> Vec<u64> {
         self.metrics.latency_counts()
     }
 
@@ -109,3 +109,7 @@ impl Coordinator {
         self.parts.peers.send(to, ReplicaCall { epoch, request, deadline, kind, trace }, reply_to);
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use SkipReason as LeftOut;

@@ -83,7 +83,7 @@ impl Coordinator {
                 ReadEnd::State(QuorumState::Met) => {
                     match self.repair_and_finish(read, &ring).await {
                         Ok(found) => {
-                            if get.purpose == ReadPurpose::Part {
+                            if get.purpose == ReadPurpose::Range {
                                 let record = found.record.as_ref();
                                 self.recent_values.update(&get.key, record, &*self.parts.spawn);
                             }
@@ -109,12 +109,13 @@ impl Coordinator {
         let now = self.parts.clock.median_time().earlier;
         let wants_copies = get.purpose == ReadPurpose::Copies;
         let cached = match get.purpose {
-            ReadPurpose::Part => self.recent_values.get(&get.key),
+            ReadPurpose::Range => self.recent_values.get(&get.key),
             ReadPurpose::Value | ReadPurpose::Copies => None,
         };
 
         ActiveRead {
-            machine: ReadMachine::new(placement, get.level, now, wants_copies).knowing(cached),
+            machine: ReadMachine::new(placement, get.level, now, wants_copies)
+                .with_cached_record(cached),
             key: get.key.clone(),
             epoch: ring.epoch(),
             deadline: get.deadline,
@@ -125,7 +126,7 @@ impl Coordinator {
     /// Whether the read must sample the peers' clocks before it can tell if the value has expired.
     fn needs_peer_clocks(&self, read: &ActiveRead) -> bool {
         read.machine.record().is_some_and(|record| record.expires_at_ms().is_some())
-            && !self.parts.clock.is_compared()
+            && !self.parts.clock.has_peer_sample()
             && read.machine.copies().iter().any(|(node, _)| *node != self.parts.me)
     }
 
@@ -152,7 +153,7 @@ impl Coordinator {
                     return ReadEnd::NewerTopology(topology);
                 }
                 RequestEvent::Reply(tag, reply) => {
-                    let requests = read.machine.on_answer(tag.from(), reply, &reachability);
+                    let requests = read.machine.on_reply(tag.from(), reply, &reachability);
                     steps::count_read(&read.inbox, &read.machine, tag);
                     requests
                 }
@@ -210,8 +211,9 @@ impl Coordinator {
         // Replace an expired value with its tombstone. The time is read only now, because the
         // replies have updated what we know of the other members' clocks.
         let expiring = read.machine.record().filter(|record| record.expires_at_ms().is_some());
-        let tombstone = expiring
-            .and_then(|record| record.end_by(self.parts.clock.median_time().earlier, &read.key));
+        let tombstone = expiring.and_then(|record| {
+            record.tombstone_if_expired(self.parts.clock.median_time().earlier, &read.key)
+        });
         let newest = tombstone.as_ref().or(read.machine.record());
         let is_expired = newest.is_some_and(|record| record.version.is_expiry());
 

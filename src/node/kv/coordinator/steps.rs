@@ -82,7 +82,7 @@ pub(super) fn count_read(inbox: &ReplyInbox, machine: &ReadMachine, tag: Request
     let Some(round) = inbox.round() else { return };
     let copies = machine.copies();
     if copies.iter().any(|(node, _)| *node == tag.from()) {
-        let needed = machine.placement().needed(machine.level());
+        let needed = machine.placement().replies_needed(machine.level());
         round.mark_counted(tag.pack(), copies.len(), needed, machine.state() == QuorumState::Met);
     } else {
         round.mark_uncounted(tag.pack());
@@ -103,7 +103,7 @@ pub(super) fn count_write(
     };
 
     if counts {
-        let needed = machine.placement().needed(machine.level());
+        let needed = machine.placement().replies_needed(machine.level());
         round.mark_counted(
             tag.pack(),
             machine.copies(),

@@ -109,7 +109,7 @@ impl Coordinator {
                 }
                 level => WriteMachine::plain(Arc::clone(placement), level, version),
             },
-            record: Record::seal(&put.key, version, version.hlc, content),
+            record: Record::new(&put.key, version, version.hlc, content),
             key: put.key,
             kind: CallKind::Client,
             epoch: ring.epoch(),
@@ -118,7 +118,7 @@ impl Coordinator {
             round: 0,
             trace: trace::current(),
         });
-        if trace::wanted() {
+        if trace::is_logging_enabled() {
             debug_log::write(self.parts.me, &write.key, &write.record, &write.machine.replicas());
         }
 

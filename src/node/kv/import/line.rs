@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    ImportEntry, ImportLine, LeftOut, LineRefusal, LineResult, NewWrites, Options, PATIENCE,
+    ImportEntry, ImportLine, LINE_TIMEOUT, LineRefusal, LineResult, Options, SkipReason, WriteMode,
 };
 use crate::Node;
 use crate::kv::coordinator::{ActiveImport, ImportOutcome};
@@ -54,10 +54,10 @@ impl Node {
             Err(result) => return Ok(result),
         };
 
-        let give_up_at = Instant::now() + PATIENCE;
+        let give_up_at = Instant::now() + LINE_TIMEOUT;
         let mut attempts = 0;
         loop {
-            let delay = RETRY_BACKOFF.after(attempts);
+            let delay = RETRY_BACKOFF.delay(attempts);
             // Check before every attempt, because the node may have learned that its clock is
             // wrong.
             if let Some(refusal) = self.needs_admin(line, options) {
@@ -84,7 +84,7 @@ impl Node {
         &self,
         line: &ImportLine,
         write: &mut LineWrite,
-        new_writes: NewWrites,
+        new_writes: WriteMode,
         deadline: Instant,
     ) -> Result<LineResult, Failure> {
         self.check_joined(Level::Quorum)?;
@@ -94,9 +94,9 @@ impl Node {
                 let key = line.key.clone();
                 let content = content.clone();
                 let level = match new_writes {
-                    NewWrites::Quorum => Level::Quorum,
-                    NewWrites::Linearizable => Level::Linearizable,
-                    NewWrites::IfAbsent => {
+                    WriteMode::Quorum => Level::Quorum,
+                    WriteMode::Linearizable => Level::Linearizable,
+                    WriteMode::IfAbsent => {
                         return Box::pin(self.import_if_absent(key, content, deadline)).await;
                     }
                 };
@@ -124,7 +124,7 @@ impl Node {
                 _ => None,
             }),
             ImportOutcome::Replaced => LineResult::Replaced,
-            ImportOutcome::Differs => LineResult::Refused(LineRefusal::Differs),
+            ImportOutcome::Differs => LineResult::Refused(LineRefusal::ValueConflict),
             // This node issued the version itself, so the problem is clock skew rather than bad
             // input.
             ImportOutcome::Refused(Refusal::ClockSkew { .. })
@@ -155,7 +155,7 @@ impl Node {
         match self.put_if(put).await {
             Ok(_) => Ok(LineResult::Stored),
             Err(failure) if failure.kind == FailureKind::ConditionFailed => {
-                Ok(LineResult::Older(Some(LeftOut::Changed)))
+                Ok(LineResult::Older(Some(SkipReason::Changed)))
             }
             Err(failure) => Err(failure),
         }
@@ -182,7 +182,7 @@ impl Node {
                     self.advance_clock_to(version.hlc.max(*written)).await?;
                 }
 
-                let record = Record::seal(&line.key, *version, *written, content.clone());
+                let record = Record::new(&line.key, *version, *written, content.clone());
                 let written = latest_write_time(&record);
                 let active_import = |record| {
                     Arc::new(Mutex::new(ActiveImport::new(line.key.clone(), record, written)))
@@ -190,7 +190,7 @@ impl Node {
 
                 // An expired value is imported as its tombstone. Otherwise, an older value from
                 // another backup could come back.
-                Ok(match record.end_by(now.earlier, &line.key) {
+                Ok(match record.tombstone_if_expired(now.earlier, &line.key) {
                     Some(tombstone) => LineWrite::Expired(active_import(tombstone)),
                     None => LineWrite::Exact(active_import(record)),
                 })
@@ -210,7 +210,7 @@ impl Node {
 
         let clock = &self.parts.clock;
         let timestamp = version.hlc.max(*written);
-        let ahead_ms = too_far_ahead(timestamp, clock.present_ms(), CLOCK_TOLERANCE_MS)?;
+        let ahead_ms = too_far_ahead(timestamp, clock.conservative_now_ms(), CLOCK_TOLERANCE_MS)?;
         (timestamp > clock.last()).then_some(LineRefusal::NeedsAdmin { ahead_ms })
     }
 
@@ -233,7 +233,7 @@ impl Node {
         }
 
         // If the reservation fails, the write will fail too and report the reason.
-        let _ = timeout(PATIENCE, self.parts.clock.issue_confirmed(timestamp)).await;
+        let _ = timeout(LINE_TIMEOUT, self.parts.clock.issue_confirmed(timestamp)).await;
         Ok(())
     }
 }
@@ -274,7 +274,8 @@ fn new_content(
         // A TTL starts at the latest possible current time, which may be past the expiry time. The
         // value has not certainly expired, though, so give it the shortest possible TTL.
         let remaining_ms = at.saturating_sub(now.later.ms()).max(1);
-        *ttl = Some(Ttl::from_ms(remaining_ms).ok_or(LineResult::Refused(LineRefusal::EndTooFar))?);
+        *ttl =
+            Some(Ttl::from_ms(remaining_ms).ok_or(LineResult::Refused(LineRefusal::ExpiryTooFar))?);
     }
     Ok(content)
 }
@@ -321,7 +322,7 @@ mod tests {
         assert_eq!(ttl_of(Some(0), at(100)), Err(LineResult::Expired));
         assert_eq!(
             ttl_of(Some(u64::MAX), at(100)),
-            Err(LineResult::Refused(LineRefusal::EndTooFar))
+            Err(LineResult::Refused(LineRefusal::ExpiryTooFar))
         );
         assert_eq!(
             [50, 160].map(|ms| ttl_of(Some(ms), at(0))),
@@ -340,7 +341,7 @@ mod tests {
         let written = |expires_at_ms| {
             let content = Content::Value { bytes: "v".into(), content_type: None, expires_at_ms };
             let version = Version { hlc: Hlc::from_ms(900), ..Version::default() };
-            let record = Record::seal(&Key::new("k").unwrap(), version, Hlc::from_ms(900), content);
+            let record = Record::new(&Key::new("k").unwrap(), version, Hlc::from_ms(900), content);
             latest_write_time(&record).ms()
         };
         assert_eq!([None, Some(400), Some(1_000)].map(written), [900, 400, 900]);

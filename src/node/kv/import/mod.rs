@@ -6,9 +6,9 @@
 //! Invariants:
 //! - Lines with the same key are written in order. Up to `CONCURRENT_KEYS` different keys are
 //!   written concurrently.
-//! - At most `BUFFERED_LINES_MAX` lines and about [`BYTES_HELD_MAX`] bytes of values are in memory,
-//!   or one larger line.
-//! - If a line cannot be written within [`PATIENCE`], the import fails. Lines in progress are
+//! - At most `BUFFERED_LINES_MAX` lines and about [`BUFFERED_BYTES_MAX`] bytes of values are in
+//!   memory, or one larger line.
+//! - If a line cannot be written within [`LINE_TIMEOUT`], the import fails. Lines in progress are
 //!   completed and counted.
 //! - A failed import is safe to retry, because importing a line with a version is idempotent.
 
@@ -25,7 +25,7 @@ use a3_types::{Content, Hlc, Key, Level, Version};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 
-pub use super::coordinator::LeftOut;
+pub use super::coordinator::SkipReason;
 use super::request::{Failure, FailureKind, NewContent};
 use crate::Node;
 
@@ -34,9 +34,9 @@ const CONCURRENT_KEYS: usize = 64;
 /// the same key.
 const BUFFERED_LINES_MAX: usize = 1024;
 /// An import stops reading lines while their values occupy this many bytes.
-pub const BYTES_HELD_MAX: usize = 4 * 1024 * 1024;
+pub const BUFFERED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long a line is retried while too few replicas are reachable.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportLine {
@@ -67,7 +67,7 @@ impl ImportLine {
 
 /// How to write the lines that are given a new version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NewWrites {
+pub enum WriteMode {
     Quorum,
     Linearizable,
     /// Write the line only if its key has no value.
@@ -78,7 +78,7 @@ pub enum NewWrites {
 pub struct Options {
     /// Whether every line is written as a new record.
     pub restamp: bool,
-    pub new_writes: NewWrites,
+    pub new_writes: WriteMode,
     /// Whether the client is an administrator. Only administrators may advance the hybrid clock.
     pub is_admin: bool,
     /// The timeout for each attempt to write a line.
@@ -93,7 +93,7 @@ pub enum LineResult {
     /// The key already had this version.
     Unchanged,
     /// The key has a newer record, or was deleted and its tombstone purged.
-    Older(Option<LeftOut>),
+    Older(Option<SkipReason>),
     /// The value had expired. If the line had a version, its expiry tombstone was stored instead.
     Expired,
     Refused(LineRefusal),
@@ -118,14 +118,14 @@ pub enum LineRefusal {
     )]
     CountNeedsAdmin,
     #[error("its expiry time is too far in the future")]
-    EndTooFar,
+    ExpiryTooFar,
     #[error("its value is too large for the home replicas")]
     TooLarge,
     #[error(
         "the key already has a different value with the same version; use restamp=true to write \
          the line as a newer version"
     )]
-    Differs,
+    ValueConflict,
     #[error("a node reports that the record is damaged")]
     Damaged,
 }
@@ -257,7 +257,7 @@ impl<'a, W: Fn(ImportLine) -> BoxFuture<'a, FinishedLine>> LinesInFlight<'a, W> 
     fn has_capacity(&self) -> bool {
         self.futures.len() < CONCURRENT_KEYS
             && self.line_count < BUFFERED_LINES_MAX
-            && self.bytes < BYTES_HELD_MAX
+            && self.bytes < BUFFERED_BYTES_MAX
     }
 
     fn push(&mut self, line: ImportLine) {
@@ -295,3 +295,7 @@ metrics::table! {
         "Import lines processed by this node, by result. Malformed lines are not counted.",
         result: &RESULT_NAMES;
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {BUFFERED_BYTES_MAX as BYTES_HELD_MAX, LINE_TIMEOUT as PATIENCE, WriteMode as NewWrites};

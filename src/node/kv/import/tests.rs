@@ -85,7 +85,7 @@ async fn lines_run_in_order_per_key_and_in_parallel_across_keys() {
 #[tokio::test]
 async fn import_stops_reading_at_its_memory_and_line_limits() {
     // A value of any size is accepted, but the next one must wait for free space.
-    let lines = (1..=5).map(|n| line(n, &n.to_string(), BYTES_HELD_MAX)).collect();
+    let lines = (1..=5).map(|n| line(n, &n.to_string(), BUFFERED_BYTES_MAX)).collect();
     assert_eq!(run_import(stream_of(lines), |_| false).await.2.running_max, 1);
 
     // Lines that wait for their key count as well, so the source is not read further.

@@ -118,7 +118,7 @@ impl Replica {
         let now = self.parts.clock.read();
         let latest_ms = now.latest.ms();
         let validator = RequestValidator { replica: self, ring: &ring, from, latest_ms };
-        let should_log = trace::wanted();
+        let should_log = trace::is_logging_enabled();
 
         let mut submissions = Submissions::with_capacity(batch.len());
         let mut newest = Hlc::ZERO;

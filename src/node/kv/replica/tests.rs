@@ -79,7 +79,7 @@ impl World {
 }
 
 fn record(key: &Key, hlc: Hlc, value: &'static [u8]) -> Record {
-    Record::seal(key, Version::plain(hlc, Writer(2)), hlc, Content::value(value))
+    Record::new(key, Version::plain(hlc, Writer(2)), hlc, Content::value(value))
 }
 
 fn write(key: &Key, ms: u64, value: &'static [u8]) -> ReplicaRequest {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
 use a3_protocol::peers::gossip::State;
-use a3_protocol::topology::bootstrap::list;
+use a3_protocol::topology::bootstrap::format_nodes;
 use parking_lot::Mutex;
 
 use super::Gossip;
@@ -68,7 +68,7 @@ impl Gossip {
         });
 
         let (members, reasons): (Vec<_>, Vec<_>) = untrusted.unzip();
-        Some(format!("no trusted connection to {}: {}", list(&members), reasons.first()?))
+        Some(format!("no trusted connection to {}: {}", format_nodes(&members), reasons.first()?))
     }
 
     /// Picks a live instance that is not in our topology, and adopts its topology if that is newer.
@@ -88,7 +88,8 @@ impl Gossip {
         let parts = self.parts.clone();
         let address = unlisted[index].clone();
         self.parts.spawn.spawn(Box::pin(async move {
-            let reply = parts.ask_at(&address, PeerRequest::Topology, ANNOUNCE_INTERVAL).await;
+            let reply =
+                parts.call_address(&address, PeerRequest::Topology, ANNOUNCE_INTERVAL).await;
             if let Ok(PeerReply::Topology { topology: Some(theirs) }) = reply
                 && let Err(error) = parts.adopt(theirs).await
             {

@@ -54,7 +54,7 @@ impl Gossip {
         // An important change jumps to the next multiple of `CHANGE`, which makes peers fetch it.
         stamp.info = match &*published {
             None => InfoVersion::CHANGE,
-            Some(last) if info.differs_much(&last.info) => {
+            Some(last) if info.differs_significantly(&last.info) => {
                 (last.info.stamp.info / InfoVersion::CHANGE + 1) * InfoVersion::CHANGE
             }
             Some(last) => {
@@ -73,7 +73,7 @@ impl Gossip {
         *published = Some(PublishedInfo { info: info.clone(), published_at: now });
         let address = self.parts.options.mesh_address.as_str().into();
         self.parts.directory.set(stamp.node, stamp.instance, address, Liveness::Alive);
-        self.parts.directory.learn(info);
+        self.parts.directory.update_info(info);
         drop(published);
 
         self.machine.lock().membership.set_info(stamp.info);
@@ -86,7 +86,7 @@ impl Gossip {
 
     /// Returns our own status report and any others that the peer lacks. If the peer has newer
     /// reports, we fetch those in turn.
-    pub fn answer_node_info(&self, from: NodeNum, digest: &[InfoVersion]) -> PeerReply {
+    pub fn handle_node_info(&self, from: NodeNum, digest: &[InfoVersion]) -> PeerReply {
         self.publish_own_info(ON_DEMAND_COUNTER_INTERVAL);
         let mut infos = self.parts.directory.newer_than(digest);
         if !infos.iter().any(|info| info.stamp.node == self.identity.node) {
@@ -206,7 +206,7 @@ impl Gossip {
         };
 
         let request = PeerRequest::NodeInfo { digest: self.parts.directory.digest() };
-        match self.parts.ask_at(&address, request, REQUEST_TIMEOUT).await {
+        match self.parts.call_address(&address, request, REQUEST_TIMEOUT).await {
             Ok(PeerReply::NodeInfo { infos, digest }) => {
                 for info in infos {
                     self.store_info(info);
@@ -221,7 +221,7 @@ impl Gossip {
 
     fn store_info(&self, info: NodeInfo) {
         if info.stamp.node != self.identity.node && self.is_from_member(&info.stamp) {
-            self.parts.directory.learn(info);
+            self.parts.directory.update_info(info);
         }
     }
 }

@@ -257,7 +257,7 @@ impl Gossip {
     fn send(&self, to: &str, packet: Bytes) -> impl Future<Output = ()> + Send + use<> {
         self.packets_sent.increment(1);
         let timeout = self.parts.options.gossip_interval;
-        let reply = self.parts.ask_at(to, PeerRequest::Gossip(packet), timeout);
+        let reply = self.parts.call_address(to, PeerRequest::Gossip(packet), timeout);
         let foreign_addresses = self.foreign_addresses.clone();
         let to = to.to_owned();
         async move { foreign_addresses.record_reply(&to, &reply.await) }
@@ -295,7 +295,11 @@ impl Gossip {
             old_entry.as_ref().and_then(|e| e.mesh_address.as_deref()) != Some(&*id.address);
         if moved && liveness != Liveness::Down {
             // `introduce` checks the instance again, in case the topology has just replaced it.
-            self.parts.routing.introduce(&*self.parts.peers, (id.node, id.instance), &id.address);
+            self.parts.routing.set_member_address(
+                &*self.parts.peers,
+                (id.node, id.instance),
+                &id.address,
+            );
         }
         if moved {
             self.addresses_changed.store(true, Ordering::Relaxed);
@@ -303,7 +307,7 @@ impl Gossip {
 
         let previous = old_entry.as_ref().filter(|e| e.mesh_address.is_some()).map(|e| e.liveness);
         if previous != Some(liveness) {
-            self.parts.health.gossip(id.node, liveness);
+            self.parts.health.set_liveness(id.node, liveness);
             self.log_liveness_change(id, previous, liveness, old_entry.and_then(|e| e.info));
         } else if moved {
             tracing::debug!(
@@ -312,7 +316,7 @@ impl Gossip {
                 address = %id.address,
                 "member moved"
             );
-            self.parts.events.note(
+            self.parts.events.record(
                 id.node,
                 EventKind::Membership,
                 format!("moved to {}", id.address),
@@ -370,7 +374,7 @@ impl Gossip {
                 "is down".to_owned()
             }
         };
-        self.parts.events.note(node, EventKind::Membership, text);
+        self.parts.events.record(node, EventKind::Membership, text);
     }
 
     fn update_member_gauges(&self) {
@@ -461,9 +465,9 @@ impl Gossip {
         unseen_members.retain(|node, since| {
             let is_waiting = since.elapsed() < limit;
             if !is_waiting {
-                self.parts.health.gossip(*node, Liveness::Down);
+                self.parts.health.set_liveness(*node, Liveness::Down);
                 tracing::debug!(target: "a3::events", %node, "member not seen since startup");
-                self.parts.events.note(
+                self.parts.events.record(
                     *node,
                     EventKind::Membership,
                     "has not been seen since this node started, and is considered down",

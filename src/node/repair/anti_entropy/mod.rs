@@ -39,8 +39,8 @@ use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
 use a3_ports::{PeerError, PeerReply, PeerRequest, StoreError};
 use a3_protocol::repair::hashtree;
 use a3_protocol::topology::ring::Ring;
-use a3_types::limits::{NAMES_BYTES_MAX, NAMES_MAX};
-use a3_types::text::counted;
+use a3_types::limits::{DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX};
+use a3_types::text::pluralize;
 use a3_types::{CompareDepth, Epoch, Key, NodeNum, PairConvergence};
 use futures_util::stream::{self, StreamExt};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
@@ -122,7 +122,7 @@ impl AntiEntropy {
     }
 
     async fn round_loop(&self) {
-        let mut returns = self.parts.health.returns();
+        let mut returns = self.parts.health.follow_recoveries();
         let mut handled_returns = returns.get();
         let interval = self.parts.options.anti_entropy_interval;
         let mut next = Instant::now() + self.parts.jittered(interval);
@@ -177,7 +177,9 @@ impl AntiEntropy {
     pub(crate) fn partners(&self, ring: &Ring) -> Vec<NodeNum> {
         let others =
             ring.topology().members.iter().map(|m| m.node).filter(|node| *node != self.parts.me);
-        others.filter(|node| !hashtree::shared(ring, self.parts.me, *node).is_empty()).collect()
+        others
+            .filter(|node| !hashtree::shared_slots(ring, self.parts.me, *node).is_empty())
+            .collect()
     }
 
     /// Waits for any running repair, then runs one round with `peer`. An empty `chunks` selects all
@@ -217,14 +219,14 @@ impl AntiEntropy {
             return;
         }
 
-        let sent = counted(sent, "record");
+        let sent = pluralize(sent, "record");
         tracing::debug!(
             target: "a3::events",
             "anti-entropy with {peer}: {sent} sent, {received} received"
         );
         self.record_event(format!(
             "repaired differences with {peer}: sent {sent}, received {}",
-            counted(received, "record")
+            pluralize(received, "record")
         ));
     }
 
@@ -236,7 +238,7 @@ impl AntiEntropy {
     }
 
     fn record_event(&self, text: String) {
-        self.parts.events.note(self.parts.me, EventKind::Repair, text);
+        self.parts.events.record(self.parts.me, EventKind::Repair, text);
     }
 
     async fn run_exclusive(&self, task: &RoundTask<'_>) -> Result<PairConvergence, RoundError> {
@@ -342,7 +344,7 @@ impl AntiEntropy {
         }
 
         let request = PeerRequest::Converge { with, look: depth };
-        match self.parts.ask(node, request, compare_timeout(depth)).await {
+        match self.parts.call_member(node, request, compare_timeout(depth)).await {
             Ok(PeerReply::Convergence(convergence)) => Ok(*convergence),
             Ok(_) => Err("it sent an unexpected reply".into()),
             Err(error) => Err(error.to_string()),
@@ -362,7 +364,7 @@ struct KeyBudget {
 
 impl Default for KeyBudget {
     fn default() -> Self {
-        Self { keys_left: NAMES_MAX, bytes: NAMES_BYTES_MAX }
+        Self { keys_left: DIFFERING_KEYS_MAX, bytes: DIFFERING_KEYS_BYTES_MAX }
     }
 }
 
@@ -387,7 +389,7 @@ fn pairs(ring: &Ring) -> Vec<(NodeNum, NodeNum)> {
     let mut pairs = Vec::new();
     for one in nodes() {
         for other in nodes().filter(|other| *other > one) {
-            if !hashtree::shared(ring, one, other).is_empty() {
+            if !hashtree::shared_slots(ring, one, other).is_empty() {
                 pairs.push((one, other));
             }
         }

@@ -107,7 +107,7 @@ impl AntiEntropy {
                 "found damaged rows in {damaged} of the Merkle tree's leaves, and is repairing \
                  them from other replicas"
             );
-            self.parts.events.note(self.parts.me, EventKind::Damage, text);
+            self.parts.events.record(self.parts.me, EventKind::Damage, text);
         }
     }
 
@@ -130,7 +130,7 @@ impl AntiEntropy {
                 }
                 Err(error @ StoreError::Damaged(_)) => {
                     log::error!(%slot, %error, "cannot read a slot");
-                    result.damaged_leaves += Leaf::IN_SLOT;
+                    result.damaged_leaves += Leaf::PER_SLOT;
                 }
                 Err(error) => result.read_error = Some(error),
             }
@@ -266,7 +266,7 @@ impl AntiEntropy {
         if !partners.is_empty() && self.parts.routing.epoch() == ring.epoch() {
             let text = "is setting its database aside because a register is damaged, and will \
                         rejoin as a new instance";
-            self.parts.events.note(self.parts.me, EventKind::Damage, text);
+            self.parts.events.record(self.parts.me, EventKind::Damage, text);
             self.parts.store.set_aside("the promised ballot in a damaged register was lost");
         }
     }

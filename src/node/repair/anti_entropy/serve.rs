@@ -20,7 +20,7 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// Returns `Refused` if this node has not joined a cluster or is being rebuilt.
-    pub(crate) fn answer_chunk_hash(
+    pub(crate) fn handle_chunk_hash(
         &self,
         from: NodeNum,
         epoch: Epoch,
@@ -33,7 +33,7 @@ impl AntiEntropy {
         }
 
         let tree = HashTreeSnapshot::of(&*self.parts.store);
-        let shared = hashtree::shared(&ring, self.parts.me, from);
+        let shared = hashtree::shared_slots(&ring, self.parts.me, from);
         let requested = || shared.iter().filter(|slot| !left_out.contains(*slot));
         let hashed: SlotSet = requested().filter(|slot| tree.slot(*slot).is_some()).collect();
         let unhashed = requested().filter(|slot| !hashed.contains(*slot)).collect();
@@ -46,7 +46,7 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// Returns `Refused` if this node is not ready for a round or cannot read its rows.
-    pub(crate) async fn answer_fetch_range(
+    pub(crate) async fn handle_fetch_range(
         &self,
         request: LeafComparison,
     ) -> Result<PeerReply, PeerError> {
@@ -116,7 +116,7 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// Returns `Refused` with the reason why the comparison failed.
-    pub(crate) async fn answer_converge(
+    pub(crate) async fn handle_converge(
         &self,
         with: NodeNum,
         depth: CompareDepth,

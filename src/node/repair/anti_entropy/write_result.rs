@@ -26,7 +26,7 @@ impl RetryBackoff {
         if self.0 == RETRIES_MAX {
             return Err(PeerError::Overloaded.into());
         }
-        sleep(RETRY_BACKOFF.after(self.0)).await;
+        sleep(RETRY_BACKOFF.delay(self.0)).await;
         self.0 += 1;
         Ok(())
     }

@@ -28,7 +28,7 @@ use a3_ports::metrics::{self, AT_RUNTIME, Counter, Gauge};
 use a3_ports::{HintTotals, log};
 use a3_protocol::repair::handoff::{HandoffSchedule, HintRoute};
 use a3_protocol::topology::ring::Ring;
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use a3_types::{Epoch, NodeNum};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -91,7 +91,7 @@ impl Handoff {
         let mut schedule = HandoffSchedule::default();
         let mut running = RunningDeliveries::new();
         let mut last_sweeps = LastSweeps::default();
-        let mut returns = self.parts.health.returns();
+        let mut returns = self.parts.health.follow_recoveries();
         let mut next_drop = Instant::now() + DROP_INTERVAL;
 
         loop {
@@ -105,7 +105,7 @@ impl Handoff {
                         last_sweeps.targets.insert(target, Instant::now());
                     }
                     let can_continue = result.can_continue();
-                    schedule.ended(target, can_continue, self.now_ms(), self.parts.entropy.u64());
+                    schedule.on_delivery_finished(target, can_continue, self.now_ms(), self.parts.entropy.u64());
                 }
                 () = returns.changed() => {}
                 () = sleep_until(next_drop) => {
@@ -187,12 +187,12 @@ impl Handoff {
         let result = delivery.result;
         self.delivered.increment(result.delivered + result.rerouted);
         if result.delivered > 0 {
-            let hints = counted(result.delivered, "hint");
+            let hints = pluralize(result.delivered, "hint");
             tracing::debug!(target: "a3::events", "{hints} delivered to {target}");
             self.record_event(format!("delivered {hints} to {target}"));
         }
         if result.rerouted > 0 {
-            let hints = counted(result.rerouted, "hint");
+            let hints = pluralize(result.rerouted, "hint");
             tracing::debug!(
                 target: "a3::events",
                 "{hints} for {target} delivered to other home replicas"
@@ -223,7 +223,7 @@ impl Handoff {
                 );
                 self.record_event(format!(
                     "dropped {} that could not be delivered within the hint window",
-                    counted(dropped, "hint")
+                    pluralize(dropped, "hint")
                 ));
             }
             Err(error) => log::warn!(%error, "cannot drop old hints"),
@@ -231,7 +231,7 @@ impl Handoff {
     }
 
     fn record_event(&self, text: String) {
-        self.parts.events.note(self.parts.me, EventKind::Hints, text);
+        self.parts.events.record(self.parts.me, EventKind::Hints, text);
     }
 
     fn now_ms(&self) -> u64 {

@@ -72,7 +72,7 @@ impl World {
 fn hint(name: &str, hlc: u64) -> Hint {
     let key = Key::new(name.to_owned()).unwrap();
     let record =
-        Record::seal(&key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), Content::value("v"));
+        Record::new(&key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), Content::value("v"));
     // Nodes 2 and 3 are the home replicas of this slot.
     let slot = Slot(3 * name.len() as u8 + 1);
     Hint { target: TARGET, slot, key, record, counted: false, kept_at_ms: WALL }
@@ -90,12 +90,12 @@ async fn hints_are_delivered_once_and_deleted() {
 #[tokio::test(start_paused = true)]
 async fn hints_for_a_down_target_wait_until_it_returns() {
     let world = World::start();
-    world.health.gossip(TARGET, Liveness::Down);
+    world.health.set_liveness(TARGET, Liveness::Down);
     world.store_hints(10);
     tokio::time::sleep(Duration::from_millis(100_200)).await;
     assert_eq!(world.peers.sent(), 0);
 
-    world.health.gossip(TARGET, Liveness::Alive);
+    world.health.set_liveness(TARGET, Liveness::Alive);
     assert!(world.wait_for_hint_count(0).await <= Duration::from_millis(5));
 }
 
@@ -113,7 +113,7 @@ async fn target_that_times_out_gets_its_hints_when_it_replies_again() {
     assert_eq!(world.peers.sent(), 0);
 
     world.make_target_accept();
-    world.health.answered(TARGET, Duration::from_millis(1));
+    world.health.on_reply(TARGET, Duration::from_millis(1));
     assert!(world.wait_for_hint_count(0).await <= Duration::from_millis(100));
 }
 
@@ -168,7 +168,7 @@ async fn newer_hint_stored_during_delivery_is_delivered_too() {
 #[tokio::test(start_paused = true)]
 async fn only_uncounted_hints_are_dropped_after_the_hint_window() {
     let world = World::start();
-    world.health.gossip(TARGET, Liveness::Down);
+    world.health.set_liveness(TARGET, Liveness::Down);
     let old = WALL - 3 * 3_600_000 - 1;
     world.store.put_hint(Hint { kept_at_ms: old, ..hint("a", 1) });
     world.store.put_hint(Hint { kept_at_ms: old, counted: true, ..hint("b", 1) });
@@ -265,8 +265,8 @@ async fn only_hints_of_moved_slots_are_rerouted_while_target_is_down() {
     assert_eq!(world.store.hint_count(), 100);
 
     world.make_target_accept();
-    world.health.gossip(TARGET, Liveness::Down);
-    world.health.gossip(TARGET, Liveness::Alive);
+    world.health.set_liveness(TARGET, Liveness::Down);
+    world.health.set_liveness(TARGET, Liveness::Alive);
     assert!(
         world.wait_for_hint_count(0).await <= Duration::from_millis(5),
         "hints are sent as soon as the target returns"

@@ -113,7 +113,7 @@ impl Purge {
 
     /// Attempts a purge periodically, until the node shuts down.
     pub async fn run(self: Arc<Self>) {
-        let mut returns = self.parts.health.returns();
+        let mut returns = self.parts.health.follow_recoveries();
         let mut is_behind = true;
 
         loop {
@@ -234,11 +234,11 @@ impl Purge {
         timeout: Duration,
     ) -> Result<PurgeReply, String> {
         let reply = if node == self.parts.me {
-            self.answer(self.parts.me, epoch, step).await
+            self.handle_step(self.parts.me, epoch, step).await
         } else if !self.parts.health.is_reachable(node) {
             return Err(UNREACHABLE.to_owned());
         } else {
-            self.parts.ask(node, PeerRequest::Purge { epoch, step }, timeout).await
+            self.parts.call_member(node, PeerRequest::Purge { epoch, step }, timeout).await
         };
 
         match reply {

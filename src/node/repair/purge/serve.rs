@@ -22,7 +22,7 @@ impl Purge {
     /// # Errors
     /// Returns `Refused` if the step is invalid or the store fails. In the latter case, some of the
     /// tombstones may already have been dropped.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle_step(
         &self,
         from: NodeNum,
         epoch: Epoch,
@@ -122,7 +122,7 @@ impl Purge {
             has_missed(ring.topology(), &self.parts.store.floor(*slot), floor.written)
         };
         if matches!(step, PurgeStep::Raise { floors } if floors.iter().any(is_missed)) {
-            self.parts.missed.suspected.notify_one();
+            self.parts.missed.floors_needed.notify_one();
             return Err("it has missed a purge and must fetch the affected slots first");
         }
 

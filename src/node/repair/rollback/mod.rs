@@ -22,7 +22,7 @@ use std::time::Duration;
 use a3_ports::{
     Header, IdentityUpdate, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, StoreError, log,
 };
-use a3_protocol::repair::rollback::{Marks, MarksHeard, RolledBack, can_be_renewed, renewal};
+use a3_protocol::repair::rollback::{Marks, ReceivedMarks, RolledBack, can_be_renewed, renewal};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Identity, InstanceId, Member, NodeNum, Renewal, Topology};
 use futures_util::future::join_all;
@@ -38,7 +38,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Compares the marks that members remember with this node's disk.
-pub(crate) struct Rollback {
+pub(crate) struct RollbackDetector {
     parts: NodeParts,
     me: Identity,
     marks: Mutex<Marks>,
@@ -52,7 +52,7 @@ pub(crate) struct Rollback {
     restart_needed: watch::Sender<bool>,
 }
 
-impl Rollback {
+impl RollbackDetector {
     pub(crate) fn new(parts: &NodeParts) -> Arc<Self> {
         let me = parts.store.identity();
         let initial_mark = me.unconfirmed_mark.unwrap_or_else(|| parts.store.mark());
@@ -80,14 +80,19 @@ impl Rollback {
     ///
     /// # Errors
     /// Fails if the disk has been rolled back, in which case the node is about to restart.
-    pub(crate) fn receive(&self, from: &Header, to: Option<InstanceId>) -> Result<(), PeerError> {
+    pub(crate) fn check_header(
+        &self,
+        from: &Header,
+        to: Option<InstanceId>,
+    ) -> Result<(), PeerError> {
         if from.instance == self.me.instance {
             // Seeds may include this node.
             return Ok(());
         }
 
         let remembered = to.and(from.known_mark);
-        let reported = MarksHeard { from: (from.node, from.instance), mark: from.mark, remembered };
+        let reported =
+            ReceivedMarks { from: (from.node, from.instance), mark: from.mark, remembered };
         let result = self.marks.lock().receive(&reported, self.parts.store.mark());
         match result {
             Ok(()) if remembered.is_some() && !self.may_send_marks.load(Ordering::Relaxed) => {
@@ -102,7 +107,7 @@ impl Rollback {
 
         // Let messages through during startup. No clients are being served yet, and we need the
         // replies to find out which members are up.
-        match self.waiting() {
+        match self.wait_reason() {
             Some(reason) if self.startup_passed.load(Ordering::SeqCst) => {
                 Err(PeerError::Refused(reason))
             }
@@ -122,18 +127,18 @@ impl Rollback {
         };
 
         if is_first {
-            log::error!("{}", self.waiting().unwrap_or_default());
+            log::error!("{}", self.wait_reason().unwrap_or_default());
             let text = format!(
                 "lost acknowledged data: its disk was rolled back to an older state than {} has \
                  seen",
                 rollback.member
             );
-            self.parts.events.note(self.me.node, EventKind::Damage, text);
+            self.parts.events.record(self.me.node, EventKind::Damage, text);
         }
     }
 
     /// Explains to the operator why the node is rejecting all requests, if a rollback is the cause.
-    pub(crate) fn waiting(&self) -> Option<String> {
+    pub(crate) fn wait_reason(&self) -> Option<String> {
         let node = self.me.node;
         let rollback = *self.rolled_back.lock();
 
@@ -163,7 +168,7 @@ impl Rollback {
     ///
     /// # Errors
     /// Fails if the stored topology cannot be read.
-    pub(crate) async fn compare_disk(&self) -> Result<(), StoreError> {
+    pub(crate) async fn check_disk_at_startup(&self) -> Result<(), StoreError> {
         let mut topology = self.parts.store.topology().await?.map(Arc::new);
         let mut has_logged = false;
 
@@ -194,7 +199,7 @@ impl Rollback {
                     std::future::pending::<()>().await;
                 }
                 (None, _) if !has_logged => {
-                    log::error!("{}", self.waiting().unwrap_or_default());
+                    log::error!("{}", self.wait_reason().unwrap_or_default());
                     has_logged = true;
                 }
                 _ => {}
@@ -217,7 +222,7 @@ impl Rollback {
     ///
     /// After a successful comparison, the next startup can use the mark in the database again.
     /// After a rollback, it must use the mark that revealed the rollback.
-    pub(crate) async fn keep_identity(self: Arc<Self>) {
+    pub(crate) async fn update_identity_loop(self: Arc<Self>) {
         loop {
             self.marks_compared.notified().await;
             let rollback = *self.rolled_back.lock();
@@ -293,7 +298,7 @@ impl Rollback {
         let requests = self.peers_in(topology).map(|member| {
             let latest_info = gossip.iter().find(|info| info.stamp.instance == member.instance);
             let address = latest_info.map_or(&member.mesh_address, |info| &info.mesh_address);
-            let reply = self.parts.ask_at(address, request.clone(), REPLY_TIMEOUT);
+            let reply = self.parts.call_address(address, request.clone(), REPLY_TIMEOUT);
 
             async move {
                 let infos = reply.await.map(node_infos).unwrap_or_default();
@@ -321,12 +326,12 @@ impl Rollback {
 
         let requests = addresses
             .into_iter()
-            .map(|address| self.parts.ask_at(address, request.clone(), REPLY_TIMEOUT));
+            .map(|address| self.parts.call_address(address, request.clone(), REPLY_TIMEOUT));
         join_all(requests).await.into_iter().filter_map(Result::ok).collect()
     }
 
     /// Waits until the node has to restart in order to recover its lost data.
-    pub(crate) async fn start_again(&self) {
+    pub(crate) async fn wait_for_restart(&self) {
         // The sender lives as long as `self`.
         let _ = self.restart_needed.subscribe().wait_for(|needed| *needed).await;
     }
@@ -354,11 +359,11 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     /// Starts a detector on `disk`, with peers that never reply.
-    fn start_on(disk: &Arc<Disk>, tasks: &Arc<Tasks>) -> Arc<Rollback> {
+    fn start_on(disk: &Arc<Disk>, tasks: &Arc<Tasks>) -> Arc<RollbackDetector> {
         let store = FakeStore::on(disk);
         let wall = FakeClock::at(0);
-        let detector = Rollback::new(&new_parts(FakePeers::new(), &store, &wall, tasks));
-        tasks.spawn(Box::pin(Arc::clone(&detector).keep_identity()));
+        let detector = RollbackDetector::new(&new_parts(FakePeers::new(), &store, &wall, tasks));
+        tasks.spawn(Box::pin(Arc::clone(&detector).update_identity_loop()));
         detector
     }
 
@@ -370,7 +375,7 @@ mod tests {
     }
 
     fn receive_from(
-        detector: &Rollback,
+        detector: &RollbackDetector,
         node: u16,
         known_mark: Option<u64>,
     ) -> Result<(), PeerError> {
@@ -379,7 +384,7 @@ mod tests {
         let hlc = Hlc::ZERO;
         let from =
             Header { cluster: None, node, instance, hlc, wall_ms: 0, mark: None, known_mark };
-        detector.receive(&from, Some(detector.me.instance))
+        detector.check_header(&from, Some(detector.me.instance))
     }
 
     #[tokio::test(start_paused = true)]
@@ -387,7 +392,7 @@ mod tests {
         let disk = disk(|me| me.unconfirmed_mark = Some(5));
         let tasks = Arc::default();
         let detector = start_on(&disk, &tasks);
-        detector.compare_disk().await.unwrap();
+        detector.check_disk_at_startup().await.unwrap();
 
         receive_from(&detector, 2, Some(4)).unwrap();
         sleep(RETRY_INTERVAL).await;
@@ -398,7 +403,7 @@ mod tests {
         );
 
         receive_from(&detector, 3, Some(7)).unwrap_err();
-        timeout(LONG, detector.start_again()).await.unwrap();
+        timeout(LONG, detector.wait_for_restart()).await.unwrap();
         assert_eq!(disk.lock().identity.renewal, Some(Renewal::Compare { mark: 5 }));
         tasks.crash();
     }
@@ -408,19 +413,19 @@ mod tests {
         let disk = disk(|me| (me.unconfirmed_mark, me.awaits_member) = (Some(5), true));
         let tasks = Arc::default();
         let detector = start_on(&disk, &tasks);
-        let mut start = std::pin::pin!(detector.compare_disk());
+        let mut start = std::pin::pin!(detector.check_disk_at_startup());
         assert!(timeout(LONG, &mut start).await.is_err());
 
         receive_from(&detector, 2, None).unwrap();
         assert!(timeout(LONG, &mut start).await.is_err(), "an older release remembers no marks");
-        assert!(detector.waiting().unwrap().contains("SEEDS"));
+        assert!(detector.wait_reason().unwrap().contains("SEEDS"));
 
         receive_from(&detector, 2, Some(0)).unwrap();
         timeout(LONG, &mut start).await.unwrap().unwrap();
         sleep(RETRY_INTERVAL).await;
         let me = disk.lock().identity.clone();
         assert_eq!(
-            (me.unconfirmed_mark, me.awaits_member, detector.waiting()),
+            (me.unconfirmed_mark, me.awaits_member, detector.wait_reason()),
             (None, false, None)
         );
         tasks.crash();

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use a3_ports::{PeerReply, PeerRequest};
-use a3_protocol::repair::missed_floors::is_settled_replica;
+use a3_protocol::repair::missed_floors::is_established_replica;
 use a3_types::{DiskReport, Features, Hlc, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{REPLY_TIMEOUT, RETRY_INTERVAL, Rollback};
+use super::{REPLY_TIMEOUT, RETRY_INTERVAL, RollbackDetector};
 
-impl Rollback {
+impl RollbackDetector {
     fn report(&self, topology: Option<&Topology>) -> DiskReport {
         let node = self.me.node;
         let instance = self.me.instance;
@@ -26,13 +26,13 @@ impl Rollback {
             return DiskReport { node, instance, epoch, marks: Vec::new(), floors: Vec::new() };
         };
 
-        let marks = self.marks.lock().to_pass_on(topology);
+        let marks = self.marks.lock().marks_to_relay(topology);
 
         // Report no purge floors during a rebuild, because peers could not copy the slots from us
         // yet.
-        let is_source = self.parts.store.identity().is_whole_member();
+        let is_source = self.parts.store.identity().is_intact_member();
         let floors = Slot::all()
-            .filter(|slot| is_source && is_settled_replica(topology, node, *slot))
+            .filter(|slot| is_source && is_established_replica(topology, node, *slot))
             .map(|slot| (slot, self.parts.store.floor(slot).floor.written))
             .filter(|(_, floor)| *floor > Hlc::ZERO);
         DiskReport { node, instance, epoch, marks, floors: floors.collect() }
@@ -45,7 +45,7 @@ impl Rollback {
 
         let current_mark =
             self.may_send_marks.load(Ordering::Acquire).then(|| self.parts.store.mark());
-        let result = self.marks.lock().receive_passed_on(report, self.me.instance, current_mark);
+        let result = self.marks.lock().receive_relayed(report, self.me.instance, current_mark);
         if let Err(rollback) = result {
             self.record_rollback(rollback);
             self.marks_compared.notify_one();
@@ -55,7 +55,7 @@ impl Rollback {
     }
 
     /// Processes a peer's report, and replies with our own.
-    pub(crate) async fn answer_report(&self, report: &DiskReport) -> PeerReply {
+    pub(crate) async fn handle_report(&self, report: &DiskReport) -> PeerReply {
         let topology = match self.parts.routing.topology() {
             // We may still be starting up ourselves, so fall back to the topology on disk.
             None => self.parts.store.topology().await.ok().flatten().map(Arc::new),
@@ -77,14 +77,14 @@ impl Rollback {
     }
 
     /// Exchanges reports with every member once per epoch, and whenever we suspect a missed purge.
-    pub(crate) async fn keep_reporting(self: Arc<Self>) {
+    pub(crate) async fn report_loop(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
             epoch.get();
             tokio::select! {
                 biased;
                 () = epoch.changed() => {}
-                () = self.parts.missed.suspected.notified() => {}
+                () = self.parts.missed.floors_needed.notified() => {}
                 () = async { self.report_to_members().await; std::future::pending().await } => {}
             }
         }
@@ -109,7 +109,7 @@ impl Rollback {
     /// Exchanges reports with `node`, and returns its number on success.
     async fn report_to(&self, topology: &Topology, node: NodeNum) -> Option<NodeNum> {
         let request = PeerRequest::DiskReport(self.report(Some(topology)));
-        let reply = self.parts.ask(node, request, REPLY_TIMEOUT).await;
+        let reply = self.parts.call_member(node, request, REPLY_TIMEOUT).await;
         let Ok(PeerReply::DiskReport(report)) = reply else { return None };
         self.process_report(&report);
         Some(node)

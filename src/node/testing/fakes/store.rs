@@ -94,8 +94,8 @@ impl FakeStore {
         self.rows().hints.insert((hint.target, hint.slot, hint.key.clone()), hint);
     }
 
-    pub(crate) fn kept(&self, slot: Slot) -> SlotFloor {
-        self.rows().kept(slot)
+    pub(crate) fn slot_floor(&self, slot: Slot) -> SlotFloor {
+        self.rows().slot_floor(slot)
     }
 
     /// Returns the keys whose records are damaged.
@@ -106,7 +106,7 @@ impl FakeStore {
     /// Raises the floor of all slots.
     pub(crate) fn raise_floor(&self, floor: Floor) {
         let raised = SlotFloor { floor, ..SlotFloor::default() };
-        self.rows().raise(&Slot::all().map(|slot| (slot, raised)).collect::<Vec<_>>());
+        self.rows().raise_floors(&Slot::all().map(|slot| (slot, raised)).collect::<Vec<_>>());
     }
 
     /// Returns the number of disk writes, not counting replica requests.

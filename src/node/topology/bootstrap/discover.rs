@@ -20,19 +20,20 @@ impl Bootstrap {
             }
 
             let now = self.started_at.elapsed();
-            let alone_after = self.state.lock().discovery.alone_after(&self.parts.options.seeds);
+            let alone_after =
+                self.state.lock().discovery.solo_bootstrap_delay(&self.parts.options.seeds);
             if mode == JoinMode::Any && alone_after.is_some_and(|after| now >= after) {
                 let accepted = self.state.lock().accepted.clone();
                 return self.bootstrap_single(accepted).await;
             }
 
-            let founders = self.state.lock().discovery.ready(now);
+            let founders = self.state.lock().discovery.founders_to_propose(now);
             self.state.lock().last_failure = None;
             if let Some(founders) = founders {
                 self.propose(&founders).await?;
             }
 
-            let status = self.waiting();
+            let status = self.wait_reason();
             if status != last_logged && !status.is_empty() {
                 log::info!("{} {status}", self.me.node);
                 last_logged = status;
@@ -51,14 +52,14 @@ impl Bootstrap {
         self.state.lock().discovery.expire(self.started_at.elapsed());
         let trusted = self.trusted_addresses();
         let addresses = self.addresses();
-        self.state.lock().discovery.keep_failures_at(&addresses);
+        self.state.lock().discovery.retain_failures(&addresses);
 
         let requests = addresses.into_iter().map(|address| async move {
             let request = match mode {
-                JoinMode::Later => PeerRequest::Topology,
+                JoinMode::JoinOnly => PeerRequest::Topology,
                 _ => PeerRequest::Announce(self.me.clone()),
             };
-            (self.parts.ask_at(&address, request, REQUEST_TIMEOUT).await, address)
+            (self.parts.call_address(&address, request, REQUEST_TIMEOUT).await, address)
         });
 
         for (reply, address) in join_all(requests).await {
@@ -84,14 +85,14 @@ impl Bootstrap {
         match reply {
             Ok(PeerReply::Announced { topology: Some(topology), .. })
             | Ok(PeerReply::Topology { topology: Some(topology) }) => return Ok(Some(topology)),
-            Ok(PeerReply::Announced { heard, .. }) => discovery.answered(address, heard, now)?,
-            Ok(PeerReply::Topology { .. }) => discovery.answered(address, Vec::new(), now)?,
-            Ok(_) => discovery.failed(address, "sent an unexpected reply".to_owned()),
+            Ok(PeerReply::Announced { heard, .. }) => discovery.on_reply(address, heard, now)?,
+            Ok(PeerReply::Topology { .. }) => discovery.on_reply(address, Vec::new(), now)?,
+            Ok(_) => discovery.on_failure(address, "sent an unexpected reply".to_owned()),
             Err(error) => {
                 if matches!(error, PeerError::Refused(_)) {
-                    discovery.member_heard(address, now);
+                    discovery.on_existing_cluster(address, now);
                 }
-                discovery.failed(address, error.to_string());
+                discovery.on_failure(address, error.to_string());
             }
         }
         Ok(None)
@@ -99,7 +100,7 @@ impl Bootstrap {
 
     /// Records that a cluster member at `address` has sent us gossip. This only matters until we
     /// have found a cluster.
-    pub(crate) fn called_by(&self, from: &Header, address: &str) {
+    pub(crate) fn on_gossip(&self, from: &Header, address: &str) {
         if from.cluster.is_none() || self.parts.routing.ring().is_some() {
             return;
         }
@@ -107,14 +108,14 @@ impl Bootstrap {
         let is_new = self.parts.store.identity().cluster.is_none();
         let mut state = self.state.lock();
         if is_new && state.target_cluster.is_none() {
-            state.discovery.member_heard(address, self.started_at.elapsed());
+            state.discovery.on_existing_cluster(address, self.started_at.elapsed());
         }
     }
 
     /// Describes what discovery is waiting for.
     pub(super) fn discovery_status(&self, state: &BootstrapState) -> String {
-        match (state.mode, state.discovery.alone_after(&self.parts.options.seeds)) {
-            (JoinMode::Later, _) => format!(
+        match (state.mode, state.discovery.solo_bootstrap_delay(&self.parts.options.seeds)) {
+            (JoinMode::JoinOnly, _) => format!(
                 "is waiting for a seed that already belongs to a cluster. Former members cannot \
                  bootstrap a cluster. With NODE_NUM=hostname, only the first {} nodes \
                  (CLUSTER_SIZE) can",
@@ -125,7 +126,7 @@ impl Bootstrap {
                  existing one contacts it within {} s; unset SEEDS to skip this wait",
                 after.as_secs()
             ),
-            _ => state.discovery.waiting(),
+            _ => state.discovery.waiting_reason(),
         }
     }
 }

@@ -142,7 +142,7 @@ impl Bootstrap {
         mode: JoinMode,
     ) -> Result<(), BootstrapError> {
         let cluster = topology.cluster_id;
-        mode.check_granted(topology, &self.me)?;
+        mode.check_allowed(topology, &self.me)?;
         log::warn!(
             "{conflict}; waiting until the members allow this node to replace that instance"
         );
@@ -247,7 +247,7 @@ impl Bootstrap {
             }
 
             let epoch = topology.epoch;
-            if let Err(conflict) = mode.check_granted(&topology, &self.me) {
+            if let Err(conflict) = mode.check_allowed(&topology, &self.me) {
                 rejections.add_conflict(epoch, conflict);
                 continue;
             }
@@ -266,7 +266,7 @@ impl Bootstrap {
             let request =
                 PeerRequest::Replace { epoch, newcomer, succeeds: identity.succeeds.clone() };
 
-            match self.parts.ask_at(&address, request, JOIN_TIMEOUT).await {
+            match self.parts.call_address(&address, request, JOIN_TIMEOUT).await {
                 Ok(PeerReply::Replaced { topology: Some(topology) })
                     if may_serve(&self.me, Some(cluster), &topology, &address).is_ok() =>
                 {

@@ -118,7 +118,7 @@ impl Bootstrap {
     }
 
     /// Describes what the node is waiting for, or returns an empty string once it has a topology.
-    pub fn waiting(&self) -> String {
+    pub fn wait_reason(&self) -> String {
         if self.parts.routing.ring().is_some() {
             return String::new();
         }
@@ -139,7 +139,7 @@ impl Bootstrap {
         match (&state.accepted, &state.last_failure) {
             (_, Some(reason)) => format!("{discovery}; {reason}"),
             (Some(topology), None) => {
-                let members = bootstrap::list(topology.members.iter().map(|m| &m.node));
+                let members = bootstrap::format_nodes(topology.members.iter().map(|m| &m.node));
                 let proposer = topology.members.first().map_or(self.me.node, |m| m.node);
                 format!(
                     "is waiting for {proposer} to finish bootstrapping the cluster with {members} \
@@ -165,7 +165,7 @@ impl Bootstrap {
 
         // A former member knows that a cluster exists, so it must not bootstrap another one.
         let has_left = mode == JoinMode::Any && !identity.known_addresses.is_empty();
-        let mode = if has_left { JoinMode::Later } else { mode };
+        let mode = if has_left { JoinMode::JoinOnly } else { mode };
 
         let accepted = self.parts.store.proposal().await?.map(Arc::new);
         {
@@ -237,7 +237,7 @@ impl Bootstrap {
             );
         }
         if let Some(topology) = accepted {
-            let members = bootstrap::list(topology.members.iter().map(|m| &m.node));
+            let members = bootstrap::format_nodes(topology.members.iter().map(|m| &m.node));
             return Err(BootstrapConflict::Promised { members }.into());
         }
 
@@ -269,7 +269,10 @@ impl Bootstrap {
         &self,
     ) -> FuturesUnordered<impl Future<Output = (Result<PeerReply, PeerError>, String)>> {
         let request = |address: String| async move {
-            (self.parts.ask_at(&address, PeerRequest::Topology, REQUEST_TIMEOUT).await, address)
+            (
+                self.parts.call_address(&address, PeerRequest::Topology, REQUEST_TIMEOUT).await,
+                address,
+            )
         };
         self.addresses().into_iter().map(request).collect()
     }
@@ -285,7 +288,7 @@ impl Bootstrap {
         // There is no need to retry, because a founder that misses this will ask for the topology.
         let notices = self.peers_in(&proposal).map(|member| {
             let request = PeerRequest::Founded { topology: proposal.clone() };
-            self.parts.ask_at(&member.mesh_address, request, REQUEST_TIMEOUT)
+            self.parts.call_address(&member.mesh_address, request, REQUEST_TIMEOUT)
         });
         join_all(notices).await;
         Ok(())
@@ -297,10 +300,13 @@ impl Bootstrap {
             self.peers_in(proposal).map(|m| (m.node, m.mesh_address.clone())).collect();
 
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
-            let requests = missing.iter().map(|(node, address)| {
-                let request = PeerRequest::Found { topology: proposal.clone() };
-                async move { (*node, self.parts.ask_at(address, request, REQUEST_TIMEOUT).await) }
-            });
+            let requests =
+                missing.iter().map(|(node, address)| {
+                    let request = PeerRequest::Found { topology: proposal.clone() };
+                    async move {
+                        (*node, self.parts.call_address(address, request, REQUEST_TIMEOUT).await)
+                    }
+                });
 
             let mut last_failure = None;
             for (node, reply) in join_all(requests).await {
@@ -428,7 +434,7 @@ impl Bootstrap {
             self.parts.peers.set_peer(peer.node, peer.instance, &peer.mesh_address);
         }
 
-        let members = bootstrap::list(topology.members.iter().map(|m| &m.node));
+        let members = bootstrap::format_nodes(topology.members.iter().map(|m| &m.node));
         log::info!(
             cluster = %topology.cluster_id,
             epoch = %topology.epoch,

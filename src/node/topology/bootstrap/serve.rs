@@ -14,7 +14,11 @@ impl Bootstrap {
     /// # Errors
     /// Returns `Refused` if the request is rejected, in which case nothing was stored, or
     /// `Protocol` if it is not a bootstrap request.
-    pub async fn answer(&self, from: Header, request: PeerRequest) -> Result<PeerReply, PeerError> {
+    pub async fn handle_request(
+        &self,
+        from: Header,
+        request: PeerRequest,
+    ) -> Result<PeerReply, PeerError> {
         let topology = self.parts.routing.topology();
         match request {
             PeerRequest::Topology => Ok(PeerReply::Topology { topology }),
@@ -53,13 +57,13 @@ impl Bootstrap {
             if let Some(cluster) = target_cluster {
                 return Err(PeerError::Refused(format!("it is trying to join cluster {cluster}")));
             }
-            if *mode == JoinMode::Later {
+            if *mode == JoinMode::JoinOnly {
                 return Ok(PeerReply::Announced { topology, heard: Vec::new() });
             }
 
             let now = self.started_at.elapsed();
             discovery.expire(now);
-            discovery.announced(announcement, now);
+            discovery.on_announcement(announcement, now);
         }
         Ok(PeerReply::Announced { topology, heard: discovery.reply_to(from.node) })
     }
@@ -78,7 +82,7 @@ impl Bootstrap {
             let state = self.state.lock();
             let knows_cluster =
                 state.target_cluster.is_some() || state.discovery.members().next().is_some();
-            if knows_cluster || state.mode == JoinMode::Later {
+            if knows_cluster || state.mode == JoinMode::JoinOnly {
                 return Err(PeerError::Refused("it is waiting to join an existing cluster".into()));
             }
             state.accepted.clone()

@@ -1,7 +1,7 @@
 //! Raises the cluster's feature level once every member supports a higher one.
 //!
 //! The proposal applies only to the topology whose instances we asked. An instance that joins later
-//! is admitted only if it supports that level (`TopologyConsensus::answer_replace`).
+//! is admitted only if it supports that level (`TopologyConsensus::handle_join_request`).
 
 use a3_ports::{PeerReply, PeerRequest, log};
 use a3_protocol::topology::consensus::with_features;
@@ -30,7 +30,7 @@ impl ChangeDriver {
     /// dropped the feature level.
     async fn fetch_features(&self, member: &Member) -> Option<Features> {
         let request = PeerRequest::NodeInfo { digest: self.parts.directory.digest() };
-        let reply = self.parts.ask(member.node, request, REQUEST_TIMEOUT).await.ok()?;
+        let reply = self.parts.call_member(member.node, request, REQUEST_TIMEOUT).await.ok()?;
         let PeerReply::NodeInfo { infos, .. } = reply else { return None };
         infos.iter().find(|info| info.stamp.instance == member.instance).map(|info| info.features)
     }

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
 use a3_protocol::peers::service::{Ability, ChangeCost};
-use a3_protocol::topology::bootstrap::list;
+use a3_protocol::topology::bootstrap::format_nodes;
 use a3_protocol::topology::change::{self, InvalidChange, TopologyRequest};
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
@@ -57,7 +57,7 @@ pub enum ChangeFailure {
     #[error("timed out waiting for a majority of the members")]
     Undecided,
     #[error("no topology change is in progress")]
-    None,
+    NoPendingChange,
 }
 
 /// Completes topology changes, and reports their progress.
@@ -148,10 +148,10 @@ impl ChangeDriver {
     async fn collect_reports(&self, ring: &Ring) -> Vec<(NodeNum, CatchUpReport)> {
         let requests = progress::participants(ring.topology()).into_iter().map(|node| async move {
             let reply = if node == self.parts.me {
-                self.transfer.answer_catch_up(ring.epoch()).await
+                self.transfer.handle_catch_up(ring.epoch()).await
             } else {
                 let request = PeerRequest::CatchUp { epoch: ring.epoch() };
-                self.parts.ask(node, request, REQUEST_TIMEOUT).await
+                self.parts.call_member(node, request, REQUEST_TIMEOUT).await
             };
             (node, self.read_report(node, reply).await)
         });
@@ -212,7 +212,7 @@ impl ChangeDriver {
             .decide(|topology| self.next_topology(topology, &request, &states))
             .await?;
         let topology = decided.ok_or(ChangeFailure::Undecided)?;
-        progress::view(&topology, Vec::new(), |_| false).ok_or(ChangeFailure::None)
+        progress::view(&topology, Vec::new(), |_| false).ok_or(ChangeFailure::NoPendingChange)
     }
 
     /// Returns the topology that starts the change. A member that is down is removed without its
@@ -244,9 +244,12 @@ impl ChangeDriver {
             .filter(|node| self.ability(*node, states) < Ability::Writes)
             .collect();
         if unhealthy.is_empty() && !states.not_ready.is_empty() {
-            return Err(InvalidChange::MembersNotReady { slots, members: list(&states.not_ready) });
+            return Err(InvalidChange::MembersNotReady {
+                slots,
+                members: format_nodes(&states.not_ready),
+            });
         }
-        Err(InvalidChange::StopsSlots { slots, down: list(&unhealthy) })
+        Err(InvalidChange::StopsSlots { slots, down: format_nodes(&unhealthy) })
     }
 
     fn cost(&self, before: &Topology, during: &Topology, states: &MemberStates) -> ChangeCost {
@@ -292,7 +295,7 @@ impl ChangeDriver {
     /// # Errors
     /// See [`ChangeFailure`]. After `Undecided`, the change may have been aborted anyway.
     pub(crate) async fn abort(&self) -> Result<ChangeView, ChangeFailure> {
-        let ring = self.changing_ring().ok_or(ChangeFailure::None)?;
+        let ring = self.changing_ring().ok_or(ChangeFailure::NoPendingChange)?;
         if ring.topology().is_recovery() {
             return Err(InvalidChange::Recovery.into());
         }
@@ -300,13 +303,13 @@ impl ChangeDriver {
         let step = |current: &Topology| {
             // Do not abort a different change that has started in the meantime.
             if change_id(current) != change_id(ring.topology()) {
-                return Err(ChangeFailure::None);
+                return Err(ChangeFailure::NoPendingChange);
             }
-            change::abort(current).ok_or(ChangeFailure::None)
+            change::abort(current).ok_or(ChangeFailure::NoPendingChange)
         };
         self.consensus.decide(step).await?.ok_or(ChangeFailure::Undecided)?;
 
-        progress::view(ring.topology(), Vec::new(), |_| false).ok_or(ChangeFailure::None)
+        progress::view(ring.topology(), Vec::new(), |_| false).ok_or(ChangeFailure::NoPendingChange)
     }
 }
 
@@ -323,10 +326,10 @@ fn begin_removal(
     states: &MemberStates,
 ) -> Result<Topology, InvalidChange> {
     let MemberStates { down, not_ready } = states;
-    match change::begin_without(topology, node) {
+    match change::begin_dead_member_removal(topology, node) {
         // Ignore members that are rebuilding, because the removal may be what unblocks them.
         Ok(_) if down.len() > 1 && recovery::is_needed_without(topology, down, &[]) => {
-            Err(InvalidChange::NeedsRecovery(list(down)))
+            Err(InvalidChange::NeedsRecovery(format_nodes(down)))
         }
         Err(InvalidChange::TooFew { rf, .. }) => {
             let command = if recovery::is_needed_without(topology, down, not_ready) {

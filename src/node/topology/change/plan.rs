@@ -24,7 +24,7 @@ impl ChangeDriver {
         let before = ring.topology();
         let after = self.next_topology(before, request, &states)?;
         // A topology without a pending change means that the request changes nothing.
-        let change = after.moving.as_ref().ok_or(InvalidChange::Nothing)?.change.clone();
+        let change = after.moving.as_ref().ok_or(InvalidChange::NoEffect)?.change.clone();
 
         let transfer = SlotMoves::between(before, &after);
         let sizes = self.slot_bytes(before);

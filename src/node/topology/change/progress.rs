@@ -1,6 +1,6 @@
 //! Combines the members' reports into the progress of a topology change.
 
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use a3_types::{CatchUpStatus, NodeNum, Topology};
 
 use crate::topology::views::{ChangeView, MemberProgress};
@@ -38,7 +38,7 @@ pub(super) fn blocking_reason(
     let is_leaving = topology.leaving_member() == Some(node);
     match report {
         Ok(status) if is_leaving && status.hints > 0 => {
-            Some(format!("it has {}", counted(status.hints, "undelivered hint")))
+            Some(format!("it has {}", pluralize(status.hints, "undelivered hint")))
         }
         Ok(status) if is_leaving => status.stuck.clone(),
         Ok(status) if status.caught_up => None,

@@ -69,14 +69,14 @@ impl Wiring for Wire {
                 Ok(PeerReply::Done)
             }
             PeerRequest::Vote { epoch, ballot, proposal } => {
-                consensus.answer_vote(epoch, ballot, proposal).await
+                consensus.handle_vote(epoch, ballot, proposal).await
             }
-            PeerRequest::CatchUp { epoch } => transfer.answer_catch_up(epoch).await,
+            PeerRequest::CatchUp { epoch } => transfer.handle_catch_up(epoch).await,
             PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
-                transfer.answer(epoch, slot, leaves, after).await
+                transfer.handle_fetch_slot(epoch, slot, leaves, after).await
             }
             PeerRequest::CompareSlot { epoch, slot, digests } => {
-                transfer.answer_compare(epoch, slot, &digests).await
+                transfer.handle_compare_slot(epoch, slot, &digests).await
             }
             PeerRequest::NodeInfo { .. } => {
                 Ok(PeerReply::NodeInfo { infos: self.infos.lock().clone(), digest: Vec::new() })
@@ -135,7 +135,7 @@ fn driver(me: NodeNum, topology: &Arc<Topology>, wire: &Arc<Wire>, tasks: &Arc<T
     let peers = wire.peers_of(me);
     let wall = FakeClock::at(NOW_MS);
     let parts = node_parts(peers, &store, &wall, tasks, Arc::clone(topology));
-    tasks.spawn(Arc::clone(&parts.clock).keep_reserved(store.clone()).boxed());
+    tasks.spawn(Arc::clone(&parts.clock).maintain_reservation(store.clone()).boxed());
 
     let consensus = TopologyConsensus::new(&parts);
     let transfer = SlotTransfer::new(&parts, &consensus, || ());
@@ -181,7 +181,7 @@ fn key(n: u16) -> Key {
 }
 
 fn record(key: &Key, hlc: u64) -> Record {
-    Record::seal(key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), Content::value("v"))
+    Record::new(key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), Content::value("v"))
 }
 
 fn register(key: &Key) -> Register {
@@ -212,7 +212,7 @@ async fn down_member_is_removed_without_data_loss_with_two_copies() {
     }
 
     cluster.kill(THREE);
-    let remove_n3 = |topology: &Topology| change::begin_without(topology, THREE);
+    let remove_n3 = |topology: &Topology| change::begin_dead_member_removal(topology, THREE);
     let decided =
         cluster.at(ONE).consensus.decide(remove_n3).await.unwrap().expect("two of three decide");
     assert_eq!((decided.epoch, decided.leaving_member()), (Epoch(2), Some(THREE)));
@@ -296,7 +296,7 @@ async fn rebuilding_member_blocks_a_change_until_it_is_ready() {
     let cluster = cluster(3, 2);
     let driver = &cluster.at(ONE).change_driver;
     let mut ready = info(THREE, Epoch(1));
-    cluster.at(ONE).directory.learn(NodeInfo { state: NodeState::Starting, ..ready.clone() });
+    cluster.at(ONE).directory.update_info(NodeInfo { state: NodeState::Starting, ..ready.clone() });
 
     let refusal = driver.begin(TopologyRequest::Leave(TWO)).await.unwrap_err();
     assert!(refusal.to_string().contains("wait for n3"), "{refusal}");
@@ -327,7 +327,7 @@ async fn newer_topology_is_fetched_from_a_live_member() {
     let next = Topology { epoch: Epoch(2), ..(*topology(1, 3, 2)).clone() };
     cluster.at(TWO).consensus.adopt(Arc::new(next)).await;
     for node in [ONE, TWO] {
-        assert!(cluster.at(THREE).directory.learn(info(node, Epoch(2))));
+        assert!(cluster.at(THREE).directory.update_info(info(node, Epoch(2))));
     }
 
     sleep(Duration::from_secs(5)).await;
@@ -372,7 +372,7 @@ async fn aborted_change_is_not_restarted_by_its_first_proposer() {
         let two = &cluster.at(TWO).consensus;
         let decided = two.decide(remove_n3).await.unwrap().expect("two of three decide");
         let aborted = two
-            .decide(|topology| change::abort(topology).ok_or(InvalidChange::Nothing))
+            .decide(|topology| change::abort(topology).ok_or(InvalidChange::NoEffect))
             .await
             .unwrap();
         let aborted = aborted.expect("two of three decide");

@@ -8,9 +8,10 @@
 //! Invariants:
 //! - Votes are cast one at a time, and each is on disk before its reply is sent.
 //! - A member is replaced only if the new instance has inherited its data directory, or if the
-//!   member is considered dead: this node has seen it down for [`DOWN_FOR`], and a direct request
-//!   fails. Should it be alive after all, it is fenced off, because replies only count if they come
-//!   from the instance in the topology. The old instance stops once it learns of the new epoch.
+//!   member is considered dead: this node has seen it down for [`DEAD_MEMBER_TIMEOUT`], and a
+//!   direct request fails. Should it be alive after all, it is fenced off, because replies only
+//!   count if they come from the instance in the topology. The old instance stops once it learns of
+//!   the new epoch.
 
 mod propose;
 pub mod recover;
@@ -35,7 +36,7 @@ use crate::shared::directory::Liveness;
 use crate::shared::event_log::EventKind;
 
 /// How long a member must be down before it is considered dead.
-pub const DOWN_FOR: Duration = Duration::from_secs(60);
+pub const DEAD_MEMBER_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check for members that are down, newer epochs and abandoned proposals.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -119,12 +120,12 @@ impl TopologyConsensus {
     fn log_new_epoch(&self, old: &Ring, new: &Ring) {
         let NodeParts { events, me, .. } = &self.parts;
         let epoch = new.epoch();
-        events.note(*me, EventKind::Topology, format!("switched to epoch {epoch}"));
+        events.record(*me, EventKind::Topology, format!("switched to epoch {epoch}"));
 
         for member in &new.topology().members {
             if member.node != *me && old.topology().member(member.node).is_none() {
                 let text = format!("became a member in epoch {epoch}");
-                events.note(member.node, EventKind::Topology, text);
+                events.record(member.node, EventKind::Topology, text);
             }
         }
 
@@ -135,7 +136,7 @@ impl TopologyConsensus {
                 let instance = member.instance;
                 log::info!(%epoch, %instance, "{node} was replaced by a new instance");
                 let text = format!("was replaced by a new instance in epoch {epoch}: {instance}");
-                events.note(node, EventKind::Topology, text);
+                events.record(node, EventKind::Topology, text);
             }
         }
     }
@@ -174,10 +175,11 @@ impl TopologyConsensus {
             .map_or(Duration::ZERO, |down| down.since.elapsed())
     }
 
-    /// Whether `node` has been down for [`DOWN_FOR`], and can be removed without its cooperation.
+    /// Whether `node` has been down for [`DEAD_MEMBER_TIMEOUT`], and can be removed without its
+    /// cooperation.
     pub(super) fn is_presumed_dead(&self, topology: &Topology, node: NodeNum) -> bool {
         let member = topology.member(node).filter(|m| m.node != self.parts.me);
-        member.is_some_and(|m| self.downtime(m.instance) >= DOWN_FOR)
+        member.is_some_and(|m| self.downtime(m.instance) >= DEAD_MEMBER_TIMEOUT)
     }
 
     /// Finishes a proposal that this node accepted but that has stayed undecided for too long,
@@ -259,7 +261,7 @@ impl TopologyConsensus {
     /// # Errors
     /// Returns `Refused`, without promising anything, if `epoch` does not follow our current one or
     /// the vote cannot be stored.
-    pub async fn answer_vote(
+    pub async fn handle_vote(
         &self,
         epoch: Epoch,
         ballot: Ballot,
@@ -287,6 +289,10 @@ impl TopologyConsensus {
     }
 
     async fn call(&self, node: NodeNum, request: PeerRequest) -> Result<PeerReply, PeerError> {
-        self.parts.ask(node, request, REQUEST_TIMEOUT).await
+        self.parts.call_member(node, request, REQUEST_TIMEOUT).await
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use DEAD_MEMBER_TIMEOUT as DOWN_FOR;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest};
 use a3_protocol::topology::change::{self, TopologyRequest};
-use a3_protocol::topology::consensus::{VoteRound, replaced, with_loss};
+use a3_protocol::topology::consensus::{VoteRound, with_loss, with_replacement};
 use a3_types::{Ballot, Epoch, Hlc, InstanceId, Member, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{DOWN_FOR, TopologyConsensus};
+use super::{DEAD_MEMBER_TIMEOUT, TopologyConsensus};
 
 /// How many ballots the proposer tries for one step before it gives up.
 const BALLOTS_MAX: usize = 5;
@@ -29,7 +29,7 @@ impl TopologyConsensus {
     /// # Errors
     /// Fails without changing anything if the member with that number is alive, if the instance
     /// lacks features that the cluster uses, or if no node can join right now.
-    pub async fn answer_replace(
+    pub async fn handle_join_request(
         &self,
         epoch: Epoch,
         newcomer: Announcement,
@@ -100,7 +100,7 @@ impl TopologyConsensus {
             if current.epoch != epoch {
                 return Err(());
             }
-            replaced(current, newcomer).ok_or(())
+            with_replacement(current, newcomer).ok_or(())
         };
         self.decide(step).await.ok().flatten()
     }
@@ -139,7 +139,7 @@ impl TopologyConsensus {
                 "{node} lives as instance {instance} at {mesh_address}"
             )));
         }
-        Ok(self.downtime(member.instance) >= DOWN_FOR)
+        Ok(self.downtime(member.instance) >= DEAD_MEMBER_TIMEOUT)
     }
 
     /// Runs Paxos to decide the topology that `step` derives from the current one. If another
@@ -255,7 +255,7 @@ impl TopologyConsensus {
         own_proposal: Option<Topology>,
         epoch_in_doubt: &mut Option<Epoch>,
     ) -> Result<Option<Arc<Topology>>, Option<Hlc>> {
-        let competing_timestamp = |round: &VoteRound| round.outbid().map(|ballot| ballot.hlc);
+        let competing_timestamp = |round: &VoteRound| round.preempted_by().map(|ballot| ballot.hlc);
 
         // Phase 1: prepare.
         let promises = self.collect_votes(topology, ballot, None).await;
@@ -286,7 +286,7 @@ impl TopologyConsensus {
         let epoch = Epoch(topology.epoch.0 + 1);
         let votes = topology.voters().map(|member| async move {
             let reply = if member.node == self.parts.me {
-                self.answer_vote(epoch, ballot, proposal.cloned()).await
+                self.handle_vote(epoch, ballot, proposal.cloned()).await
             } else {
                 let request = PeerRequest::Vote { epoch, ballot, proposal: proposal.cloned() };
                 self.call(member.node, request).await

@@ -36,7 +36,7 @@ impl SlotTransfer {
             Some(sums) if sums.iter().all(|sum| *sum == HashSum::default()) => None,
             Some(sums) => Some(sums.iter().map(HashSum::digest).collect()),
             // The hashes are not known, so every leaf counts as different.
-            None => Some(vec![Digest(0); Leaf::IN_SLOT]),
+            None => Some(vec![Digest(0); Leaf::PER_SLOT]),
         };
 
         ExistingRows {
@@ -110,7 +110,7 @@ impl SlotTransfer {
         existing: &mut ExistingRows,
     ) -> Result<LeafSet, FetchError> {
         let request = PeerRequest::CompareSlot { epoch: ring.epoch(), slot, digests };
-        let reply = self.parts.ask(source, request, REQUEST_TIMEOUT).await;
+        let reply = self.parts.call_member(source, request, REQUEST_TIMEOUT).await;
         match reply.map_err(FetchError::Peer)? {
             PeerReply::SlotCompared { differing, floor } => {
                 existing.raise_floor(&floor);
@@ -185,8 +185,8 @@ impl SlotTransfer {
     /// Tells a member that is fetching the slot which of its leaves differ from ours.
     ///
     /// # Errors
-    /// See [`Self::answer`].
-    pub(crate) async fn answer_compare(
+    /// See [`Self::handle_fetch_slot`].
+    pub(crate) async fn handle_compare_slot(
         &self,
         epoch: Epoch,
         slot: Slot,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use a3_ports::{PeerError, log};
 use a3_protocol::topology::ring::Ring;
-use a3_types::text::counted;
+use a3_types::text::pluralize;
 use a3_types::{Floor, NodeNum, Slot, SlotSet};
 use tokio::time::sleep;
 
@@ -53,12 +53,12 @@ impl SlotTransfer {
 
     fn report_missed(&self, sources: &[(Slot, NodeNum)]) {
         let slots: SlotSet = sources.iter().map(|(slot, _)| *slot).collect();
-        let slots = counted(slots.count(), "slot");
+        let slots = pluralize(slots.count(), "slot");
         let text = format!("has missed a purge and is fetching {slots} from the other replicas");
 
         let me = self.parts.me;
         log::warn!("{me} {text}");
-        self.parts.events.note(me, EventKind::Damage, text);
+        self.parts.events.record(me, EventKind::Damage, text);
     }
 
     /// Tries each source of each missed slot once.
@@ -73,9 +73,10 @@ impl SlotTransfer {
             }
 
             match self.fetch_missed_slot(ring, slot, source).await {
-                Ok(()) => {
-                    self.parts.missed.update(|floors| floors.transferred(slot, member.instance))
-                }
+                Ok(()) => self
+                    .parts
+                    .missed
+                    .update(|floors| floors.on_slot_transferred(slot, member.instance)),
                 // The source may itself have missed a floor for this slot, but can serve others.
                 Err(FetchError::Peer(PeerError::Refused(_))) => {}
                 Err(_) => {

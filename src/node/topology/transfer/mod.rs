@@ -133,7 +133,7 @@ impl SlotTransfer {
     }
 
     /// Describes the progress of the rebuild, or returns `None` if the node is not being rebuilt.
-    pub(crate) fn waiting(&self) -> Option<String> {
+    pub(crate) fn rebuild_status(&self) -> Option<String> {
         if !self.parts.routing.is_rebuilding() {
             return None;
         }
@@ -150,14 +150,14 @@ impl SlotTransfer {
     ///
     /// # Errors
     /// Fails if the store does. The fetched rows are kept, and the rebuild resumes after a restart.
-    pub(crate) async fn run(&self) -> Result<(), StoreError> {
+    pub(crate) async fn rebuild(&self) -> Result<(), StoreError> {
         if !self.parts.routing.is_rebuilding() {
             return Ok(());
         }
 
         log::info!("{} is fetching its slots from the other members", self.parts.me);
         let start_epoch = self.parts.routing.epoch();
-        while !recovery::is_between(start_epoch, self.parts.routing.epoch())
+        while !recovery::happened_between(start_epoch, self.parts.routing.epoch())
             && !self.consensus.record_only_copies_as_lost().await
         {
             sleep(Duration::from_millis(RETRY_DELAY_MS)).await;
@@ -168,7 +168,7 @@ impl SlotTransfer {
 
         // Watchers must not see the fetched rows as new changes. Clearing the log is safe, because
         // a replica serves no watches while it is being rebuilt.
-        self.parts.store.changes().forget();
+        self.parts.store.changes().clear();
         self.parts.store.update_identity(Box::new(|identity| identity.rebuilding = false)).await?;
         self.parts.routing.set_rebuilding(false);
         self.metrics.slots.set(0.0);
@@ -185,7 +185,7 @@ impl SlotTransfer {
             epoch.changed().await;
             return Ok(false);
         };
-        if recovery::is_between(start_epoch, ring.epoch()) {
+        if recovery::happened_between(start_epoch, ring.epoch()) {
             return Ok(true);
         }
 
@@ -439,12 +439,12 @@ impl SlotTransfer {
         let leaves = self.leaves_to_fetch(ring, slot, source, existing).await?;
         existing.on_request(&leaves);
 
-        let mut throttle = BackgroundThrottle::of(&self.parts.served);
+        let mut throttle = BackgroundThrottle::new(&self.parts.served);
         let mut after: Option<Key> = None;
         let mut highest_floor = Floor::default();
         loop {
             let request = PeerRequest::FetchSlot { epoch: ring.epoch(), slot, leaves, after };
-            let reply = self.parts.ask(source, request, REQUEST_TIMEOUT).await;
+            let reply = self.parts.call_member(source, request, REQUEST_TIMEOUT).await;
             let (entries, floor, next, has_results) = match reply.map_err(FetchError::Peer)? {
                 PeerReply::SlotPage { entries, floor, next, has_results } => {
                     (entries, floor, next, has_results)
@@ -464,7 +464,7 @@ impl SlotTransfer {
                 self.fetch_results(ring, slot, source).await?;
             }
 
-            throttle.rest().await;
+            throttle.finish_step().await;
             match next {
                 Some(key) => after = Some(key),
                 None => break,
@@ -486,7 +486,7 @@ impl SlotTransfer {
         let mut after = None;
         loop {
             let request = PeerRequest::FetchResults { epoch: ring.epoch(), slot, after };
-            let results = match self.parts.ask(source, request, REQUEST_TIMEOUT).await {
+            let results = match self.parts.call_member(source, request, REQUEST_TIMEOUT).await {
                 Ok(PeerReply::Results(results)) => results,
                 Ok(PeerReply::WrongEpoch { epoch }) => return Err(FetchError::Epoch(epoch)),
                 Ok(_) => {

@@ -15,7 +15,7 @@ impl SlotTransfer {
     ///
     /// # Errors
     /// Returns `Refused` if this member has no topology or is being rebuilt.
-    pub(crate) async fn answer_catch_up(&self, epoch: Epoch) -> Result<PeerReply, PeerError> {
+    pub(crate) async fn handle_catch_up(&self, epoch: Epoch) -> Result<PeerReply, PeerError> {
         let ring = self.parts.routing.ring().ok_or_else(|| refused("it has no topology".into()))?;
         if ring.epoch() != epoch {
             return Ok(PeerReply::WrongEpoch { epoch: ring.epoch() });
@@ -53,7 +53,7 @@ impl SlotTransfer {
     ///
     /// # Errors
     /// Returns `Refused` if this node may be missing writes that it has acknowledged.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle_fetch_slot(
         &self,
         epoch: Epoch,
         slot: Slot,
@@ -88,8 +88,8 @@ impl SlotTransfer {
     /// Returns a page of the slot's stored results.
     ///
     /// # Errors
-    /// See [`Self::answer`].
-    pub(crate) async fn answer_results(
+    /// See [`Self::handle_fetch_slot`].
+    pub(crate) async fn handle_fetch_results(
         &self,
         epoch: Epoch,
         slot: Slot,

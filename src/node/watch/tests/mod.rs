@@ -61,7 +61,7 @@ impl Wiring for Cluster {
             });
         };
         self.requests.fetch_add(1, Ordering::SeqCst);
-        timeout_at(deadline, node.answer(from, epoch, ask))
+        timeout_at(deadline, node.serve_changes(from, epoch, ask))
             .await
             .unwrap_or(Err(PeerError::TimedOut))
     }
@@ -101,7 +101,7 @@ impl Cluster {
         let key = key(name);
         let ring = self.at(ONE).parts.routing.ring().unwrap();
         let version = Version::plain(Hlc(version), Writer(1));
-        let record = Record::seal(&key, version, version.hlc, Content::value("v"));
+        let record = Record::new(&key, version, version.hlc, Content::value("v"));
         let homes = ring.placement(ring.token(&key).slot()).home_replicas();
         for home in homes.iter().filter(|n| !self.down.lock().contains(n)) {
             self.stores[home]
@@ -268,7 +268,7 @@ async fn replica_replies_when_a_watched_key_changes() {
     let one = cluster.at(ONE);
     let request =
         |watched, wait_ms| ChangesRequest { watched, from: Some(LogPosition::default()), wait_ms };
-    let reply = one.answer(TWO, Epoch(1), request(WatchFilter::One(key("a")), 3_000));
+    let reply = one.serve_changes(TWO, Epoch(1), request(WatchFilter::One(key("a")), 3_000));
     tokio::pin!(reply);
 
     cluster.put("b", 2);
@@ -286,7 +286,7 @@ async fn replica_replies_when_a_watched_key_changes() {
 
     let started_at = Instant::now();
     let result = one
-        .answer(TWO, Epoch(1), request(WatchFilter::Prefix(Bytes::from_static(b"x")), 3_000))
+        .serve_changes(TWO, Epoch(1), request(WatchFilter::Prefix(Bytes::from_static(b"x")), 3_000))
         .await;
     let Ok(PeerReply::Changed(page)) = result else { panic!("no page") };
     assert_eq!((page.changes.len(), page.at.seq, started_at.elapsed()), (0, 3, 3 * SECOND));
@@ -299,19 +299,22 @@ async fn replica_serves_changes_only_if_ready_and_in_the_same_epoch() {
     let one = cluster.at(ONE);
     let request = || ChangesRequest { watched: everything(), from: None, wait_ms: 0 };
     assert!(matches!(
-        one.answer(NodeNum(9), Epoch(1), request()).await,
+        one.serve_changes(NodeNum(9), Epoch(1), request()).await,
         Err(PeerError::Refused(_))
     ));
 
     one.parts.routing.install(topology(2, 3, 3));
     assert_eq!(
-        one.answer(TWO, Epoch(1), request()).await,
+        one.serve_changes(TWO, Epoch(1), request()).await,
         Ok(PeerReply::WrongEpoch { epoch: Epoch(2) })
     );
-    assert!(matches!(one.answer(TWO, Epoch(2), request()).await, Ok(PeerReply::Changed(_))));
+    assert!(matches!(one.serve_changes(TWO, Epoch(2), request()).await, Ok(PeerReply::Changed(_))));
 
     one.parts.routing.set_rebuilding(true);
-    assert!(matches!(one.answer(TWO, Epoch(2), request()).await, Err(PeerError::Refused(_))));
+    assert!(matches!(
+        one.serve_changes(TWO, Epoch(2), request()).await,
+        Err(PeerError::Refused(_))
+    ));
     cluster.tasks.crash();
 }
 

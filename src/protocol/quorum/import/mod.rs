@@ -15,10 +15,10 @@
 //!   checking a floor. A hint is therefore sent only once a home replica has the record, and none
 //!   has reported a floor or a newer version. Hints are used only to complete a quorum, so they
 //!   always count. Any other missing copies are left to anti-entropy.
-//! - **Old records get no hints** ([`ImportTerms::hints`]). A floor is raised only after all hints
-//!   below it have been delivered, and ordinary writes are too recent to add any afterwards. A hint
-//!   for an old record could, however, appear later and be rejected, which would lose a counted
-//!   copy. An old record therefore needs a majority of the home replicas.
+//! - **Old records get no hints** ([`ImportOptions::hints`]). A floor is raised only after all
+//!   hints below it have been delivered, and ordinary writes are too recent to add any afterwards.
+//!   A hint for an old record could, however, appear later and be rejected, which would lose a
+//!   counted copy. An old record therefore needs a majority of the home replicas.
 //! - **Purged records stay deleted.** While a floor is being raised, some replicas may store the
 //!   record and others reject it, and anti-entropy cannot repair that difference. The import
 //!   therefore waits until *every* home replica has replied or timed out. If one of them rejects a
@@ -26,7 +26,7 @@
 //!   [`ImportVerdict::Older`] with `take_back`, and the driver overwrites the record with a newer
 //!   tombstone. No floor covers that tombstone, and every later write supersedes it. Records that
 //!   predate the import are never removed, but those from its earlier attempts are
-//!   ([`ImportTerms::planted`]).
+//!   ([`ImportOptions::planted`]).
 //! - **A record that a majority already had is kept.** A replica that rejects it as below the floor
 //!   must have lost its row.
 //!
@@ -78,7 +78,7 @@ pub enum ImportVerdict {
 
 /// What the driver knows about a record before it contacts the home replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ImportTerms {
+pub struct ImportOptions {
     /// Whether the record is recent enough for fallbacks to store hints.
     pub hints: bool,
     /// Whether the key had no value before the import, so that any existing copy of the record may
@@ -86,7 +86,7 @@ pub struct ImportTerms {
     pub planted: bool,
 }
 
-impl ImportTerms {
+impl ImportOptions {
     /// Decides from the record's age whether it may be hinted.
     pub fn at(written: Hlc, now_ms: u64, planted: bool) -> Self {
         Self { hints: written.ms().saturating_add(HINTED_AGE_MS_MAX) >= now_ms, planted }
@@ -159,11 +159,11 @@ pub struct ImportMachine {
     version: Version,
     checksum: u64,
     tombstone: bool,
-    terms: ImportTerms,
+    terms: ImportOptions,
 }
 
 impl ImportMachine {
-    pub fn new(placement: Arc<Placement>, record: &Record, terms: ImportTerms) -> Self {
+    pub fn new(placement: Arc<Placement>, record: &Record, terms: ImportOptions) -> Self {
         Self {
             homes: Replies::new(placement),
             hints: WriteHints::default(),

@@ -3,12 +3,12 @@
 use a3_types::{Floor, PeerError, Record, Refusal, ReplicaReply, ReplicaResult};
 use proptest::prelude::*;
 
-use super::{HINTED_AGE_MS_MAX, ImportMachine, ImportState, ImportTerms, ImportVerdict};
+use super::{HINTED_AGE_MS_MAX, ImportMachine, ImportOptions, ImportState, ImportVerdict};
 use crate::quorum::WriteToSend;
 use crate::quorum::testing::*;
 
 /// The terms for a record that is recent enough to be hinted.
-const RECENT: ImportTerms = ImportTerms { hints: true, planted: false };
+const RECENT: ImportOptions = ImportOptions { hints: true, planted: false };
 
 fn imported_record() -> Record {
     record(version(5, 1), Some("v"))
@@ -53,7 +53,7 @@ fn state_after(replies: &[ReplicaResult]) -> ImportState {
     state_with_terms(replies, RECENT)
 }
 
-fn state_with_terms(replies: &[ReplicaResult], terms: ImportTerms) -> ImportState {
+fn state_with_terms(replies: &[ReplicaResult], terms: ImportOptions) -> ImportState {
     let homes: Vec<u16> = (1..=replies.len() as u16).collect();
     let mut machine = ImportMachine::new(placement(&[&homes], &[]), &imported_record(), terms);
     assert_eq!(machine.start(&all_up).len(), replies.len());
@@ -142,7 +142,7 @@ fn import_reports_different_content_under_the_same_version() {
     // that version is not.
     let tombstone = record(version(5, 1), None);
     let later =
-        Record::seal(&key(), tombstone.version, a3_types::Hlc(99), tombstone.content.clone());
+        Record::new(&key(), tombstone.version, a3_types::Hlc(99), tombstone.content.clone());
     let of_tombstone = |by: &Record| {
         let mut machine = ImportMachine::new(placement(&[&[1]], &[]), &tombstone, RECENT);
         machine.start(&all_up);
@@ -160,7 +160,7 @@ fn import_reports_different_content_under_the_same_version() {
 
 #[test]
 fn record_of_an_earlier_attempt_is_removed_too() {
-    let planted = ImportTerms { planted: true, ..RECENT };
+    let planted = ImportOptions { planted: true, ..RECENT };
     let taken_back = ImportState::Decided(ImportVerdict::Older { take_back: true });
     for replies in
         [vec![same(), below()], vec![same(), same(), below()], vec![below(), below(), same()]]
@@ -180,7 +180,7 @@ fn record_of_an_earlier_attempt_is_removed_too() {
 
 #[test]
 fn old_record_needs_a_majority_of_its_home_replicas() {
-    let old_record_terms = ImportTerms::default();
+    let old_record_terms = ImportOptions::default();
     let reachability = down(&[2]);
     let mut machine =
         ImportMachine::new(placement(&[&[1, 2]], &[3]), &imported_record(), old_record_terms);
@@ -190,8 +190,8 @@ fn old_record_needs_a_majority_of_its_home_replicas() {
     assert_eq!(machine.state(), ImportState::Failed);
 
     let written = a3_types::Hlc::from_ms(500);
-    assert!(ImportTerms::at(written, 500 + HINTED_AGE_MS_MAX, false).hints);
-    assert!(!ImportTerms::at(written, 501 + HINTED_AGE_MS_MAX, false).hints);
+    assert!(ImportOptions::at(written, 500 + HINTED_AGE_MS_MAX, false).hints);
+    assert!(!ImportOptions::at(written, 501 + HINTED_AGE_MS_MAX, false).hints);
 }
 
 #[test]

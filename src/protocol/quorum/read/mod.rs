@@ -87,7 +87,7 @@ impl ReadMachine {
     }
 
     /// Supplies a cached record, which the replicas can confirm instead of sending it again.
-    pub fn knowing(self, record: Option<Record>) -> Self {
+    pub fn with_cached_record(self, record: Option<Record>) -> Self {
         Self { known: record.map(Box::new), ..self }
     }
 
@@ -127,7 +127,7 @@ impl ReadMachine {
     }
 
     /// Handles a reply, and returns any further requests that it makes necessary.
-    pub fn on_answer(
+    pub fn on_reply(
         &mut self,
         from: NodeNum,
         result: ReplicaResult,

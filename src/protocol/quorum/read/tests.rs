@@ -44,10 +44,10 @@ fn read_asks_this_node_first_and_no_more_than_needed() {
         [record_request(3), version_request(1)]
     );
 
-    machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(1), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Waiting);
 
-    machine.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(3), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(!machine.needs_repair());
     assert!(machine.is_strict());
@@ -58,12 +58,12 @@ fn newer_version_is_fetched_and_written_back() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
 
-    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    let requests = machine.on_answer(n(2), version_reply(Some(version(6, 2))), &all_up);
+    machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
+    let requests = machine.on_reply(n(2), version_reply(Some(version(6, 2))), &all_up);
     assert_eq!(requests.as_slice(), [record_request(2)]);
     assert_eq!(machine.state(), QuorumState::Waiting);
 
-    machine.on_answer(n(2), record_reply(Some(version(6, 2))), &all_up);
+    machine.on_reply(n(2), record_reply(Some(version(6, 2))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.needs_repair());
     assert_eq!(machine.up_to_date().as_slice(), [n(2)]);
@@ -75,8 +75,8 @@ fn key_absent_on_all_replicas_needs_no_repair() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(9)), &all_up);
 
-    machine.on_answer(n(1), record_reply(None), &all_up);
-    machine.on_answer(n(2), version_reply(None), &all_up);
+    machine.on_reply(n(1), record_reply(None), &all_up);
+    machine.on_reply(n(2), version_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(!machine.needs_repair());
     assert_eq!(machine.into_record(), None);
@@ -87,8 +87,8 @@ fn missing_copy_needs_repair() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
 
-    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    machine.on_answer(n(2), version_reply(None), &all_up);
+    machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(2), version_reply(None), &all_up);
     assert!(machine.needs_repair());
     assert_eq!(machine.up_to_date().as_slice(), [n(1)]);
 }
@@ -101,8 +101,8 @@ fn read_with_a_fallback_succeeds_but_is_not_strict() {
         [record_request(1), from_fallback(3)]
     );
 
-    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    machine.on_answer(n(3), record_reply(None), &all_up);
+    machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(3), record_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(!machine.is_strict());
     assert!(!machine.needs_repair(), "a fallback without a hint does not differ");
@@ -113,8 +113,8 @@ fn record_found_only_in_a_hint_is_written_back() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &down(&[2]));
 
-    machine.on_answer(n(1), record_reply(None), &all_up);
-    machine.on_answer(n(3), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(1), record_reply(None), &all_up);
+    machine.on_reply(n(3), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.needs_repair());
     assert!(machine.up_to_date().is_empty());
@@ -125,7 +125,7 @@ fn levels_all_and_linearizable_use_no_fallbacks() {
     for level in [Level::All, Level::Linearizable] {
         let mut machine = machine(&[1, 2], &[3], level);
         machine.start(&ClusterHealthView::new(n(1)), &all_up);
-        assert!(machine.on_answer(n(2), Err(PeerError::Lost), &all_up).is_empty());
+        assert!(machine.on_reply(n(2), Err(PeerError::Lost), &all_up).is_empty());
         assert_eq!(machine.state(), QuorumState::Failed);
     }
 }
@@ -183,11 +183,11 @@ fn read_at_one_tries_the_next_replica_after_a_failure() {
     );
 
     let damaged: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::Damaged));
-    assert_eq!(machine.on_answer(n(2), damaged, &all_up).as_slice(), [version_request(1)]);
-    let requests = machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
+    assert_eq!(machine.on_reply(n(2), damaged, &all_up).as_slice(), [version_request(1)]);
+    let requests = machine.on_reply(n(1), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(requests.as_slice(), [record_request(1)], "its record is still needed");
 
-    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.needs_repair(), "the damaged copy must be written again");
 }
@@ -199,12 +199,12 @@ fn fallback_cannot_prove_absence_at_level_one() {
         machine.start(&ClusterHealthView::new(n(9)), &down(&[1, 2])).as_slice(),
         [from_fallback(3)]
     );
-    machine.on_answer(n(3), record_reply(None), &down(&[1, 2]));
+    machine.on_reply(n(3), record_reply(None), &down(&[1, 2]));
     assert_eq!(machine.state(), QuorumState::Failed);
 
     let mut machine = self::machine(&[1, 2], &[3], Level::One);
     machine.start(&ClusterHealthView::new(n(9)), &down(&[1, 2]));
-    machine.on_answer(n(3), record_reply(Some(version(5, 1))), &down(&[1, 2]));
+    machine.on_reply(n(3), record_reply(Some(version(5, 1))), &down(&[1, 2]));
     assert_eq!(machine.state(), QuorumState::Met);
 }
 
@@ -215,7 +215,7 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
         let reachability = down(down_homes);
         machine.start(&ClusterHealthView::new(n(4)), &reachability);
         for (from, version) in replies {
-            machine.on_answer(n(*from), record_reply(*version), &reachability);
+            machine.on_reply(n(*from), record_reply(*version), &reachability);
         }
         machine
     };
@@ -247,24 +247,24 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
 
     let mut damaged = machine(&[1, 2], &[3, 4], Level::Quorum);
     damaged.start(&ClusterHealthView::new(n(3)), &down(&[1]));
-    damaged.on_answer(n(2), Ok(ReplicaReply::Refused(Refusal::Damaged)), &down(&[1]));
-    damaged.on_answer(n(3), record_reply(None), &down(&[1]));
-    damaged.on_answer(n(4), record_reply(None), &down(&[1]));
+    damaged.on_reply(n(2), Ok(ReplicaReply::Refused(Refusal::Damaged)), &down(&[1]));
+    damaged.on_reply(n(3), record_reply(None), &down(&[1]));
+    damaged.on_reply(n(4), record_reply(None), &down(&[1]));
     assert_eq!(damaged.state(), QuorumState::Failed, "a damaged row does not prove absence");
 
     // The state machine waits for a home replica that timed out, and its late reply counts.
     let mut late = machine(&[1, 2], &[3, 4], Level::Quorum);
     late.start(&ClusterHealthView::new(n(3)), &down(&[1]));
     assert_eq!(late.on_silence(&nodes(&[2]), &down(&[1])).as_slice(), [from_fallback(4)]);
-    late.on_answer(n(3), record_reply(None), &down(&[1]));
-    late.on_answer(n(4), record_reply(None), &down(&[1]));
+    late.on_reply(n(3), record_reply(None), &down(&[1]));
+    late.on_reply(n(4), record_reply(None), &down(&[1]));
     assert_eq!(late.state(), QuorumState::Waiting);
     assert_eq!(
         late.clone().on_deadline(),
         QuorumState::Waiting,
         "the deadline passes before the result is known"
     );
-    late.on_answer(n(2), record_reply(None), &down(&[1]));
+    late.on_reply(n(2), record_reply(None), &down(&[1]));
     assert_eq!(late.state(), QuorumState::Met);
 }
 
@@ -276,8 +276,8 @@ fn read_asks_another_node_if_a_replica_is_silent() {
     assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [version_request(3)]);
     assert_eq!(machine.on_silence(&nodes(&[3]), &all_up).as_slice(), [from_fallback(4)]);
 
-    machine.on_answer(n(1), record_reply(None), &all_up);
-    machine.on_answer(n(2), version_reply(None), &all_up);
+    machine.on_reply(n(1), record_reply(None), &all_up);
+    machine.on_reply(n(2), version_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met, "the late reply still counts");
     assert!(machine.is_strict());
 }
@@ -287,14 +287,14 @@ fn timed_out_fetch_is_abandoned_for_other_replicas() {
     let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
 
-    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(
-        machine.on_answer(n(2), version_reply(Some(version(6, 1))), &all_up).as_slice(),
+        machine.on_reply(n(2), version_reply(Some(version(6, 1))), &all_up).as_slice(),
         [record_request(2)]
     );
 
     assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [version_request(3)]);
-    machine.on_answer(n(3), version_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(3), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert_eq!(machine.record().map(|r| r.version), Some(version(5, 1)));
 }
@@ -307,14 +307,14 @@ fn timed_out_fetch_is_awaited_if_no_other_replica_is_left() {
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
 
     assert_eq!(
-        machine.on_answer(n(2), version_reply(stored), &all_up).as_slice(),
+        machine.on_reply(n(2), version_reply(stored), &all_up).as_slice(),
         [record_request(2)]
     );
     assert!(machine.on_silence(&nodes(&[1, 2]), &all_up).is_empty());
     assert_eq!(machine.state(), QuorumState::Waiting);
 
-    machine.on_answer(n(1), record_reply(stored), &all_up);
-    machine.on_answer(n(2), record_reply(stored), &all_up);
+    machine.on_reply(n(1), record_reply(stored), &all_up);
+    machine.on_reply(n(2), record_reply(stored), &all_up);
     assert_eq!((machine.state(), machine.is_strict()), (QuorumState::Met, true));
 }
 
@@ -324,11 +324,11 @@ fn read_waits_for_every_copy_if_requested() {
         ReadMachine::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
     assert_eq!(machine.start(&ClusterHealthView::new(n(1)), &all_up).len(), 3);
 
-    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
-    machine.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(2), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Waiting);
 
-    machine.on_answer(n(3), Err(PeerError::Lost), &all_up);
+    machine.on_reply(n(3), Err(PeerError::Lost), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert_eq!(machine.copies().len(), 2);
 }
@@ -339,10 +339,10 @@ fn missing_copy_is_omitted_at_the_deadline() {
         ReadMachine::new(placement(&[&[1, 2, 3]], &[]), Level::Quorum, Hlc::ZERO, true);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
 
-    machine.on_answer(n(1), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_ne!(machine.clone().on_deadline(), QuorumState::Met, "one reply is not enough");
 
-    machine.on_answer(n(2), version_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(2), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Waiting);
     assert_eq!(machine.on_deadline(), QuorumState::Met);
     assert_eq!(machine.copies().len(), 2);
@@ -409,7 +409,8 @@ fn knowing(known: Version) -> ReadMachine {
     let known = record(known, Some("v"));
     let confirm =
         |to| ReadToSend { part: ReadPart::Confirmation(known.checksum), ..version_request(to) };
-    let mut machine = machine(&[1, 2, 3], &[], Level::Quorum).knowing(Some(known.clone()));
+    let mut machine =
+        machine(&[1, 2, 3], &[], Level::Quorum).with_cached_record(Some(known.clone()));
     assert_eq!(
         machine.start(&ClusterHealthView::new(n(1)), &all_up).as_slice(),
         [confirm(1), confirm(2)]
@@ -422,8 +423,8 @@ fn confirmed_record_is_returned_without_a_fetch() {
     let known = version(5, 1);
     for (other, needs_repair) in [(Some(known), false), (Some(version(4, 1)), true), (None, true)] {
         let mut machine = knowing(known);
-        assert!(machine.on_answer(n(2), version_reply(Some(known)), &all_up).is_empty());
-        assert!(machine.on_answer(n(1), version_reply(other), &all_up).is_empty());
+        assert!(machine.on_reply(n(2), version_reply(Some(known)), &all_up).is_empty());
+        assert!(machine.on_reply(n(1), version_reply(other), &all_up).is_empty());
         assert_eq!((machine.state(), machine.needs_repair()), (QuorumState::Met, needs_repair));
         assert_eq!(machine.into_record(), Some(record(known, Some("v"))));
     }
@@ -433,11 +434,10 @@ fn confirmed_record_is_returned_without_a_fetch() {
 fn known_record_that_no_replica_has_is_never_returned() {
     for stored in [None, Some(version(4, 1)), Some(version(6, 1))] {
         let mut machine = knowing(version(5, 1));
-        let requests =
-            [1, 2].map(|from| machine.on_answer(n(from), version_reply(stored), &all_up));
+        let requests = [1, 2].map(|from| machine.on_reply(n(from), version_reply(stored), &all_up));
         for request in requests.into_iter().flatten() {
             assert_eq!(request.part, ReadPart::Record);
-            machine.on_answer(request.to, record_reply(stored), &all_up);
+            machine.on_reply(request.to, record_reply(stored), &all_up);
         }
 
         assert_eq!(machine.state(), QuorumState::Met);
@@ -449,11 +449,11 @@ fn known_record_that_no_replica_has_is_never_returned() {
 fn confirmed_record_gives_way_to_a_newer_one() {
     let mut machine = knowing(version(5, 1));
     let newer = Some(version(6, 1));
-    machine.on_answer(n(1), version_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(1), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(
-        machine.on_answer(n(2), version_reply(newer), &all_up).as_slice(),
+        machine.on_reply(n(2), version_reply(newer), &all_up).as_slice(),
         [record_request(2)]
     );
-    machine.on_answer(n(2), record_reply(newer), &all_up);
+    machine.on_reply(n(2), record_reply(newer), &all_up);
     assert_eq!(machine.into_record().map(|r| r.version), newer);
 }

@@ -567,7 +567,7 @@ impl WriteMachine {
                     && !self.hints.has_refused(*n)
                     && reachability(*n) == Reachability::Reachable
             };
-            let is_needed = counted && self.placement().kept(target);
+            let is_needed = counted && self.placement().was_home(target);
             let candidate = self.placement().gaining.iter().copied().find(is_free);
             if is_needed { candidate } else { None }
         };

@@ -24,11 +24,3 @@ impl WriteMachine {
         nodes.into_iter().map(|to| WriteToSend::Write { to }).collect()
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-impl WriteMachine {
-    pub fn lacks_only_room(&self) -> bool {
-        self.failed_only_from_overload()
-    }
-}

@@ -24,7 +24,8 @@ pub(super) struct Decision {
 
 impl ProposerMachine {
     pub(super) fn decide(&mut self, state: &PromisedState<'_>, now: MedianTime) -> Decision {
-        let expiry_tombstone = state.base().and_then(|r| r.end_by(now.earlier, &self.key));
+        let expiry_tombstone =
+            state.base().and_then(|r| r.tombstone_if_expired(now.earlier, &self.key));
         let mut current = expiry_tombstone.or_else(|| state.base().cloned());
         let base_version = current.as_ref().map(|record| record.version);
 
@@ -118,7 +119,7 @@ impl ProposerMachine {
         let created = live.is_none();
         let expires_at_ms = content.expires_at_ms();
         let value = proposal.edit.value_to_report(&content);
-        *current = Some(Record::seal(&self.key, version, written, content));
+        *current = Some(Record::new(&self.key, version, written, content));
         Verdict::Applied { version, created, expires_at_ms, value, acked: Vec::new() }
     }
 

@@ -12,8 +12,8 @@ use crate::register::promised_state::PromisedState;
 
 impl ProposerMachine {
     /// Returns an unused ballot that the next operation on this key can pass to
-    /// [`Self::prepare_kept`]. The replicas may have promised it already. Returns `None` if another
-    /// proposer has a higher ballot.
+    /// [`Self::prepare_reusing`]. The replicas may have promised it already. Returns `None` if
+    /// another proposer has a higher ballot.
     pub fn unused_ballot(&self) -> Option<Ballot> {
         let is_used = self.sent.last().is_some_and(|sent| sent.ballot == self.ballot);
         let unused = if is_used { self.spare_ballot } else { self.ballot };
@@ -21,7 +21,7 @@ impl ProposerMachine {
     }
 
     /// Like [`Self::prepare`], but reuses a ballot that an earlier operation left unused.
-    pub fn prepare_kept(
+    pub fn prepare_reusing(
         &mut self,
         kept: Ballot,
         spare_ballot: Ballot,

@@ -187,7 +187,7 @@ impl ProposerMachine {
 
     /// Returns how many replies each round needs.
     pub fn required(&self) -> usize {
-        self.placement.needed(Level::Linearizable)
+        self.placement.replies_needed(Level::Linearizable)
     }
 
     pub fn replicas(&self) -> Vec<NodeNum> {
@@ -226,7 +226,7 @@ impl ProposerMachine {
     }
 
     /// Handles a home replica's reply. `now` is used to check for expiry and to start a `ttl`.
-    pub fn on_answer(
+    pub fn on_reply(
         &mut self,
         from: NodeNum,
         reply: ReplicaResult,

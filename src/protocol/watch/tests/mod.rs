@@ -93,7 +93,7 @@ fn all_slots() -> SlotSet {
 fn active_watch() -> WatchMachine {
     let mut watch = WatchMachine::new(ring(1, 3, 2), all_slots(), None).unwrap();
     for node in 1..=3 {
-        assert_eq!(watch.place(NodeNum(node)), None);
+        assert_eq!(watch.position(NodeNum(node)), None);
         assert_eq!(watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)), Ok(vec![]));
         // With two copies, one log is enough.
         assert_eq!(
@@ -115,7 +115,7 @@ fn lose_log(watch: &mut WatchMachine, node: u16, now_ms: u64) -> Result<Vec<KeyC
 }
 
 fn read_to_end(watch: &mut WatchMachine, node: u16, sent_ms: u64) {
-    let LogPosition { boot, seq } = watch.place(NodeNum(node)).unwrap();
+    let LogPosition { boot, seq } = watch.position(NodeNum(node)).unwrap();
     assert_eq!(
         watch.on_page(NodeNum(node), page(boot, seq + 1, true, vec![]), (sent_ms, sent_ms)),
         Ok(vec![])
@@ -136,7 +136,7 @@ fn change_on_two_replicas_is_reported_once() {
     );
     assert_eq!(reported, Ok(vec![change("a", 7)]));
 
-    assert_eq!(watch.place(NodeNum(2)), Some(LogPosition { boot: 1, seq: 13 }));
+    assert_eq!(watch.position(NodeNum(2)), Some(LogPosition { boot: 1, seq: 13 }));
     let places: Vec<u64> = watch.cursor().places.iter().map(|(_, at)| at.seq).collect();
     assert_eq!(places, [12, 13, 10]);
 }
@@ -149,7 +149,7 @@ fn restarted_member_covers_again_after_the_others_caught_up() {
 
     read_to_end(&mut watch, 2, 1_000 + IN_FLIGHT_MS - 1);
     read_to_end(&mut watch, 3, 1_000 + IN_FLIGHT_MS);
-    assert_eq!(watch.place(NodeNum(1)), Some(LogPosition { boot: 2, seq: 3 }));
+    assert_eq!(watch.position(NodeNum(1)), Some(LogPosition { boot: 2, seq: 3 }));
 
     let mut too_soon = WatchMachine { members: watch.members.clone(), ..active_watch() };
     assert!(
@@ -208,7 +208,7 @@ fn watch_ends_if_the_only_replica_restarts() {
 fn cursor_is_valid_while_every_slot_is_covered() {
     let cursor = active_watch().cursor();
     let mut watch = resumed(&cursor).unwrap();
-    assert_eq!(watch.place(NodeNum(3)), Some(LogPosition { boot: 1, seq: 10 }));
+    assert_eq!(watch.position(NodeNum(3)), Some(LogPosition { boot: 1, seq: 10 }));
 
     assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
     assert!(!watch.is_covered());
@@ -256,7 +256,7 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
     let cursor = watch.cursor();
     assert_eq!(watch.move_to(moving.clone()), Ok(()));
     assert_eq!(
-        (watch.epoch(), watch.place(NodeNum(1))),
+        (watch.epoch(), watch.position(NodeNum(1))),
         (Epoch(2), Some(LogPosition { boot: 1, seq: 10 }))
     );
     assert_eq!(

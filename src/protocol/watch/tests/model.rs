@@ -159,7 +159,7 @@ impl Model {
             self.watch.move_to(newer)?;
         }
 
-        let page = self.replicas[&node].page(self.watch.place(node));
+        let page = self.replicas[&node].page(self.watch.position(node));
         for change in self.watch.on_page(node, page, (self.now_ms, self.now_ms))? {
             let reported =
                 self.reported.entry(change.key.to_string().parse().unwrap()).or_default();

@@ -90,7 +90,7 @@ struct IdentityFile {
 ///
 /// # Errors
 /// If there is an identity that cannot be read.
-pub fn identity_of(dir: &Path) -> Result<Option<Identity>, OpenError> {
+pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
     let path = dir.join(IDENTITY);
     match fs::read(&path) {
         Ok(bytes) => match serde_json::from_slice::<IdentityFile>(&bytes) {
@@ -114,7 +114,7 @@ pub fn identity_of(dir: &Path) -> Result<Option<Identity>, OpenError> {
 pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, OpenError> {
     let dir = DataDir::open(path)?;
     let missing = || OpenError::Identity { path: dir.identity_path(), reason: "missing".into() };
-    let Identity { node, known_addresses, .. } = identity_of(path)?.ok_or_else(missing)?;
+    let Identity { node, known_addresses, .. } = read_identity(path)?.ok_or_else(missing)?;
 
     let io_error = |source| OpenError::Io { path: path.to_owned(), source };
     // Move the database first. Otherwise, the new instance could inherit it after a power failure.

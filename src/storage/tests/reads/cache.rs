@@ -113,7 +113,7 @@ fn scrub_finds_the_damage_of_a_cached_row_and_removes_it_from_the_cache() {
     assert_eq!(rows.leaf_contents(seed(), token.slot(), &[leaf]).damaged, [key("k")]);
 
     let damaged = vec![(token.slot().0.into(), b"k".to_vec())];
-    rows.change(0, &[Mutation::DeleteDamaged { seed: seed(), slot: token.slot(), rows: damaged }]);
+    rows.change(0, &[Mutation::Discard { seed: seed(), slot: token.slot(), rows: damaged }]);
     assert_eq!(value(&rows), None);
 }
 

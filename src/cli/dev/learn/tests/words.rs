@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use crate::cli::dev::lessons::lesson::built_in;
-use crate::cli::error::{WORD_OF_UNKNOWN_OUTCOME, WORDS_OF_PROBLEMS};
-use crate::cli::reference::explain::problem;
+use crate::cli::error::{EXPLAIN_TOPICS, UNKNOWN_OUTCOME_TOPIC};
+use crate::cli::reference::explain::find_problem;
 use crate::cli::reference::glossary::{find, words};
-use crate::cli::reference::markup::{Markup, marked};
+use crate::cli::reference::markup::{Markup, spans_of_kind};
 
 #[test]
 fn marked_words_are_in_the_glossary() {
     for lesson in built_in() {
-        for word in lesson.texts().into_iter().flat_map(|text| marked(text, Markup::Word)) {
+        for word in lesson.texts().into_iter().flat_map(|text| spans_of_kind(text, Markup::Word)) {
             assert!(lesson.words.contains_key(word), "{}: {word}", lesson.heading());
         }
     }
@@ -22,10 +22,10 @@ fn marked_words_are_in_the_glossary() {
 
 #[test]
 fn words_that_errors_name_are_known() {
-    assert!(find(WORD_OF_UNKNOWN_OUTCOME).is_some());
-    for (code, word) in WORDS_OF_PROBLEMS {
-        assert!(problem(code).is_some(), "{code}");
-        assert!(find(word).is_some() || problem(word).is_some(), "{word}");
+    assert!(find(UNKNOWN_OUTCOME_TOPIC).is_some());
+    for (code, word) in EXPLAIN_TOPICS {
+        assert!(find_problem(code).is_some(), "{code}");
+        assert!(find(word).is_some() || find_problem(word).is_some(), "{word}");
     }
 }
 
@@ -44,7 +44,7 @@ fn words_that_pages_and_messages_name_are_known() {
             // The sentence may continue after the word.
             let rest: Vec<&str> = found[1].split(' ').collect();
             let mut words = (1..=rest.len()).map(|count| rest[..count].join(" "));
-            let is_known = words.any(|word| find(&word).is_some() || problem(&word).is_some());
+            let is_known = words.any(|word| find(&word).is_some() || find_problem(&word).is_some());
             assert!(is_known, "{}: {}", path.display(), &found[0]);
         }
     }

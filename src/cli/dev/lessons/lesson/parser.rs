@@ -8,7 +8,7 @@ use super::{
 };
 use crate::cli::dev::lessons::goal::GoalCheck;
 use crate::cli::reference::glossary;
-use crate::cli::reference::markup::{Markup, marked, without_links};
+use crate::cli::reference::markup::{Markup, spans_of_kind, without_links};
 
 /// A question has at most nine options, so that a single digit can select one.
 const OPTIONS_MAX: usize = 9;
@@ -284,7 +284,8 @@ impl LessonParser {
             return error(*line_number, reason);
         }
 
-        let words = self.lesson.texts().into_iter().flat_map(|text| marked(text, Markup::Word));
+        let words =
+            self.lesson.texts().into_iter().flat_map(|text| spans_of_kind(text, Markup::Word));
         let words = words.filter_map(|w| Some((w.to_owned(), glossary::find(w)?.word.clone())));
         Ok(Lesson { words: words.collect(), ..self.lesson })
     }
@@ -308,7 +309,7 @@ fn answer(line: usize, options: &[String], step: &[LessonCommand]) -> Result<usi
 
     let is_match = |index: &usize| {
         let option = &options[*index];
-        contains_words(text, marked(option, Markup::Code).last().unwrap_or(option))
+        contains_words(text, spans_of_kind(option, Markup::Code).last().unwrap_or(option))
     };
     match (0..options.len()).filter(is_match).collect::<Vec<_>>()[..] {
         [answer] => Ok(answer),

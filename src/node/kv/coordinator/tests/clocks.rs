@@ -37,9 +37,15 @@ impl World {
         let parts = self.coordinator.parts.clone();
         let routing = Arc::clone(&parts.routing);
         let reserved = Hlc::from_ms(NOW_MS - 1);
-        let clock =
-            NodeClock::among(routing, self.clock.clone(), Duration::from_secs(300), reserved);
-        parts.spawn.spawn(Arc::clone(&clock).keep_reserved(Arc::clone(&parts.store)).boxed());
+        let clock = NodeClock::with_routing(
+            routing,
+            self.clock.clone(),
+            Duration::from_secs(300),
+            reserved,
+        );
+        parts
+            .spawn
+            .spawn(Arc::clone(&clock).maintain_reservation(Arc::clone(&parts.store)).boxed());
 
         let net = Arc::clone(&self.net);
         let late = AtomicU64::new(late);
@@ -134,7 +140,7 @@ async fn value_does_not_expire_by_a_wrong_clock_after_a_late_reply() {
         content_type: None,
         expires_at_ms: Some(NOW_MS + 1_000),
     };
-    let record = Record::seal(&key, version, version.hlc, content);
+    let record = Record::new(&key, version, version.hlc, content);
     for disk in w.net.disks.values() {
         disk.apply(ReplicaRequest::Write { key: key.clone(), record: record.clone() });
     }

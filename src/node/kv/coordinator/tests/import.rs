@@ -18,11 +18,11 @@ fn at(ms: u64) -> Version {
 }
 
 fn value(key: &Key, version: Version) -> Record {
-    Record::seal(key, version, version.hlc, Content::value("v"))
+    Record::new(key, version, version.hlc, Content::value("v"))
 }
 
 fn tombstone(key: &Key, version: Version) -> Record {
-    Record::seal(key, version, version.hlc, Content::Tombstone)
+    Record::new(key, version, version.hlc, Content::Tombstone)
 }
 
 fn new_import(key: &Key, record: Record) -> ActiveImport {
@@ -119,7 +119,7 @@ async fn version_below_a_purged_one_is_older_whenever_it_was_written() {
     }
 
     let conditional = at(5).conditional().unwrap();
-    let written_later = Record::seal(&key, conditional, Hlc::from_ms(20), Content::value("v"));
+    let written_later = Record::new(&key, conditional, Hlc::from_ms(20), Content::value("v"));
     for record in [tombstone(&key, at(5)), tombstone(&key, at(10)), written_later] {
         assert_eq!(world.import(&key, record).await.unwrap(), OLDER);
         assert_eq!([1, 2, 3].map(|node| world.record_on(node, &key)), [None, None, None]);
@@ -254,7 +254,7 @@ async fn import_never_replaces_other_content_of_the_same_version() {
         let world = world(3, 3);
         let key = world.key(1);
         let record = |text: &'static str| {
-            Record::seal(&key, conditional, Hlc::from_ms(8), Content::value(text))
+            Record::new(&key, conditional, Hlc::from_ms(8), Content::value(text))
         };
 
         // A majority has acknowledged a client's write.
@@ -264,14 +264,14 @@ async fn import_never_replaces_other_content_of_the_same_version() {
         assert_eq!(world.import(&key, record(theirs)).await.unwrap(), ImportOutcome::Differs);
 
         // A tombstone with this version would delete the value as well.
-        let deletion = Record::seal(&key, conditional, Hlc::from_ms(8), Content::Tombstone);
+        let deletion = Record::new(&key, conditional, Hlc::from_ms(8), Content::Tombstone);
         assert_eq!(world.import(&key, deletion).await.unwrap(), ImportOutcome::Differs);
         for node in [2, 3] {
             assert_eq!(world.record_on(node, &key), Some(record(mine)));
         }
 
         // The same content counts as the same record, although it was written at another time.
-        let again = Record::seal(&key, conditional, Hlc::from_ms(9), Content::value(mine));
+        let again = Record::new(&key, conditional, Hlc::from_ms(9), Content::value(mine));
         assert_eq!(world.import(&key, again).await.unwrap(), UNCHANGED);
     }
 }
@@ -293,11 +293,11 @@ async fn value_written_later_survives_an_import_of_a_higher_version() {
     for (line, version, written, content) in lines {
         let world = world(3, 3);
         let key = world.key(1);
-        let lock = Record::seal(&key, created(2), Hlc::from_ms(50), Content::value("mine"));
+        let lock = Record::new(&key, created(2), Hlc::from_ms(50), Content::value("mine"));
         for node in 1..=3 {
             world.store_record(node, &key, lock.clone());
         }
-        let record = Record::seal(&key, version, Hlc::from_ms(written), content);
+        let record = Record::new(&key, version, Hlc::from_ms(written), content);
 
         let mut import = ActiveImport::new(key.clone(), record.clone(), Hlc::from_ms(40));
         assert_eq!(world.attempt(&mut import).await.unwrap(), OLDER, "{line}");
@@ -322,7 +322,7 @@ async fn imported_expiry_tombstone_does_not_expire_a_live_value() {
         content_type: None,
         expires_at_ms: Some(NOW_MS + 1000),
     };
-    let lock = Record::seal(&key, at(5), at(5).hlc, content);
+    let lock = Record::new(&key, at(5), at(5).hlc, content);
 
     assert_eq!(world.import(&key, lock.clone()).await.unwrap(), STORED);
     assert_eq!(world.import(&key, lock.expiry_tombstone(&key).unwrap()).await.unwrap(), UNCHANGED);

@@ -136,7 +136,7 @@ fn world(nodes: u16, rf: u8) -> World {
     let parts = node_parts(net.peers_of(NodeNum(1)), &store, &clock, &tasks, topology);
     let reserved = Hlc::from_ms(NOW_MS - 1);
     let node_clock = NodeClock::new(clock.clone(), Duration::from_secs(300), reserved);
-    tasks.spawn(Arc::clone(&node_clock).keep_reserved(store).boxed());
+    tasks.spawn(Arc::clone(&node_clock).maintain_reservation(store).boxed());
 
     let coordinator = Coordinator::new(&NodeParts { clock: node_clock, ..parts });
     tasks.spawn(Arc::clone(&coordinator.late_replies).run().boxed());
@@ -188,11 +188,7 @@ impl World {
     }
 
     fn store_value(&self, node: u16, key: &Key, version: Version, value: &'static str) {
-        self.store_record(
-            node,
-            key,
-            Record::seal(key, version, version.hlc, Content::value(value)),
-        );
+        self.store_record(node, key, Record::new(key, version, version.hlc, Content::value(value)));
     }
 
     fn store_record(&self, node: u16, key: &Key, record: Record) {

@@ -6,7 +6,7 @@ use crate::trace::{Recorder, Recording};
 async fn recorded<T>(work: impl Future<Output = T>) -> (T, Recording) {
     let recorder = Recorder::new(NodeNum(1));
     let recording = recorder.recording();
-    (trace::recorded(None, Some(recorder), work).await, recording)
+    (trace::with_recorder(None, Some(recorder), work).await, recording)
 }
 
 /// Returns each step as a line.
@@ -112,7 +112,7 @@ async fn replicas_get_the_same_requests_with_and_without_a_recorder() {
         let key = w.key(1);
         w.net.set(3, Mode::Silent);
         let recorder = is_recorded.then(|| Recorder::new(NodeNum(1)));
-        trace::recorded(None, recorder, w.put(&key, "v", Level::Quorum)).await.unwrap();
+        trace::with_recorder(None, recorder, w.put(&key, "v", Level::Quorum)).await.unwrap();
         let held = w.net.held.lock();
         held.iter()
             .map(|(_, call, _)| (call.request.clone(), call.trace.clone()))

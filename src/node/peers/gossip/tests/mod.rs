@@ -14,7 +14,7 @@ use crate::Options;
 use crate::shared::routing::Routing;
 use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
 use crate::testing::parts::{new_parts, options};
-use crate::testing::world::{Host, Network, NetworkPeers, Seeded, Tasks};
+use crate::testing::world::{Host, Network, NetworkPeers, SeededEntropy, Tasks};
 
 struct Node {
     address: String,
@@ -44,7 +44,7 @@ impl Host for TestHost {
                 self.0.handle(&packet);
                 Ok(PeerReply::Done)
             }
-            PeerRequest::NodeInfo { digest } => Ok(self.0.answer_node_info(from.node, &digest)),
+            PeerRequest::NodeInfo { digest } => Ok(self.0.handle_node_info(from.node, &digest)),
             PeerRequest::Topology => Ok(PeerReply::Topology {
                 topology: self.0.parts.routing.ring().map(|ring| ring.topology().clone()),
             }),
@@ -130,7 +130,7 @@ impl World {
         let mesh_address = address.to_owned();
         let parts = NodeParts {
             options: Arc::new(Options { seeds, mesh_address, ..options() }),
-            entropy: Seeded::new(u64::from(identity.node.0) * 1000 + identity.generation),
+            entropy: SeededEntropy::new(u64::from(identity.node.0) * 1000 + identity.generation),
             routing: Arc::clone(routing),
             ..new_parts(peers.clone(), &FakeStore::on(disk), &FakeClock::at(0), &tasks)
         };
@@ -209,9 +209,9 @@ async fn check_lifecycle(members: u16) {
     nodes.push(world.start(1));
     let join = within(seconds(2), "a join", || all_see(&nodes, &everyone, Liveness::Alive)).await;
 
-    *world.network.lost.lock() = 20;
+    *world.network.loss_per_mille.lock() = 20;
     sleep(seconds(60)).await;
-    *world.network.lost.lock() = 0;
+    *world.network.loss_per_mille.lock() = 0;
     within(seconds(6), "suspicions are refuted", || all_see(&nodes, &everyone, Liveness::Alive))
         .await;
     assert_eq!(renewals(&nodes), 0, "no member was reported down, so none had to renew");

@@ -70,7 +70,7 @@ impl Round<'_> {
         let mut stored = 0;
         for batch in records.chunks(RECORDS_PER_BATCH) {
             stored += self.write_batch(to, slot, batch).await?;
-            self.throttle.rest().await;
+            self.throttle.finish_step().await;
         }
         Ok(stored)
     }

@@ -14,7 +14,9 @@ use std::time::Duration;
 use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_protocol::repair::hashtree::{self, IN_FLIGHT_MS, SlotSums};
 use a3_protocol::topology::ring::Ring;
-use a3_types::limits::{CHUNK_HASH_SPANS_MAX, EXCHANGE_ENTRIES_MAX, NAMES_BYTES_MAX, NAMES_MAX};
+use a3_types::limits::{
+    CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX, EXCHANGE_ENTRIES_MAX,
+};
 use a3_types::{
     Agreement, ChunkState, CompareDepth, Key, Leaf, LeafComparison, LeafDifference, LeafEntry,
     PairConvergence, Slot, SlotSet, Span, Token,
@@ -48,9 +50,9 @@ struct Round<'a> {
     /// The slots that differed in a record written up to the purge cutoff.
     unequal_slots: SlotSet,
     /// Which chunks have a difference that this round did not repair.
-    differing_chunks: [bool; Span::PARTS],
+    differing_chunks: [bool; Span::FANOUT],
     /// Which chunks had records to copy.
-    repaired_chunks: [bool; Span::PARTS],
+    repaired_chunks: [bool; Span::FANOUT],
     /// How many leaves to list at a time. It shrinks when a reply overflows, and doubles otherwise.
     leaves_per_list: usize,
     throttle: BackgroundThrottle<'a>,
@@ -89,7 +91,7 @@ impl AntiEntropy {
 
     fn new_round<'a>(&'a self, task: &'a RoundTask<'_>) -> Result<Round<'a>, RoundError> {
         let ring = self.parts.routing.ring().ok_or(RoundError::NoCluster)?;
-        let shared = hashtree::shared(&ring, self.parts.me, task.peer);
+        let shared = hashtree::shared_slots(&ring, self.parts.me, task.peer);
         let slots = shared
             .iter()
             .filter(|slot| task.chunks.is_empty() || task.chunks.contains(&chunk_of(*slot)))
@@ -103,10 +105,10 @@ impl AntiEntropy {
             slots,
             unhashed_slots: SlotSet::NONE,
             unequal_slots: SlotSet::NONE,
-            differing_chunks: [false; Span::PARTS],
-            repaired_chunks: [false; Span::PARTS],
+            differing_chunks: [false; Span::FANOUT],
+            repaired_chunks: [false; Span::FANOUT],
             leaves_per_list: INITIAL_LEAVES_PER_LIST,
-            throttle: BackgroundThrottle::of(&self.parts.served),
+            throttle: BackgroundThrottle::new(&self.parts.served),
             differing_keys: Vec::new(),
             differing_key_bytes: 0,
             differing_count: 0,
@@ -135,7 +137,7 @@ impl Round<'_> {
                 if self.task.include_unhashed { self.unhashed_slots } else { SlotSet::NONE };
             let slots = hashtree::by_slot(&spans);
             let differing_leaves: usize = slots.iter().map(|(_, leaves)| leaves.len()).sum();
-            let unhashed_leaves = unhashed.iter().count() * Leaf::IN_SLOT;
+            let unhashed_leaves = unhashed.iter().count() * Leaf::PER_SLOT;
             self.task.progress.add_peer((differing_leaves + unhashed_leaves) as u64);
 
             self.sync_slots(&slots).await?;
@@ -253,7 +255,7 @@ impl Round<'_> {
         leaves: &[Leaf],
     ) -> Result<Vec<Leaf>, RoundError> {
         let spans = Span::of_slot(slot)
-            .parts()
+            .children()
             .filter(|span| span.leaves().any(|l| leaves.binary_search(&l).is_ok()));
         let differing = self.differing_parts(spans.collect()).await?;
         if self.unhashed_slots.contains(slot) {
@@ -274,7 +276,7 @@ impl Round<'_> {
         expiry::expire_values(&self.driver.parts).await?;
 
         while !leaves.is_empty() {
-            self.throttle.begin();
+            self.throttle.start_step();
             let part = &leaves[..self.leaves_per_list.min(leaves.len())];
             let contents = self.driver.parts.store.leaf_contents(slot, part.to_vec()).await?;
 
@@ -282,7 +284,9 @@ impl Round<'_> {
             let mut suspects: Vec<Key> =
                 if self.task.repair { Vec::new() } else { contents.suspects().collect() };
             let mut synced_count = 0;
-            for (batch, entries) in hashtree::lots(part, &contents.intact, EXCHANGE_ENTRIES_MAX) {
+            for (batch, entries) in
+                hashtree::split_into_batches(part, &contents.intact, EXCHANGE_ENTRIES_MAX)
+            {
                 let done =
                     self.exchange(slot, batch, entries, std::mem::take(&mut suspects)).await?;
                 synced_count += done;
@@ -323,8 +327,8 @@ impl Round<'_> {
         let key_bytes: usize = names.iter().map(|key| key.as_bytes().len()).sum();
         self.task.progress.add_bytes((list_bytes + key_bytes) as u64);
         let wanted = keys_of(held, &wanted);
-        self.throttle.peer_serves = serving;
-        self.throttle.rest().await;
+        self.throttle.peer_has_clients = serving;
+        self.throttle.finish_step().await;
 
         // A dry run only reports the keys.
         if !self.task.repair {
@@ -356,7 +360,7 @@ impl Round<'_> {
         self.leaves_per_list = if synced_count < leaves.len() {
             synced_count.max(1)
         } else {
-            (self.leaves_per_list * 2).min(Leaf::IN_SLOT)
+            (self.leaves_per_list * 2).min(Leaf::PER_SLOT)
         };
         Ok(synced_count)
     }
@@ -380,7 +384,8 @@ impl Round<'_> {
 
         for key in keys {
             self.differing_key_bytes += key.as_bytes().len();
-            if self.differing_keys.len() < NAMES_MAX && self.differing_key_bytes <= NAMES_BYTES_MAX
+            if self.differing_keys.len() < DIFFERING_KEYS_MAX
+                && self.differing_key_bytes <= DIFFERING_KEYS_BYTES_MAX
             {
                 self.differing_keys.push(key);
             }
@@ -391,7 +396,12 @@ impl Round<'_> {
     async fn call_peer(&self, request: PeerRequest) -> Result<PeerReply, RoundError> {
         let mut backoff = RetryBackoff::default();
         loop {
-            match self.driver.parts.ask(self.task.peer, request.clone(), REQUEST_TIMEOUT).await {
+            match self
+                .driver
+                .parts
+                .call_member(self.task.peer, request.clone(), REQUEST_TIMEOUT)
+                .await
+            {
                 Ok(PeerReply::WrongEpoch { epoch: theirs }) => {
                     return Err(RoundError::OtherEpoch { ours: self.ring.epoch(), theirs });
                 }
@@ -407,7 +417,7 @@ impl Round<'_> {
         let overlaps = |slots: &SlotSet, chunk| slots.iter().any(|slot| chunk_of(slot) == chunk);
 
         let mut states = Vec::new();
-        for chunk in (0..Span::PARTS as u8).filter(|chunk| overlaps(&self.slots, *chunk)) {
+        for chunk in (0..Span::FANOUT as u8).filter(|chunk| overlaps(&self.slots, *chunk)) {
             let agreement = if self.differing_chunks[usize::from(chunk)] {
                 Agreement::Differs
             } else if overlaps(&self.unhashed_slots, chunk) {

@@ -57,7 +57,7 @@ impl Pair {
         let mut rows = self.wire.stores[&node].rows();
         rows.damaged.insert(key.clone());
         if register {
-            rows.lost.insert(key);
+            rows.damaged_registers.insert(key);
         }
     }
 
@@ -69,7 +69,7 @@ impl Pair {
 
     fn cut(&self, cut: bool) {
         let liveness = if cut { Liveness::Down } else { Liveness::Alive };
-        self.drivers[&ONE].parts.health.gossip(OTHER, liveness);
+        self.drivers[&ONE].parts.health.set_liveness(OTHER, liveness);
     }
 }
 

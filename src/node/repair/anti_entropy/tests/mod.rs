@@ -72,7 +72,7 @@ impl Wiring for Wire {
         match request {
             PeerRequest::GetChunkHash { epoch, left_out, spans } => {
                 self.requests.lock().push("hashes");
-                let reply = driver.answer_chunk_hash(from, epoch, left_out, &spans);
+                let reply = driver.handle_chunk_hash(from, epoch, left_out, &spans);
                 if let Some((node, slot)) = self.counted_after.lock().take() {
                     self.stores[&node].rows().uncounted.remove(slot);
                 }
@@ -80,7 +80,7 @@ impl Wiring for Wire {
             }
             PeerRequest::FetchRange(exchange) => {
                 self.requests.lock().push("range");
-                let mut reply = driver.answer_fetch_range(exchange).await;
+                let mut reply = driver.handle_fetch_range(exchange).await;
                 if self.corrupt_replies.load(Ordering::Relaxed)
                     && let Ok(PeerReply::Differences(result)) = &mut reply
                 {
@@ -90,7 +90,7 @@ impl Wiring for Wire {
                 }
                 reply
             }
-            PeerRequest::Converge { with, look } => driver.answer_converge(with, look).await,
+            PeerRequest::Converge { with, look } => driver.handle_converge(with, look).await,
             _ => Err(PeerError::Unreachable),
         }
     }
@@ -136,7 +136,7 @@ impl Pair {
     fn put(&self, node: NodeNum, name: &str, ms: u64, value: &str) {
         let key = key(name);
         let hlc = Hlc::from_ms(ms);
-        let record = Record::seal(
+        let record = Record::new(
             &key,
             Version::plain(hlc, Writer(1)),
             hlc,
@@ -324,7 +324,7 @@ async fn large_slot_is_read_at_most_three_times() {
 
         let (sent, received) = pair.round().await;
         assert_eq!(sent + received, 200);
-        let listed = pair.wire.stores[&from].rows().listed.get();
+        let listed = pair.wire.stores[&from].rows().records_listed.get();
         assert!(listed <= 3 * 200, "{listed} rows were read for 200 records");
         assert_eq!(pair.compare(CompareDepth::Deep).await.differing, 0);
     }
@@ -371,7 +371,7 @@ async fn rebuilding_node_is_not_compared() {
         pair.drivers[&ONE].repair(OTHER, &[], true, &OperationProgress::default()).await,
         Err(RoundError::Rebuilding)
     );
-    let reply = pair.drivers[&OTHER].answer_chunk_hash(ONE, Epoch(1), a3_types::SlotSet::NONE, &[]);
+    let reply = pair.drivers[&OTHER].handle_chunk_hash(ONE, Epoch(1), a3_types::SlotSet::NONE, &[]);
     assert!(matches!(reply, Err(PeerError::Refused(_))), "{reply:?}");
 
     pair.routing.set_rebuilding(false);
@@ -448,8 +448,8 @@ async fn round_starts_soon_after_a_peer_returns() {
     assert!(pair.record(ONE, "k").is_none(), "n1 would run the round");
 
     let health = &pair.drivers[&OTHER].parts.health;
-    health.gossip(ONE, Liveness::Down);
-    health.gossip(ONE, Liveness::Alive);
+    health.set_liveness(ONE, Liveness::Down);
+    health.set_liveness(ONE, Liveness::Alive);
     sleep(PEER_RETURN_DELAY_MAX).await;
     assert!(pair.record(ONE, "k").is_some());
 }

@@ -77,17 +77,17 @@ impl Wiring for Wire {
 
         let driver = &self.drivers.get().unwrap()[&to];
         match request {
-            PeerRequest::Purge { epoch, step } => driver.answer(from, epoch, step).await,
+            PeerRequest::Purge { epoch, step } => driver.handle_step(from, epoch, step).await,
             PeerRequest::GetChunkHash { epoch, left_out, spans } => {
-                driver.anti_entropy.answer_chunk_hash(from, epoch, left_out, &spans)
+                driver.anti_entropy.handle_chunk_hash(from, epoch, left_out, &spans)
             }
             PeerRequest::FetchRange(exchange) => {
-                driver.anti_entropy.answer_fetch_range(exchange).await
+                driver.anti_entropy.handle_fetch_range(exchange).await
             }
             PeerRequest::Propose { proposal, timeout_ms, .. } => {
                 driver
                     .conditional
-                    .answer(*proposal, Vec::new(), Duration::from_millis(timeout_ms))
+                    .serve_proposal(*proposal, Vec::new(), Duration::from_millis(timeout_ms))
                     .await
             }
             _ => Err(PeerError::Unreachable),
@@ -141,14 +141,14 @@ fn driver(me: NodeNum, wire: &Arc<Wire>, wall: &Arc<FakeClock>, tasks: &Arc<Task
         ..parts
     };
 
-    tasks.spawn(Arc::clone(&parts.clock).keep_reserved(Arc::clone(&parts.store)).boxed());
+    tasks.spawn(Arc::clone(&parts.clock).maintain_reservation(Arc::clone(&parts.store)).boxed());
     let conditional = ConditionalWrites::new(&parts, &Coordinator::new(&parts));
     Purge::new(&parts, &Replica::new(&parts), &conditional, &AntiEntropy::new(&parts))
 }
 
 fn record(name: &str, content: Content) -> Record {
     let hlc = Hlc::from_ms(NOW_MS);
-    Record::seal(&key(name), Version::plain(hlc, Writer(1)), hlc, content)
+    Record::new(&key(name), Version::plain(hlc, Writer(1)), hlc, content)
 }
 
 impl Cluster {
@@ -192,7 +192,7 @@ impl Cluster {
 
     /// Returns each node's floor for the slot that contains "k".
     fn floors(&self) -> [SlotFloor; 3] {
-        [ONE, TWO, THREE].map(|node| self.wire.stores[&node].kept(self.slot("k")))
+        [ONE, TWO, THREE].map(|node| self.wire.stores[&node].slot_floor(self.slot("k")))
     }
 
     fn tombstones_left(&self) -> [u64; 3] {
@@ -367,7 +367,7 @@ async fn floor_is_not_raised_during_a_topology_change() {
         slots: [cluster.slot("k")].into_iter().collect(),
         up_to: Hlc::from_ms(NOW_MS),
     };
-    let reply = cluster.driver(TWO).answer(ONE, Epoch(2), step).await;
+    let reply = cluster.driver(TWO).handle_step(ONE, Epoch(2), step).await;
     assert!(matches!(reply, Err(PeerError::Refused(_))), "{reply:?}");
 
     install(&topology(3, 3, 3));
@@ -395,7 +395,7 @@ async fn undelivered_hint_blocks_the_floor_of_its_slot_only() {
     assert_eq!(cluster.attempt_after(0).await, blocked_by(TWO, "it has undelivered hints"));
     assert_eq!(cluster.floors().map(|state| state.floor), [a3_types::Floor::default(); 3]);
     assert!(
-        cluster.wire.stores[&ONE].kept(cluster.slot("other")).floor.written.ms() >= NOW_MS,
+        cluster.wire.stores[&ONE].slot_floor(cluster.slot("other")).floor.written.ms() >= NOW_MS,
         "the other slot is not blocked"
     );
 
@@ -413,13 +413,13 @@ async fn damaged_register_blocks_the_floor_of_its_slot_only() {
     let cluster = cluster(3);
     cluster.delete(&[ONE, TWO, THREE], "k");
     cluster.delete(&[ONE, TWO, THREE], "other");
-    cluster.wire.stores[&TWO].rows().lost.insert(key("k"));
+    cluster.wire.stores[&TWO].rows().damaged_registers.insert(key("k"));
     cluster.pass_grace_period().await;
 
     assert_eq!(cluster.attempt_after(0).await, blocked_by(TWO, "one of its registers is damaged"));
     assert_eq!(cluster.floors()[0].floor.written, Hlc::ZERO);
     assert!(
-        cluster.wire.stores[&ONE].kept(cluster.slot("other")).floor.written.ms() >= NOW_MS,
+        cluster.wire.stores[&ONE].slot_floor(cluster.slot("other")).floor.written.ms() >= NOW_MS,
         "the other slot is not blocked"
     );
 }
@@ -452,9 +452,9 @@ async fn floor_is_raised_soon_after_a_member_returns() {
     tasks.spawn(Arc::clone(driver).run().boxed());
     sleep(Duration::from_secs(1)).await;
 
-    driver.parts.health.gossip(THREE, Liveness::Down);
+    driver.parts.health.set_liveness(THREE, Liveness::Down);
     cluster.cut(&[]);
-    driver.parts.health.gossip(THREE, Liveness::Alive);
+    driver.parts.health.set_liveness(THREE, Liveness::Alive);
     sleep(PEER_RETURN_DELAY / 2).await;
     assert_eq!(cluster.floors()[0].floor.written, Hlc::ZERO, "handoff runs first");
 

@@ -13,7 +13,7 @@ const ALL: [NodeNum; 3] = [ONE, TWO, THREE];
 
 fn plain(name: &str, at_ms: u64, content: Content) -> Record {
     let hlc = Hlc::from_ms(at_ms);
-    Record::seal(&key(name), Version::plain(hlc, Writer(1)), hlc, content)
+    Record::new(&key(name), Version::plain(hlc, Writer(1)), hlc, content)
 }
 
 fn value(name: &str, at_ms: u64) -> Record {
@@ -26,7 +26,7 @@ fn tombstone(name: &str, at_ms: u64) -> Record {
 
 /// Returns the record that a conditional write on top of `version` would store.
 fn conditional_write(version: Version, name: &str, written: Hlc) -> Record {
-    Record::seal(
+    Record::new(
         &key(name),
         version.conditional().unwrap(),
         written,
@@ -279,7 +279,7 @@ async fn seal_hides_no_write_that_may_be_chosen() {
         up_to: Hlc::from_ms(NOW_MS + 2),
     };
     for node in ALL {
-        assert!(cluster.driver(node).answer(ONE, Epoch(1), seal.clone()).await.is_ok());
+        assert!(cluster.driver(node).handle_step(ONE, Epoch(1), seal.clone()).await.is_ok());
     }
 
     cluster.cut(&[THREE]);

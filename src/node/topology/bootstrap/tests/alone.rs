@@ -40,13 +40,14 @@ fn only_fixed_addresses_prove_that_a_node_is_alone() {
     let mut machine = BootstrapMachine::new(me.clone());
     let seeds = |seeds: &[&str]| seeds.iter().map(|seed| (*seed).to_owned()).collect::<Vec<_>>();
     let loopback = seeds(&["127.0.0.1:50050", "localhost:50050"]);
-    assert!(machine.alone_after(&loopback).is_none(), "another node may be there");
+    assert!(machine.solo_bootstrap_delay(&loopback).is_none(), "another node may be there");
 
     for address in ["127.0.0.1:50050", "localhost:50050", "a3.example:50050"] {
-        machine.answered(address, vec![me.clone()], Duration::ZERO).unwrap();
+        machine.on_reply(address, vec![me.clone()], Duration::ZERO).unwrap();
     }
-    let after =
-        |machine: &BootstrapMachine, seeds: &[String]| Some(machine.alone_after(seeds)?.as_secs());
+    let after = |machine: &BootstrapMachine, seeds: &[String]| {
+        Some(machine.solo_bootstrap_delay(seeds)?.as_secs())
+    };
     assert_eq!([after(&machine, &loopback), after(&machine, &[address_of(1)])], [Some(8); 2]);
 
     let name = seeds(&["a3.example:50050"]);
@@ -75,7 +76,7 @@ async fn call_for_a_minute(instance: &RunningNode, cluster: ClusterId, address: 
 
     for _ in 0..12 {
         sleep(Duration::from_secs(5)).await;
-        instance.bootstrap.called_by(&from, address);
+        instance.bootstrap.on_gossip(&from, address);
     }
 }
 
@@ -91,7 +92,7 @@ async fn own_seed_that_lost_its_disk_rejoins_when_a_member_contacts_it() {
     call_for_a_minute(&wiped, cluster, &address_of(1)).await;
 
     assert_eq!(wiped.cluster(), None);
-    assert!(wiped.bootstrap.waiting().contains("the place of another instance"));
+    assert!(wiped.bootstrap.wait_reason().contains("the place of another instance"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,7 +104,7 @@ async fn node_neither_joins_nor_bootstraps_after_a_caller_that_does_not_list_it(
     let world = World { size: 1, seeds: vec![address_of(3)], ..world };
     let new = world.start(&new_disk(3, 3));
     call_for_a_minute(&new, foreign, &address_of(1)).await;
-    assert!(new.bootstrap.waiting().starts_with("will not bootstrap a cluster, because"));
+    assert!(new.bootstrap.wait_reason().starts_with("will not bootstrap a cluster, because"));
 
     sleep(Duration::from_secs(60)).await;
     assert_eq!(new.cluster(), None);
@@ -120,7 +121,7 @@ async fn former_member_that_is_its_own_seed_asks_the_members_that_it_knew() {
     let world = World { size: 2, seeds: vec![address_of(1), address_of(2)], ..world };
     let [one, two] = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
     let status = format!("is trying to join cluster {}", wait_for_one_cluster(&[&one, &two]).await);
-    wait_until(&status, || former.bootstrap.waiting().contains(&status)).await;
+    wait_until(&status, || former.bootstrap.wait_reason().contains(&status)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -141,7 +142,7 @@ async fn empty_nodes_bootstrap_nothing_while_a_seed_looks_for_its_cluster() {
 #[tokio::test(start_paused = true)]
 async fn later_nodes_neither_bootstrap_nor_disturb_the_first_ones() {
     let seeds = (1..=4).map(address_of).collect();
-    let later = World { seeds, mode: JoinMode::Later, ..World::new(1, 2) };
+    let later = World { seeds, mode: JoinMode::JoinOnly, ..World::new(1, 2) };
     let nodes = [3, 4].map(|node| later.start(&new_disk(node, node.into())));
     sleep(Duration::from_secs(20)).await;
 
@@ -150,7 +151,7 @@ async fn later_nodes_neither_bootstrap_nor_disturb_the_first_ones() {
     let cluster = wait_for_one_cluster(&[&one, &two]).await;
 
     let is_joining = |instance: &RunningNode| {
-        instance.bootstrap.waiting().contains(&format!("join cluster {cluster}"))
+        instance.bootstrap.wait_reason().contains(&format!("join cluster {cluster}"))
     };
     wait_until("the later nodes ask to join", || nodes.iter().all(is_joining)).await;
 }

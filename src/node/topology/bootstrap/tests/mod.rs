@@ -8,15 +8,15 @@ use a3_types::{Epoch, Identity, NodeNum};
 
 use super::*;
 use crate::testing::fakes::{Disk, new_disk};
-use crate::testing::world::Seeded;
+use crate::testing::world::SeededEntropy;
 use world::{FOUNDED_MS, RunningNode, World, address_of, disks, wait_for_one_cluster, wait_until};
 
 #[tokio::test(start_paused = true)]
 async fn three_concurrent_nodes_bootstrap_one_cluster() {
     for seed in 0..20 {
         let world = World::new(seed, 3);
-        *world.network.lost.lock() = 200;
-        *world.network.doubled.lock() = 200;
+        *world.network.loss_per_mille.lock() = 200;
+        *world.network.duplicates_per_mille.lock() = 200;
         let disks = disks(1..=3);
 
         let nodes: Vec<RunningNode> = disks.iter().map(|d| world.start(d)).collect();
@@ -42,12 +42,12 @@ async fn node_waits_for_late_seeds_and_lists_them() {
     let late: Vec<RunningNode> = disks[1..].iter().map(|d| world.start(d)).collect();
     sleep(Duration::from_secs(20)).await;
     assert!(late.iter().all(|n| n.cluster().is_none()));
-    let text = late[0].bootstrap.waiting();
+    let text = late[0].bootstrap.wait_reason();
     assert_eq!(text, "is waiting for 2 more of 3 nodes, found n2; 10.0.0.1:50050 unreachable");
 
     let seed = world.start(&disks[0]);
     wait_for_one_cluster(&[&seed, &late[0], &late[1]]).await;
-    assert_eq!(seed.bootstrap.waiting(), "");
+    assert_eq!(seed.bootstrap.wait_reason(), "");
 }
 
 #[tokio::test(start_paused = true)]
@@ -77,9 +77,9 @@ async fn node_with_seeds_never_bootstraps_alone() {
     sleep(Duration::from_secs(60)).await;
     assert!(instance.cluster().is_none());
     assert!(
-        instance.bootstrap.waiting().starts_with("is waiting for a seed that already belongs"),
+        instance.bootstrap.wait_reason().starts_with("is waiting for a seed that already belongs"),
         "{}",
-        instance.bootstrap.waiting()
+        instance.bootstrap.wait_reason()
     );
 }
 
@@ -114,7 +114,7 @@ async fn bootstrap_resumes_when_proposer_crashes_around_commit() {
         nodes.remove(0).crash();
         sleep(Duration::from_secs(10)).await;
         assert!(nodes.iter().all(|n| n.cluster().is_none()), "only the proposer may commit");
-        let status = nodes[0].bootstrap.waiting();
+        let status = nodes[0].bootstrap.wait_reason();
         let expected = "is waiting for n1 to finish bootstrapping the cluster with n1, n2, n3";
         assert!(status.contains(expected), "{status}");
 
@@ -132,8 +132,8 @@ async fn bootstrap_resumes_when_proposer_crashes_around_commit() {
 async fn random_crashes_leave_one_cluster() {
     for seed in 0..30 {
         let world = World::new(seed, 3);
-        *world.network.lost.lock() = 100;
-        let entropy = Seeded::new(seed);
+        *world.network.loss_per_mille.lock() = 100;
+        let entropy = SeededEntropy::new(seed);
         let disks = disks(1..=3);
         let mut nodes: Vec<Option<RunningNode>> =
             disks.iter().map(|d| Some(world.start(d))).collect();
@@ -177,9 +177,9 @@ async fn node_stops_when_another_live_instance_has_its_number() {
     assert!(text.contains("10.0.0.22:50050"), "{text}");
     assert!(one.cluster().is_none());
     assert!(
-        one.bootstrap.waiting().contains("two nodes started as n2"),
+        one.bootstrap.wait_reason().contains("two nodes started as n2"),
         "{}",
-        one.bootstrap.waiting()
+        one.bootstrap.wait_reason()
     );
 
     // A wiped node is a new instance again, but this time the old one is not alive.
@@ -218,7 +218,7 @@ async fn nodes_do_not_bootstrap_when_they_exceed_cluster_size() {
     let nodes: Vec<RunningNode> = disks(1..=4).iter().map(|d| world.start(d)).collect();
     sleep(Duration::from_secs(30)).await;
     assert!(nodes.iter().all(|n| n.cluster().is_none()));
-    let text = nodes[0].bootstrap.waiting();
+    let text = nodes[0].bootstrap.wait_reason();
     assert!(text.contains("CLUSTER_SIZE is 3, but found n1, n2, n3, n4"), "{text}");
 }
 
@@ -257,7 +257,7 @@ async fn running_cluster_rejects_instances_that_are_not_members() {
     // A fourth node asks to join.
     let fourth = world.start(&new_disk(4, 4));
     sleep(Duration::from_secs(30)).await;
-    let status = fourth.bootstrap.waiting();
+    let status = fourth.bootstrap.wait_reason();
     assert!(status.starts_with("is trying to join cluster"), "{status}");
     assert!(fourth.routing.ring().is_none());
     fourth.crash();
@@ -346,9 +346,9 @@ async fn promise_prevents_bootstrap_by_another_proposer() {
     assert!(wiped.cluster().is_none());
     assert!(nodes.iter().all(|n| n.cluster().is_none()));
     assert!(
-        wiped.bootstrap.waiting().contains("has already accepted a proposal from n1"),
+        wiped.bootstrap.wait_reason().contains("has already accepted a proposal from n1"),
         "{}",
-        wiped.bootstrap.waiting()
+        wiped.bootstrap.wait_reason()
     );
 
     // None of them bootstraps a cluster alone, either.
@@ -378,7 +378,7 @@ async fn join_needs_a_free_number_and_replace_a_taken_one() {
 
     let fourth = world.start(&new_disk(4, 4));
     wait_until("n4 asks to join", || {
-        fourth.bootstrap.waiting().starts_with("is trying to join cluster")
+        fourth.bootstrap.wait_reason().starts_with("is trying to join cluster")
     })
     .await;
     fourth.crash();
@@ -386,7 +386,7 @@ async fn join_needs_a_free_number_and_replace_a_taken_one() {
     world.mode = JoinMode::Replace;
     world.network.cut_requests(|_, _, r| matches!(r, PeerRequest::Replace { .. }));
     let third = world.start(&new_disk(3, 33));
-    let status = || third.bootstrap.waiting();
+    let status = || third.bootstrap.wait_reason();
     wait_until("it is waiting to replace n3", || {
         status().starts_with("waits for the place of another instance of n3")
     })

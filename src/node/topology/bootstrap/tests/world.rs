@@ -12,7 +12,7 @@ use crate::Options;
 use crate::shared::routing::Routing;
 use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk};
 use crate::testing::parts::{new_parts, options};
-use crate::testing::world::{Host, Network, NetworkPeers, Seeded};
+use crate::testing::world::{Host, Network, NetworkPeers, SeededEntropy};
 
 /// What every node's clock reads.
 pub(super) const FOUNDED_MS: u64 = 1_700_000_000_000;
@@ -41,7 +41,7 @@ impl Host for TestHost {
                 PeerRequest::Replace { newcomer, .. } if newcomer.node == NodeNum(1) => Err(
                     PeerError::NumberInUse(format!("n1 lives as instance 1 at {}", address_of(1))),
                 ),
-                request => bootstrap.answer(from, request).await,
+                request => bootstrap.handle_request(from, request).await,
             }
         })
     }
@@ -110,7 +110,7 @@ impl World {
         let instance = disk.lock().identity.instance.0.as_u128() as u64;
         let parts = NodeParts {
             options: Arc::new(options),
-            entropy: Seeded::new(instance),
+            entropy: SeededEntropy::new(instance),
             ..new_parts(peers, &FakeStore::on(disk), &clock, &Arc::default())
         };
 

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - A member is declared lost only if a direct request fails and gossip has reported it down for
-//!   [`DOWN_FOR`]. After a power outage, it may simply be the last one to boot.
+//!   [`DEAD_MEMBER_TIMEOUT`]. After a power outage, it may simply be the last one to boot.
 //! - The request specifies the epoch and the lost instances. If either is out of date, the recovery
 //!   changes nothing.
 
@@ -19,11 +19,11 @@ use a3_protocol::topology::ring::Ring;
 use a3_types::{Epoch, InstanceId, Member, NodeNum, Topology};
 use futures_util::future::join_all;
 
-use super::{DOWN_FOR, TopologyConsensus};
+use super::{DEAD_MEMBER_TIMEOUT, TopologyConsensus};
 use crate::parts::NodeParts;
 use crate::shared::directory::Liveness;
 use crate::shared::event_log::EventKind;
-use crate::topology::views::{FoundMember, RecoveryView};
+use crate::topology::views::{MemberProbe, RecoveryView};
 
 /// Why the cluster was not recovered. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,10 +50,10 @@ type ProbeResult = Result<(MemberCondition, Option<String>), String>;
 /// Checks that the condition of every member is known and that the cluster needs a recovery.
 fn check_recovery_needed(
     topology: &Topology,
-    probes: &[FoundMember],
+    probes: &[MemberProbe],
 ) -> Result<Conditions, RecoveryFailure> {
     let mut conditions = Conditions::new();
-    for FoundMember { member, condition, reason } in probes {
+    for MemberProbe { member, condition, reason } in probes {
         let Some(condition) = condition else {
             return Err(RecoveryFailure::Unclear(member.node, reason.clone().unwrap_or_default()));
         };
@@ -69,11 +69,11 @@ fn check_recovery_needed(
 
 /// Checks that the operator has listed exactly the lost instances, and returns their names.
 fn check_lost_members(
-    probes: &[FoundMember],
+    probes: &[MemberProbe],
     given_up: &BTreeSet<InstanceId>,
 ) -> Result<String, RecoveryFailure> {
     let lost = probes.iter().filter(|probe| probe.condition == Some(MemberCondition::Lost));
-    let names = bootstrap::list(lost.clone().map(|probe| &probe.member.node));
+    let names = bootstrap::format_nodes(lost.clone().map(|probe| &probe.member.node));
     let instances: BTreeSet<_> = lost.map(|probe| probe.member.instance).collect();
 
     if instances == *given_up {
@@ -86,13 +86,13 @@ fn check_lost_members(
 }
 
 impl TopologyConsensus {
-    async fn probe_members(&self, ring: &Ring) -> Vec<FoundMember> {
+    async fn probe_members(&self, ring: &Ring) -> Vec<MemberProbe> {
         let probes = ring.topology().members.iter().map(|member| async move {
             let (condition, reason) = match self.probe(ring, member).await {
                 Ok((condition, reason)) => (Some(condition), reason),
                 Err(reason) => (None, Some(reason)),
             };
-            FoundMember { member: member.clone(), condition, reason }
+            MemberProbe { member: member.clone(), condition, reason }
         });
         join_all(probes).await
     }
@@ -104,7 +104,7 @@ impl TopologyConsensus {
             let condition = if self.parts.routing.is_rebuilding() {
                 MemberCondition::Rebuilding
             } else {
-                MemberCondition::Whole
+                MemberCondition::Intact
             };
             return Ok((condition, None));
         }
@@ -130,7 +130,7 @@ impl TopologyConsensus {
 
         // A member that is rebuilding refuses to report its catch-up progress.
         match self.call(node, PeerRequest::CatchUp { epoch: ring.epoch() }).await {
-            Ok(PeerReply::CaughtUp(_)) => Ok((MemberCondition::Whole, None)),
+            Ok(PeerReply::CaughtUp(_)) => Ok((MemberCondition::Intact, None)),
             Err(PeerError::Refused(reason)) => Ok((MemberCondition::Rebuilding, Some(reason))),
             Ok(_) => Err("its topology is changing".to_owned()),
             Err(error) => Err(error.to_string()),
@@ -147,11 +147,11 @@ impl TopologyConsensus {
         }
 
         let downtime = self.downtime(member.instance);
-        if downtime < DOWN_FOR {
+        if downtime < DEAD_MEMBER_TIMEOUT {
             return Err(format!(
                 "{error}, down for {} s; a member is considered lost after {} s",
                 downtime.as_secs(),
-                DOWN_FOR.as_secs()
+                DEAD_MEMBER_TIMEOUT.as_secs()
             ));
         }
         Ok((MemberCondition::Lost, Some(error.to_string())))
@@ -177,7 +177,7 @@ impl TopologyConsensus {
         let names = check_lost_members(&probes, given_up)?;
 
         let mut next =
-            recovery::recovered(ring.topology(), &conditions, self.parts.clock.wall_ms());
+            recovery::recovered_topology(ring.topology(), &conditions, self.parts.clock.wall_ms());
         next.record_loss(
             recovery::slots_with_losses(ring.topology(), &conditions),
             self.time_of_loss(),
@@ -197,7 +197,7 @@ impl TopologyConsensus {
             self.parts.me
         );
         let text = format!("recovered the cluster: epoch {} continues without {names}", next.epoch);
-        self.parts.events.note(self.parts.me, EventKind::Topology, text);
+        self.parts.events.record(self.parts.me, EventKind::Topology, text);
         self.publish(next.members.iter().map(|m| m.node)).await;
         Ok(next)
     }

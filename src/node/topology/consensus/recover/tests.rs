@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::*;
 use crate::testing::fakes::{Disk, FakeClock, FakeStore, new_disk, topology};
 use crate::testing::parts::options;
-use crate::testing::world::{Host, Network, NetworkPeers, Seeded, Tasks};
+use crate::testing::world::{Host, Network, NetworkPeers, SeededEntropy, Tasks};
 use crate::topology::bootstrap::BootstrapError;
 use crate::{Node, Options, Ports};
 
@@ -68,7 +68,7 @@ impl RunningNode {
             peers: NetworkPeers::new(network, &address_of(number), disk),
             store: FakeStore::on(disk),
             clock: clock.clone(),
-            entropy: Seeded::new(number.into()),
+            entropy: SeededEntropy::new(number.into()),
             spawn: tasks.clone(),
         };
 
@@ -96,7 +96,7 @@ impl RunningNode {
 
     /// Returns what a recovery would do, once the state of each member is known.
     async fn wait_for_plan(&self) -> RecoveryView {
-        let deadline = Instant::now() + 2 * DOWN_FOR;
+        let deadline = Instant::now() + 2 * DEAD_MEMBER_TIMEOUT;
         loop {
             let view = self.node.recovery().await;
             if let Some(view) =
@@ -111,7 +111,8 @@ impl RunningNode {
 
     /// Waits until the node has to stop, and returns why.
     async fn stopped(&self) -> BootstrapConflict {
-        let stopped = tokio::time::timeout(Duration::from_secs(60), self.node.replaced()).await;
+        let stopped =
+            tokio::time::timeout(Duration::from_secs(60), self.node.wait_until_replaced()).await;
         match stopped.expect("the node must learn that it was removed") {
             BootstrapError::Stop(conflict) => conflict,
             other @ BootstrapError::Store(_) => panic!("{other}"),

@@ -32,12 +32,12 @@ impl Wiring for RealSources {
         let answer = match request {
             PeerRequest::CompareSlot { epoch, slot, digests } => {
                 *self.comparisons.lock() += 1;
-                node.answer_compare(epoch, slot, &digests).await
+                node.handle_compare_slot(epoch, slot, &digests).await
             }
             PeerRequest::FetchSlot { epoch, slot, leaves, after }
                 if !self.without_pages.lock().contains(&to) =>
             {
-                node.answer(epoch, slot, leaves, after).await
+                node.handle_fetch_slot(epoch, slot, leaves, after).await
             }
             _ => Err(PeerError::Unreachable),
         };
@@ -73,7 +73,7 @@ fn version(hlc: u64) -> Version {
 }
 
 fn record(key: &Key, hlc: u64, value: Option<&'static str>) -> Record {
-    Record::seal(key, version(hlc), Hlc(hlc), value.map_or(Content::Tombstone, Content::value))
+    Record::new(key, version(hlc), Hlc(hlc), value.map_or(Content::Tombstone, Content::value))
 }
 
 fn floor(g: u64) -> Floor {
@@ -105,7 +105,10 @@ impl Cluster {
     }
 
     async fn rebuild(&self) {
-        tokio::time::timeout(Duration::from_secs(600), self.transfer.run()).await.unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(600), self.transfer.rebuild())
+            .await
+            .unwrap()
+            .unwrap();
     }
 
     fn local_version(&self, key: &Key) -> Option<u64> {
@@ -190,7 +193,7 @@ async fn keys_purged_after_the_backup_stay_deleted() {
         ),
         (Some(10), Some(4), Some(3))
     );
-    let kept = cluster.stores[0].kept(cluster.token(&purged).slot()).floor;
+    let kept = cluster.stores[0].slot_floor(cluster.token(&purged).slot()).floor;
     assert_eq!(kept, floor(9), "the greatest floor of the sources is stored");
 }
 
@@ -260,7 +263,7 @@ async fn rebuild_waits_when_only_one_of_two_sources_replies() {
     cluster.put(2, &purged, &record(&purged, 6, None));
     cluster.sources.silent.lock().insert(NodeNum(3));
 
-    let running = cluster.transfer.run();
+    let running = cluster.transfer.rebuild();
     tokio::pin!(running);
     assert!(tokio::time::timeout(Duration::from_secs(60), &mut running).await.is_err());
     assert!(cluster.routing.is_rebuilding());

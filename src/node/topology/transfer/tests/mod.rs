@@ -107,7 +107,7 @@ async fn rebuild_completes_after_majority_sends_every_slot() {
         if slot == Slot(200) { Err(PeerError::Unreachable) } else { page(Vec::new()) }
     });
 
-    let rebuild = world.transfer.run();
+    let rebuild = world.transfer.rebuild();
     tokio::pin!(rebuild);
     assert!(
         tokio::time::timeout(Duration::from_secs(60), &mut rebuild).await.is_err(),
@@ -116,7 +116,7 @@ async fn rebuild_completes_after_majority_sends_every_slot() {
     assert!(world.routing.is_rebuilding());
     assert!(world.store.disk.lock().identity.rebuilding);
 
-    let waiting = world.transfer.waiting().unwrap();
+    let waiting = world.transfer.rebuild_status().unwrap();
     assert!(
         waiting.contains("255 of 256 are complete; slot c8 is waiting for n3 (unreachable)"),
         "{waiting}"
@@ -127,7 +127,7 @@ async fn rebuild_completes_after_majority_sends_every_slot() {
     rebuild.await.unwrap();
     assert!(!world.routing.is_rebuilding());
     assert!(!world.store.disk.lock().identity.rebuilding);
-    assert_eq!(world.transfer.waiting(), None);
+    assert_eq!(world.transfer.rebuild_status(), None);
 }
 
 /// n1 and n2 wait for each other until an operator recovers the cluster.
@@ -139,13 +139,16 @@ async fn recovery_completes_the_running_rebuild_but_no_later_one() {
     let conditions = [1, 2, 3].map(|node| {
         (
             NodeNum(node),
-            if node == 3 { MemberCondition::Whole } else { MemberCondition::Rebuilding },
+            if node == 3 { MemberCondition::Intact } else { MemberCondition::Rebuilding },
         )
     });
-    let next =
-        recovery::recovered(world.routing.ring().unwrap().topology(), &conditions.into(), NOW_MS);
+    let next = recovery::recovered_topology(
+        world.routing.ring().unwrap().topology(),
+        &conditions.into(),
+        NOW_MS,
+    );
 
-    let rebuild = world.transfer.run();
+    let rebuild = world.transfer.rebuild();
     tokio::pin!(rebuild);
     assert!(tokio::time::timeout(Duration::from_secs(60), &mut rebuild).await.is_err());
 
@@ -155,7 +158,7 @@ async fn recovery_completes_the_running_rebuild_but_no_later_one() {
     assert!(!world.store.disk.lock().identity.rebuilding);
 
     world.routing.set_rebuilding(true);
-    let later = tokio::time::timeout(Duration::from_secs(60), world.transfer.run()).await;
+    let later = tokio::time::timeout(Duration::from_secs(60), world.transfer.rebuild()).await;
     assert!(later.is_err(), "the disk may have rolled back since the recovery");
 }
 
@@ -175,10 +178,10 @@ async fn slots_with_sources_are_transferred_while_others_wait() {
 
     world.sources.set(2, |_, _| Err(PeerError::Refused("it is being rebuilt itself".into())));
     world.sources.set(3, |_, _| page(Vec::new()));
-    let rebuild = world.transfer.run();
+    let rebuild = world.transfer.rebuild();
     tokio::pin!(rebuild);
     assert!(tokio::time::timeout(Duration::from_secs(60), &mut rebuild).await.is_err());
-    let waiting = world.transfer.waiting().unwrap();
+    let waiting = world.transfer.rebuild_status().unwrap();
     assert!(waiting.contains(&format!("{} of 256 are complete", 256 - shared)), "{waiting}");
     assert!(
         waiting.contains("is waiting for n2 (refused: it is being rebuilt itself)"),
@@ -191,7 +194,7 @@ async fn slots_with_sources_are_transferred_while_others_wait() {
 
     world.sources.set(2, |_, _| page(Vec::new()));
     rebuild.await.unwrap();
-    assert_eq!(world.transfer.waiting(), None);
+    assert_eq!(world.transfer.rebuild_status(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,7 +202,7 @@ async fn page_is_rejected_when_damaged_or_from_another_slot() {
     let world = world();
     let key = Key::new("k").unwrap();
     let hlc = Hlc::from_ms(1);
-    let good = Record::seal(&key, Version::plain(hlc, Writer(1)), hlc, Content::value("v"));
+    let good = Record::new(&key, Version::plain(hlc, Writer(1)), hlc, Content::value("v"));
     let bad = Record { content: Content::value("w"), ..good.clone() };
     let promised = Ballot { hlc, writer: Writer(1) };
 
@@ -210,7 +213,9 @@ async fn page_is_rejected_when_damaged_or_from_another_slot() {
         world.sources.set(3, move |_, _| {
             page(vec![(key.clone(), record.clone(), Some(Register { promised, accepted: None }))])
         });
-        assert!(tokio::time::timeout(Duration::from_secs(5), world.transfer.run()).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::from_secs(5), world.transfer.rebuild()).await.is_err()
+        );
         assert!(world.store.disk.lock().identity.rebuilding);
     }
 }
@@ -218,16 +223,16 @@ async fn page_is_rejected_when_damaged_or_from_another_slot() {
 #[tokio::test(start_paused = true)]
 async fn slot_is_not_served_while_rebuilding_or_for_another_epoch() {
     let world = world();
-    let refused = world.transfer.answer(Epoch(1), Slot(3), LeafSet::ALL, None).await;
+    let refused = world.transfer.handle_fetch_slot(Epoch(1), Slot(3), LeafSet::ALL, None).await;
     assert!(matches!(refused, Err(PeerError::Refused(_))), "{refused:?}");
 
     world.routing.set_rebuilding(false);
-    let reply = world.transfer.answer(Epoch(2), Slot(3), LeafSet::ALL, None).await;
+    let reply = world.transfer.handle_fetch_slot(Epoch(2), Slot(3), LeafSet::ALL, None).await;
     assert_eq!(reply, Ok(PeerReply::WrongEpoch { epoch: Epoch(1) }));
     assert!(world.store.disk.lock().topology.is_none());
 
     assert_eq!(
-        world.transfer.answer(Epoch(1), Slot(3), LeafSet::ALL, None).await,
+        world.transfer.handle_fetch_slot(Epoch(1), Slot(3), LeafSet::ALL, None).await,
         page(Vec::new())
     );
     assert!(
@@ -250,12 +255,12 @@ async fn rebuilt_node_rejects_values_purged_at_its_sources() {
         world.sources.set(node, move |_, _| Ok(page.clone()));
     }
 
-    world.transfer.run().await.unwrap();
+    world.transfer.rebuild().await.unwrap();
 
     let key = Key::new("k").unwrap();
     let greatest = floor(9, 5).merge(&floor(7, 8));
     let apply = |request| world.store.apply(request);
-    let record = Record::seal(&key, version(8), Hlc(9), Content::value("old"));
+    let record = Record::new(&key, version(8), Hlc(9), Content::value("old"));
     let write = ReplicaRequest::Write { key: key.clone(), record };
     assert_eq!(apply(write), ReplicaReply::BelowFloor { floor: greatest }, "the value was deleted");
 
@@ -285,7 +290,7 @@ async fn replaced_instance_requests_no_slots_and_yields() {
     let peers = world.sources.peers_of(NodeNum(1));
     world.routing.adopt(&*world.store, &*peers, Arc::new(replaced)).await.unwrap();
 
-    let run = world.transfer.run();
+    let run = world.transfer.rebuild();
     tokio::pin!(run);
     assert!(futures_util::poll!(&mut run).is_pending());
     assert_eq!((world.sources.requests(2), world.sources.requests(3)), (0, 0));

@@ -100,7 +100,7 @@ fn recorded_result_survives_a_move_of_the_slot() {
 
 #[test]
 fn retried_failure_reports_the_version_it_first_found() {
-    let tombstone = Record::seal(&key(), v(5, 0), Hlc(5), Content::Tombstone);
+    let tombstone = Record::new(&key(), v(5, 0), Hlc(5), Content::Tombstone);
     for (row, condition, first, again) in [
         (Some(record(v(5, 0), "row")), create(), "failed of Some(0)", "failed before of Some(0)"),
         (Some(tombstone), replace(), "failed of None", "failed before of None"),

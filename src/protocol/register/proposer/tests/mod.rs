@@ -305,7 +305,7 @@ fn operation_does_not_fail_because_of_its_own_value() {
     };
     let early = replicas.handle(1, &request);
     assert_eq!(
-        mine.on_answer(NodeNum(1), early, NOW, &|_| Reachability::Reachable),
+        mine.on_reply(NodeNum(1), early, NOW, &|_| Reachability::Reachable),
         ProposerStep::Wait
     );
 
@@ -315,7 +315,7 @@ fn operation_does_not_fail_because_of_its_own_value() {
 
     let late = replicas.handle(3, &request);
     assert_eq!(
-        mine.on_answer(NodeNum(3), late, NOW, &|_| Reachability::Reachable),
+        mine.on_reply(NodeNum(3), late, NOW, &|_| Reachability::Reachable),
         ProposerStep::BackOff { above: Hlc(30) }
     );
     assert_eq!(outcomes(&mut replicas, &mut mine, &[(50, EVERYWHERE)]), ["applied 2 created true"]);
@@ -366,7 +366,7 @@ fn topology_change_restarts_the_ballot_with_prepare() {
     for node in to {
         let late = replicas.handle(node.0, &request);
         assert_eq!(
-            mine.on_answer(node, late, NOW, &|_| Reachability::Reachable),
+            mine.on_reply(node, late, NOW, &|_| Reachability::Reachable),
             ProposerStep::Wait
         );
     }
@@ -384,7 +384,7 @@ fn ballot_without_an_accept_serves_the_next_operation() {
     let mut handle = |mine: &mut ProposerMachine, step| {
         let ProposerStep::Send { to, request } = step else { panic!("expected a request") };
         let replies = to[..2].iter().map(|node| (*node, replicas.handle(node.0, &request)));
-        let steps = replies.map(|(node, reply)| mine.on_answer(node, reply, NOW, &reachable));
+        let steps = replies.map(|(node, reply)| mine.on_reply(node, reply, NOW, &reachable));
         steps.last().unwrap()
     };
 
@@ -411,12 +411,13 @@ fn kept_ballot_does_not_build_on_a_newer_record() {
     for (row, builds) in [(v(5, 0), true), (v(6, 0), false)] {
         let mut replicas = Replicas::holding([Some(row); 3]);
         let mut mine = machine(1, replace());
-        let ProposerStep::Send { request, .. } = mine.prepare_kept(b(5), b(9), &reachable) else {
+        let ProposerStep::Send { request, .. } = mine.prepare_reusing(b(5), b(9), &reachable)
+        else {
             panic!("expected a prepare request")
         };
         let mut step = ProposerStep::Wait;
         for node in [1, 2] {
-            step = mine.on_answer(NodeNum(node), replicas.handle(node, &request), NOW, &reachable);
+            step = mine.on_reply(NodeNum(node), replicas.handle(node, &request), NOW, &reachable);
         }
 
         assert_eq!(matches!(step, ProposerStep::Send { .. }), builds, "{step:?}");
@@ -537,13 +538,13 @@ fn accept_is_not_applied_only_if_every_replica_has_rejected_it() {
             panic!()
         };
         for node in [1, 2] {
-            machine.on_answer(NodeNum(node), replicas.handle(node, &request), NOW, &up);
+            machine.on_reply(NodeNum(node), replicas.handle(node, &request), NOW, &up);
         }
 
         for node in [1, 2] {
-            assert_eq!(machine.on_answer(NodeNum(node), full(), NOW, &up), ProposerStep::Wait);
+            assert_eq!(machine.on_reply(NodeNum(node), full(), NOW, &up), ProposerStep::Wait);
         }
-        machine.on_answer(NodeNum(3), last, NOW, &up);
+        machine.on_reply(NodeNum(3), last, NOW, &up);
         assert_eq!(outcome(&ProposerStep::Done(machine.give_up())), verdict);
     }
 }

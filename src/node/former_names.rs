@@ -1,0 +1,282 @@
+//! Hidden aliases that keep code written against earlier releases compiling.
+//!
+//! Aliases of types, free functions and constants stay in the modules that export them.
+
+#![expect(non_upper_case_globals, reason = "the constants stand in for renamed enum variants")]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use a3_ports::{
+    Announcement, Clock, Header, InfoVersion, PeerError, PeerReply, PeerRequest, Peers, Store,
+};
+use a3_protocol::access::{AccessEntries, TokenRejection};
+use a3_protocol::peers::health_view::ClusterHealthView;
+use a3_protocol::peers::median_clock::MedianTime;
+use a3_types::{
+    AccessToken, Ballot, ChangesRequest, Epoch, Hlc, InstanceId, NodeNum, Proposal, ScanRequest,
+    Topology,
+};
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::Node;
+use crate::access::AccessTokens;
+use crate::clock::NodeClock;
+use crate::kv::batch::BatchError;
+use crate::kv::conditional::ConditionalWrites;
+use crate::kv::import::LineRefusal;
+use crate::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
+use crate::listing::Lister;
+use crate::parts::NodeParts;
+use crate::peers::gossip::Gossip;
+use crate::shared::directory::Liveness;
+use crate::shared::event_log::{EventKind, EventLog};
+use crate::shared::health::PeerHealthTable;
+use crate::shared::latest::Follower;
+use crate::shared::routing::Routing;
+use crate::topology::bootstrap::{Bootstrap, BootstrapError};
+use crate::topology::change::ChangeFailure;
+use crate::topology::consensus::TopologyConsensus;
+use crate::watch::Watches;
+
+#[doc(hidden)]
+impl AccessTokens {
+    pub async fn ended(&self, token: &AccessToken) -> TokenRejection {
+        self.wait_until_invalid(token).await
+    }
+
+    pub async fn list_of_all(&self) -> AccessEntries {
+        self.sync_and_list().await
+    }
+}
+
+#[doc(hidden)]
+impl BatchError {
+    pub const Late: Self = Self::DeadlinePassed;
+    pub const Full: Self = Self::ResponseFull;
+}
+
+#[doc(hidden)]
+impl Bootstrap {
+    pub fn waiting(&self) -> String {
+        self.wait_reason()
+    }
+
+    pub async fn answer(&self, from: Header, request: PeerRequest) -> Result<PeerReply, PeerError> {
+        self.handle_request(from, request).await
+    }
+}
+
+#[doc(hidden)]
+impl ChangeFailure {
+    pub const None: Self = Self::NoPendingChange;
+}
+
+#[doc(hidden)]
+impl ConditionalWrites {
+    pub async fn answer(
+        self: &Arc<Self>,
+        proposal: Proposal,
+        followers: Vec<Proposal>,
+        timeout: Duration,
+    ) -> Result<PeerReply, PeerError> {
+        self.serve_proposal(proposal, followers, timeout).await
+    }
+}
+
+#[doc(hidden)]
+impl EventLog {
+    pub fn note(&self, node: NodeNum, kind: EventKind, text: impl Into<String>) {
+        self.record(node, kind, text)
+    }
+}
+
+#[doc(hidden)]
+impl FailureKind {
+    pub const Exhausted: Self = Self::VersionsExhausted;
+
+    pub fn is_answer(self) -> bool {
+        self.is_normal_result()
+    }
+}
+
+#[doc(hidden)]
+impl Gossip {
+    pub fn answer_node_info(&self, from: NodeNum, digest: &[InfoVersion]) -> PeerReply {
+        self.handle_node_info(from, digest)
+    }
+}
+
+#[doc(hidden)]
+impl LineRefusal {
+    pub const EndTooFar: Self = Self::ExpiryTooFar;
+    pub const Differs: Self = Self::ValueConflict;
+}
+
+#[doc(hidden)]
+impl Lister {
+    pub async fn answer(
+        &self,
+        from: NodeNum,
+        epoch: Epoch,
+        scan: ScanRequest,
+    ) -> Result<PeerReply, PeerError> {
+        self.serve_scan(from, epoch, scan).await
+    }
+}
+
+#[doc(hidden)]
+impl Node {
+    pub async fn get_new(
+        &self,
+        get: Get,
+        timeout: Duration,
+        is_new: impl Fn(&ReadResult) -> bool,
+        deadline: Instant,
+    ) -> Result<ReadResult, Failure> {
+        self.long_poll(get, timeout, is_new, deadline).await
+    }
+
+    pub async fn get_waiting(
+        &self,
+        get: Get,
+        begin_wait: impl FnOnce() -> Instant,
+    ) -> Result<ReadResult, Failure> {
+        self.get_with_backpressure(get, begin_wait).await
+    }
+
+    pub async fn start_again(&self) {
+        self.restart_required().await
+    }
+
+    pub async fn replaced(&self) -> BootstrapError {
+        self.wait_until_replaced().await
+    }
+}
+
+#[doc(hidden)]
+impl NodeClock {
+    pub fn middle(&self) -> MedianTime {
+        self.median_time()
+    }
+
+    pub fn among(
+        routing: Arc<Routing>,
+        wall: Arc<dyn Clock>,
+        skew_max: Duration,
+        reserved: Hlc,
+    ) -> Arc<Self> {
+        Self::with_routing(routing, wall, skew_max, reserved)
+    }
+
+    pub fn is_compared(&self) -> bool {
+        self.has_peer_sample()
+    }
+
+    pub async fn compare(&self) {
+        self.wait_for_peer_sample().await
+    }
+
+    pub fn present_ms(&self) -> u64 {
+        self.conservative_now_ms()
+    }
+
+    pub async fn keep_reserved(self: Arc<Self>, store: Arc<dyn Store>) {
+        self.maintain_reservation(store).await
+    }
+
+    pub fn unheard(&self) -> Vec<NodeNum> {
+        self.unsampled_members()
+    }
+}
+
+#[doc(hidden)]
+impl NodeParts {
+    pub fn ask(
+        &self,
+        node: NodeNum,
+        request: PeerRequest,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
+        self.call_member(node, request, timeout)
+    }
+
+    pub fn ask_at(
+        &self,
+        address: &str,
+        request: PeerRequest,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
+        self.call_address(address, request, timeout)
+    }
+}
+
+#[doc(hidden)]
+impl PeerHealthTable {
+    pub fn picture(&self) -> Arc<ClusterHealthView> {
+        self.view()
+    }
+
+    pub fn returns(&self) -> Follower<BTreeMap<NodeNum, u64>> {
+        self.follow_recoveries()
+    }
+
+    pub fn gossip(&self, node: NodeNum, liveness: Liveness) {
+        self.set_liveness(node, liveness)
+    }
+
+    pub fn answered(&self, node: NodeNum, latency: Duration) {
+        self.on_reply(node, latency)
+    }
+}
+
+#[doc(hidden)]
+impl ReadPurpose {
+    pub const Part: Self = Self::Range;
+}
+
+#[doc(hidden)]
+impl Routing {
+    pub fn introduce(&self, peers: &dyn Peers, member: (NodeNum, InstanceId), mesh_address: &str) {
+        self.set_member_address(peers, member, mesh_address)
+    }
+
+    pub fn epoch_without(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
+        self.epoch_if_unlisted(node, instance)
+    }
+}
+
+#[doc(hidden)]
+impl TopologyConsensus {
+    pub async fn answer_vote(
+        &self,
+        epoch: Epoch,
+        ballot: Ballot,
+        proposal: Option<Arc<Topology>>,
+    ) -> Result<PeerReply, PeerError> {
+        self.handle_vote(epoch, ballot, proposal).await
+    }
+
+    pub async fn answer_replace(
+        &self,
+        epoch: Epoch,
+        newcomer: Announcement,
+        succeeds: Vec<InstanceId>,
+    ) -> Result<PeerReply, PeerError> {
+        self.handle_join_request(epoch, newcomer, succeeds).await
+    }
+}
+
+#[doc(hidden)]
+impl Watches {
+    pub async fn answer(
+        &self,
+        from: NodeNum,
+        epoch: Epoch,
+        request: ChangesRequest,
+    ) -> Result<PeerReply, PeerError> {
+        self.serve_changes(from, epoch, request).await
+    }
+}
