@@ -41,7 +41,7 @@ fn key(number: u64) -> Key {
 }
 
 fn slot_of(key: &Key) -> u8 {
-    key.token(TokenSeed::of(ClusterId(Uuid::from_u128(1)))).slot().0
+    key.token(TokenSeed::for_cluster(ClusterId(Uuid::from_u128(1)))).slot().0
 }
 
 // ------------------------------------------------------------------------------------------ shapes
@@ -333,7 +333,7 @@ fn under_way(
 ) -> Measured {
     let (sender, answers) = mpsc::channel();
     let tray: Arc<dyn Inbox> = Arc::new(Tray(sender));
-    let seed = TokenSeed::of(ClusterId(Uuid::from_u128(1)));
+    let seed = TokenSeed::for_cluster(ClusterId(Uuid::from_u128(1)));
     let mut sent = vec![Instant::now(); many as usize];
     let mut submit = |tag: u64, sent: &mut Vec<Instant>| {
         let request = next();

@@ -10,7 +10,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::str::FromStr;
 use std::time::Duration;
 
-use a3_types::units::{parse_duration, show_duration};
+use a3_types::units::{format_duration, parse_duration};
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 
@@ -140,7 +140,7 @@ pub(super) async fn wait_for<T>(
     tokio::time::timeout(limit, work).await.map_err(|_| {
         CliError::Unavailable(format!(
             "{description} has not finished within {}, and is still running",
-            show_duration(limit)
+            format_duration(limit)
         ))
     })?
 }

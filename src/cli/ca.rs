@@ -38,7 +38,7 @@ impl Ca {
         match self.command {
             CaCommand::New { file } => {
                 create(&file)?;
-                output::note(&format!(
+                output::print_note(&format!(
                     "Created {0}. Copy it to every node of the cluster, and start the nodes with \
                      CLUSTER_CA={0}",
                     file.display()

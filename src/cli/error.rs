@@ -124,9 +124,9 @@ impl CliError {
     pub(super) fn report(&self, as_json: bool) -> ExitCode {
         if as_json {
             // `eprintln!` would panic if stderr is closed, which would replace the exit code.
-            let _ = writeln!(std::io::stderr(), "{}", self.json());
+            let _ = writeln!(std::io::stderr(), "{}", self.to_json());
         } else {
-            super::output::note(&self.human_readable());
+            super::output::print_note(&self.human_readable());
         }
 
         ExitCode::from(self.code())
@@ -147,7 +147,7 @@ impl CliError {
     }
 
     /// Formats the error as one line of JSON, including the node's problem document, if any.
-    fn json(&self) -> String {
+    fn to_json(&self) -> String {
         let problem = match self {
             CliError::Refused(refused) => Some(&refused.problem),
             _ => None,
@@ -173,7 +173,7 @@ impl CliError {
 
         CliError::Refused(Box::new(RefusedRequest {
             error: Self::from_problem(status, &problem),
-            advice: advice(&problem),
+            advice: advice_for(&problem),
             problem,
         }))
     }
@@ -318,9 +318,9 @@ fn explain_topic(problem: &ProblemBody) -> Option<&'static str> {
 }
 
 /// Suggests a next step after an authentication failure, or when members are down.
-fn advice(problem: &ProblemBody) -> String {
+fn advice_for(problem: &ProblemBody) -> String {
     if problem.code == "needs-token" {
-        return format!("\n  {}", super::client::credentials::advice());
+        return format!("\n  {}", super::client::credentials::credentials_advice());
     }
     if problem.code == "not-ok-to-stop" {
         return STATUS_ADVICE.to_owned();
@@ -408,7 +408,7 @@ mod tests {
     #[test]
     fn json_error_has_the_exit_code_and_the_problem() {
         let json =
-            |error: CliError| serde_json::from_str::<serde_json::Value>(&error.json()).unwrap();
+            |error: CliError| serde_json::from_str::<serde_json::Value>(&error.to_json()).unwrap();
 
         let refused =
             json(CliError::from_response(412, br#"{"title":"T","outcome":"not_applied"}"#));

@@ -98,7 +98,7 @@ impl CreateToken {
         let client = Client::new();
         let request = client.send_json(Method::POST, &target.host, "/tokens", Some(body));
         let created: NewTokenBody = output::from_json(&block_on(request)?.json()?)?;
-        output::line(&created.token)
+        output::print_line(&created.token)
     }
 }
 
@@ -154,7 +154,7 @@ impl RevokeToken {
         let RevocationBody { id, informed, missing } = block_on(self.revoke())?;
 
         let informed: Vec<String> = informed.iter().map(ToString::to_string).collect();
-        output::line(&format!("revoked {id} on {}", informed.join(", ")))?;
+        output::print_line(&format!("revoked {id} on {}", informed.join(", ")))?;
         if missing.is_empty() {
             return Ok(());
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use toml::de::{DeTable, DeValue};
 
 use super::ConfigError;
-use super::nearest::nearest;
+use super::nearest::closest_setting;
 use super::table::{Setting, SettingKind, TABLE};
 
 const FORMAT_HELP: &str = "--config takes a TOML file with lowercase names, such as zone = \"a\". \
@@ -51,7 +51,7 @@ pub(super) fn parse(path: &Path, content: &str) -> Result<Vec<FileSetting>, Conf
 
 fn parse_entry(name: &str, value: &DeValue<'_>, line: usize) -> Result<FileSetting, String> {
     let Some(setting) = TABLE.iter().find(|setting| setting.file_key() == name) else {
-        return Err(match nearest(name).map(str::to_ascii_lowercase) {
+        return Err(match closest_setting(name).map(str::to_ascii_lowercase) {
             Some(suggestion) => format!("{name} is not a setting; did you mean {suggestion}?"),
             None => format!("{name} is not a setting"),
         });

@@ -4,7 +4,7 @@ use super::table::TABLE;
 
 /// Returns the setting name closest to `name`, ignoring case. It tolerates one typo in a short name
 /// and up to three in a long one.
-pub(super) fn nearest(name: &str) -> Option<&'static str> {
+pub(super) fn closest_setting(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_uppercase().replace('-', "_");
     let (distance, best) =
         TABLE.iter().map(|s| (strsim::osa_distance(&name, s.name), s.name)).min()?;
@@ -17,11 +17,11 @@ mod tests {
 
     #[test]
     fn nearest_finds_only_misspelled_settings() {
-        assert_eq!(nearest("REPLICATON_FACTOR"), Some("REPLICATION_FACTOR"));
-        assert_eq!(nearest("http-prot"), Some("HTTP_PORT"));
-        assert_eq!(nearest("seed"), Some("SEEDS"));
+        assert_eq!(closest_setting("REPLICATON_FACTOR"), Some("REPLICATION_FACTOR"));
+        assert_eq!(closest_setting("http-prot"), Some("HTTP_PORT"));
+        assert_eq!(closest_setting("seed"), Some("SEEDS"));
         for other in ["PATH", "HOME", "PORT", "HTTP_PROXY", "LANG", "TERM", "SHELL", "DEBUG"] {
-            assert_eq!(nearest(other), None, "{other}");
+            assert_eq!(closest_setting(other), None, "{other}");
         }
     }
 }

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use super::ConfigError;
 use super::file::{self, FileSetting};
-use super::nearest::nearest;
-use super::table::{Setting, SettingDefault, TABLE, setting};
+use super::nearest::closest_setting;
+use super::table::{Setting, SettingDefault, TABLE, find_setting};
 
 /// The sources of settings. The caller has already read the file and the environment.
 #[derive(Clone, Debug, Default)]
@@ -116,10 +116,10 @@ fn resolve(
 /// Returns a warning for a variable that looks like a misspelled setting. Short names are skipped:
 /// they often resemble variables of other programs.
 fn typo_warning(name: &str) -> Option<String> {
-    if name.len() < 6 || setting(name).is_some() {
+    if name.len() < 6 || find_setting(name).is_some() {
         return None;
     }
-    nearest(name).map(|suggestion| {
+    closest_setting(name).map(|suggestion| {
         format!("the environment variable {name} is not a setting; did you mean {suggestion}?")
     })
 }

@@ -7,7 +7,7 @@ use a3_types::limits::{
     MEMBERS_MAX, REPLICATION_FACTOR_MAX, VALUE_BYTES_CEILING, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
 use a3_types::memory::MEMORY_BYTES_MIN;
-use a3_types::units::{show_bytes, show_duration};
+use a3_types::units::{format_bytes, format_duration};
 
 /// The type of value that a setting accepts. All ranges are inclusive. Lists are comma-separated,
 /// may be empty, and can also be written as arrays in the settings file.
@@ -77,12 +77,12 @@ impl SettingKind {
             }
             SettingKind::Choice(words) => return words.join(" or "),
             SettingKind::Duration { min_ms, max_ms } => {
-                let min = show_duration(Duration::from_millis(min_ms));
-                let max = show_duration(Duration::from_millis(max_ms));
+                let min = format_duration(Duration::from_millis(min_ms));
+                let max = format_duration(Duration::from_millis(max_ms));
                 return format!("a duration with a unit, such as 30s, from {min} to {max}");
             }
             SettingKind::Bytes { min, max } => {
-                return format!("a size from {} to {}", show_bytes(min), show_bytes(max));
+                return format!("a size from {} to {}", format_bytes(min), format_bytes(max));
             }
             SettingKind::Text { bytes_max } => {
                 return format!("text of at most {bytes_max} bytes without control characters");
@@ -155,7 +155,7 @@ impl Setting {
 }
 
 /// Looks up a setting by the name of its environment variable.
-pub fn setting(name: &str) -> Option<&'static Setting> {
+pub fn find_setting(name: &str) -> Option<&'static Setting> {
     TABLE.iter().find(|s| s.name == name)
 }
 
@@ -346,3 +346,7 @@ impl SettingKind {
         self.describe_values()
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use find_setting as setting;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use a3_protocol::repair::purge::seal_age_ms;
 use a3_protocol::topology::bootstrap::JoinMode;
 use a3_types::limits::ADDRESS_BYTES_MAX;
-use a3_types::units::show_duration;
+use a3_types::units::format_duration;
 
 use super::raw::{Origin, RawConfig};
 use super::reader::SettingReader;
@@ -151,8 +151,8 @@ fn warnings(raw: &RawConfig, config: &Config) -> Vec<String> {
         warnings.push(format!(
             "GC_GRACE is {}, less than {}: a deleted value may reappear after a slow write or with \
              skewed clocks",
-            show_duration(config.gc_grace),
-            show_duration(safe_grace)
+            format_duration(config.gc_grace),
+            format_duration(safe_grace)
         ));
     }
     warnings

@@ -64,7 +64,7 @@ pub(super) struct BackupBytes(Vec<u8>);
     ),
 )]
 async fn backup(State(api): Api, _: NoParameters) -> Result<Response, Problem> {
-    let Backup { about, bytes, sha256, chunks } = api.node.backup().await.map_err(problem_of)?;
+    let Backup { about, bytes, sha256, chunks } = api.node.backup().await.map_err(to_problem)?;
     let chunks = stream::unfold(chunks, |mut chunks| async {
         chunks.recv().await.map(|chunk| (chunk, chunks))
     });
@@ -86,7 +86,7 @@ fn file_name(about: &BackupMetadata) -> String {
     format!("a3-{}-{}-{time}.db", about.node, about.cluster)
 }
 
-fn problem_of(error: BackupError) -> Problem {
+fn to_problem(error: BackupError) -> Problem {
     let code = match &error {
         BackupError::Busy => Code::BackupRunning,
         BackupError::NotReady(_) => Code::NotReady,

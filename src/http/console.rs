@@ -30,9 +30,9 @@ use super::request::query::NoParameters;
 
 /// The page may load its own files and send requests to its own node. Trusted types keep its
 /// scripts from turning text into markup, except for the diagram that `dev/stage.js` shows.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
-    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
-    require-trusted-types-for 'script'; trusted-types timeline";
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types timeline";
 
 #[derive(Debug)]
 struct Asset {
@@ -159,7 +159,7 @@ fn respond(asset: &Asset, request_headers: &HeaderMap) -> Response {
     headers.insert(ETAG, etag);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
     if asset.content_type == HTML {
         headers.insert(VARY, HeaderValue::from_static("accept"));

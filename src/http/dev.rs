@@ -61,5 +61,5 @@ fn panel(api: &ApiState, request: &Request) -> Result<Arc<dyn DevPanel>, Problem
         return Err(Problem::new(Code::CrossSite, "only pages served by this node may use /dev"));
     }
 
-    api.dev.clone().ok_or_else(|| Problem::of(Code::NoSuchPage))
+    api.dev.clone().ok_or_else(|| Problem::from_code(Code::NoSuchPage))
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::kv::batch::ReadOnlyBatch;
 use super::options::{DevPanel, Options};
-use super::request::key::key_of_path;
+use super::request::key::key_from_path;
 use super::server::accept::LostResponse;
 use super::server::audit::redact_token;
 use super::server::sites::{is_from_other_site, is_safe};
@@ -76,7 +76,7 @@ pub(super) struct DevClients {
 
 impl DevClients {
     /// Returns `None` unless `a3 dev` started this node.
-    pub(super) fn of(options: &Options) -> Option<Arc<Self>> {
+    pub(super) fn from_options(options: &Options) -> Option<Arc<Self>> {
         Some(Arc::new(Self {
             panel: options.dev.clone()?,
             origins: options.cors_origins.clone(),
@@ -115,9 +115,9 @@ impl DevClients {
     }
 
     fn record_drop(&self, uri: &Uri, response: &Response) -> Option<()> {
-        let key = key_of_path(uri.path()).ok()?;
+        let key = key_from_path(uri.path()).ok()?;
         let etag = response.headers().get(ETAG)?.to_str().ok()?;
-        self.panel.recorder()?.response_dropped(&key, etag.trim_matches('"').parse().ok()?);
+        self.panel.recorder()?.record_dropped_response(&key, etag.trim_matches('"').parse().ok()?);
         Some(())
     }
 

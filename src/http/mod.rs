@@ -122,7 +122,7 @@ pub struct Service {
 impl Handler for Service {
     async fn handle(&self, request: Request) -> Response {
         let is_http_1 = request.version() <= Version::HTTP_11;
-        let hint_request = kv::route::RouteHintRequest::of(&request);
+        let hint_request = kv::route::RouteHintRequest::from_request(&request);
         let has_deadline = request.headers().contains_key(&A3_DEADLINE);
         let dev = self.dev.as_ref().and_then(|dev| Some((dev, dev.on_request(&request)?)));
 
@@ -153,7 +153,9 @@ impl Service {
             ($handler:path) => {{
                 let api = State(Arc::clone(&self.api));
                 let handler = async |request| $handler(api, request).await.into_response();
-                return with_length(Box::pin(handle(&self.middleware, request, handler)).await);
+                return with_content_length(
+                    Box::pin(handle(&self.middleware, request, handler)).await,
+                );
             }};
         }
 
@@ -181,7 +183,7 @@ impl Service {
         }
         if response.status() == StatusCode::METHOD_NOT_ALLOWED {
             response::suggest_allowed_methods(&method, &mut response);
-            return with_length(response);
+            return with_content_length(response);
         }
         response
     }
@@ -197,7 +199,7 @@ fn unrouted_methods(path: &str) -> &'static [u8] {
 }
 
 /// Sets the Content-Length, as the router does. hyper sets it only in some cases.
-fn with_length(mut response: Response) -> Response {
+fn with_content_length(mut response: Response) -> Response {
     if let Some(length) = response.body().size_hint().exact() {
         response.headers_mut().entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
@@ -238,7 +240,7 @@ pub fn service(
     });
 
     let mut router = router(options).with_state(api.clone());
-    let cors = cors(&options.cors_origins);
+    let cors = cors_layer(&options.cors_origins);
     let has_cors = cors.is_some();
     if let Some(cors) = cors {
         router = router.layer(cors);
@@ -246,7 +248,13 @@ pub fn service(
 
     let layer =
         axum::middleware::from_fn_with_state(Arc::clone(&middleware), server::middleware::layer);
-    Service { middleware, api, has_cors, router: router.layer(layer), dev: DevClients::of(options) }
+    Service {
+        middleware,
+        api,
+        has_cors,
+        router: router.layer(layer),
+        dev: DevClients::from_options(options),
+    }
 }
 
 /// Combines the documented API with the routes that are not in the OpenAPI document.
@@ -279,7 +287,7 @@ fn routes() -> OpenApiRouter<Arc<ApiState>> {
 
     // The rest is never compressed: values are returned exactly as they were stored, watch events
     // must not wait in the compressor's buffer, and backups need their Content-Length.
-    OpenApiRouter::with_openapi(openapi::base())
+    OpenApiRouter::with_openapi(openapi::base_document())
         .merge(kv::routes())
         .merge(kv::tfstate::routes())
         .merge(kv::watch::routes())
@@ -287,7 +295,7 @@ fn routes() -> OpenApiRouter<Arc<ApiState>> {
         .merge(compressed_routes)
 }
 
-fn cors(origins: &[String]) -> Option<CorsLayer> {
+fn cors_layer(origins: &[String]) -> Option<CorsLayer> {
     let origins: Vec<HeaderValue> =
         origins.iter().filter_map(|origin| HeaderValue::from_str(origin).ok()).collect();
     if origins.is_empty() {

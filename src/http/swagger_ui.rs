@@ -16,14 +16,14 @@ use super::problem::{Code, Problem};
 /// The content security policy of Swagger UI. Unlike the console's, it allows inline styles and the
 /// icons in the style sheet. Swagger UI turns the description into markup, which trusted types
 /// would forbid.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; \
-    img-src 'self' data: blob:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
-    frame-ancestors 'none'";
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; \
+    style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; connect-src 'self'; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 pub(super) fn routes() -> Router<Arc<ApiState>> {
     // The redirect is relative so that it also works behind a proxy with a path prefix.
     let redirect = async || Redirect::to("swagger-ui/");
-    let add_policy = async |page: Response| ([(CONTENT_SECURITY_POLICY, POLICY)], page);
+    let add_policy = async |page: Response| ([(CONTENT_SECURITY_POLICY, CONTENT_POLICY)], page);
 
     Router::new()
         .route("/docs", get(redirect))

@@ -20,7 +20,7 @@ use super::request::parameter::TTL;
 use super::request::query::NoParameters;
 use super::request::sender::TokenHolder;
 use super::server::audit::TokenChange;
-use super::server::credentials::token_of;
+use super::server::credentials::extract_token;
 use super::{Api, ApiState};
 use crate::rest::tokens::{
     MissingMemberBody, NewTokenBody, RevocationBody, TOKENS_PER_RESTORE_MAX, TokenBody, TokensBody,
@@ -45,7 +45,7 @@ async fn create(
     _: NoParameters,
     request: Request,
 ) -> Result<(StatusCode, Extension<TokenChange>, Json<NewTokenBody>), Problem> {
-    let creator = TokenHolder::of(request.extensions());
+    let creator = TokenHolder::from_extensions(request.extensions());
     let signer = signer_for(&api, &request);
     let (name, grants, ttl) =
         parse_token_request(&api.bodies.read(request.into_body()).await?.bytes)?;
@@ -65,7 +65,7 @@ async fn create(
 /// that is being retired could create one that outlives that CA.
 fn signer_for(api: &ApiState, request: &Request) -> Option<TokenSigner> {
     let signers = api.tokens.as_ref()?;
-    let token = token_of(request).ok()??;
+    let token = extract_token(request).ok()??;
     signers.signer_of(&token)
 }
 
@@ -105,8 +105,8 @@ async fn restore(
     _: NoParameters,
     request: Request,
 ) -> Result<Json<TokensBody>, Problem> {
-    let creator = TokenHolder::of(request.extensions()).ok_or_else(no_ca)?;
-    let mut fields = JsonFields::of_body(&api.bodies.read(request.into_body()).await?.bytes)?;
+    let creator = TokenHolder::from_extensions(request.extensions()).ok_or_else(no_ca)?;
+    let mut fields = JsonFields::from_body(&api.bodies.read(request.into_body()).await?.bytes)?;
     let cluster = api.node.identity().cluster;
     let entries = fields.take("tokens", None, "up to 100 tokens from GET /tokens", |value| {
         let tokens: Vec<TokenBody> = serde_json::from_value(value).ok()?;
@@ -152,7 +152,8 @@ async fn revoke(
         return Err(Problem::new(Code::NoSuchToken, detail));
     };
 
-    let informed = api.node.access().revoke(&id, token).await.map_err(|error| problem(&error))?;
+    let informed =
+        api.node.access().revoke(&id, token).await.map_err(|error| to_problem(&error))?;
 
     let missing = informed.missing.into_iter();
     let body = RevocationBody {
@@ -169,17 +170,17 @@ async fn revoke(
 }
 
 fn no_ca() -> Problem {
-    Problem::of(Code::NoClusterCa)
+    Problem::from_code(Code::NoClusterCa)
 }
 
 fn problem_for(creator: &TokenHolder, error: AccessError) -> Problem {
     match error {
         AccessError::Creator(reason) => creator.rejection(reason),
-        error => problem(&error),
+        error => to_problem(&error),
     }
 }
 
-fn problem(error: &AccessError) -> Problem {
+fn to_problem(error: &AccessError) -> Problem {
     let problem = |code| Problem::new(code, error.to_string());
     let unavailable = |informed: &Acknowledgements, required| {
         let failed: Vec<_> = informed.missing.clone().into_iter().collect();
@@ -266,7 +267,7 @@ struct WantedToken {
 }
 
 fn parse_token_request(body: &[u8]) -> Result<(String, Grants, Option<Ttl>), Problem> {
-    let mut fields = JsonFields::of_body(body)?;
+    let mut fields = JsonFields::from_body(body)?;
     let name = fields.take("name", None, "a string", |value| value.as_str().map(str::to_owned));
 
     let expected = "a list of at most 32 strings";

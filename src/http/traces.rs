@@ -23,7 +23,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::problem::{Code, Problem};
-use super::request::key::{key_of_path, percent_decoded};
+use super::request::key::{key_from_path, percent_decode};
 use super::request::parameter::{FLAG, PREFIX};
 use super::request::query::{NoParameters, parameters};
 use super::request::sender::TokenHolder;
@@ -31,7 +31,7 @@ use super::request::shares::{Requester, RequesterId};
 use super::response::A3_STRICT;
 use super::{Api, ApiState};
 use crate::rest::traces::{TraceBody, TraceStepBody, TracesBody};
-use crate::rest::{encode_key, names};
+use crate::rest::{encode_key, node_names};
 
 pub(super) const TRACE_HELP: &str = "Records a trace of this request without changing the \
     response. To retrieve the trace, call `GET /traces/{id}` on the same node with the response's \
@@ -81,14 +81,14 @@ impl RecentTraces {
         if !wants_trace(request) {
             return None;
         }
-        let key = key_of_path(request.uri().path()).ok()?;
+        let key = key_from_path(request.uri().path()).ok()?;
         let id = id.to_str().ok()?.to_owned();
 
         let node = self.node.identity().node;
         let recorder = Recorder::new(node);
         self.insert(TracedRequest {
             id,
-            sender: Requester::of(request.extensions()).name(),
+            sender: Requester::from_extensions(request.extensions()).name(),
             node,
             method: request.method().clone(),
             key,
@@ -133,7 +133,7 @@ pub(super) fn record_response(recorder: &Recorder, response: &Response) {
         Some(remark) => format!("sent to the client: {remark}"),
         None => "sent to the client".to_owned(),
     };
-    recorder.respond(response.status().as_u16(), &detail);
+    recorder.record_response(response.status().as_u16(), &detail);
 }
 
 /// List recent traces
@@ -150,7 +150,7 @@ async fn list(State(api): Api, uri: Uri) -> Result<Json<TracesBody>, Problem> {
 
     let prefix = params.prefix.unwrap_or_default();
     let requests = api.traces.matching(|request| request.key.as_bytes().starts_with(&prefix));
-    Ok(Json(TracesBody { traces: requests.iter().map(|request| request.document()).collect() }))
+    Ok(Json(TracesBody { traces: requests.iter().map(|request| request.to_document()).collect() }))
 }
 
 /// Get a trace
@@ -171,9 +171,9 @@ async fn trace(
     request: Parts,
 ) -> Result<Json<TraceBody>, Problem> {
     let id = request.uri.path().strip_prefix("/traces/").unwrap_or_default();
-    let id = percent_decoded(id.as_bytes()).unwrap_or_default();
-    let holder = TokenHolder::of(&request.extensions);
-    let sender = Requester::of(&request.extensions).name();
+    let id = percent_decode(id.as_bytes()).unwrap_or_default();
+    let holder = TokenHolder::from_extensions(&request.extensions);
+    let sender = Requester::from_extensions(&request.extensions).name();
     let check_access = |key| holder.as_ref().map_or(Ok(()), |holder| holder.check(key, false));
 
     // Several clients may have used this ID. Prefer the client's own trace, and otherwise the
@@ -182,14 +182,14 @@ async fn trace(
     let traced = candidates
         .iter()
         .min_by_key(|traced| (traced.sender != sender, check_access(&traced.key).is_err()));
-    let traced = traced.ok_or_else(|| Problem::of(Code::NoSuchTrace))?;
+    let traced = traced.ok_or_else(|| Problem::from_code(Code::NoSuchTrace))?;
 
     check_access(&traced.key)?;
-    Ok(Json(traced.document()))
+    Ok(Json(traced.to_document()))
 }
 
 impl TracedRequest {
-    fn document(&self) -> TraceBody {
+    fn to_document(&self) -> TraceBody {
         let RecordedSteps { steps, dropped, status, is_complete } = self.recording.read();
         let participants = steps.iter().flat_map(|step| [Some(step.node), step.peer]).flatten();
         let others: BTreeSet<NodeNum> = participants.filter(|node| *node != self.node).collect();
@@ -205,7 +205,7 @@ impl TracedRequest {
             status,
             complete: is_complete,
             dropped_steps: dropped,
-            nodes: names([&self.node].into_iter().chain(&others)),
+            nodes: node_names([&self.node].into_iter().chain(&others)),
             steps: steps.into_iter().map(step_document).collect(),
         }
     }

@@ -26,7 +26,7 @@ use tonic::Extensions;
 use tonic::transport::server::Connected;
 
 use super::Options;
-use super::endpoint::{MeshStream, send_promptly};
+use super::endpoint::{MeshStream, set_low_latency};
 use crate::security::{HandshakeError, MemberTls, begins_with_tls};
 
 /// How long to back off after `accept` fails.
@@ -59,7 +59,7 @@ pub(super) struct CertifiedInstance(Option<InstanceId>);
 
 impl CertifiedInstance {
     /// Returns the caller of a request.
-    pub(super) fn of(extensions: &Extensions) -> Self {
+    pub(super) fn from_extensions(extensions: &Extensions) -> Self {
         extensions.get().copied().unwrap_or_default()
     }
 
@@ -75,7 +75,7 @@ impl CertifiedInstance {
 /// Yields incoming connections, keeping at most `options.connections_max` open and closing the
 /// excess immediately. Each connection must finish its handshake and send the HTTP/2 preface within
 /// `options.greeting_timeout`.
-pub(super) fn connections(
+pub(super) fn accept_connections(
     listener: TcpListener,
     options: &Options,
 ) -> impl Stream<Item = io::Result<AcceptedConnection>> + use<> {
@@ -152,7 +152,7 @@ fn accept_sockets(
                 match listener.accept().await {
                     Ok((stream, peer)) => match Arc::clone(&permits).try_acquire_owned() {
                         Ok(permit) => {
-                            send_promptly(&stream);
+                            set_low_latency(&stream);
                             return Some((IncomingSocket { stream, peer, permit }, listener));
                         }
                         Err(_) => warnings.warn(&format!(
@@ -184,12 +184,12 @@ async fn negotiate_tls(
         return Ok((Either::Left(stream), CertifiedInstance(None)));
     }
 
-    refuse_plain(stream).await;
+    reject_plaintext(stream).await;
     Err(HandshakeError::NoTls)
 }
 
 /// Sends an HTTP/2 error to tell a plaintext caller that this port requires TLS.
-async fn refuse_plain(mut stream: TcpStream) {
+async fn reject_plaintext(mut stream: TcpStream) {
     // The caller may be gone already.
     if stream.write_all(TLS_REQUIRED).await.is_ok() && stream.shutdown().await.is_ok() {
         // Closing a connection with unread bytes resets it, and the caller could miss the reply.
@@ -339,7 +339,7 @@ mod tests {
             }
         };
 
-        let mut accepted = pin!(connections(listener, &options));
+        let mut accepted = pin!(accept_connections(listener, &options));
         let both = async { tokio::join!(accepted.next(), callers) };
         assert!(timeout(6 * TEST_TIMEOUT, both).await.unwrap().0.unwrap().is_ok());
     }
@@ -353,7 +353,7 @@ mod tests {
             greeting_timeout: Duration::from_millis(200),
             ..Options::default()
         };
-        let mut accepted = pin!(connections(listener, &options));
+        let mut accepted = pin!(accept_connections(listener, &options));
 
         let mut client = TcpStream::connect(address).await.unwrap();
         let mut first = accepted.next().await.unwrap().unwrap();

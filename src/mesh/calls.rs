@@ -68,7 +68,7 @@ impl UnaryCalls {
         let sent_at = Instant::now();
         let handler = self.shared.handler().ok_or(PeerError::Unreachable)?;
         let mut client = endpoint::client(pooled.channel.clone());
-        let header = Some(wire::header(&handler.header(instance), instance));
+        let header = Some(wire::write_header(&handler.header(instance), instance));
         let metrics = &self.shared.metrics;
 
         /// Makes one call. Repair calls also pass the `Metrics` methods that count the request and
@@ -78,7 +78,8 @@ impl UnaryCalls {
                 let mut message: proto::$message = CallMessage::write(request.clone())?;
                 message.header = header;
                 $(metrics.$sent(&message);)?
-                let reply = client.$call(message).await.map_err(|status| status::error(&status))?;
+                let reply =
+                    client.$call(message).await.map_err(|status| status::to_peer_error(&status))?;
                 let mut reply = reply.into_inner();
                 $(metrics.$received(&reply);)?
                 (reply.header.take(), wire::read_reply(&request, reply))
@@ -102,19 +103,19 @@ impl UnaryCalls {
             }
             PeerRequest::Propose { .. } => send!(propose(ProposeRequest)),
             PeerRequest::GetChunkHash { .. } => {
-                send!(get_chunk_hash(ChunkHashRequest), repair_sent, repair_received)
+                send!(get_chunk_hash(ChunkHashRequest), record_repair_sent, record_repair_received)
             }
             PeerRequest::FetchRange(_) => {
-                send!(fetch_range(RangeRequest), repair_sent, repair_received)
+                send!(fetch_range(RangeRequest), record_repair_sent, record_repair_received)
             }
             PeerRequest::CompareSlot { .. } | PeerRequest::FetchSlot { .. } => {
-                send!(fetch_slot(SlotRequest), repair_sent, repair_received)
+                send!(fetch_slot(SlotRequest), record_repair_sent, record_repair_received)
             }
             PeerRequest::FetchResults { .. } => {
-                send!(fetch_results(ResultsRequest), repair_sent, repair_received)
+                send!(fetch_results(ResultsRequest), record_repair_sent, record_repair_received)
             }
             PeerRequest::Converge { .. } => {
-                send!(converge(ConvergeRequest), repair_sent, repair_received)
+                send!(converge(ConvergeRequest), record_repair_sent, record_repair_received)
             }
             PeerRequest::CatchUp { .. } => send!(catch_up(CatchUpRequest)),
             PeerRequest::Purge { .. } => send!(purge(PurgeRequest)),
@@ -139,7 +140,7 @@ impl UnaryCalls {
     fn channels_for(&self, request: &PeerRequest) -> (&Channels, usize) {
         match request {
             PeerRequest::Propose { proposal, trace, .. } => {
-                (&self.proposals, message_size::of_proposal(proposal, trace.as_deref()))
+                (&self.proposals, message_size::proposal_size(proposal, trace.as_deref()))
             }
             PeerRequest::GetChunkHash { .. }
             | PeerRequest::FetchRange(_)
@@ -147,9 +148,9 @@ impl UnaryCalls {
             | PeerRequest::FetchSlot { .. }
             | PeerRequest::FetchResults { .. }
             | PeerRequest::Purge { .. }
-            | PeerRequest::Converge { .. } => (&self.repair, message_size::of_repair(request)),
+            | PeerRequest::Converge { .. } => (&self.repair, message_size::repair_size(request)),
             PeerRequest::Scan { .. } => (&self.listings, message_size::SCAN_BYTES),
-            PeerRequest::Changes { ask, .. } => (&self.watches, message_size::of_changes(ask)),
+            PeerRequest::Changes { ask, .. } => (&self.watches, message_size::changes_size(ask)),
             _ => (&self.control, 0),
         }
     }

@@ -97,7 +97,7 @@ impl Peers for MeshPeers {
             None => Err((reply_to, PeerError::Unreachable)),
         };
         if let Err((reply_to, error)) = result {
-            self.shared.metrics.failed(&error);
+            self.shared.metrics.record_failure(&error);
             reply_to.send(Err(error));
         }
     }
@@ -115,7 +115,7 @@ impl Peers for MeshPeers {
             Destination::Member(node) => {
                 let peer = self.peer(node);
                 if let Some(bytes) = forwards::size_on_stream(&request)
-                    && let Some(peer) = peer.as_ref().filter(|peer| peer.takes_proposals())
+                    && let Some(peer) = peer.as_ref().filter(|peer| peer.accepts_proposals())
                 {
                     let peer = Arc::clone(peer);
                     let shared = Arc::clone(&self.shared);
@@ -195,7 +195,7 @@ impl MeshPeers {
         let peers: Vec<_> = self.peers.read().values().cloned().collect();
         let now = Instant::now();
         for peer in peers {
-            let (overdue, is_up) = peer.overdue(now);
+            let (overdue, is_up) = peer.take_overdue(now);
             self.shared.fail(overdue.sent, &PeerError::TimedOut);
 
             // Callers rely on the error to tell that these requests were never sent.

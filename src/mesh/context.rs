@@ -59,7 +59,7 @@ impl MeshContext {
     /// Completes all requests with the same error.
     pub(super) fn fail(&self, reply_to: Vec<ReplyTo>, error: &PeerError) {
         for reply_to in reply_to {
-            self.metrics.failed(error);
+            self.metrics.record_failure(error);
             reply_to.send(Err(error.clone()));
         }
     }

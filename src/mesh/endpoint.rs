@@ -119,14 +119,14 @@ async fn connect(uri: Uri, timeout: Duration) -> Result<TcpStream, BoxError> {
     connector.set_reuse_address(true);
 
     let stream = connector.call(uri).await?.into_inner();
-    send_promptly(&stream);
+    set_low_latency(&stream);
     Ok(stream)
 }
 
 /// Keeps the kernel from delaying small messages, either through Nagle's algorithm or behind
 /// megabytes of buffered values. On a slow link, a delayed ping would time out and close the
 /// connection.
-pub(super) fn send_promptly(stream: &TcpStream) {
+pub(super) fn set_low_latency(stream: &TcpStream) {
     // These fail only if the connection is already closed, which its reader will notice.
     let _ = stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
@@ -196,7 +196,7 @@ mod tests {
             results: Default::default(),
         };
 
-        let reply = replica::reply(
+        let reply = replica::write_reply(
             1,
             Ok(ReplicaReply::Promised(Box::new(promise))),
             &mut LastTopology::default(),

@@ -58,7 +58,7 @@ pub(super) struct MessageSize {
     pub(super) bytes: usize,
 }
 
-pub(super) fn of_call(call: &ReplicaCall) -> MessageSize {
+pub(super) fn call_size(call: &ReplicaCall) -> MessageSize {
     let (content, extra) = match &call.request {
         ReplicaRequest::Read { .. } => (0, 0),
         ReplicaRequest::Prepare { results_of, .. } => {
@@ -73,14 +73,14 @@ pub(super) fn of_call(call: &ReplicaCall) -> MessageSize {
         }
     };
 
-    let extra = extra + of_trace(call.trace.as_deref());
+    let extra = extra + trace_size(call.trace.as_deref());
     MessageSize {
         content,
         bytes: REQUEST_BYTES + call.request.key().as_bytes().len() + content + extra,
     }
 }
 
-pub(super) fn of_reply(result: &ReplicaResult) -> MessageSize {
+pub(super) fn reply_size(result: &ReplicaResult) -> MessageSize {
     let (content, extra) = match result {
         Ok(ReplicaReply::Record { record, .. }) => (content_bytes(record.as_ref()), 0),
         Ok(ReplicaReply::Promised(promise)) => {
@@ -103,7 +103,7 @@ pub(super) fn of_reply(result: &ReplicaResult) -> MessageSize {
 }
 
 /// Returns the size of a proposal in bytes.
-pub(super) fn of_proposal(proposal: &Proposal, trace: Option<&Trace>) -> usize {
+pub(super) fn proposal_size(proposal: &Proposal, trace: Option<&Trace>) -> usize {
     let Condition { if_match, if_none_match, .. } = &proposal.condition;
     let tags = |tags: &Option<EntityTags>| match tags {
         Some(EntityTags::Of(versions)) => versions.len() * VERSION_BYTES,
@@ -115,16 +115,16 @@ pub(super) fn of_proposal(proposal: &Proposal, trace: Option<&Trace>) -> usize {
         + proposal.key.as_bytes().len()
         + proposal.edit.size()
         + tag_bytes
-        + of_trace(trace)
+        + trace_size(trace)
 }
 
-fn of_trace(trace: Option<&Trace>) -> usize {
+fn trace_size(trace: Option<&Trace>) -> usize {
     trace.map_or(0, |t| TRACE_BYTES + t.request_id().len() + t.traceparent().map_or(0, str::len))
 }
 
 /// Returns the size of a repair call and its reply, in bytes. The reply is the larger part. Returns
 /// 0 for any other call.
-pub(super) fn of_repair(request: &PeerRequest) -> usize {
+pub(super) fn repair_size(request: &PeerRequest) -> usize {
     let extra = match request {
         PeerRequest::GetChunkHash { spans, .. } => spans.len() * SPAN_BYTES,
         PeerRequest::FetchRange(comparison) => {
@@ -146,7 +146,7 @@ pub(super) fn of_repair(request: &PeerRequest) -> usize {
 
 /// Returns the size of a `Changes` call and its reply, in bytes. If a single key is watched, the
 /// reply contains at most one change.
-pub(super) fn of_changes(request: &ChangesRequest) -> usize {
+pub(super) fn changes_size(request: &ChangesRequest) -> usize {
     let changes = match request.watched {
         WatchFilter::One(_) => 0,
         WatchFilter::Prefix(_) => CHANGES_BYTES_MAX + CHANGES_PAGE_MAX * CHANGE_BYTES,
@@ -195,21 +195,21 @@ mod tests {
     proptest! {
         #[test]
         fn requests_fit_computed_size(id: u64, call in call()) {
-            let size = of_call(&call);
-            let request = replica::request(id, call);
+            let size = call_size(&call);
+            let request = replica::write_request(id, call);
             prop_assert!(request.encoded_len() + LIST_ITEM_OVERHEAD <= size.bytes);
         }
 
         #[test]
         fn replies_fit_computed_size(id: u64, result in replica_result()) {
-            let size = of_reply(&result);
-            let reply = replica::reply(id, result, &mut LastTopology::default());
+            let size = reply_size(&result);
+            let reply = replica::write_reply(id, result, &mut LastTopology::default());
             prop_assert!(reply.encoded_len() + LIST_ITEM_OVERHEAD <= size.bytes);
         }
 
         #[test]
         fn proposals_fit_computed_size(proposal in proposal(), timeout_ms: u64, trace in trace()) {
-            let size = of_proposal(&proposal, trace.as_deref());
+            let size = proposal_size(&proposal, trace.as_deref());
             let request = PeerRequest::Propose {
                 proposal: Box::new(proposal),
                 timeout_ms,
@@ -229,7 +229,7 @@ mod tests {
             let digests = vec![Digest(u64::MAX); spans.len() * Span::FANOUT];
             let hashes = PeerReply::ChunkHashes(ChunkHashes { left_out, digests });
             let request = PeerRequest::GetChunkHash { epoch, left_out, spans };
-            let size = of_repair(&request);
+            let size = repair_size(&request);
             let request = wire_size::<proto::ChunkHashRequest>(request);
             prop_assert!(request + wire_size::<proto::ChunkHashReply>(hashes) <= size);
 
@@ -243,7 +243,7 @@ mod tests {
 
             let records = if comparison.names_only { 0 } else { MESH_MESSAGE_BYTES_MAX };
             let request = PeerRequest::FetchRange(comparison);
-            let size = of_repair(&request);
+            let size = repair_size(&request);
             prop_assert!(wire_size::<proto::RangeRequest>(request) + reply + records <= size);
         }
     }
@@ -253,19 +253,19 @@ mod tests {
         let epoch = Epoch(u64::MAX);
         let slot = Slot(255);
         let after = Some(Key::new(vec![1; KEY_BYTES_MAX]).unwrap());
-        let leaves = LeafSet::of([255]);
+        let leaves = LeafSet::from_positions([255]);
         let request = PeerRequest::FetchSlot { epoch, slot, leaves, after };
 
-        let size = of_repair(&request);
+        let size = repair_size(&request);
         assert!(wire_size::<proto::SlotRequest>(request) + MESH_MESSAGE_BYTES_MAX <= size);
-        assert_eq!(of_repair(&PeerRequest::Topology), 0);
+        assert_eq!(repair_size(&PeerRequest::Topology), 0);
     }
 
     #[test]
     fn slot_comparison_size_includes_reply() {
         let digests = vec![Digest(u64::MAX); Leaf::PER_SLOT];
         let request = PeerRequest::CompareSlot { epoch: Epoch(u64::MAX), slot: Slot(255), digests };
-        let size = of_repair(&request);
+        let size = repair_size(&request);
         let reply = PeerReply::SlotCompared { differing: LeafSet::ALL, floor: Floor::default() };
         let reply = wire_size::<proto::SlotReply>(reply);
         assert!(wire_size::<proto::SlotRequest>(request) + reply + 256 <= size);
@@ -297,7 +297,7 @@ mod tests {
                 scrubbed_ms: max,
             };
             let reply = wire_size::<proto::ConvergeReply>(PeerReply::Convergence(Box::new(reply)));
-            let size = of_repair(&PeerRequest::Converge { with: NodeNum(u16::MAX), look });
+            let size = repair_size(&PeerRequest::Converge { with: NodeNum(u16::MAX), look });
 
             assert!(reply <= size, "{look:?}: {reply} {size}");
             assert!(
@@ -310,11 +310,11 @@ mod tests {
     #[test]
     fn register_records_determine_lane() {
         let half = SMALL_VALUE_BYTES_MAX / 2 + 1;
-        let lane = |size: MessageSize| Lane::of(size.content);
-        assert_eq!(lane(of_call(&accept("k", vec![0; SMALL_VALUE_BYTES_MAX]))), Lane::Small);
-        assert_eq!(lane(of_call(&accept("k", vec![0; SMALL_VALUE_BYTES_MAX + 1]))), Lane::Large);
+        let lane = |size: MessageSize| Lane::for_size(size.content);
+        assert_eq!(lane(call_size(&accept("k", vec![0; SMALL_VALUE_BYTES_MAX]))), Lane::Small);
+        assert_eq!(lane(call_size(&accept("k", vec![0; SMALL_VALUE_BYTES_MAX + 1]))), Lane::Large);
 
-        let promise = |accepted, stored| of_reply(&Ok(promised(accepted, stored)));
+        let promise = |accepted, stored| reply_size(&Ok(promised(accepted, stored)));
         assert_eq!(
             lane(promise(Some(vec![1; half]), Some(vec![1; half]))),
             Lane::Small,
@@ -326,6 +326,6 @@ mod tests {
         assert_eq!(lane(promise(None, None)), Lane::Small);
 
         let old = Ok(ReplicaReply::WrongEpoch { topology: Arc::new(topology(3)) });
-        assert!(of_reply(&old).bytes > TOPOLOGY_BYTES);
+        assert!(reply_size(&old).bytes > TOPOLOGY_BYTES);
     }
 }

@@ -34,9 +34,9 @@ pub(super) struct Metrics {
     bytes_received: Counter,
     repair_sent: Counter,
     repair_received: Counter,
-    batch: Histogram,
+    batch_size: Histogram,
     /// Time from queueing a request to its reply.
-    pub(super) seconds: Histogram,
+    pub(super) duration_seconds: Histogram,
     errors: [Counter; REASONS.len()],
 }
 
@@ -86,38 +86,38 @@ impl Default for Metrics {
             bytes_received,
             repair_sent,
             repair_received,
-            batch: metrics::histogram(MESH_BATCH, &[]),
-            seconds: metrics::histogram(PEER_SECONDS, &[]),
+            batch_size: metrics::histogram(MESH_BATCH, &[]),
+            duration_seconds: metrics::histogram(PEER_SECONDS, &[]),
             errors: REASONS.map(|reason| metrics::counter(MESH_ERRORS, &[("reason", reason)])),
         }
     }
 }
 
 impl Metrics {
-    pub(super) fn sent(&self, message: &impl Message) {
+    pub(super) fn record_sent(&self, message: &impl Message) {
         self.messages_sent.increment(1);
         self.bytes_sent.increment(message.encoded_len() as u64);
     }
 
-    pub(super) fn received(&self, message: &impl Message) {
+    pub(super) fn record_received(&self, message: &impl Message) {
         self.messages_received.increment(1);
         self.bytes_received.increment(message.encoded_len() as u64);
     }
 
     /// Counts an outgoing message as anti-entropy traffic.
-    pub(super) fn repair_sent(&self, message: &impl Message) {
+    pub(super) fn record_repair_sent(&self, message: &impl Message) {
         self.repair_sent.increment(framed_bytes(message));
     }
 
-    pub(super) fn repair_received(&self, message: &impl Message) {
+    pub(super) fn record_repair_received(&self, message: &impl Message) {
         self.repair_received.increment(framed_bytes(message));
     }
 
-    pub(super) fn batch(&self, requests: usize) {
-        self.batch.record(requests as f64);
+    pub(super) fn record_batch(&self, requests: usize) {
+        self.batch_size.record(requests as f64);
     }
 
-    pub(super) fn failed(&self, error: &PeerError) {
+    pub(super) fn record_failure(&self, error: &PeerError) {
         self.errors[reason_index(error)].increment(1);
     }
 }

@@ -62,7 +62,7 @@ pub use client::MeshPeers;
 pub use resolver::Resolver;
 pub use server::serve;
 
-use a3_ports::ReadValues;
+use a3_ports::ValuePool;
 use a3_ports::metrics::Metric;
 use a3_types::limits::MEMBERS_MAX;
 use a3_types::memory::MemoryPlan;
@@ -96,7 +96,7 @@ pub struct Options {
     /// Memory budget for reassembling huge values. It applies to requests and replies separately.
     pub arriving_bytes_max: usize,
     /// Tracks the memory held by large values in replies.
-    pub read_values: Arc<ReadValues>,
+    pub read_values: Arc<ValuePool>,
     /// Maximum number of unfinished requests from one peer. At the limit, this node stops reading
     /// from the peer's streams.
     pub requests_in_flight_max: usize,
@@ -134,7 +134,7 @@ impl Default for Options {
             request_timeout: Duration::from_secs(10),
             bytes_in_flight_max: MemoryPlan::AMPLE.sending_bytes,
             arriving_bytes_max: MemoryPlan::AMPLE.arriving_bytes,
-            read_values: ReadValues::new(MemoryPlan::AMPLE.read_bytes),
+            read_values: ValuePool::new(MemoryPlan::AMPLE.read_bytes),
             requests_in_flight_max: 16 * 1024,
             proposals_in_flight_max: 1024,
             channels_max: 64,

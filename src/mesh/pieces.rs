@@ -64,7 +64,7 @@ impl Divisible for proto::Replies {
 }
 
 /// Moves the huge values out of `message`, and yields their pieces followed by the message itself.
-pub(super) fn divide<M: Divisible>(
+pub(super) fn split_into_pieces<M: Divisible>(
     mut message: M,
     peer_reads_pieces: bool,
 ) -> impl Stream<Item = M> {
@@ -197,7 +197,7 @@ mod tests {
     fn huge() -> proto::Requests {
         let value: Vec<u8> = (0..251).cycle().take(HUGE_VALUE_BYTES_MIN).collect();
         proto::Requests {
-            requests: vec![replica::request(1, write("k", value))],
+            requests: vec![replica::write_request(1, write("k", value))],
             ..Default::default()
         }
     }
@@ -205,12 +205,14 @@ mod tests {
     #[tokio::test]
     async fn huge_value_is_divided_only_for_a_peer_that_reads_pieces() {
         for (reads_pieces, count) in [(true, 6), (false, 1)] {
-            assert_eq!(divide(huge(), reads_pieces).count().await, count);
-            let mut joined = Reassembler::new(1).join(divide(huge(), reads_pieces).map(Ok));
+            assert_eq!(split_into_pieces(huge(), reads_pieces).count().await, count);
+            let mut joined =
+                Reassembler::new(1).join(split_into_pieces(huge(), reads_pieces).map(Ok));
             assert!(joined.next().await.unwrap().unwrap() == huge());
         }
 
-        let mut incomplete = Reassembler::new(1).join(divide(huge(), true).skip(1).map(Ok));
+        let mut incomplete =
+            Reassembler::new(1).join(split_into_pieces(huge(), true).skip(1).map(Ok));
         assert!(incomplete.next().await.unwrap().is_err());
     }
 
@@ -218,17 +220,18 @@ mod tests {
     async fn equal_values_of_a_message_travel_once() {
         let mut twice = huge();
         twice.requests.extend(huge().requests);
-        assert_eq!(divide(twice.clone(), true).count().await, 7);
+        assert_eq!(split_into_pieces(twice.clone(), true).count().await, 7);
 
-        let mut joined = Reassembler::new(1).join(divide(twice.clone(), true).map(Ok));
+        let mut joined = Reassembler::new(1).join(split_into_pieces(twice.clone(), true).map(Ok));
         assert!(joined.next().await.unwrap().unwrap() == twice);
     }
 
     #[tokio::test(start_paused = true)]
     async fn value_waits_for_another_one_until_that_stalls() {
         let limit = Reassembler::new(1);
-        let mut first = limit.join(divide(huge(), true).take(1).chain(stream::pending()).map(Ok));
-        let mut second = limit.join(divide(huge(), true).map(Ok));
+        let mut first =
+            limit.join(split_into_pieces(huge(), true).take(1).chain(stream::pending()).map(Ok));
+        let mut second = limit.join(split_into_pieces(huge(), true).map(Ok));
 
         assert!(first.next().now_or_never().is_none());
         assert!(second.next().now_or_never().is_none());

@@ -40,7 +40,7 @@ struct CacheEntry {
     addresses: Vec<SocketAddr>,
     is_running: bool,
     /// What went wrong, if the last lookup failed or was slow.
-    trouble: Option<String>,
+    last_problem: Option<String>,
 }
 
 impl Resolver {
@@ -91,7 +91,7 @@ impl Resolver {
         if !entry.addresses.is_empty() {
             return Ok(entry.addresses.clone());
         }
-        Err(io::Error::other(entry.trouble.as_deref().unwrap_or("the DNS lookup timed out")))
+        Err(io::Error::other(entry.last_problem.as_deref().unwrap_or("the DNS lookup timed out")))
     }
 
     /// Starts a lookup, unless one is already running for this name.
@@ -144,12 +144,12 @@ impl CacheEntry {
             Err(error) => Some(error.to_string()),
         };
 
-        if self.trouble.is_none()
+        if self.last_problem.is_none()
             && let Some(trouble) = &trouble
         {
             tracing::warn!(name, trouble, "a DNS look-up failed or was slow");
         }
-        self.trouble = trouble;
+        self.last_problem = trouble;
         self.is_running = false;
     }
 }

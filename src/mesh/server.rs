@@ -12,10 +12,10 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Options;
-use super::accept::{CertifiedInstance, connections};
+use super::accept::{CertifiedInstance, accept_connections};
 use super::endpoint::{MESSAGE_BYTES_CEILING, STREAMS_MAX};
 use super::metrics::Metrics;
-use super::pieces::{PIECES_HEADER, Reassembler, divide};
+use super::pieces::{PIECES_HEADER, Reassembler, split_into_pieces};
 use super::stream::forwards::PROPOSALS_HEADER;
 use super::stream::link::{LANE_HEADER, LINK_HEADER, lane_name};
 use super::stream::link_registry::{LinkRegistry, StreamGuard};
@@ -61,7 +61,7 @@ pub async fn serve(
         .max_concurrent_streams(STREAMS_MAX)
         .http2_keepalive_interval(Some(options.keep_alive_interval))
         .http2_keepalive_timeout(Some(options.keep_alive_timeout));
-    let accepted = connections(listener, &options);
+    let accepted = accept_connections(listener, &options);
     let serving =
         builder.add_service(service).serve_with_incoming_shutdown(accepted, stop.cancelled());
 
@@ -109,7 +109,7 @@ impl MeshService {
 
         let replies = ServedStream {
             guard: self.register_stream(request.metadata()),
-            caller: CertifiedInstance::of(request.extensions()),
+            caller: CertifiedInstance::from_extensions(request.extensions()),
             incoming: self.reassembler.join(request.into_inner()),
             handler: self.handler.clone(),
             metrics: self.metrics.clone(),
@@ -117,7 +117,8 @@ impl MeshService {
             state: StreamState::default(),
             proposals: ServedProposals::new(proposals_max),
         };
-        let replies = replies.map_ok(move |message| divide(message, reads_pieces).map(Ok));
+        let replies =
+            replies.map_ok(move |message| split_into_pieces(message, reads_pieces).map(Ok));
 
         let mut response = Response::new(replies.try_flatten().boxed());
         response.metadata_mut().insert(PIECES_HEADER, MetadataValue::from_static("1"));
@@ -135,12 +136,12 @@ impl MeshService {
         request: Result<PeerRequest, Malformed>,
     ) -> Result<(proto::Header, M), Status> {
         let (from, to) = wire::read_header(header)?;
-        caller.check(&from).map_err(status::status)?;
+        caller.check(&from).map_err(status::to_status)?;
         self.handler
             .admit(&from, to)
             .map_err(|error| status::not_admitted(error, &*self.handler))?;
 
-        let reply = self.handler.clone().handle(from, request?).await.map_err(status::status)?;
+        let reply = self.handler.clone().handle(from, request?).await.map_err(status::to_status)?;
 
         // A reply of the wrong kind is a bug in this node. The caller must assume that the request
         // may have been executed.
@@ -149,7 +150,7 @@ impl MeshService {
             Status::internal("the node produced a reply of the wrong type")
         })?;
         let recipient = Some(from.instance);
-        Ok((wire::header(&self.handler.header(recipient), recipient), reply))
+        Ok((wire::write_header(&self.handler.header(recipient), recipient), reply))
     }
 }
 
@@ -172,7 +173,7 @@ macro_rules! service {
                 &self,
                 request: Request<proto::$request>,
             ) -> Result<Response<proto::$reply>, Status> {
-                let caller = CertifiedInstance::of(request.extensions());
+                let caller = CertifiedInstance::from_extensions(request.extensions());
                 let mut request = request.into_inner();
                 $(self.metrics.$received(&request);)?
 
@@ -201,12 +202,12 @@ service! {
     access(AccessRequest) -> AccessReply;
     catch_up(CatchUpRequest) -> CatchUpReply;
     found(FoundRequest) -> FoundReply;
-    get_chunk_hash(ChunkHashRequest) -> ChunkHashReply, repair_received, repair_sent;
-    fetch_range(RangeRequest) -> RangeReply, repair_received, repair_sent;
-    fetch_slot(SlotRequest) -> SlotReply, repair_received, repair_sent;
-    fetch_results(ResultsRequest) -> ResultsReply, repair_received, repair_sent;
+    get_chunk_hash(ChunkHashRequest) -> ChunkHashReply, record_repair_received, record_repair_sent;
+    fetch_range(RangeRequest) -> RangeReply, record_repair_received, record_repair_sent;
+    fetch_slot(SlotRequest) -> SlotReply, record_repair_received, record_repair_sent;
+    fetch_results(ResultsRequest) -> ResultsReply, record_repair_received, record_repair_sent;
     purge(PurgeRequest) -> PurgeReply;
-    converge(ConvergeRequest) -> ConvergeReply, repair_received, repair_sent;
+    converge(ConvergeRequest) -> ConvergeReply, record_repair_received, record_repair_sent;
     scan(ScanRequest) -> ScanReply;
     changes(ChangesRequest) -> ChangesReply;
 }

@@ -9,15 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{
-    Announcement, Clock, Header, InfoVersion, PeerError, PeerReply, PeerRequest, Peers, Store,
+    Announcement, Clock, Header, InfoVersion, NodeInfo, PeerError, PeerReply, PeerRequest, Peers,
+    Store,
 };
 use a3_protocol::access::{AccessEntries, TokenRejection};
+use a3_protocol::listing::{KeyPage, ListRequest};
 use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::median_clock::MedianTime;
+use a3_protocol::watch::Cursor;
 use a3_types::{
     AccessToken, Ballot, ChangesRequest, Epoch, Hlc, InstanceId, NodeNum, Proposal, ScanRequest,
     Topology,
 };
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -26,20 +30,23 @@ use crate::access::AccessTokens;
 use crate::clock::NodeClock;
 use crate::kv::batch::BatchError;
 use crate::kv::conditional::ConditionalWrites;
+use crate::kv::coordinator::Coordinator;
 use crate::kv::import::LineRefusal;
 use crate::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
-use crate::listing::Lister;
+use crate::listing::{Lister, ListingFailure};
 use crate::parts::NodeParts;
 use crate::peers::gossip::Gossip;
-use crate::shared::directory::Liveness;
-use crate::shared::event_log::{EventKind, EventLog};
+use crate::report::self_report::SelfReport;
+use crate::shared::directory::{Liveness, MemberDirectory, MemberEntry};
+use crate::shared::event_log::{Event, EventKind, EventLog};
 use crate::shared::health::PeerHealthTable;
-use crate::shared::latest::Follower;
+use crate::shared::latest::{Follower, Latest};
 use crate::shared::routing::Routing;
 use crate::topology::bootstrap::{Bootstrap, BootstrapError};
 use crate::topology::change::ChangeFailure;
 use crate::topology::consensus::TopologyConsensus;
-use crate::watch::Watches;
+use crate::trace::Recorder;
+use crate::watch::{ActiveWatch, WatchError, Watches};
 
 #[doc(hidden)]
 impl AccessTokens {
@@ -87,9 +94,20 @@ impl ConditionalWrites {
 }
 
 #[doc(hidden)]
+impl Coordinator {
+    pub fn requests(&self) -> u64 {
+        self.request_count()
+    }
+}
+
+#[doc(hidden)]
 impl EventLog {
     pub fn note(&self, node: NodeNum, kind: EventKind, text: impl Into<String>) {
         self.record(node, kind, text)
+    }
+
+    pub fn after(&self, number: u64) -> Vec<Event> {
+        self.events_after(number)
     }
 }
 
@@ -124,6 +142,21 @@ impl Lister {
         scan: ScanRequest,
     ) -> Result<PeerReply, PeerError> {
         self.serve_scan(from, epoch, scan).await
+    }
+
+    pub async fn page(
+        &self,
+        request: ListRequest,
+        deadline: Instant,
+    ) -> Result<KeyPage, ListingFailure> {
+        self.list_page(request, deadline).await
+    }
+}
+
+#[doc(hidden)]
+impl MemberDirectory {
+    pub fn all(&self) -> BTreeMap<NodeNum, MemberEntry> {
+        self.entries()
     }
 }
 
@@ -211,6 +244,10 @@ impl NodeParts {
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         self.call_address(address, request, timeout)
     }
+
+    pub fn jittered(&self, interval: Duration) -> Duration {
+        self.with_jitter(interval)
+    }
 }
 
 #[doc(hidden)]
@@ -238,6 +275,13 @@ impl ReadPurpose {
 }
 
 #[doc(hidden)]
+impl Recorder {
+    pub fn respond(&self, status: u16, detail: &str) {
+        self.record_response(status, detail)
+    }
+}
+
+#[doc(hidden)]
 impl Routing {
     pub fn introduce(&self, peers: &dyn Peers, member: (NodeNum, InstanceId), mesh_address: &str) {
         self.set_member_address(peers, member, mesh_address)
@@ -245,6 +289,13 @@ impl Routing {
 
     pub fn epoch_without(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
         self.epoch_if_unlisted(node, instance)
+    }
+}
+
+#[doc(hidden)]
+impl SelfReport {
+    pub fn info(&self, stamp: InfoVersion) -> NodeInfo {
+        self.node_info(stamp)
     }
 }
 
@@ -278,5 +329,22 @@ impl Watches {
         request: ChangesRequest,
     ) -> Result<PeerReply, PeerError> {
         self.serve_changes(from, epoch, request).await
+    }
+
+    pub async fn begin(
+        self: &Arc<Self>,
+        client: &str,
+        prefix: Bytes,
+        cursor: Option<&Cursor>,
+        deadline: Instant,
+    ) -> Result<ActiveWatch, WatchError> {
+        self.start_watch(client, prefix, cursor, deadline).await
+    }
+}
+
+#[doc(hidden)]
+impl<T: Clone> Latest<T> {
+    pub fn change(&self, change: impl FnOnce(&mut T)) {
+        self.modify(change)
     }
 }

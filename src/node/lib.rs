@@ -148,7 +148,7 @@ impl Node {
             rollback: RollbackDetector::new(&parts),
             change_driver: ChangeDriver::new(&parts, &consensus, &transfer, &access),
             bootstrap: Bootstrap::new(&parts),
-            gossip: Gossip::new(&parts, Box::new(move |timestamp| report.info(timestamp))),
+            gossip: Gossip::new(&parts, Box::new(move |timestamp| report.node_info(timestamp))),
             purge: Purge::new(&parts, &replica, &conditional, &anti_entropy),
             coordinator,
             conditional,

@@ -87,7 +87,7 @@ impl NodeParts {
     }
 
     /// Returns `interval` with up to 20% of random jitter in either direction.
-    pub fn jittered(&self, interval: Duration) -> Duration {
+    pub fn with_jitter(&self, interval: Duration) -> Duration {
         let random_ms = self.entropy.below(interval.as_millis() as u64 * 2 / 5);
         interval * 4 / 5 + Duration::from_millis(random_ms)
     }

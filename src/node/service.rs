@@ -103,7 +103,7 @@ impl Node {
         Some((self.parts.me, *candidates.first()?))
     }
 
-    /// Returns a page of keys in order; see [`Lister::page`].
+    /// Returns a page of keys in order; see [`Lister::list_page`].
     ///
     /// # Errors
     /// See [`ListingFailure`].
@@ -112,7 +112,7 @@ impl Node {
         request: ListRequest,
         deadline: Instant,
     ) -> Result<KeyPage, ListingFailure> {
-        self.lister.page(request, deadline).await
+        self.lister.list_page(request, deadline).await
     }
 
     /// Fetches the last value of a page if it was too large to be listed; see [`Lister::complete`].
@@ -127,7 +127,7 @@ impl Node {
         self.lister.complete(page, deadline).await
     }
 
-    /// Starts a watch; see [`Watches::begin`].
+    /// Starts a watch; see [`Watches::start_watch`].
     ///
     /// # Errors
     /// See [`WatchError`].
@@ -138,7 +138,7 @@ impl Node {
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<ActiveWatch, WatchError> {
-        self.watches.begin(client, prefix, cursor, deadline).await
+        self.watches.start_watch(client, prefix, cursor, deadline).await
     }
 
     /// Reads a key until `is_new` accepts the result, `deadline` has passed or the node stops; see

@@ -103,7 +103,7 @@ impl ChangeLog {
     }
 
     /// Returns a page of all changes after a position.
-    pub fn all(&self, from: LogPosition) -> ChangesPage {
+    pub fn unfiltered_page(&self, from: LogPosition) -> ChangesPage {
         self.scan(Some(from), |_| true)
     }
 
@@ -234,7 +234,7 @@ mod tests {
         let mut at = LogPosition { boot: 1, seq: 10 };
         let mut received = 0;
         loop {
-            let page = log.all(at);
+            let page = log.unfiltered_page(at);
             assert!(page.reaches);
             assert!(page.changes.len() <= CHANGES_PAGE_MAX);
             assert!(page.at > at);

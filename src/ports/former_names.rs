@@ -2,6 +2,8 @@
 //!
 //! Aliases of types, free functions and constants stay in the modules that export them.
 
+use a3_types::{ChangesPage, LogPosition};
+
 use crate::ChangeLog;
 
 #[doc(hidden)]
@@ -12,5 +14,9 @@ impl ChangeLog {
 
     pub fn forget(&self) {
         self.clear()
+    }
+
+    pub fn all(&self, from: LogPosition) -> ChangesPage {
+        self.unfiltered_page(from)
     }
 }

@@ -34,7 +34,7 @@ pub use commit_observer::{CommitObserver, DiskChange, DiskChangeReason};
 pub use peers::{
     CallKind, Deliveries, Delivery, Destination, Header, PeerHandler, Peers, ReplicaCall,
 };
-pub use read_values::{ReadValues, Reservation};
+pub use read_values::{Reservation, ValuePool};
 pub use reply::{Inbox, ReplyTo};
 pub use store::hashtree::{HashTreeStore, LeafContents, RecordPage};
 pub use store::hints::{Hint, HintStore, HintTotals};
@@ -74,3 +74,7 @@ pub trait Entropy: Send + Sync {
 pub trait Spawn: Send + Sync {
     fn spawn(&self, task: BoxFuture<'static, ()>);
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ValuePool as ReadValues;

@@ -120,7 +120,7 @@ const NODE_LABELS: [&str; 2] = ["peer", "target"];
 
 /// Filters out the series of former members once their value is 0. The recorder cannot delete a
 /// series, so an alert about a departed member would otherwise fire forever.
-pub fn without_departed(text: &str, is_member: impl Fn(&str) -> bool) -> String {
+pub fn remove_departed_nodes(text: &str, is_member: impl Fn(&str) -> bool) -> String {
     let is_departed = |line: &&str| {
         let Some((series, value)) = line.trim_end().rsplit_once(' ') else { return false };
         let mut nodes = series.split(['{', ',']).filter_map(|label| {
@@ -134,6 +134,10 @@ pub fn without_departed(text: &str, is_member: impl Fn(&str) -> bool) -> String 
 
     text.split_inclusive('\n').filter(|line| !is_departed(line)).collect()
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use remove_departed_nodes as without_departed;
 
 #[cfg(test)]
 mod tests {
@@ -151,6 +155,6 @@ a3_store_keys 0
 ";
         let kept: Vec<&str> = text.lines().filter(|line| !line.contains("\"n3\"")).collect();
         let is_member = |name: &str| ["n1", "n2"].contains(&name);
-        assert_eq!(without_departed(text, is_member).lines().collect::<Vec<_>>(), kept);
+        assert_eq!(remove_departed_nodes(text, is_member).lines().collect::<Vec<_>>(), kept);
     }
 }

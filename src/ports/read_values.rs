@@ -15,29 +15,29 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 #[derive(Debug)]
-pub struct ReadValues {
+pub struct ValuePool {
     bytes_max: usize,
     bytes: AtomicUsize,
-    by_checksum: Mutex<BTreeMap<u64, Weak<HeldValue>>>,
+    by_checksum: Mutex<BTreeMap<u64, Weak<PooledValue>>>,
 }
 
 /// Reserved memory, which is released on drop.
 #[derive(Debug)]
 pub struct Reservation {
-    values: Arc<ReadValues>,
+    values: Arc<ValuePool>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct HeldValue {
+struct PooledValue {
     bytes: Bytes,
     checksum: u64,
     reservation: Reservation,
 }
 
-struct SharedValue(Arc<HeldValue>);
+struct SharedValue(Arc<PooledValue>);
 
-impl ReadValues {
+impl ValuePool {
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes_max, bytes: AtomicUsize::new(0), by_checksum: Mutex::default() })
     }
@@ -82,7 +82,7 @@ impl ReadValues {
         bytes: &Bytes,
         checksum: u64,
         is_admitted: bool,
-    ) -> Option<Arc<HeldValue>> {
+    ) -> Option<Arc<PooledValue>> {
         let known = self.by_checksum.lock().get(&checksum).and_then(Weak::upgrade);
         if let Some(known) = known.filter(|known| known.bytes == bytes) {
             return Some(known);
@@ -95,7 +95,7 @@ impl ReadValues {
             self.reserve(bytes.len())?
         };
 
-        let held = Arc::new(HeldValue { bytes: bytes.clone(), checksum, reservation });
+        let held = Arc::new(PooledValue { bytes: bytes.clone(), checksum, reservation });
         self.by_checksum.lock().insert(checksum, Arc::downgrade(&held));
         Some(held)
     }
@@ -107,7 +107,7 @@ impl AsRef<[u8]> for SharedValue {
     }
 }
 
-impl Drop for HeldValue {
+impl Drop for PooledValue {
     fn drop(&mut self) {
         self.reservation.values.by_checksum.lock().remove(&self.checksum);
     }
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn exhausted_budget_admits_only_small_or_shared_values() {
-        let values = ReadValues::new(1);
+        let values = ValuePool::new(1);
         let large = SMALL_VALUE_BYTES_MAX + 1;
         let passes = |byte, bytes| values.hold(reply(byte, bytes)) == reply(byte, bytes);
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use a3_types::units::show_duration;
+use a3_types::units::format_duration;
 use a3_types::{DiskFault, NodeNum};
 use serde::{Deserialize, Serialize};
 
@@ -175,7 +175,7 @@ impl FaultSet {
         let slow = self.slow_ms.iter().map(|(node, ms)| FaultName::Slow(*node, *ms));
         let clocks = self.clock_ms.iter().map(|(node, ms)| FaultName::Clock(*node, *ms));
         let disks = self.disks.iter().map(|(node, fault)| FaultName::Disk(*node, *fault));
-        let cuts = FaultName::of_cuts(&self.links()).into_iter();
+        let cuts = FaultName::from_cuts(&self.links()).into_iter();
         cuts.chain(slow).chain(clocks).chain(disks).collect()
     }
 
@@ -200,7 +200,7 @@ pub enum FaultName<N> {
 
 impl<N: Copy + Ord> FaultName<N> {
     /// Summarizes directed links as cut commands, starting with the node that has the most cuts.
-    pub fn of_cuts(links: &BTreeSet<(N, N)>) -> Vec<Self> {
+    pub fn from_cuts(links: &BTreeSet<(N, N)>) -> Vec<Self> {
         let (mut two_way, mut one_way): (BTreeSet<_>, BTreeSet<_>) =
             links.iter().copied().partition(|(from, to)| links.contains(&(*to, *from)));
 
@@ -229,7 +229,7 @@ fn node_with_most_links<N: Copy + Ord>(links: &BTreeSet<(N, N)>) -> Option<(N, V
 impl<N: fmt::Display> fmt::Display for FaultName<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |nodes: &[N]| nodes.iter().map(N::to_string).collect::<Vec<_>>().join(",");
-        let time = |ms: u64| show_duration(Duration::from_millis(ms));
+        let time = |ms: u64| format_duration(Duration::from_millis(ms));
         match self {
             Self::Cut(node, others) => write!(f, "cut {node} {}", list(others)),
             Self::CutOneWay(node, others) => write!(f, "cut {node} {} one way", list(others)),
@@ -332,6 +332,6 @@ mod tests {
         assert!(!faults.is_clear(N1, N2));
 
         let links = BTreeSet::from([(N1, N2), (N2, N1), (N3, N1)]);
-        assert_eq!(texts(&FaultName::of_cuts(&links)), ["cut n1 n2", "cut n3 n1 one way"]);
+        assert_eq!(texts(&FaultName::from_cuts(&links)), ["cut n1 n2", "cut n3 n1 one way"]);
     }
 }

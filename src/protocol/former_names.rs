@@ -4,34 +4,39 @@
 
 #![expect(non_upper_case_globals, reason = "the constants stand in for renamed enum variants")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use a3_types::{
-    AccessId, AccessToken, Announcement, Ballot, ClusterId, Degradation, DiskReport, InstanceId,
-    Key, KeyChange, Level, LogPosition, NodeNum, Record, RecordInfo, ReplicaResult, ScanPage, Slot,
-    Topology,
+    AccessId, AccessToken, Announcement, Ballot, ClusterId, Degradation, DiskReport, HealthReport,
+    InstanceId, Key, KeyChange, Level, LogPosition, NodeNum, Record, RecordInfo, ReplicaResult,
+    ReplyError, ScanPage, Slot, SlotFloor, SlotSet, Topology,
 };
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::access::{AccessEntries, AccessList, TokenRejection};
-use crate::listing::{ListingMachine, ScanPageBuilder, ScanStep, ScanToSend};
+use crate::faults::FaultName;
+use crate::listing::{Coverage, ListingMachine, ScanPageBuilder, ScanStep, ScanToSend};
 use crate::peers::health_view::ClusterHealthView;
 use crate::peers::latency::LatencyWindow;
 use crate::peers::median_clock::{Median, MedianClock, MedianTime};
-use crate::peers::service::Ability;
-use crate::quorum::{ReachabilityOf, ReadMachine, ReadToSend, Reply, WriteMachine};
+use crate::peers::round_trip::RoundTrip;
+use crate::peers::service::{Ability, ChangeCost, StopCost};
+use crate::quorum::{
+    ImportMachine, ReachabilityOf, ReadMachine, ReadToSend, Replies, Reply, WriteMachine,
+    WriteToSend,
+};
 use crate::register::{ProposerMachine, ProposerStep};
 use crate::repair::handoff::HandoffSchedule;
-use crate::repair::missed_floors::ReportedFloors;
+use crate::repair::missed_floors::{MissedFloors, ReportedFloors};
 use crate::repair::rollback::{Marks, RolledBack};
-use crate::topology::bootstrap::BootstrapConflict;
-use crate::topology::bootstrap::{BootstrapMachine, JoinMode};
+use crate::topology::bootstrap::{BootstrapConflict, BootstrapMachine, JoinMode};
 use crate::topology::change::InvalidChange;
 use crate::topology::consensus::VoteRound;
 use crate::topology::recovery::MemberCondition;
 use crate::topology::ring::{Placement, Ring, SlotHealth};
+use crate::topology::spread::Spread;
 use crate::watch::WatchMachine;
 
 #[doc(hidden)]
@@ -42,6 +47,17 @@ impl Ability {
 
     pub fn allowed(node: NodeNum, ring: &Ring) -> Self {
         Self::allowed_by_topology(node, ring)
+    }
+
+    pub fn of(node: NodeNum, health_view: &ClusterHealthView) -> Self {
+        Self::for_node(node, health_view)
+    }
+}
+
+#[doc(hidden)]
+impl AccessEntries {
+    pub fn of(token: AccessToken, revoked: bool) -> Self {
+        Self::single(token, revoked)
     }
 }
 
@@ -118,6 +134,13 @@ impl BootstrapMachine {
 }
 
 #[doc(hidden)]
+impl ChangeCost {
+    pub fn of(before: &Ring, during: &Ring, ability: impl Fn(NodeNum) -> Ability) -> Self {
+        Self::compute(before, during, ability)
+    }
+}
+
+#[doc(hidden)]
 impl ClusterHealthView {
     pub fn sick(&self) -> &[(NodeNum, Degradation)] {
         self.degraded()
@@ -126,12 +149,34 @@ impl ClusterHealthView {
     pub fn sicknesses(&self, of: NodeNum) -> impl Iterator<Item = Degradation> {
         self.degradations(of)
     }
+
+    pub fn of(me: NodeNum, reports: BTreeMap<NodeNum, HealthReport>) -> Self {
+        Self::from_reports(me, reports)
+    }
+
+    pub fn has(&self, node: NodeNum, degradation: Degradation) -> bool {
+        self.has_degradation(node, degradation)
+    }
+}
+
+#[doc(hidden)]
+impl Coverage {
+    pub fn of(placement: &Placement, replied: impl Fn(NodeNum) -> bool) -> Self {
+        Self::from_replies(placement, replied)
+    }
 }
 
 #[doc(hidden)]
 impl HandoffSchedule {
     pub fn ended(&mut self, node: NodeNum, ok: bool, now_ms: u64, random: u64) {
         self.on_delivery_finished(node, ok, now_ms, random)
+    }
+}
+
+#[doc(hidden)]
+impl ImportMachine {
+    pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
+        self.failures()
     }
 }
 
@@ -170,6 +215,14 @@ impl ListingMachine {
     ) -> Vec<ScanToSend> {
         self.on_reply(number, reply, reachability)
     }
+
+    pub fn missing(&self) -> SlotSet {
+        self.missing_slots()
+    }
+
+    pub fn failed(&self) -> Vec<(NodeNum, String)> {
+        self.failures()
+    }
 }
 
 #[doc(hidden)]
@@ -185,6 +238,10 @@ impl Marks {
 
     pub fn to_pass_on(&self, topology: &Topology) -> Vec<(InstanceId, u64)> {
         self.marks_to_relay(topology)
+    }
+
+    pub fn remembered(&self, instance: InstanceId) -> u64 {
+        self.remembered_mark(instance)
     }
 }
 
@@ -250,6 +307,14 @@ impl ProposerMachine {
     ) -> ProposerStep {
         self.prepare_reusing(kept, spare_ballot, reachability)
     }
+
+    pub fn ballots(&self) -> u32 {
+        self.ballot_count()
+    }
+
+    pub fn required(&self) -> usize {
+        self.quorum_size()
+    }
 }
 
 #[doc(hidden)]
@@ -266,12 +331,36 @@ impl ReadMachine {
     pub fn knowing(self, record: Option<Record>) -> Self {
         self.with_cached_record(record)
     }
+
+    pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
+        self.failures()
+    }
+
+    pub fn up_to_date(&self) -> SmallVec<[NodeNum; 4]> {
+        self.up_to_date_nodes()
+    }
 }
 
 #[doc(hidden)]
 impl ReportedFloors {
     pub fn transferred(&mut self, slot: Slot, from: InstanceId) {
         self.on_slot_transferred(slot, from)
+    }
+
+    pub fn missed(
+        &self,
+        topology: &Topology,
+        me: NodeNum,
+        own: impl Fn(Slot) -> SlotFloor,
+    ) -> MissedFloors {
+        self.missed_floors(topology, me, own)
+    }
+}
+
+#[doc(hidden)]
+impl RoundTrip {
+    pub fn forget(&mut self) {
+        self.reset()
     }
 }
 
@@ -283,6 +372,20 @@ impl ScanStep {
 #[doc(hidden)]
 impl SlotHealth {
     pub const StoodIn: Self = Self::SloppyQuorum;
+}
+
+#[doc(hidden)]
+impl Spread {
+    pub fn of(topology: &Topology) -> Self {
+        Self::from_topology(topology)
+    }
+}
+
+#[doc(hidden)]
+impl StopCost {
+    pub fn of(ring: &Ring, stopping: NodeNum, ability: impl Fn(NodeNum) -> Ability) -> Self {
+        Self::compute(ring, stopping, ability)
+    }
 }
 
 #[doc(hidden)]
@@ -309,12 +412,24 @@ impl WatchMachine {
     pub fn reports(&self) -> u64 {
         self.last_sequence()
     }
+
+    pub fn uncovered(&self) -> SlotSet {
+        self.uncovered_slots()
+    }
 }
 
 #[doc(hidden)]
 impl WriteMachine {
     pub fn lacks_only_room(&self) -> bool {
         self.failed_only_from_overload()
+    }
+
+    pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
+        self.failures()
+    }
+
+    pub fn ask_overloaded_again(&mut self) -> SmallVec<[WriteToSend; 4]> {
+        self.retry_overloaded()
     }
 }
 
@@ -330,7 +445,29 @@ impl<'a> ScanPageBuilder<'a> {
 }
 
 #[doc(hidden)]
+impl<N: Copy + Ord> FaultName<N> {
+    pub fn of_cuts(links: &BTreeSet<(N, N)>) -> Vec<Self> {
+        Self::from_cuts(links)
+    }
+}
+
+#[doc(hidden)]
+impl<T> Replies<T> {
+    pub fn given(&self) -> impl Iterator<Item = (NodeNum, &T)> {
+        self.received()
+    }
+
+    pub fn given_and_failed(&self) -> (Vec<NodeNum>, Vec<(NodeNum, ReplyError)>) {
+        self.received_and_failed()
+    }
+}
+
+#[doc(hidden)]
 impl<T> Reply<T> {
     pub const Silent: Self = Self::Pending;
     pub const Hung: Self = Self::Overdue;
+
+    pub fn failed(result: &ReplicaResult) -> Self {
+        Self::from_failure(result)
+    }
 }

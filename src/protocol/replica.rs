@@ -25,7 +25,7 @@ pub enum WriteRule {
 
 /// Decides whether to store an incoming record. A newer version replaces the stored one. If the key
 /// has no record, the write is stored unless it is old enough to have been purged.
-pub fn write(stored: Option<&Record>, floor: &Floor, record: &Record) -> WriteRule {
+pub fn decide_write(stored: Option<&Record>, floor: &Floor, record: &Record) -> WriteRule {
     match stored {
         None if floor.covers(&record.version, record.written) => WriteRule::BelowFloor,
         None => WriteRule::Store,
@@ -60,7 +60,7 @@ pub enum HintRule {
 /// Decides what to do with an incoming hint of `bytes` bytes. `stored` is the existing hint's
 /// version, and whether it is counted. `space_left` includes the space that replacing that hint
 /// would free.
-pub fn hint(
+pub fn decide_hint(
     stored: Option<(Version, bool)>,
     version: Version,
     counted: bool,
@@ -81,10 +81,14 @@ pub fn hint(
 
 /// Returns how many milliseconds a timestamp is ahead of the wall clock, if that is more than
 /// `skew_max_ms`. Such a timestamp would force all later writes of the key into the future.
-pub fn too_far_ahead(timestamp: Hlc, wall_ms: u64, skew_max_ms: u64) -> Option<u64> {
+pub fn is_too_far_ahead(timestamp: Hlc, wall_ms: u64, skew_max_ms: u64) -> Option<u64> {
     let ahead = timestamp.ms().saturating_sub(wall_ms);
     (ahead > skew_max_ms).then_some(ahead)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {decide_hint as hint, decide_write as write, is_too_far_ahead as too_far_ahead};
 
 #[cfg(test)]
 mod tests {
@@ -106,9 +110,12 @@ mod tests {
             version: Version::plain(Hlc(10), Writer(9)),
             ballot: Default::default(),
         };
-        assert_eq!(write(None, &floor, &record(10, Some(1))), WriteRule::BelowFloor);
-        assert_eq!(write(None, &floor, &record(11, Some(1))), WriteRule::Store);
-        assert_eq!(write(Some(&record(5, None)), &floor, &record(10, Some(1))), WriteRule::Store);
+        assert_eq!(decide_write(None, &floor, &record(10, Some(1))), WriteRule::BelowFloor);
+        assert_eq!(decide_write(None, &floor, &record(11, Some(1))), WriteRule::Store);
+        assert_eq!(
+            decide_write(Some(&record(5, None)), &floor, &record(10, Some(1))),
+            WriteRule::Store
+        );
     }
 
     #[test]
@@ -122,25 +129,28 @@ mod tests {
     #[test]
     fn hint_is_stored_promoted_ignored_or_rejected() {
         let v = |h| Version::plain(Hlc(h), Writer(1));
-        assert_eq!(hint(None, v(1), false, 5, 5), HintRule::Keep { counted: false });
-        assert_eq!(hint(None, v(1), true, 6, 5), HintRule::Full);
-        assert_eq!(hint(Some((v(1), false)), v(1), true, 6, 5), HintRule::Promote);
-        assert_eq!(hint(Some((v(1), true)), v(1), false, 6, 5), HintRule::Kept);
+        assert_eq!(decide_hint(None, v(1), false, 5, 5), HintRule::Keep { counted: false });
+        assert_eq!(decide_hint(None, v(1), true, 6, 5), HintRule::Full);
+        assert_eq!(decide_hint(Some((v(1), false)), v(1), true, 6, 5), HintRule::Promote);
+        assert_eq!(decide_hint(Some((v(1), true)), v(1), false, 6, 5), HintRule::Kept);
         assert_eq!(
-            hint(Some((v(2), false)), v(1), true, 6, 5),
+            decide_hint(Some((v(2), false)), v(1), true, 6, 5),
             HintRule::Promote,
             "the newer hint replaces both"
         );
-        assert_eq!(hint(Some((v(2), true)), v(1), true, 6, 5), HintRule::Kept);
-        assert_eq!(hint(Some((v(2), false)), v(1), false, 6, 5), HintRule::Kept);
-        assert_eq!(hint(Some((v(1), true)), v(2), false, 5, 5), HintRule::Keep { counted: true });
+        assert_eq!(decide_hint(Some((v(2), true)), v(1), true, 6, 5), HintRule::Kept);
+        assert_eq!(decide_hint(Some((v(2), false)), v(1), false, 6, 5), HintRule::Kept);
+        assert_eq!(
+            decide_hint(Some((v(1), true)), v(2), false, 5, 5),
+            HintRule::Keep { counted: true }
+        );
     }
 
     #[test]
     fn timestamp_may_be_ahead_by_at_most_the_skew_limit() {
-        assert_eq!(too_far_ahead(Hlc::from_ms(110), 100, 10), None);
-        assert_eq!(too_far_ahead(Hlc::from_ms(111), 100, 10), Some(11));
-        assert_eq!(too_far_ahead(Hlc::from_ms(1), 100, 10), None);
+        assert_eq!(is_too_far_ahead(Hlc::from_ms(110), 100, 10), None);
+        assert_eq!(is_too_far_ahead(Hlc::from_ms(111), 100, 10), Some(11));
+        assert_eq!(is_too_far_ahead(Hlc::from_ms(1), 100, 10), None);
     }
 
     proptest! {
@@ -153,7 +163,7 @@ mod tests {
             let stored = record(stored.0, stored.1);
             let incoming = record(incoming.0, incoming.1);
 
-            let effect = write(Some(&stored), &Floor::default(), &incoming);
+            let effect = decide_write(Some(&stored), &Floor::default(), &incoming);
             let replaces =
                 matches!(effect, WriteRule::Store | WriteRule::Conflict { replace: true });
             prop_assert_eq!(replaces, incoming.supersedes(&stored));

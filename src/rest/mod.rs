@@ -74,7 +74,7 @@ impl Borrow<str> for NodeName {
     }
 }
 
-pub fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> Vec<NodeName> {
+pub fn node_names<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> Vec<NodeName> {
     nodes.into_iter().copied().map(NodeName::from).collect()
 }
 
@@ -93,7 +93,7 @@ pub fn key_bytes(text: &str, base64: Option<&str>) -> Vec<u8> {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use encode_key as key_texts;
+pub use {encode_key as key_texts, node_names as names};
 
 #[cfg(test)]
 mod tests {

@@ -144,7 +144,13 @@ impl ClusterCa {
         let ids = keys.iter().flat_map(KeyPair::try_from).map(|key| fingerprint(&key)).collect();
         let id = fingerprint(&key);
 
-        let ca = Self { certificates, issuer: Issuer::new(parameters(&key), key), id, ids, tokens };
+        let ca = Self {
+            certificates,
+            issuer: Issuer::new(certificate_params(&key), key),
+            id,
+            ids,
+            tokens,
+        };
         ca.check_key()?;
         Ok(ca)
     }
@@ -160,7 +166,7 @@ impl ClusterCa {
     }
 
     /// Returns the signer for the cluster's access tokens.
-    pub fn tokens(&self) -> &TokenSigner {
+    pub fn token_signer(&self) -> &TokenSigner {
         &self.tokens
     }
 
@@ -230,7 +236,7 @@ impl ClusterCa {
 }
 
 fn encode_ca_file(key: &KeyPair) -> Result<String, CaError> {
-    let certificate = parameters(key).self_signed(key).map_err(CaError::damaged)?;
+    let certificate = certificate_params(key).self_signed(key).map_err(CaError::damaged)?;
     Ok(certificate.pem() + &key.serialize_pem())
 }
 
@@ -265,7 +271,7 @@ fn root_store(certificates: &[CertificateDer<'static>]) -> Result<RootCertStore,
 
 /// Returns the parameters for a CA certificate. They depend only on the key, so the issuer can be
 /// rebuilt without parsing the certificate.
-fn parameters(key: &KeyPair) -> CertificateParams {
+fn certificate_params(key: &KeyPair) -> CertificateParams {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
     parameters

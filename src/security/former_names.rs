@@ -6,7 +6,9 @@
 
 use a3_types::AccessToken;
 
-use super::{CaError, CertificateError, HandshakeError, OperatorCertificate, TokenSigner};
+use super::{
+    CaError, CertificateError, ClusterCa, HandshakeError, OperatorCertificate, TokenSigner,
+};
 
 #[doc(hidden)]
 impl CaError {
@@ -34,5 +36,12 @@ impl OperatorCertificate {
 impl TokenSigner {
     pub fn claims_of(text: &str) -> Option<AccessToken> {
         Self::unverified_claims(text)
+    }
+}
+
+#[doc(hidden)]
+impl ClusterCa {
+    pub fn tokens(&self) -> &TokenSigner {
+        self.token_signer()
     }
 }

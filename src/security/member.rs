@@ -113,10 +113,10 @@ impl MemberTls {
         &self,
         stream: TcpStream,
     ) -> Result<(TlsStream, InstanceId), HandshakeError> {
-        let stream = self.acceptor.accept(stream).await.map_err(|e| self.error(e))?;
+        let stream = self.acceptor.accept(stream).await.map_err(|e| self.classify_error(e))?;
 
         let certificates = stream.get_ref().1.peer_certificates();
-        let instance = certificates.and_then(|chain| instance_of(chain.first()?));
+        let instance = certificates.and_then(|chain| certified_instance(chain.first()?));
         let instance = instance.ok_or_else(|| HandshakeError::OtherCa(self.ca.clone()))?;
         Ok((TlsStream::new(stream), instance))
     }
@@ -135,10 +135,10 @@ impl MemberTls {
             ServerName::try_from(name).map_err(|e| HandshakeError::Failed(io::Error::other(e)))?;
 
         let handshake = self.connector.connect(name, stream).await;
-        handshake.map(TlsStream::new).map_err(|e| self.error(e))
+        handshake.map(TlsStream::new).map_err(|e| self.classify_error(e))
     }
 
-    fn error(&self, error: io::Error) -> HandshakeError {
+    fn classify_error(&self, error: io::Error) -> HandshakeError {
         match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
             Some(rustls::Error::InvalidMessage(_)) => HandshakeError::NoTls,
             Some(rustls::Error::InvalidCertificate(
@@ -170,7 +170,7 @@ fn instance_dns_name(instance: InstanceId) -> String {
     format!("{instance}.{SHARED_NAME}")
 }
 
-fn instance_of(certificate: &CertificateDer<'_>) -> Option<InstanceId> {
+fn certified_instance(certificate: &CertificateDer<'_>) -> Option<InstanceId> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     let instance = |name: &str| name.strip_suffix(SHARED_NAME)?.strip_suffix('.')?.parse().ok();
     certificate.valid_dns_names().find_map(instance)

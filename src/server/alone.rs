@@ -9,7 +9,7 @@ use super::ServeError;
 use crate::config::Config;
 
 /// Converts a bootstrap error, adding advice if the node already formed a single-node cluster.
-pub(super) async fn explain(
+pub(super) async fn explain_error(
     error: BootstrapError,
     config: &Config,
     store: &dyn Store,

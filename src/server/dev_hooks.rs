@@ -21,7 +21,7 @@ pub struct DevHooks {
 
 impl DevHooks {
     pub(super) fn clock(&self) -> Arc<dyn Clock> {
-        faults::clock(self.faults.as_ref())
+        faults::faulty_clock(self.faults.as_ref())
     }
 
     pub(super) fn attach(&self, store: &Arc<SqliteStore>) {
@@ -39,7 +39,7 @@ impl DevHooks {
         real: Arc<dyn Peers>,
         spawn: &Arc<dyn Spawn>,
     ) -> Arc<dyn Peers> {
-        let inner = faults::peers(self.faults.as_ref(), real, spawn);
+        let inner = faults::faulty_peers(self.faults.as_ref(), real, spawn);
         let Some(recorder) = self.recorder.clone() else { return inner };
         Arc::new(RecordingPeers { me, inner, recorder })
     }

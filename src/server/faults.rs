@@ -108,7 +108,7 @@ impl InjectedFaults {
 }
 
 /// Returns the system clock, wrapped if faults can be injected.
-pub(super) fn clock(faults: Option<&Arc<InjectedFaults>>) -> Arc<dyn Clock> {
+pub(super) fn faulty_clock(faults: Option<&Arc<InjectedFaults>>) -> Arc<dyn Clock> {
     match faults {
         Some(faults) => Arc::new(FaultyClock(Arc::clone(faults))),
         None => Arc::new(SystemClock),
@@ -116,7 +116,7 @@ pub(super) fn clock(faults: Option<&Arc<InjectedFaults>>) -> Arc<dyn Clock> {
 }
 
 /// Returns the real network, wrapped if faults can be injected.
-pub(super) fn peers(
+pub(super) fn faulty_peers(
     faults: Option<&Arc<InjectedFaults>>,
     real: Arc<dyn Peers>,
     spawn: &Arc<dyn Spawn>,
@@ -311,7 +311,7 @@ mod tests {
             let arrivals = Arc::<Arrivals>::default();
             let faults = InjectedFaults::new(ME).into();
             let spawn: Arc<dyn Spawn> = Arc::new(Tasks::default());
-            Self { peers: peers(Some(&faults), arrivals.clone(), &spawn), arrivals, faults }
+            Self { peers: faulty_peers(Some(&faults), arrivals.clone(), &spawn), arrivals, faults }
         }
 
         fn set(&self, change: impl FnOnce(&mut FaultSet)) {
@@ -354,7 +354,7 @@ mod tests {
     fn node_without_faults_gets_the_real_network_itself() {
         let real: Arc<dyn Peers> = Arc::<Arrivals>::default();
         let spawn: Arc<dyn Spawn> = Arc::new(Tasks::default());
-        assert!(Arc::ptr_eq(&peers(None, real.clone(), &spawn), &real));
+        assert!(Arc::ptr_eq(&faulty_peers(None, real.clone(), &spawn), &real));
     }
 
     #[tokio::test(start_paused = true)]

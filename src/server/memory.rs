@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use a3_types::memory::{MEMORY_BYTES_MIN, MEMORY_PER_VALUE, MemoryPlan};
-use a3_types::units::show_bytes;
+use a3_types::units::format_bytes;
 
 use crate::config::Config;
 use crate::http::STATE_BYTES_MAX;
@@ -23,14 +23,14 @@ const HEADROOM_FACTOR: u64 = 4;
 /// Returns the allocator variables that still need to be set for the node to fit its budget.
 pub(crate) fn missing_allocator_variables(config: &Config) -> Vec<(&'static str, &'static str)> {
     let required = (MEMORY_PER_VALUE * largest_value(config)) as u64;
-    if budget(config) >= HEADROOM_FACTOR * required {
+    if memory_budget(config) >= HEADROOM_FACTOR * required {
         return Vec::new();
     }
 
     LOW_MEMORY_VARIABLES.into_iter().filter(|(name, _)| std::env::var_os(name).is_none()).collect()
 }
 
-fn budget(config: &Config) -> u64 {
+fn memory_budget(config: &Config) -> u64 {
     config.memory_bytes_max.unwrap_or_else(|| budget_per_node(1))
 }
 
@@ -41,11 +41,11 @@ pub(crate) fn budget_per_node(nodes: usize) -> u64 {
 }
 
 /// Divides the budget among the node's components, and warns if it is too small.
-pub(super) fn plan(config: &Config) -> MemoryPlan {
-    let memory = budget(config);
-    let (plan, required_bytes) = divide(config, memory);
+pub(super) fn memory_plan(config: &Config) -> MemoryPlan {
+    let memory = memory_budget(config);
+    let (plan, required_bytes) = divide_budget(config, memory);
     tracing::info!(
-        memory = show_bytes(memory),
+        memory = format_bytes(memory),
         connections = plan.connections,
         "configured the memory budget"
     );
@@ -54,9 +54,9 @@ pub(super) fn plan(config: &Config) -> MemoryPlan {
         tracing::warn!(
             "MEMORY_BYTES_MAX is {}, but the largest value ({}) and the cache need {}, so the node \
              may exceed its budget. Give it more memory, or lower the value or cache size limits",
-            show_bytes(memory),
-            show_bytes(largest_value(config) as u64),
-            show_bytes(required_bytes),
+            format_bytes(memory),
+            format_bytes(largest_value(config) as u64),
+            format_bytes(required_bytes),
         );
     }
     plan
@@ -64,14 +64,15 @@ pub(super) fn plan(config: &Config) -> MemoryPlan {
 
 /// Returns the plan and the number of bytes that the settings require. A cache that is larger than
 /// the default leaves less for everything else.
-fn divide(config: &Config, memory: u64) -> (MemoryPlan, u64) {
+fn divide_budget(config: &Config, memory: u64) -> (MemoryPlan, u64) {
     let to_usize = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
-    let default_cache = MemoryPlan::of(to_usize(memory)).cache_bytes as u64;
+    let default_cache = MemoryPlan::from_budget(to_usize(memory)).cache_bytes as u64;
     let cache = config.cache_bytes_max.unwrap_or(default_cache);
 
     let extra = cache.saturating_sub(default_cache);
     let rest = memory.saturating_sub(extra).max(memory / 4).max(MEMORY_BYTES_MIN);
-    let plan = MemoryPlan { cache_bytes: to_usize(cache), ..MemoryPlan::of(to_usize(rest)) };
+    let plan =
+        MemoryPlan { cache_bytes: to_usize(cache), ..MemoryPlan::from_budget(to_usize(rest)) };
     (plan, (MEMORY_PER_VALUE * largest_value(config)) as u64 + extra)
 }
 
@@ -143,9 +144,12 @@ mod tests {
     #[test]
     fn configured_cache_keeps_its_size_and_leaves_less_for_the_rest() {
         let defaults = validate(&RawConfig::gather(&ConfigSources::default()).unwrap()).unwrap();
-        assert_eq!(divide(&defaults, 1 << 30), (MemoryPlan::of(1 << 30), 256 << 20));
+        assert_eq!(
+            divide_budget(&defaults, 1 << 30),
+            (MemoryPlan::from_budget(1 << 30), 256 << 20)
+        );
         let cached = Config { cache_bytes_max: Some(544 << 20), ..defaults };
-        let plan = MemoryPlan { cache_bytes: 544 << 20, ..MemoryPlan::of(512 << 20) };
-        assert_eq!(divide(&cached, 1 << 30), (plan, 768 << 20));
+        let plan = MemoryPlan { cache_bytes: 544 << 20, ..MemoryPlan::from_budget(512 << 20) };
+        assert_eq!(divide_budget(&cached, 1 << 30), (plan, 768 << 20));
     }
 }

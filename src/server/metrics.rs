@@ -82,13 +82,13 @@ pub(super) fn render(recorder: PrometheusHandle, node: Arc<Node>) -> http::Rende
         let text = recorder.render();
         let Some(cluster) = node.cluster() else { return text };
         let members: Vec<String> = cluster.members.iter().map(|m| m.node.to_string()).collect();
-        metrics::without_departed(&text, |name| members.iter().any(|member| member == name))
+        metrics::remove_departed_nodes(&text, |name| members.iter().any(|member| member == name))
     })
 }
 
 /// Periodically samples the gauges and runs the recorder's upkeep. Without the upkeep, histograms
 /// would grow without bound on a node that is never scraped.
-pub(super) async fn upkeep(
+pub(super) async fn run_upkeep(
     recorder: PrometheusHandle,
     node: Arc<Node>,
     store: Arc<SqliteStore>,

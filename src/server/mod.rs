@@ -85,7 +85,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<ShutdownReas
     let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::default());
     let clock = dev.clock();
     let security = SecurityFiles::load(&config).map_err(ServeError::Security)?;
-    let memory = memory::plan(&config);
+    let memory = memory::memory_plan(&config);
     let store = SqliteStore::open(storage_options(&config, memory), clock.clone(), &*entropy)?;
     dev.attach(&store);
 
@@ -119,7 +119,8 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<ShutdownReas
     let rest = Server::new(|stop| http::serve(http_listener, service, &http_options, stop));
     let mesh = Server::new(|stop| mesh::serve(mesh_listener, handler.clone(), mesh_options, stop));
 
-    let upkeep = metrics::upkeep(recorder, node.clone(), store.clone(), config.data_dir.clone());
+    let upkeep =
+        metrics::run_upkeep(recorder, node.clone(), store.clone(), config.data_dir.clone());
     spawn.spawn(Box::pin(upkeep));
 
     let running = RunningNode { config: &config, node: &node, store: &store, tasks, stop_requests };
@@ -223,7 +224,7 @@ impl RunningNode<'_> {
                 () = self.stop_requests.graceful.cancelled() => break,
                 result = &mut join, if !has_joined => {
                     if let Err(error) = result {
-                        return Err(alone::explain(error, config, &**store).await);
+                        return Err(alone::explain_error(error, config, &**store).await);
                     }
                     has_joined = true;
                     log_ready(config, node);
@@ -295,7 +296,7 @@ fn notify_manager_of_shutdown(config: &Config, outcome: &Result<ShutdownReason, 
         Ok(ShutdownReason::Restart) => {
             "STATUS=restarting to fetch the lost data from the other members"
         }
-        _ if rejoin::applies(config, outcome) => "STATUS=has left its cluster",
+        _ if rejoin::should_rejoin(config, outcome) => "STATUS=has left its cluster",
         _ => "STOPPING=1\nSTATUS=finishing the requests in progress",
     });
 }

@@ -100,7 +100,7 @@ pub(super) fn http_options(
         cors_origins: config.cors_origins.clone(),
         hosts: http_hosts(config),
         own_names,
-        tokens: ca.as_ref().map(|ca| ca.tokens().clone()),
+        tokens: ca.as_ref().map(|ca| ca.token_signer().clone()),
         tls: ca.map(|ca| Arc::new(RestTls::new(ca, &names, certificate, Arc::new(SystemClock)))),
         allows_plain: config.http_insecure,
         ..http::Options::default()

@@ -17,7 +17,7 @@ const IDLE_MESSAGE: &str =
     "this node has left its cluster and can be stopped. It will rejoin the next time it starts\n";
 
 /// Whether the node stopped because it is no longer a member, and is configured to rejoin.
-pub(super) fn applies(config: &Config, outcome: &Result<ShutdownReason, ServeError>) -> bool {
+pub(super) fn should_rejoin(config: &Config, outcome: &Result<ShutdownReason, ServeError>) -> bool {
     config.rejoin && outcome.as_ref().is_err_and(ServeError::is_removal)
 }
 
@@ -29,7 +29,7 @@ pub(super) async fn after_shutdown(
     node: &Node,
     stop: &CancellationToken,
 ) -> Result<ShutdownReason, ServeError> {
-    if !applies(config, &outcome) {
+    if !should_rejoin(config, &outcome) {
         return outcome;
     }
 

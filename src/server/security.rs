@@ -62,7 +62,7 @@ impl SecurityFiles {
             )));
         }
         if let Some(certificate) = &self.certificate {
-            spawn.spawn(Box::pin(keep_reloading(Arc::clone(certificate))));
+            spawn.spawn(Box::pin(reload_loop(Arc::clone(certificate))));
         }
     }
 }
@@ -115,7 +115,7 @@ async fn check_ca_rotation(ids: Vec<String>, data_dir: PathBuf, node: Arc<Node>)
 }
 
 /// Picks up renewed certificates for as long as the node runs. A persistent problem is logged once.
-async fn keep_reloading(certificate: Arc<OperatorCertificate>) {
+async fn reload_loop(certificate: Arc<OperatorCertificate>) {
     let expiry = metrics::gauge(CERTIFICATE_EXPIRY, &[]);
     let mut last_problem = None;
 

@@ -141,7 +141,7 @@ impl Checkpointer {
         let mut may_vacuum = true;
 
         while let Some(has_written) = self.wait(interval) {
-            if !self.status.writable() {
+            if !self.status.is_writable() {
                 continue;
             }
 
@@ -299,7 +299,7 @@ impl Checkpointer {
     }
 
     fn on_error(&self, error: &rusqlite::Error) {
-        match BatchError::of(error) {
+        match BatchError::from_sqlite(error) {
             BatchError::Busy => {}
             BatchError::Full => self.status.on_disk_full(),
             _ if is_quota_exhausted(error, &self.disk.database) => self.status.on_disk_full(),
@@ -308,7 +308,7 @@ impl Checkpointer {
     }
 
     fn publish_sizes(&self) {
-        let DiskUsage { length, allocated, log, .. } = self.disk.files();
+        let DiskUsage { length, allocated, log, .. } = self.disk.measure_files();
         self.counters.set_file_sizes(length.min(allocated), log);
     }
 }

@@ -60,7 +60,7 @@ pub use database::batch_error::BatchError;
 pub use database::connection::SyncMode;
 pub use database::files::sync_directory;
 pub use database::open_error::OpenError;
-pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, mutation_of};
+pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, to_mutation};
 pub use startup::Options;
 pub use startup::data_dir::{forget_cluster, read_identity};
 pub use store::SqliteStore;
@@ -71,4 +71,7 @@ pub const METRIC_TABLES: &[&[Metric]] =
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {ExportSummary as Exported, RestoreSummary as Restored, read_identity as identity_of};
+pub use {
+    ExportSummary as Exported, RestoreSummary as Restored, read_identity as identity_of,
+    to_mutation as mutation_of,
+};

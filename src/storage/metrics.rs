@@ -75,7 +75,7 @@ impl Metrics {
     }
 
     /// Remembers the error if it means that the file is damaged outside of its rows.
-    pub(crate) fn note_page_error(&self, error: &rusqlite::Error) {
+    pub(crate) fn record_page_error(&self, error: &rusqlite::Error) {
         if matches!(
             error.sqlite_error_code(),
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase)
@@ -102,6 +102,6 @@ impl Metrics {
 /// Converts a failed read to [`StoreError::Damaged`], which does not by itself stop the store. Also
 /// remembers the error if it points to a damaged page.
 pub(crate) fn read_error(metrics: &Metrics, error: rusqlite::Error) -> StoreError {
-    metrics.note_page_error(&error);
+    metrics.record_page_error(&error);
     StoreError::Damaged(error.to_string())
 }

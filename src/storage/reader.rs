@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{
-    Hint, ReadPart, ReadValues, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError,
+    Hint, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError, ValuePool,
 };
 use a3_types::{Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
 use parking_lot::{Condvar, Mutex};
@@ -29,7 +29,7 @@ use super::query::chunks::{PAGE_BYTES_MAX, PageBuilder};
 use super::status::StoreStatus;
 use super::tables::floors::FloorTable;
 use super::tables::record::{self, FoundRow};
-use super::tables::row::{self, AFTER_RECORD, LoadedHint, key_of};
+use super::tables::row::{self, LoadedHint, RECORD_COLUMN_COUNT, read_key};
 use super::tables::slot_walk;
 
 /// The maximum number of reads per snapshot. It is small, so that a burst is spread over all
@@ -118,7 +118,7 @@ pub(crate) struct ReaderThread {
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
     pub(crate) cache: Arc<RecordCache>,
-    pub(crate) values: Arc<ReadValues>,
+    pub(crate) values: Arc<ValuePool>,
     pub(crate) status: Arc<StoreStatus>,
     pub(crate) identity: Arc<Mutex<Identity>>,
 }
@@ -129,7 +129,7 @@ pub(crate) struct ReadSource<'a> {
     /// The token seed, or `None` until the node belongs to a cluster.
     pub(crate) seed: Option<TokenSeed>,
     pub(crate) cache: &'a RecordCache,
-    pub(crate) values: &'a Arc<ReadValues>,
+    pub(crate) values: &'a Arc<ValuePool>,
     /// The last commit before the snapshot began.
     pub(crate) last_commit: CommitNumber,
 }
@@ -148,7 +148,7 @@ impl ReaderThread {
         // The batch has already been taken, so the counters include every hint that was
         // acknowledged before any of its reads.
         let targets = self.counters.hint_targets();
-        let seed = self.identity.lock().cluster.map(TokenSeed::of);
+        let seed = self.identity.lock().cluster.map(TokenSeed::for_cluster);
         let conn = &self.conn;
         let source = ReadSource {
             conn,
@@ -244,9 +244,10 @@ fn reply_with(
     let floor = floors.get(slot).floor;
     match part {
         ReadPart::Record => ReplicaReply::Record { record, floor },
-        ReadPart::Version | ReadPart::Confirmation(_) => {
-            ReplicaReply::Version { seen: record.map(|r| RecordSummary::of(&r, now)), floor }
-        }
+        ReadPart::Version | ReadPart::Confirmation(_) => ReplicaReply::Version {
+            seen: record.map(|r| RecordSummary::from_record(&r, now)),
+            floor,
+        },
     }
 }
 
@@ -261,7 +262,7 @@ impl ReadError {
     }
 
     fn sqlite(metrics: &Metrics, error: &rusqlite::Error) -> Self {
-        metrics.note_page_error(error);
+        metrics.record_page_error(error);
         Self::Damaged(error.to_string())
     }
 }
@@ -329,13 +330,14 @@ pub(crate) fn scan_hints(
 
     while !page.is_full() {
         let Some(row) = rows.next().map_err(damaged)? else { break };
-        let slot = row.get(AFTER_RECORD + 2).map(Slot).ok();
-        let Some((slot, key)) = slot.zip(key_of(row, AFTER_RECORD + 3)) else {
+        let slot = row.get(RECORD_COLUMN_COUNT + 2).map(Slot).ok();
+        let Some((slot, key)) = slot.zip(read_key(row, RECORD_COLUMN_COUNT + 3)) else {
             metrics.report_damaged_row(slot.unwrap_or(Slot(0)), &"unreadable", &"invalid hint key");
             continue;
         };
 
-        let LoadedHint { row, counted, kept_at_ms } = LoadedHint::of(row, &key).map_err(damaged)?;
+        let LoadedHint { row, counted, kept_at_ms } =
+            LoadedHint::from_row(row, &key).map_err(damaged)?;
         match row.intact {
             Some(stored) => {
                 let hint = Hint { target, slot, key, record: stored.record, counted, kept_at_ms };

@@ -142,7 +142,7 @@ impl StoreStatus {
         self.failure.borrow().clone()
     }
 
-    pub(crate) fn writable(&self) -> bool {
+    pub(crate) fn is_writable(&self) -> bool {
         self.failure.borrow().is_none()
     }
 
@@ -213,7 +213,7 @@ impl StoreStatus {
             return false;
         }
 
-        self.metrics.writable.set(f64::from(self.writable() && !self.is_full()));
+        self.metrics.writable.set(f64::from(self.is_writable() && !self.is_full()));
         match (was_full, self.is_full()) {
             (false, true) => {
                 log::error!("the disk is full; new values are rejected until space is freed")

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{
-    CallKind, ReadValues, Refusal, ReplicaReply, ReplyTo, Reservation, StoreError, StoreFuture, log,
+    CallKind, Refusal, ReplicaReply, ReplyTo, Reservation, StoreError, StoreFuture, ValuePool, log,
 };
 use a3_types::PrefixRules;
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
@@ -30,7 +30,7 @@ use tokio::time::Instant;
 use super::checkpoint::Checkpointer;
 use super::database::batch_error::BatchError;
 use super::database::connection;
-use super::disk_space::Allowance;
+use super::disk_space::WriteBudget;
 use super::engine::{Engine, Mutation, MutationOutcome};
 use super::status::StoreStatus;
 use super::tables::row;
@@ -245,7 +245,7 @@ impl WriteBacklog {
 }
 
 impl MutationReplyTo {
-    fn send(self, outcome: MutationOutcome, values: &Arc<ReadValues>) {
+    fn send(self, outcome: MutationOutcome, values: &Arc<ValuePool>) {
         match (self, outcome) {
             (MutationReplyTo::Replica(reply_to), MutationOutcome::Reply(reply)) => {
                 reply_to.send(Ok(values.hold(reply)))
@@ -286,7 +286,7 @@ impl MutationReplyTo {
 pub(crate) struct WriterThread {
     pub(crate) engine: Engine,
     pub(crate) queue: Arc<WriteQueue>,
-    pub(crate) values: Arc<ReadValues>,
+    pub(crate) values: Arc<ValuePool>,
     pub(crate) status: Arc<StoreStatus>,
     pub(crate) checkpointer: Arc<Checkpointer>,
     pub(crate) watermarks: PrefixRules<u8>,
@@ -298,7 +298,7 @@ impl WriterThread {
         let mut receivers = Vec::new();
         let mut last_foreground_at = None;
         let mut last_mark_at: Option<Instant> = None;
-        let mut allowance = Allowance::default();
+        let mut allowance = WriteBudget::default();
         let mut cleanup_step = self.queue_cleanup_step();
 
         while let Some((tasks, mut jobs)) = self.queue.take(&mut last_foreground_at) {
@@ -323,7 +323,7 @@ impl WriterThread {
             cleanup_step = cleanup_step.and_then(|step| self.advance_cleanup(step));
         }
 
-        if !self.status.writable() {
+        if !self.status.is_writable() {
             connection::keep_log_on_close(&self.engine.conn);
         } else if let Err(error) = self.engine.save_sums() {
             log::warn!(
@@ -362,10 +362,10 @@ impl WriterThread {
     }
 
     /// Rejects the jobs for which there is not enough disk space, and keeps the rest in order.
-    fn enforce_disk_limits(&self, jobs: &mut VecDeque<MutationJob>, allowance: &mut Allowance) {
+    fn enforce_disk_limits(&self, jobs: &mut VecDeque<MutationJob>, allowance: &mut WriteBudget) {
         if allowance.is_outdated() || self.status.is_full() {
             let disk = &self.checkpointer.disk;
-            *allowance = Allowance::new(disk.measure(&self.engine.conn, &self.status));
+            *allowance = WriteBudget::new(disk.measure(&self.engine.conn, &self.status));
         }
 
         for _ in 0..jobs.len() {
@@ -470,7 +470,7 @@ fn report_all_lost(receivers: impl Iterator<Item = MutationReplyTo>, error: &Sto
 /// prepares. A prepare is rejected if that memory is not available.
 fn fill_batch(
     conn: &Connection,
-    values: &Arc<ReadValues>,
+    values: &Arc<ValuePool>,
     jobs: &mut VecDeque<MutationJob>,
     mutations: &mut Vec<Mutation>,
     receivers: &mut Vec<MutationReplyTo>,

@@ -12,6 +12,7 @@
 mod analysis;
 mod drawing;
 mod event;
+mod former_names;
 mod observation;
 pub mod recording;
 #[cfg(test)]

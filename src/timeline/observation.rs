@@ -94,7 +94,7 @@ pub struct Excerpt<'a> {
 }
 
 impl<'a> Excerpt<'a> {
-    pub fn of(value: &'a [u8]) -> Self {
+    pub fn from_value(value: &'a [u8]) -> Self {
         Self { start: &value[..value.len().min(EXCERPT_BYTES_MAX)], length: value.len() }
     }
 }
@@ -108,9 +108,9 @@ pub(crate) struct RecordExcerpt<'a> {
 }
 
 impl<'a> RecordExcerpt<'a> {
-    pub(crate) fn of(record: &'a Record) -> Self {
+    pub(crate) fn from_record(record: &'a Record) -> Self {
         let value = match &record.content {
-            Content::Value { bytes, .. } => Some(Excerpt::of(bytes)),
+            Content::Value { bytes, .. } => Some(Excerpt::from_value(bytes)),
             Content::Tombstone => None,
         };
         Self { version: record.version, value }

@@ -55,13 +55,13 @@ impl Recording {
             ttl_ms: None,
             has_idempotency_key,
         };
-        self.n1.request(&key(), request)
+        self.n1.record_request(&key(), request)
     }
 
     fn end(&self, request: Moment, number: u64) {
         let response =
             ClientResponse { status: 200, version: Some(version(number)), ..Default::default() };
-        self.n1.response(&key(), request, response);
+        self.n1.record_response(&key(), request, response);
     }
 
     fn run(&self, action: RequestAction, number: u64) {
@@ -103,7 +103,7 @@ async fn retries_and_dropped_responses_prove_nothing() {
     recording.run(PUT, 2);
     recording.end(recording.begin(PUT, true), 1);
     recording.run(PUT, 3);
-    recording.n1.response_dropped(&key(), version(3));
+    recording.n1.record_dropped_response(&key(), version(3));
     recording.run(RequestAction::Get, 2);
 
     assert_eq!(recording.anomalies().await, []);

@@ -23,7 +23,7 @@ pub struct AccessId(pub String);
 
 impl AccessId {
     /// Creates an ID from 48 random bits.
-    pub fn of(random: Uuid) -> Self {
+    pub fn from_random(random: Uuid) -> Self {
         Self(random.simple().to_string()[..ID_DIGITS].to_owned())
     }
 

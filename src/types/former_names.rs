@@ -2,12 +2,24 @@
 //!
 //! Aliases of types, free functions and constants stay in the modules that export them.
 
+use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3Default;
 
+use crate::memory::MemoryPlan;
+use crate::trace::TraceStepKind;
 use crate::{
-    AccessId, AccessToken, Content, HealthReport, Hlc, Identity, Key, Leaf, NodeInfo, Record,
-    RecordInfo, ReplyError, Span, Version,
+    AccessId, AccessToken, Addition, ClusterId, Content, Edit, HashSum, HealthReport, Hlc,
+    IdempotencyId, Identity, Key, KeyChange, Leaf, LeafEntry, LeafSet, Level, NewContent, NodeInfo,
+    PrefixRules, Record, RecordInfo, RecordSummary, ReplicaResult, ReplyError, ResultId, Slot,
+    Span, Token, TokenSeed, Ttl, Version,
 };
+
+#[doc(hidden)]
+impl AccessId {
+    pub fn of(random: Uuid) -> Self {
+        Self::from_random(random)
+    }
+}
 
 #[doc(hidden)]
 impl AccessToken {
@@ -21,9 +33,52 @@ impl AccessToken {
 }
 
 #[doc(hidden)]
+impl Addition {
+    pub fn of(amount: i64) -> Self {
+        Self::new(amount)
+    }
+}
+
+#[doc(hidden)]
+impl ClusterId {
+    pub fn founded(random: Uuid, at_ms: u64) -> Self {
+        Self::generate(random, at_ms)
+    }
+
+    pub fn founded_s(self) -> u32 {
+        self.created_at_s()
+    }
+}
+
+#[doc(hidden)]
+impl Edit {
+    pub fn or_ttl(self, default: Option<Ttl>) -> Self {
+        self.with_default_ttl(default)
+    }
+
+    pub fn deletes(&self) -> bool {
+        self.is_delete()
+    }
+}
+
+#[doc(hidden)]
+impl HashSum {
+    pub fn of(token: Token, version: &Version, checksum: u64) -> Self {
+        Self::for_record(token, version, checksum)
+    }
+}
+
+#[doc(hidden)]
 impl HealthReport {
     pub fn differs_much(&self, other: &Self) -> bool {
         self.differs_significantly(other)
+    }
+}
+
+#[doc(hidden)]
+impl IdempotencyId {
+    pub fn of(key: &[u8], request: &[&[u8]]) -> Self {
+        Self::from_request(key, request)
     }
 }
 
@@ -35,12 +90,72 @@ impl Identity {
 }
 
 #[doc(hidden)]
+impl KeyChange {
+    pub fn of(key: &Key, record: &Record) -> Self {
+        Self::from_record(key, record)
+    }
+}
+
+#[doc(hidden)]
 impl Leaf {
     pub fn within_slot(self) -> usize {
         self.index_in_slot()
     }
 
     pub const IN_SLOT: usize = Self::PER_SLOT;
+
+    pub fn of(token: Token) -> Self {
+        Self::from_token(token)
+    }
+}
+
+#[doc(hidden)]
+impl LeafEntry {
+    pub fn of(token: Token, record: &Record) -> Self {
+        Self::from_record(token, record)
+    }
+}
+
+#[doc(hidden)]
+impl LeafSet {
+    pub fn of(positions: impl IntoIterator<Item = u8>) -> Self {
+        Self::from_positions(positions)
+    }
+
+    pub fn of_slot(&self, slot: Slot) -> impl Iterator<Item = Leaf> + '_ {
+        self.leaves_in_slot(slot)
+    }
+
+    pub fn and(&self, other: &LeafSet) -> LeafSet {
+        self.intersection(other)
+    }
+
+    pub fn or(&self, other: &LeafSet) -> LeafSet {
+        self.union(other)
+    }
+}
+
+#[doc(hidden)]
+impl Level {
+    pub const EVERY: [Level; 4] = Self::VARIANTS;
+
+    pub fn suits_register(self) -> bool {
+        self.supports_conditional_writes()
+    }
+}
+
+#[doc(hidden)]
+impl MemoryPlan {
+    pub const fn of(memory: usize) -> Self {
+        Self::from_budget(memory)
+    }
+}
+
+#[doc(hidden)]
+impl NewContent {
+    pub fn of(content: Content, ttl: Option<Ttl>) -> Self {
+        Self::from_content(content, ttl)
+    }
 }
 
 #[doc(hidden)]
@@ -70,12 +185,34 @@ impl RecordInfo {
     pub fn weight(&self) -> usize {
         self.message_bytes()
     }
+
+    pub fn of(record: &Record, with_value: bool) -> Self {
+        Self::from_record(record, with_value)
+    }
+}
+
+#[doc(hidden)]
+impl RecordSummary {
+    pub fn of(record: &Record, now: Hlc) -> Self {
+        Self::from_record(record, now)
+    }
 }
 
 #[doc(hidden)]
 impl ReplyError {
     pub fn lacks_room(&self) -> bool {
         self.lacks_space()
+    }
+
+    pub fn of(result: &ReplicaResult) -> Self {
+        Self::from_result(result)
+    }
+}
+
+#[doc(hidden)]
+impl ResultId {
+    pub fn of(key: &Key, idempotency_key: u128) -> Self {
+        Self::from_keys(key, idempotency_key)
     }
 }
 
@@ -86,11 +223,44 @@ impl Span {
     }
 
     pub const PARTS: usize = Self::FANOUT;
+
+    pub fn of_slot(slot: Slot) -> Self {
+        Self::from_slot(slot)
+    }
+
+    pub fn of_leaf(leaf: Leaf) -> Self {
+        Self::from_leaf(leaf)
+    }
+}
+
+#[doc(hidden)]
+impl TokenSeed {
+    pub fn of(cluster: ClusterId) -> Self {
+        Self::for_cluster(cluster)
+    }
+}
+
+#[doc(hidden)]
+impl TraceStepKind {
+    pub fn named(name: &str) -> Self {
+        Self::from_name(name)
+    }
 }
 
 #[doc(hidden)]
 impl Version {
     pub fn can_be_of(&self, written: Hlc) -> bool {
         self.is_plausible_at(written)
+    }
+
+    pub fn base_of(cluster: ClusterId) -> Self {
+        Self::base_for_cluster(cluster)
+    }
+}
+
+#[doc(hidden)]
+impl<T: Copy> PrefixRules<T> {
+    pub fn of(&self, key: &Key) -> Option<T> {
+        self.lookup(key)
     }
 }

@@ -62,7 +62,7 @@ uuid_id! {
 impl ClusterId {
     /// Creates the ID of a cluster bootstrapped at `at_ms`: a version 8 UUID whose last four bytes
     /// are the Unix time in seconds.
-    pub fn founded(random: Uuid, at_ms: u64) -> Self {
+    pub fn generate(random: Uuid, at_ms: u64) -> Self {
         let second = u32::try_from(at_ms / 1000).unwrap_or(u32::MAX);
         let mut bytes = random.into_bytes();
         bytes[12..].copy_from_slice(&second.to_be_bytes());
@@ -71,7 +71,7 @@ impl ClusterId {
 
     /// Returns when the cluster was bootstrapped, in Unix seconds. Returns 0 for the fully random
     /// IDs of older releases.
-    pub fn founded_s(self) -> u32 {
+    pub fn created_at_s(self) -> u32 {
         let [.., a, b, c, d] = self.0.into_bytes();
         if self.0.get_version_num() == 8 { u32::from_be_bytes([a, b, c, d]) } else { 0 }
     }
@@ -127,8 +127,8 @@ mod tests {
     #[test]
     fn cluster_id_contains_its_bootstrap_time() {
         let random = Uuid::from_u128(0x1234_5678_9abc_4def_8123_4567_89ab_cdef);
-        let id = ClusterId::founded(random, 1_700_000_000_999);
-        assert_eq!((id.founded_s(), ClusterId(random).founded_s()), (1_700_000_000, 0));
+        let id = ClusterId::generate(random, 1_700_000_000_999);
+        assert_eq!((id.created_at_s(), ClusterId(random).created_at_s()), (1_700_000_000, 0));
         assert_eq!(
             id.digest(),
             ClusterId(random).digest(),

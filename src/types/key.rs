@@ -76,7 +76,7 @@ impl fmt::Debug for Key {
 pub struct TokenSeed(u64);
 
 impl TokenSeed {
-    pub fn of(cluster: ClusterId) -> Self {
+    pub fn for_cluster(cluster: ClusterId) -> Self {
         Self(xxh3_64(cluster.0.as_bytes()))
     }
 
@@ -155,12 +155,12 @@ mod tests {
 
     #[test]
     fn token_depends_only_on_the_key_and_the_cluster() {
-        let seed = TokenSeed::of(ClusterId(Uuid::from_u128(1)));
+        let seed = TokenSeed::for_cluster(ClusterId(Uuid::from_u128(1)));
         let token = Key::new("name").unwrap().token(seed);
         assert_eq!(token.to_string(), Key::new("name").unwrap().token(seed).to_string());
         assert_eq!(token.slot().0, (token.0 >> 56) as u8);
 
-        let other = TokenSeed::of(ClusterId(Uuid::from_u128(2)));
+        let other = TokenSeed::for_cluster(ClusterId(Uuid::from_u128(2)));
         assert_ne!(token, Key::new("name").unwrap().token(other));
     }
 

@@ -19,8 +19,8 @@ pub enum Level {
 }
 
 impl Level {
-    pub const EVERY: [Level; 4] = [Level::One, Level::Quorum, Level::All, Level::Linearizable];
-    /// The names of the levels, in the same order as [`Self::EVERY`].
+    pub const VARIANTS: [Level; 4] = [Level::One, Level::Quorum, Level::All, Level::Linearizable];
+    /// The names of the levels, in the same order as [`Self::VARIANTS`].
     pub const NAMES: [&'static str; 4] = ["one", "quorum", "all", "linearizable"];
 
     pub fn as_str(self) -> &'static str {
@@ -46,7 +46,7 @@ impl Level {
 
     /// Whether a conditional write can honor this level. Paxos always waits for a majority, which
     /// rules out `one` and `all`.
-    pub fn suits_register(self) -> bool {
+    pub fn supports_conditional_writes(self) -> bool {
         match self {
             Level::One | Level::All => false,
             Level::Quorum | Level::Linearizable => true,
@@ -73,6 +73,6 @@ impl FromStr for Level {
     type Err = LevelParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::EVERY.into_iter().find(|l| l.as_str() == text).ok_or(LevelParseError)
+        Self::VARIANTS.into_iter().find(|l| l.as_str() == text).ok_or(LevelParseError)
     }
 }

@@ -43,9 +43,9 @@ pub const WEIGHT_MAX: u32 = 1000;
 /// Time for which the result of a request with an `Idempotency-Key` is kept, in milliseconds.
 pub const RESULT_RETENTION_MS: u64 = 600_000;
 /// How many of a key's most recent results its register keeps, regardless of their age.
-pub const LAST_RESULTS: usize = 8;
+pub const RECENT_RESULTS_MAX: usize = 8;
 /// Maximum number of results in a register, including those waiting to move to the results table.
-pub const REGISTER_RESULTS_MAX: usize = LAST_RESULTS + 4 * PROPOSALS_PER_BALLOT_MAX;
+pub const REGISTER_RESULTS_MAX: usize = RECENT_RESULTS_MAX + 4 * PROPOSALS_PER_BALLOT_MAX;
 /// How many results a node stores outside of registers before it rejects new requests.
 pub const STORED_RESULTS_MAX: u64 = 10_000_000;
 /// Maximum number of results per page of a slot transfer.
@@ -107,7 +107,7 @@ pub const CHANGES_WAIT_MS_MAX: u32 = 10_000;
 #[doc(hidden)]
 pub use {
     DIFFERING_KEYS_BYTES_MAX as NAMES_BYTES_MAX, DIFFERING_KEYS_MAX as NAMES_MAX,
-    RESULT_RETENTION_MS as RESULTS_KEPT_MS,
+    RECENT_RESULTS_MAX as LAST_RESULTS, RESULT_RETENTION_MS as RESULTS_KEPT_MS,
 };
 
 #[cfg(test)]
@@ -123,7 +123,7 @@ mod tests {
             format!("| content type | 1 to {CONTENT_TYPE_BYTES_MAX} visible"),
             format!("1 MiB, at most {} MiB |", VALUE_BYTES_CEILING >> 20),
             format!(
-                "1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters; results are kept for {} minutes, and the last {LAST_RESULTS} of each key are kept longer",
+                "1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters; results are kept for {} minutes, and the last {RECENT_RESULTS_MAX} of each key are kept longer",
                 RESULT_RETENTION_MS / 60_000
             ),
             format!("of each key | {}:", thousands(STORED_RESULTS_MAX as usize)),

@@ -51,11 +51,11 @@ pub struct MemoryPlan {
 
 impl MemoryPlan {
     /// The plan of a node with plenty of memory.
-    pub const AMPLE: Self = Self::of(usize::MAX);
+    pub const AMPLE: Self = Self::from_budget(usize::MAX);
 
     /// Divides a budget of `memory` bytes. Each share is capped at the size beyond which it would
     /// only add latency.
-    pub const fn of(memory: usize) -> Self {
+    pub const fn from_budget(memory: usize) -> Self {
         const fn capped(part: usize, max: usize) -> usize {
             if part < max { part } else { max }
         }

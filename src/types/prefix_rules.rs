@@ -9,7 +9,7 @@ use super::key::Key;
 pub struct PrefixRules<T>(pub BTreeMap<String, T>);
 
 impl<T: Copy> PrefixRules<T> {
-    pub fn of(&self, key: &Key) -> Option<T> {
+    pub fn lookup(&self, key: &Key) -> Option<T> {
         // Among matching prefixes, the longest one sorts last.
         let rule = self.0.iter().rfind(|(prefix, _)| key.as_bytes().starts_with(prefix.as_bytes()));
         rule.map(|(_, rule)| *rule)

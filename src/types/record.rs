@@ -114,7 +114,7 @@ pub struct Record {
 impl Record {
     /// Builds a record for `key` and computes its checksum.
     pub fn new(key: &Key, version: Version, written: Hlc, content: Content) -> Self {
-        let checksum = hash_of(key, &version, written, &content).digest();
+        let checksum = record_hasher(key, &version, written, &content).digest();
         Self { version, written, content, checksum }
     }
 
@@ -125,7 +125,7 @@ impl Record {
 
     /// Returns the unfinished checksum, so that the rest of a large value can be hashed in pieces.
     pub fn partial_checksum(&self, key: &Key) -> Xxh3Default {
-        hash_of(key, &self.version, self.written, &self.content)
+        record_hasher(key, &self.version, self.written, &self.content)
     }
 
     /// Returns a deep copy, which does not keep the original's buffer alive.
@@ -190,7 +190,7 @@ impl Record {
     }
 }
 
-fn hash_of(key: &Key, version: &Version, written: Hlc, content: &Content) -> Xxh3Default {
+fn record_hasher(key: &Key, version: &Version, written: Hlc, content: &Content) -> Xxh3Default {
     // Including the lengths of the key and content type keeps the hashed bytes unambiguous.
     let mut header = [0u8; 40];
     header[..4].copy_from_slice(&(key.as_bytes().len() as u32).to_le_bytes());

@@ -75,7 +75,7 @@ impl TraceStepKind {
     }
 
     /// Parses a kind. Unknown kinds, which a later release may send, become notes.
-    pub fn named(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         let mut kinds =
             [Self::Send, Self::Reply, Self::Skip, Self::Silence, Self::Response].into_iter();
         kinds.find(|kind| kind.as_str() == name).unwrap_or(Self::Note)

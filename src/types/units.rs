@@ -56,14 +56,14 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
 
 /// Formats a duration in the largest unit that divides it evenly. The result round-trips through
 /// [`parse_duration`] with millisecond precision.
-pub fn show_duration(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     format_in_exact_unit(ms, TIME_UNITS, "ms")
 }
 
 /// Formats a size in the largest binary unit that divides it evenly. The result round-trips through
 /// [`parse_bytes`].
-pub fn show_bytes(bytes: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     format_in_exact_unit(bytes, &SIZE_UNITS[..4], "B")
 }
 
@@ -92,7 +92,9 @@ fn split_number(text: &str) -> Option<(u64, &str)> {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use human_bytes as about_bytes;
+pub use {
+    format_bytes as show_bytes, format_duration as show_duration, human_bytes as about_bytes,
+};
 
 #[cfg(test)]
 mod tests {
@@ -144,8 +146,8 @@ mod tests {
         #[test]
         fn durations_and_sizes_round_trip(n in 0u64..1 << 50) {
             let duration = Duration::from_millis(n);
-            prop_assert_eq!(parse_duration(&show_duration(duration)), Some(duration));
-            prop_assert_eq!(parse_bytes(&show_bytes(n)), Some(n));
+            prop_assert_eq!(parse_duration(&format_duration(duration)), Some(duration));
+            prop_assert_eq!(parse_bytes(&format_bytes(n)), Some(n));
         }
     }
 }

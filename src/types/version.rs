@@ -101,8 +101,8 @@ impl Version {
     /// Returns the version that a conditional write builds on if the key has no record. It is below
     /// every plain write. It depends on when the cluster was founded, so an ETag from one cluster
     /// cannot match a lock in another, and newer clusters have greater versions.
-    pub fn base_of(cluster: ClusterId) -> Self {
-        Self::plain(Hlc::ZERO, Writer(cluster.founded_s()))
+    pub fn base_for_cluster(cluster: ClusterId) -> Self {
+        Self::plain(Hlc::ZERO, Writer(cluster.created_at_s()))
     }
 
     /// Returns the version of a conditional write on top of this one: the next even count.
@@ -129,7 +129,7 @@ impl Version {
 
     /// Whether a node could have assigned this version to a record written at `written`. A
     /// conditional write to a key without a record builds on the slot's purge floor or on
-    /// [`Self::base_of`], whose timestamp is zero.
+    /// [`Self::base_for_cluster`], whose timestamp is zero.
     pub fn is_plausible_at(&self, written: Hlc) -> bool {
         match (self.hlc, self.rmw) {
             (Hlc::ZERO, rmw) => rmw > 1 && written > Hlc::ZERO,
@@ -230,7 +230,9 @@ mod tests {
     #[test]
     fn keys_of_a_later_cluster_start_with_greater_versions() {
         let created = |at_ms| {
-            Version::base_of(ClusterId::founded(uuid::Uuid::nil(), at_ms)).conditional().unwrap()
+            Version::base_for_cluster(ClusterId::generate(uuid::Uuid::nil(), at_ms))
+                .conditional()
+                .unwrap()
         };
         let earlier = created(1_700_000_000_999);
         let later = created(1_700_000_001_000);
@@ -239,7 +241,7 @@ mod tests {
         assert!(earlier.expiry().conditional().unwrap() < later);
         assert!(later < Version::plain(Hlc(1), Writer(0)));
         assert_eq!(
-            Version::base_of(ClusterId(uuid::Uuid::nil())),
+            Version::base_for_cluster(ClusterId(uuid::Uuid::nil())),
             Version::default(),
             "an ID from an older release contains no time"
         );

@@ -131,7 +131,7 @@ impl Cluster {
         };
         let members: Vec<_> = self.configs.iter().zip(stores).map(announce).collect();
 
-        let id = ClusterId::founded(
+        let id = ClusterId::generate(
             SystemEntropy::seeded(next_seed()).uuid(),
             self.setup.bootstrapped_ms,
         );

@@ -24,7 +24,7 @@ const PUBLIC_OPERATIONS: &[&str] =
 pub(crate) fn new_signer() -> TokenSigner {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), ClusterCa::create().unwrap()).unwrap();
-    ClusterCa::load(file.path()).unwrap().tokens().clone()
+    ClusterCa::load(file.path()).unwrap().token_signer().clone()
 }
 
 pub(crate) fn token(name: &str, grants: Grants) -> AccessToken {

@@ -141,7 +141,7 @@ impl Client {
         match &self.phase {
             Phase::Proposing(_) | Phase::Committing(..) => true,
             Phase::Reading(machine, _) => {
-                machine.copies().len() + machine.failed().len()
+                machine.copies().len() + machine.failures().len()
                     < self.placement.home_replicas().len()
             }
             _ => false,
@@ -218,7 +218,7 @@ impl Client {
             Change::Set(value) => Edit::Write(NewContent::value(value.to_string())),
             Change::Delete => Edit::Write(NewContent::Tombstone),
             Change::AddUpTo(max) => {
-                let addition = Addition { max: max.into(), ..Addition::of(1) };
+                let addition = Addition { max: max.into(), ..Addition::new(1) };
                 Edit::Update { update: Update::Add(addition), ttl: None }
             }
         };
@@ -362,7 +362,7 @@ impl Client {
     ) -> StepResult {
         let written = match write.state() {
             WriteState::Met => Ok(write.acked().collect()),
-            WriteState::Failed => Err(write.failed()),
+            WriteState::Failed => Err(write.failures()),
             WriteState::Waiting | WriteState::Restamp { .. } => {
                 self.phase = Phase::Committing(machine, write);
                 return StepResult::Nothing;
@@ -410,7 +410,7 @@ impl Client {
 
                 match found {
                     Some(record) if machine.needs_repair() => {
-                        let write = self.send_write(record, &machine.up_to_date());
+                        let write = self.send_write(record, &machine.up_to_date_nodes());
                         self.continue_write(write, Outcome::Found(value))
                     }
                     _ => StepResult::Outcome(Outcome::Found(value)),

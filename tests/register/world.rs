@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use a3_protocol::register::{accept, prepare, stub};
-use a3_protocol::replica::{WriteRule, write};
+use a3_protocol::replica::{WriteRule, decide_write};
 use a3_protocol::topology::ring::Placement;
 use a3_types::{
     Ballot, Floor, Hlc, NodeNum, Promise, ReadPart, Record, RecordSummary, Register, ReplicaReply,
@@ -104,11 +104,11 @@ impl Replica {
     }
 
     fn seen(&self) -> Option<RecordSummary> {
-        self.row.as_ref().map(|r| RecordSummary::of(r, Hlc(1)))
+        self.row.as_ref().map(|r| RecordSummary::from_record(r, Hlc(1)))
     }
 
     fn write_rule(&self, record: &Record) -> WriteRule {
-        write(self.row.as_ref(), &Floor::default(), record)
+        decide_write(self.row.as_ref(), &Floor::default(), record)
     }
 
     fn preempts(&self, request: &ReplicaRequest) -> bool {

@@ -359,8 +359,8 @@ async fn perform(node: Arc<Node>, request: Request) -> Response {
         (None, Edit::Write(content)) => node.put(Put { key, content, level, deadline }).await,
         (Some(Conditional { precondition, idempotency }), edit) => {
             let parts = request.to_string();
-            let idempotency =
-                idempotency.map(|name| IdempotencyId::of(name.as_bytes(), &[parts.as_bytes()]));
+            let idempotency = idempotency
+                .map(|name| IdempotencyId::from_request(name.as_bytes(), &[parts.as_bytes()]));
             let condition = precondition.condition();
             node.put_if(ConditionalPut { key, condition, edit, idempotency, deadline }).await
         }

@@ -124,7 +124,7 @@ pub(crate) fn spawn(world: &Arc<World>, deadline: Instant) -> Option<Arc<Counter
     }
 
     // Share a slot with the main keys, because faults and topology changes target those slots.
-    let seed = TokenSeed::of(world.topology()?.cluster_id);
+    let seed = TokenSeed::for_cluster(world.topology()?.cluster_id);
     let slot = world.keys().first()?.token(seed).slot();
     let in_slot = |name: &str| {
         let mut keys = (0..).filter_map(|n| Key::new(format!("{name}{n}")).ok());
@@ -191,7 +191,7 @@ impl Client {
     fn request(&self, name: &str, is_idempotent: bool) -> ConditionalPut {
         let Counters { counter, object, max, bytes_max, .. } = &*self.counters;
         let (key, update) = if self.number < ADDERS {
-            (counter, Update::Add(Addition { max: *max, ..Addition::of(1) }))
+            (counter, Update::Add(Addition { max: *max, ..Addition::new(1) }))
         } else {
             let patch = MergePatch::new(format!(r#"{{"{name}":1}}"#).into()).unwrap();
             (object, Update::Merge { patch, bytes_max: *bytes_max })
@@ -201,7 +201,7 @@ impl Client {
             key: key.clone(),
             condition: Condition::default(),
             edit: Edit::Update { update, ttl: None },
-            idempotency: is_idempotent.then(|| IdempotencyId::of(name.as_bytes(), &[])),
+            idempotency: is_idempotent.then(|| IdempotencyId::from_request(name.as_bytes(), &[])),
             deadline: Instant::now() + TIMEOUT,
         }
     }

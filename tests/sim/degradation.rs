@@ -102,7 +102,7 @@ pub(crate) async fn run(world: &Arc<World>, clocks_corrected_at: Instant) -> Ver
     if fault == Fault::Firewall {
         sleep_until(started_at + 2 * DETECTION_TIMEOUT).await;
         let health = health_at(world, victim)?;
-        if !health.picture.has(machine.number, Degradation::Unreached)
+        if !health.picture.has_degradation(machine.number, Degradation::Unreached)
             || !health.members_down.is_empty()
         {
             return Err(format!("a node behind a firewall blames the others: {health:?}"));
@@ -165,7 +165,8 @@ fn check_diagnosis(health: &HealthView, victim: &Machine, fault: Fault) -> Verdi
         Fault::Firewall => None,
     };
 
-    let is_reported = cause.is_some_and(|cause| health.picture.has(victim.number, cause))
+    let is_reported = cause
+        .is_some_and(|cause| health.picture.has_degradation(victim.number, cause))
         || matches!(fault, Fault::Firewall | Fault::Stalls)
             && health.members_down == [victim.number];
     let blames_other = health.picture.degraded().iter().any(|(node, _)| *node != victim.number);

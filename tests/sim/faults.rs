@@ -255,7 +255,7 @@ pub(crate) async fn cut(
     links: &BTreeSet<(Socket, Socket)>,
     meanwhile: impl Future<Output = ()>,
 ) {
-    let names = FaultName::of_cuts(links);
+    let names = FaultName::from_cuts(links);
     for name in &names {
         world.trace.log(name);
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use a3_ports::Entropy;
-use a3_types::limits::{LAST_RESULTS, RESULT_RETENTION_MS};
+use a3_types::limits::{RECENT_RESULTS_MAX, RESULT_RETENTION_MS};
 use a3_types::{Features, Key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -55,7 +55,7 @@ impl World {
     /// at feature level 0 retain only the last few results for each key.
     pub(crate) fn new_idempotency_key(&self, key: &Key) -> Option<String> {
         let used = self.idempotent_requests.0.lock().get(key).map_or(0, Vec::len);
-        (used < LAST_RESULTS || !self.has_rolling_upgrade()).then(|| format!("i{used}"))
+        (used < RECENT_RESULTS_MAX || !self.has_rolling_upgrade()).then(|| format!("i{used}"))
     }
 
     pub(crate) fn remember(&self, request: Request) {

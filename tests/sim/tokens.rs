@@ -49,7 +49,7 @@ pub(crate) fn spawn(world: &Arc<World>, deadline: Instant) -> Arc<Tokens> {
 /// Creates and revokes tokens on random nodes. A failed revocation may be retried.
 async fn administrator(world: Arc<World>, tokens: Arc<Tokens>, deadline: Instant) {
     let random = SimRng::new(world.seed, 71);
-    let command = AccessToken::for_cli(AccessId::of(random.uuid()), 0);
+    let command = AccessToken::for_cli(AccessId::from_random(random.uuid()), 0);
     let pause_ms = (deadline - Instant::now()).as_millis() as u64 / TOKENS_MAX as u64;
 
     while Instant::now() < deadline {

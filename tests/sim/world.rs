@@ -341,7 +341,7 @@ impl World {
     /// change, the keys come from slots that move to the first node that joins.
     fn choose_keys(&self, node: &Node) -> Result<(), String> {
         let cluster = node.identity().cluster.ok_or("a node is serving without a cluster ID")?;
-        let slot = |key: &Key| key.token(TokenSeed::of(cluster)).slot();
+        let slot = |key: &Key| key.token(TokenSeed::for_cluster(cluster)).slot();
         let one_slot = self.random.below(2) == 0;
         let count = self.random.between(1, 3) as usize;
         let moving_slots =
@@ -361,7 +361,7 @@ impl World {
         for machine in &self.machines {
             *machine.disk.watched.lock() = all.iter().map(slot).collect();
         }
-        let keys = Keys { all, token_seed: TokenSeed::of(cluster) };
+        let keys = Keys { all, token_seed: TokenSeed::for_cluster(cluster) };
         self.keys.set(keys).map_err(|_| "the cluster was bootstrapped twice".to_owned())
     }
 
@@ -525,7 +525,7 @@ impl World {
 
     /// Returns another key of the same slot that no client uses.
     pub(crate) fn unused_key_in_slot(&self, key: &Key) -> Option<Key> {
-        let seed = TokenSeed::of(self.topology()?.cluster_id);
+        let seed = TokenSeed::for_cluster(self.topology()?.cluster_id);
         let is_in_same_slot = |other: &Key| other.token(seed).slot() == key.token(seed).slot();
         (0..).filter_map(|n| Key::new(format!("neighbour{n}")).ok()).find(is_in_same_slot)
     }

@@ -107,9 +107,9 @@ struct BenchConnection {
     url: String,
     stream: Option<BenchStream>,
     buffer: BytesMut,
-    get: Template,
-    put: Template,
-    put_if: Template,
+    get_template: Template,
+    put_template: Template,
+    put_if_template: Template,
     number: u64,
     /// The known ETags of the connection's own keys.
     etags: Vec<Option<Etag>>,
@@ -137,9 +137,9 @@ impl BenchConnection {
         let key_count = (phase.keys / phase.connections as u64).clamp(1, OWN_KEYS_MAX);
 
         Self {
-            get: Template::get(&phase.spec, host),
-            put: Template::put(&phase.spec, host, &mut rng),
-            put_if: Template::put_if(&phase.spec, host, &mut rng),
+            get_template: Template::get(&phase.spec, host),
+            put_template: Template::put(&phase.spec, host, &mut rng),
+            put_if_template: Template::put_if(&phase.spec, host, &mut rng),
             number: number as u64,
             etags: vec![None; key_count as usize],
             next_due_at: Instant::now() + stagger.unwrap_or_default(),
@@ -255,14 +255,14 @@ impl BenchConnection {
 
         let salt = self.rng.next_u64();
         let request = match &operation {
-            BenchRequest::Get => self.get.fill(key, salt),
-            BenchRequest::Put => self.put.fill(key, salt),
-            BenchRequest::PutIf(etag) => self.put_if.fill_if(key, salt, etag.as_ref()),
+            BenchRequest::Get => self.get_template.fill(key, salt),
+            BenchRequest::Put => self.put_template.fill(key, salt),
+            BenchRequest::PutIf(etag) => self.put_if_template.fill_if(key, salt, etag.as_ref()),
         };
         stream.write_all(request).await?;
 
         let response = read_response(&mut stream, &mut self.buffer).await?;
-        if !response.close {
+        if !response.closes_connection {
             self.stream = Some(stream);
         }
         Ok(response)

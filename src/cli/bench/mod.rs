@@ -113,9 +113,9 @@ impl Bench {
         let report = runtime.block_on(self.measure(&client))?;
 
         if self.output.is_json() {
-            output::json(&report)?;
+            output::print_json(&report)?;
         } else {
-            output::line(&report.text())?;
+            output::print_line(&report.render())?;
         }
 
         if !should_keep_keys {
@@ -153,7 +153,9 @@ impl Bench {
                 "--etcd supports neither --op cas nor --op cas-hot".into(),
             ));
         }
-        if is_conditional && self.consistency.is_some_and(|level| !level.suits_register()) {
+        if is_conditional
+            && self.consistency.is_some_and(|level| !level.supports_conditional_writes())
+        {
             return Err(CliError::Usage(
                 "a conditional write is linearizable: use --consistency quorum or linearizable"
                     .into(),
@@ -169,15 +171,15 @@ impl Bench {
             return true;
         }
 
-        let Some(deletion) = self.deletion(client) else { return true };
-        let Ok(page) = deletion.page(None).await else { return true };
+        let Some(deletion) = self.prefix_deletion(client) else { return true };
+        let Ok(page) = deletion.next_page(None).await else { return true };
         // Even an empty page may be followed by another, if many tombstones come first.
         !page.items.is_empty() || page.next.is_some()
     }
 
     /// Deletes the benchmark's keys. A failure is only a warning, since the results remain valid.
     async fn delete_keys(&self, client: &Client) {
-        let Some(deletion) = self.deletion(client) else { return };
+        let Some(deletion) = self.prefix_deletion(client) else { return };
         let mut result = DeletionCounts::default();
         let failure = deletion.run(&mut result).await.err().map(|error| error.to_string());
 
@@ -190,7 +192,7 @@ impl Bench {
         }
     }
 
-    fn deletion<'a>(&'a self, client: &'a Client) -> Option<PrefixDeletion<'a>> {
+    fn prefix_deletion<'a>(&'a self, client: &'a Client) -> Option<PrefixDeletion<'a>> {
         let host = self.hosts.first()?;
         let prefix = self.prefix.as_bytes();
         Some(PrefixDeletion { client, host, prefix, parameters: Vec::new() })
@@ -214,7 +216,8 @@ impl Bench {
         };
         let duration = Duration::from_secs_f64(self.seconds);
         let measure_from = Instant::now() + Duration::from_secs_f64(self.warmup);
-        let phase = self.phase(workload, &hosts, measure_from, Some(measure_from + duration))?;
+        let phase =
+            self.new_phase(workload, &hosts, measure_from, Some(measure_from + duration))?;
 
         let tally = load::run(phase, new_tally()?).await;
         let report = tally.lock().report(duration);
@@ -224,19 +227,19 @@ impl Bench {
     /// Writes every key once, for `--load`.
     async fn preload(&self, hosts: &[String]) -> Result<(), CliError> {
         let started_at = Instant::now();
-        let phase = self.phase(Workload::Load, hosts, started_at, None)?;
+        let phase = self.new_phase(Workload::Load, hosts, started_at, None)?;
         let tally = load::run(phase, new_tally()?).await;
         let report = tally.lock().report(started_at.elapsed());
 
         let keys = pluralize(report.operations, "key");
         eprintln!("loaded {keys}, {:.0} a second", report.operations_per_second);
         if report.operations < self.keys {
-            return Err(CliError::Failed(format!("cannot load all keys\n{}", report.text())));
+            return Err(CliError::Failed(format!("cannot load all keys\n{}", report.render())));
         }
         Ok(())
     }
 
-    fn phase(
+    fn new_phase(
         &self,
         workload: Workload,
         hosts: &[String],

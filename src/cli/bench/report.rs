@@ -79,7 +79,7 @@ pub(super) struct Latency {
 
 impl Report {
     /// Formats the results for the terminal.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn render(&self) -> String {
         let Latency { mean, p50, p90, p99, p99_9, max } = self.latency_ms;
         let errors: Vec<_> =
             self.errors.iter().map(|(kind, count)| format!("{kind}: {count}")).collect();
@@ -113,6 +113,6 @@ mod tests {
         assert!((report.operations_per_second - 50.0).abs() < 0.01);
         assert!((report.latency_ms.p50 - 50.0).abs() < 0.1);
         assert!((report.latency_ms.max - 100.0).abs() < 0.1);
-        assert!(report.text().contains("errors: 503: 2"));
+        assert!(report.render().contains("errors: 503: 2"));
     }
 }

@@ -69,20 +69,24 @@ impl Template {
             TargetApi::Etcd => {
                 let serializable = spec.consistency.as_deref() == Some("one");
                 let after_key = format!(r#"","serializable":{serializable}}}"#);
-                Self::new(spec, &spec.post("/v3/kv/range", host, &after_key), &after_key, b"")
+                Self::new(spec, &spec.post_head("/v3/kv/range", host, &after_key), &after_key, b"")
             }
         }
     }
 
     pub(super) fn put(spec: &RequestSpec, host: &str, rng: &mut impl RngCore) -> Self {
-        let value = spec.value(rng);
+        let value = spec.random_value(rng);
         match spec.api {
             TargetApi::A3 => Self::a3_put(spec, host, "", &value),
             TargetApi::Etcd => {
                 let value = BASE64_STANDARD.encode(&value);
                 let after_key = format!(r#"","value":"{value}"}}"#);
-                let mut template =
-                    Self::new(spec, &spec.post("/v3/kv/put", host, &after_key), &after_key, b"");
+                let mut template = Self::new(
+                    spec,
+                    &spec.post_head("/v3/kv/put", host, &after_key),
+                    &after_key,
+                    b"",
+                );
 
                 // The request ends with the value and `"}`.
                 let value_offset = template.bytes.len() - value.len() - 2;
@@ -94,7 +98,7 @@ impl Template {
 
     /// Returns a conditional put, whose condition is set by [`Self::fill_if`]. Only a3 supports it.
     pub(super) fn put_if(spec: &RequestSpec, host: &str, rng: &mut impl RngCore) -> Self {
-        let value = spec.value(rng);
+        let value = spec.random_value(rng);
         let line = format!("{}\r\n", " ".repeat(CONDITION_BYTES));
         let mut template = Self::a3_put(spec, host, &line, &value);
 
@@ -146,7 +150,7 @@ impl Template {
 
     /// Patches in the key number, and for a put the `salt`, and returns the finished request.
     pub(super) fn fill(&mut self, key: u64, salt: u64) -> &[u8] {
-        let digits = digits(key);
+        let digits = key_digits(key);
         match self.api {
             TargetApi::A3 => {
                 self.bytes[self.key_offset..self.key_offset + KEY_DIGITS].copy_from_slice(&digits)
@@ -186,7 +190,7 @@ impl Template {
 }
 
 impl RequestSpec {
-    fn value(&self, rng: &mut impl RngCore) -> Vec<u8> {
+    fn random_value(&self, rng: &mut impl RngCore) -> Vec<u8> {
         let mut value = vec![0; self.value_bytes];
         rng.fill_bytes(&mut value);
         value
@@ -206,7 +210,7 @@ impl RequestSpec {
     }
 
     /// Returns an etcd request up to its key. `after_key` is needed to compute the content length.
-    fn post(&self, path: &str, host: &str, after_key: &str) -> String {
+    fn post_head(&self, path: &str, host: &str, after_key: &str) -> String {
         let before_key = r#"{"key":""#;
         let length = before_key.len() + self.key().len() + after_key.len();
         format!(
@@ -220,7 +224,7 @@ impl RequestSpec {
     }
 }
 
-fn digits(mut number: u64) -> [u8; KEY_DIGITS] {
+fn key_digits(mut number: u64) -> [u8; KEY_DIGITS] {
     let mut text = [b'0'; KEY_DIGITS];
     for digit in text.iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
@@ -289,7 +293,7 @@ mod tests {
             (None, "If-None-Match: *".to_owned()),
             (Some("\"1-1-2\""), "If-Match: \"1-1-2\"".to_owned()),
         ] {
-            let etag = etag.map(|text| Etag::of(text.as_bytes()).unwrap());
+            let etag = etag.map(|text| Etag::parse(text.as_bytes()).unwrap());
             let (head, value) = split(put.fill_if(7, 1, etag.as_ref()));
 
             assert!(

@@ -23,7 +23,7 @@ pub(super) struct Etag {
 
 impl Etag {
     /// Returns `None` if the text is too long.
-    pub(super) fn of(text: &[u8]) -> Option<Self> {
+    pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let mut bytes = [0; ETAG_BYTES_MAX];
         bytes.get_mut(..text.len())?.copy_from_slice(text);
         Some(Self { bytes, length: text.len() })
@@ -41,7 +41,7 @@ pub(super) struct Response {
     /// The length of the response in the buffer.
     pub(super) length: usize,
     /// Whether the server closes the connection afterwards.
-    pub(super) close: bool,
+    pub(super) closes_connection: bool,
     pub(super) etag: Option<Etag>,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn parse(buffer: &[u8]) -> Result<Option<Response>, InvalidResponse> 
     let Status::Complete(head_length) = head.parse(buffer).map_err(|_| InvalidResponse)? else {
         return if buffer.len() > HEAD_BYTES_MAX { Err(InvalidResponse) } else { Ok(None) };
     };
-    let head = ResponseHead::of(&head)?;
+    let head = ResponseHead::parse(&head)?;
 
     if (100..200).contains(&head.status) {
         // Skip an interim response, and parse the final one that follows it.
@@ -74,8 +74,13 @@ pub(super) fn parse(buffer: &[u8]) -> Result<Option<Response>, InvalidResponse> 
         BodyFraming::Chunked => chunked_length(body)?,
     };
 
-    let ResponseHead { status, close, etag, .. } = head;
-    Ok(body_length.map(|length| Response { status, length: head_length + length, close, etag }))
+    let ResponseHead { status, closes_connection: close, etag, .. } = head;
+    Ok(body_length.map(|length| Response {
+        status,
+        length: head_length + length,
+        closes_connection: close,
+        etag,
+    }))
 }
 
 enum BodyFraming {
@@ -86,12 +91,12 @@ enum BodyFraming {
 struct ResponseHead {
     status: u16,
     body: BodyFraming,
-    close: bool,
+    closes_connection: bool,
     etag: Option<Etag>,
 }
 
 impl ResponseHead {
-    fn of(head: &httparse::Response<'_, '_>) -> Result<Self, InvalidResponse> {
+    fn parse(head: &httparse::Response<'_, '_>) -> Result<Self, InvalidResponse> {
         if head.version != Some(1) {
             return Err(InvalidResponse);
         }
@@ -111,7 +116,7 @@ impl ResponseHead {
             } else if name.eq_ignore_ascii_case(b"connection") {
                 close = value.eq_ignore_ascii_case(b"close");
             } else if name.eq_ignore_ascii_case(b"etag") {
-                etag = Etag::of(value);
+                etag = Etag::parse(value);
             }
         }
 
@@ -121,7 +126,7 @@ impl ResponseHead {
             (_, false, Some(length)) => BodyFraming::Length(length),
             (_, false, None) => return Err(InvalidResponse),
         };
-        Ok(Self { status, body, close, etag })
+        Ok(Self { status, body, closes_connection: close, etag })
     }
 }
 
@@ -187,13 +192,13 @@ mod tests {
         length: usize,
         close: bool,
     ) -> Result<Option<Response>, InvalidResponse> {
-        Ok(Some(Response { status, length, close, etag: None }))
+        Ok(Some(Response { status, length, closes_connection: close, etag: None }))
     }
 
     #[test]
     fn response_length_follows_its_framing() {
-        let etag = Etag::of(b"\"1-1-0\"");
-        let plain = Response { status: 201, length: PLAIN.len(), close: false, etag };
+        let etag = Etag::parse(b"\"1-1-0\"");
+        let plain = Response { status: 201, length: PLAIN.len(), closes_connection: false, etag };
 
         assert_eq!(parse(PLAIN), Ok(Some(plain)));
         assert_eq!(parse(CHUNKED), response(200, CHUNKED.len(), false));
@@ -221,8 +226,8 @@ mod tests {
     #[test]
     fn etag_keeps_its_quotes_and_is_dropped_if_too_long() {
         let longest = [b'x'; ETAG_BYTES_MAX];
-        assert_eq!(Etag::of(&longest).unwrap().bytes(), longest);
-        assert_eq!(Etag::of(&[b'x'; ETAG_BYTES_MAX + 1]), None);
+        assert_eq!(Etag::parse(&longest).unwrap().bytes(), longest);
+        assert_eq!(Etag::parse(&[b'x'; ETAG_BYTES_MAX + 1]), None);
         assert_eq!(parse(PLAIN).unwrap().unwrap().etag.unwrap().bytes(), b"\"1-1-0\"");
     }
 

@@ -114,7 +114,7 @@ fn token() -> Result<Option<String>, CliError> {
         return Ok(Some(token.trim().to_owned()));
     }
 
-    Ok(ca.map(|ca| CACHE.lock().get_or_sign(now_s, || ca.tokens().sign(&cli_token_claims()))))
+    Ok(ca.map(|ca| CACHE.lock().get_or_sign(now_s, || ca.token_signer().sign(&cli_token_claims()))))
 }
 
 /// The token that this process signed most recently, and when it did so, in Unix seconds.
@@ -134,12 +134,12 @@ fn token_from_env() -> Option<String> {
 }
 
 pub(in crate::cli) fn cli_token_claims() -> AccessToken {
-    let id = AccessId::of(SystemEntropy::default().uuid());
+    let id = AccessId::from_random(SystemEntropy::default().uuid());
     AccessToken::for_cli(id, SystemClock.wall_ms() / 1000)
 }
 
 /// Returns advice for a request that failed authentication, based on where its token came from.
-pub(in crate::cli) fn advice() -> &'static str {
+pub(in crate::cli) fn credentials_advice() -> &'static str {
     match (token_from_env(), cluster_ca()) {
         (Some(_), Ok(Some(_))) => "the token is from A3_TOKEN; unset it to use CLUSTER_CA",
         (Some(_), _) => "the token is from A3_TOKEN; ask an administrator for a new one",

@@ -17,7 +17,7 @@ use std::io;
 use std::time::Duration;
 
 use a3_types::Level;
-use a3_types::units::show_duration;
+use a3_types::units::format_duration;
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -119,7 +119,7 @@ pub(super) struct RestResponse {
 
 impl RestResponse {
     /// Returns the response if its status is 2xx, otherwise an error.
-    pub(super) fn success(self) -> Result<Self, CliError> {
+    pub(super) fn error_for_status(self) -> Result<Self, CliError> {
         if (200..300).contains(&self.status) {
             Ok(self)
         } else {
@@ -170,7 +170,7 @@ impl Client {
     ) -> Result<RestResponse, CliError> {
         let json = (CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let body = document.map_or_else(Bytes::new, |document| document.to_string().into());
-        self.send(method, host, path, HeaderMap::from_iter([json]), body).await?.success()
+        self.send(method, host, path, HeaderMap::from_iter([json]), body).await?.error_for_status()
     }
 
     async fn exchange(
@@ -228,7 +228,7 @@ fn build_request<B>(
 }
 
 fn no_response(host: &str, limit: Duration) -> CliError {
-    CliError::Unanswered(format!("{host}: no response within {}", show_duration(limit)))
+    CliError::Unanswered(format!("{host}: no response within {}", format_duration(limit)))
 }
 
 /// Awaits a request, but fails as soon as the node stops answering liveness probes.
@@ -264,7 +264,7 @@ pub(super) async fn fetch<T: DeserializeOwned>(
     host: &Host,
     path: &str,
 ) -> Result<T, CliError> {
-    let response = client.get(host, path).await?.success()?;
+    let response = client.get(host, path).await?.error_for_status()?;
     serde_json::from_slice(&response.body).map_err(|e| {
         CliError::Failed(format!("{host}{path}: unexpected response ({e}); is this an a3 node?"))
     })
@@ -285,7 +285,7 @@ pub(super) async fn with_timeout<T>(
 
 /// Awaits the next frame of a streamed response for up to `limit`, unless `--timeout` overrides it.
 /// This does not probe the node, because giving up during a pause would waste the download so far.
-pub(super) async fn frame_within<T>(
+pub(super) async fn next_frame_with_timeout<T>(
     limit: Duration,
     host: &Host,
     frame: impl Future<Output = T>,

@@ -72,7 +72,7 @@ fn render(report: &ConvergenceBody) -> String {
 
 fn pair_table(pairs: &[PairBody]) -> String {
     let mut table =
-        output::table(&["NODES", "STATUS", "EQUAL CHUNKS", "DIFFERING KEYS", "EQUAL UP TO"]);
+        output::new_table(&["NODES", "STATUS", "EQUAL CHUNKS", "DIFFERING KEYS", "EQUAL UP TO"]);
 
     for pair in pairs {
         let status = match &pair.reason {

@@ -30,7 +30,11 @@ impl Events {
         let limit = usize::try_from(self.limit).unwrap_or(usize::MAX);
         report.events.drain(..report.events.len().saturating_sub(limit));
 
-        if self.output.is_json() { output::json(&report) } else { output::line(&render(&report)) }
+        if self.output.is_json() {
+            output::print_json(&report)
+        } else {
+            output::print_line(&render(&report))
+        }
     }
 }
 

@@ -75,7 +75,7 @@ impl Health {
         };
         let host = &self.target.host;
         let response =
-            with_timeout(CHECK_TIMEOUT, host, client.get(host, &path)).await?.success()?;
+            with_timeout(CHECK_TIMEOUT, host, client.get(host, &path)).await?.error_for_status()?;
         let value = response.json()?;
 
         let line = if self.ready {
@@ -91,7 +91,7 @@ impl Health {
             text
         };
 
-        if self.output.is_json() { output::json(&value) } else { output::line(&line) }
+        if self.output.is_json() { output::print_json(&value) } else { output::print_line(&line) }
     }
 }
 
@@ -110,7 +110,7 @@ pub(in crate::cli) async fn check_ready(
     timeout: Duration,
 ) -> Result<(), CliError> {
     let response = with_timeout(timeout, host, client.get(host, "/readyz?verbose")).await?;
-    response.success().map(|_| ())
+    response.error_for_status().map(|_| ())
 }
 
 /// Whether members are down in an `a3 dev` cluster, which is recognized by its `/dev` endpoint.
@@ -136,7 +136,8 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
         return format!("healthy: every key has all its replicas{hints}");
     }
 
-    let mut lines = vec![format!("{status}: {}{hints}", causes(health, dead_zones).join("; "))];
+    let mut lines =
+        vec![format!("{status}: {}{hints}", describe_causes(health, dead_zones).join("; "))];
     lines.extend(availability_lines(health));
     lines.extend(advice_lines(health, dead_zones, is_dev_fault));
     lines.join("\n  ")
@@ -217,7 +218,7 @@ fn advice_lines(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bool) ->
 }
 
 /// Lists the reasons why the cluster is not healthy.
-fn causes(health: &HealthBody, dead_zones: &[&str]) -> Vec<String> {
+fn describe_causes(health: &HealthBody, dead_zones: &[&str]) -> Vec<String> {
     let mut causes: Vec<String> =
         dead_zones.iter().map(|zone| format!("all of zone {zone} is down")).collect();
     match &health.members_down[..] {

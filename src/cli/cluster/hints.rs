@@ -24,9 +24,9 @@ impl Hints {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let cluster: ClusterBody = block_on(fetch(&Client::new(), &self.target.host, "/cluster"))?;
         if self.output.is_json() {
-            output::json(&to_json(&cluster))
+            output::print_json(&to_json(&cluster))
         } else {
-            output::line(&render(&cluster))
+            output::print_line(&render(&cluster))
         }
     }
 }

@@ -33,7 +33,7 @@ impl Where {
         let path = path(&self.key.0);
 
         let placement = block_on(async {
-            match client.get(host, &format!("{path}&copies=true")).await?.success() {
+            match client.get(host, &format!("{path}&copies=true")).await?.error_for_status() {
                 Ok(response) => response.json(),
                 // Try again without the copies. The node may be too old to report them, or our
                 // token may not be allowed to read the key.
@@ -53,7 +53,7 @@ pub(in crate::cli) fn path(key: &[u8]) -> String {
 fn render(placement: &PlacementBody) -> String {
     let PlacementBody { slot, token, home_replicas, fallbacks, reachable, copies, .. } = placement;
     let header = ["NODE", "ROLE", "REACHABLE", "COPY"];
-    let mut table = output::table(if copies.is_some() { &header } else { &header[..3] });
+    let mut table = output::new_table(if copies.is_some() { &header } else { &header[..3] });
 
     let homes = home_replicas.iter().map(|node| (node, "home replica"));
     for (node, role) in homes.chain(fallbacks.iter().map(|node| (node, "fallback"))) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use a3_types::text::pluralize;
-use a3_types::units::{human_bytes, show_duration};
+use a3_types::units::{format_duration, human_bytes};
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use crate::cli::CliError;
 use crate::cli::arguments::{parse_duration_arg, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on};
 use crate::cli::error::STATUS_ADVICE;
-use crate::cli::output::terminal::progress;
+use crate::cli::output::terminal::show_progress;
 use crate::cli::output::{self, Output, from_json};
 use crate::rest::repair::{OperationBody, RepairBody};
 use crate::rest::states::OperationStatus;
@@ -60,9 +60,9 @@ impl Repair {
 
             let operation: OperationBody = from_json(&document)?;
             if self.output.is_json() {
-                output::json(&document)?;
+                output::print_json(&document)?;
             } else {
-                output::line(&summary(&operation))?;
+                output::print_line(&summary(&operation))?;
             }
 
             match operation.state {
@@ -87,16 +87,16 @@ async fn poll_until_finished(
     loop {
         let operation: OperationBody = from_json(&document)?;
         if operation.state != OperationStatus::Running {
-            progress("");
+            show_progress("");
             return Ok(document);
         }
 
-        progress(&progress_line(&operation));
+        show_progress(&progress_line(&operation));
         tokio::time::sleep(POLL_INTERVAL).await;
 
         // Do not follow the `Location` header, which may or may not include a proxy's path prefix.
         let path = format!("/operations/{}", operation.id);
-        document = client.get(host, &path).await?.success()?.json()?;
+        document = client.get(host, &path).await?.error_for_status()?.json()?;
     }
 }
 
@@ -112,7 +112,7 @@ fn progress_line(operation: &OperationBody) -> String {
 
 fn time_left(operation: &OperationBody) -> String {
     let left = operation.eta_ms.map(|ms| Duration::from_secs(ms.div_ceil(1000)));
-    left.map_or_else(String::new, |left| format!(", {} left", show_duration(left)))
+    left.map_or_else(String::new, |left| format!(", {} left", format_duration(left)))
 }
 
 /// Returns a one-line summary of an operation.

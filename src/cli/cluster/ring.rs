@@ -52,7 +52,7 @@ fn render(ring: &RingBody) -> String {
 }
 
 fn share_table(members: &[ShareBody]) -> String {
-    let mut table = output::table(&["NODE", "ZONE", "WEIGHT", "SLOTS", "BY WEIGHT", "SHARE"]);
+    let mut table = output::new_table(&["NODE", "ZONE", "WEIGHT", "SLOTS", "BY WEIGHT", "SHARE"]);
     for member in members {
         table.add_row([
             member.node.to_string(),
@@ -68,7 +68,7 @@ fn share_table(members: &[ShareBody]) -> String {
 }
 
 fn slot_table(slots: &[SlotBody]) -> String {
-    let mut table = output::table(&["HOME REPLICAS", "COUNT", "SLOTS"]);
+    let mut table = output::new_table(&["HOME REPLICAS", "COUNT", "SLOTS"]);
     for ((replicas, before), slots) in group_by_home_replicas(slots) {
         let previous =
             before.map_or_else(String::new, |before| format!(" (before: {})", before.join(", ")));
@@ -111,12 +111,12 @@ mod tests {
     use a3_types::NodeNum;
 
     use super::*;
-    use crate::rest::names;
+    use crate::rest::node_names;
 
     #[test]
     fn slots_are_grouped_by_home_replicas() {
         let slot = |homes: [u16; 2]| SlotBody {
-            replicas: names(&homes.map(NodeNum)),
+            replicas: node_names(&homes.map(NodeNum)),
             ..SlotBody::default()
         };
         let slots = [[1, 2], [1, 2], [2, 3], [1, 2]].map(slot);

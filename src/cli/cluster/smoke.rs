@@ -62,12 +62,12 @@ impl Smoke {
             let mut test = SmokeTest { client, is_json, checks: Vec::new() };
             test.run(&hosts).await?;
             if is_json {
-                output::json(&test.checks)?;
+                output::print_json(&test.checks)?;
             }
 
             match test.checks.iter().filter(|check| !check.ok).count() {
                 0 if is_json => Ok(()),
-                0 => output::line("all is well"),
+                0 => output::print_line("all is well"),
                 1 => Err(CliError::Failed(format!("1 check failed{STATUS_ADVICE}"))),
                 n => Err(CliError::Failed(format!("{n} checks failed{STATUS_ADVICE}"))),
             }
@@ -193,13 +193,13 @@ impl SmokeTest {
         value: Bytes,
     ) -> Result<ReceiptBody, CliError> {
         let request = self.client.send(Method::PUT, &node.host, path, HeaderMap::new(), value);
-        from_json(&request.await?.success()?.json()?)
+        from_json(&request.await?.error_for_status()?.json()?)
     }
 
     async fn delete(&self, node: &SmokeNode, path: &str) -> Result<ReceiptBody, CliError> {
         let request =
             self.client.send(Method::DELETE, &node.host, path, HeaderMap::new(), Bytes::new());
-        from_json(&request.await?.success()?.json()?)
+        from_json(&request.await?.error_for_status()?.json()?)
     }
 
     /// Records and prints the result of a check, and returns its value if it passed. Even failures
@@ -211,7 +211,7 @@ impl SmokeTest {
     ) -> Result<Option<T>, CliError> {
         let error = result.as_ref().err().map(CliError::to_string);
         if !self.is_json {
-            output::line(&match &error {
+            output::print_line(&match &error {
                 None => format!("ok    {description}"),
                 Some(reason) => format!("FAIL  {description}: {reason}"),
             })?;
@@ -228,7 +228,7 @@ fn check_value(
     value: &Bytes,
     receipt: &ReceiptBody,
 ) -> Result<(), CliError> {
-    let response = response.success()?;
+    let response = response.error_for_status()?;
     if response.body != value {
         return Err(CliError::Failed(format!("expected {value:?}, but got {:?}", response.body)));
     }

@@ -35,7 +35,7 @@ fn render(report: &TombstonesBody) -> String {
         (_, false) => format!("waiting for {}", waiting.join(", ")),
     };
 
-    let mut table = output::table(&["NODE", "TOMBSTONES", "PURGED"]);
+    let mut table = output::new_table(&["NODE", "TOMBSTONES", "PURGED"]);
     for member in &report.members {
         let count =
             |count: Option<u64>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());

@@ -95,9 +95,9 @@ async fn delete_prefix(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<()
     let result = deletion.run(&mut counts).await;
     let DeletionCounts { deleted, failed, reason } = counts;
     if write.output.is_json() {
-        output::json(&json!({ "deleted": deleted, "failed": failed }))?;
+        output::print_json(&json!({ "deleted": deleted, "failed": failed }))?;
     } else {
-        output::line(&format!("deleted {}", pluralize(deleted, "key")))?;
+        output::print_line(&format!("deleted {}", pluralize(deleted, "key")))?;
     }
     result?;
 
@@ -114,7 +114,7 @@ async fn delete_prefix(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<()
 }
 
 async fn confirm_deletion(deletion: &PrefixDeletion<'_>, output: Output) -> Result<(), CliError> {
-    let page = deletion.page(None).await?;
+    let page = deletion.next_page(None).await?;
     let or_more = if page.next.is_some() { " or more" } else { "" };
     let keys = match deletion.prefix {
         [] => "all keys".to_owned(),

@@ -16,7 +16,7 @@ const LANE_SPACING_MIN: usize = 5;
 const LANE_SPACING_MAX: usize = 16;
 const TEXT_COLUMNS_MIN: usize = 24;
 
-pub(super) fn diagram(trace: &TraceBody) -> String {
+pub(super) fn render_diagram(trace: &TraceBody) -> String {
     let gaps = trace.nodes.len().saturating_sub(1).max(1);
     let spacing = (LANES_COLUMNS / gaps).clamp(LANE_SPACING_MIN, LANE_SPACING_MAX);
     let lanes = Lanes { nodes: &trace.nodes, spacing };
@@ -49,7 +49,7 @@ impl Lanes<'_> {
         let node = self.column(&step.node);
         let peer = step.peer.as_ref().map_or(node, |peer| self.column(peer));
         let label = step.label.as_str();
-        let kind = TraceStepKind::named(&step.kind);
+        let kind = TraceStepKind::from_name(&step.kind);
 
         let mut cells = self.empty_row();
         let has_label = match kind {
@@ -192,13 +192,13 @@ mod tests {
             "        │               │               │  single line",
             "   7.7  ◆ response 200  │               │  sent to the client",
         ];
-        assert_eq!(diagram(&trace(3, &STEPS)).lines().collect::<Vec<_>>(), expected);
+        assert_eq!(render_diagram(&trace(3, &STEPS)).lines().collect::<Vec<_>>(), expected);
     }
 
     #[test]
     fn any_number_of_lanes_keeps_all_labels() {
         for nodes in 0..40 {
-            let text = diagram(&trace(nodes, &STEPS));
+            let text = render_diagram(&trace(nodes, &STEPS));
             assert!(STEPS.iter().all(|step| text.contains(step[3])), "{text}");
             assert!(
                 nodes > 10 || text.lines().all(|line| line.chars().count() <= DIAGRAM_COLUMNS),

@@ -54,10 +54,10 @@ impl Du {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let usage = block_on(self.measure())?;
         if self.output.is_json() {
-            return output::json(&usage.json());
+            return output::print_json(&usage.to_json());
         }
 
-        output::verbatim(&usage.table())?;
+        output::print_verbatim(&usage.render_table())?;
         if usage.total.keys == 0 {
             warn_about_wildcard(self.prefix.bytes(), self.output);
         }
@@ -146,7 +146,7 @@ impl Usage {
         }
     }
 
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         let groups = self.largest.iter().map(|((_, name), sum)| {
             let (prefix, base64) = encode_key(name);
             let mut group = json!({ "prefix": prefix, "keys": sum.keys, "bytes": sum.bytes });
@@ -165,7 +165,7 @@ impl Usage {
         })
     }
 
-    fn table(&self) -> String {
+    fn render_table(&self) -> String {
         let line = |sum: &Totals, name: &str| {
             let share = 100.0 * sum.bytes as f64 / self.total.bytes.max(1) as f64;
             format!("{:>10}  {share:>4.0}%  {:>9}  {name}", human_bytes(sum.bytes), sum.keys)
@@ -210,7 +210,7 @@ mod tests {
         ]);
         let others = json!({"groups": 999, "keys": 999, "bytes": 1998});
         assert_eq!(
-            usage.json(),
+            usage.to_json(),
             json!({"keys": 1003, "bytes": 2003, "groups": groups, "others": others})
         );
     }

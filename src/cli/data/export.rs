@@ -24,7 +24,9 @@ use serde_json::json;
 use super::lines::LineFormat;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key_parser};
-use crate::cli::client::{Host, HostArgs, RESPONSE_TIMEOUT, block_on, download, frame_within};
+use crate::cli::client::{
+    Host, HostArgs, RESPONSE_TIMEOUT, block_on, download, next_frame_with_timeout,
+};
 use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
@@ -122,7 +124,7 @@ impl Export {
         let records = metadata.rows.records;
         let node = metadata.node;
         if self.output.is_json() {
-            return output::json(&json!({ "records": records, "node": node }));
+            return output::print_json(&json!({ "records": records, "node": node }));
         }
         eprintln!("{} of {node}", pluralize(records, "record"));
         Ok(())
@@ -174,13 +176,13 @@ impl Export {
             writer.finish()?;
         }
 
-        report(end.as_ref(), bytes, &writer, self.output)
+        print_report(end.as_ref(), bytes, &writer, self.output)
     }
 }
 
 /// Returns the next data frame, or `None` once the body has ended normally.
 async fn next_data(body: &mut Incoming, host: &Host) -> Result<Option<Bytes>, CliError> {
-    while let Some(frame) = frame_within(RESPONSE_TIMEOUT, host, body.frame()).await? {
+    while let Some(frame) = next_frame_with_timeout(RESPONSE_TIMEOUT, host, body.frame()).await? {
         let frame =
             frame.map_err(|e| CliError::Failed(format!("the response ended early: {e}")))?;
         if let Ok(data) = frame.into_data() {
@@ -192,7 +194,7 @@ async fn next_data(body: &mut Incoming, host: &Host) -> Result<Option<Bytes>, Cl
 
 /// Reports the size of the export and any warnings from its summary line, and fails if values were
 /// damaged. Nothing is printed to stdout if the records themselves went there.
-fn report(
+fn print_report(
     end: Option<&ExportEndBody>,
     bytes: u64,
     writer: &ExportWriter,
@@ -200,7 +202,7 @@ fn report(
 ) -> Result<(), CliError> {
     let is_stdout = matches!(writer, ExportWriter::Stdout);
     if output.is_json() && !is_stdout {
-        output::json(&ExportReport { bytes, end })?;
+        output::print_json(&ExportReport { bytes, end })?;
     }
 
     let Some(ExportEndBody { keys, damaged, strict, covered, .. }) = end else { return Ok(()) };
@@ -285,7 +287,7 @@ impl ExportDestination {
             ExportDestination::File(path) => path,
         };
 
-        let part = PartFile::begin(&path)?.keep_on_failure();
+        let part = PartFile::create(&path)?.keep_on_failure();
         // When replacing a file, preserve the permissions that its owner chose.
         if let Ok(existing) = fs::metadata(&path) {
             let mode = Permissions::from_mode(existing.permissions().mode() & 0o777);

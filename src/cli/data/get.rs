@@ -57,11 +57,11 @@ impl Get {
 
         if response.header("a3-strict") == Some("false") && !self.output.is_json() {
             // Print the warning first, because the value may not end with a newline.
-            output::note(SLOPPY_READ_WARNING);
+            output::print_note(SLOPPY_READ_WARNING);
         }
 
         let response = response
-            .success()
+            .error_for_status()
             .map_err(|e| if self.request.is_strict() { e.with_strict_advice() } else { e });
         if self.output.is_json()
             && let Some(trace) = &trace
@@ -81,12 +81,12 @@ impl Get {
 
     fn print(&self, response: &RestResponse) -> Result<(), CliError> {
         if self.output.is_json() {
-            output::json(&response.json()?)
+            output::print_json(&response.json()?)
         } else if self.etag {
             let etag = response.header("etag").ok_or_else(|| {
                 CliError::Failed("the response has no ETag: is this an a3 node?".into())
             })?;
-            output::line(etag.trim_matches('"'))
+            output::print_line(etag.trim_matches('"'))
         } else {
             output::write(&response.body)
         }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use a3_types::text::pluralize;
-use a3_types::units::show_duration;
+use a3_types::units::format_duration;
 use bytes::{Bytes, BytesMut};
 use clap::Args;
 use futures_util::stream;
@@ -114,7 +114,7 @@ impl Import {
         let document = parse_response(status, &body)?;
         let result: ImportBody = from_json(&document).unwrap_or_default();
         if self.output.is_json() {
-            output::json(&document)?;
+            output::print_json(&document)?;
         } else {
             self.print_result(&result)?;
         }
@@ -133,7 +133,7 @@ impl Import {
             eprintln!("read as {}", result.read_as);
         }
 
-        output::line(&result.render())?;
+        output::print_line(&result.render())?;
         self.print_warnings(result);
         Ok(())
     }
@@ -143,7 +143,7 @@ impl Import {
         if !self.restamp
             && let Some(replaced) = result.replaced
         {
-            output::note(&format!(
+            output::print_note(&format!(
                 "replaced {}; use --prefix to keep tables apart, or --if-absent to keep existing \
                  values",
                 pluralize(replaced, "existing value")
@@ -152,7 +152,7 @@ impl Import {
 
         let purged = result.left_out.as_ref().map(|keys| &keys.purged);
         if let Some(keys) = purged.filter(|keys| keys.count > 0) {
-            output::note(&format!(
+            output::print_note(&format!(
                 "skipped {} that may have been deleted since: {}\nTo store all missing keys, add \
                  --if-absent",
                 pluralize(keys.count, "key"),
@@ -273,7 +273,7 @@ async fn with_progress<T>(
             last_bytes = bytes;
             last_progress_at = Instant::now();
         } else if last_progress_at.elapsed() > STALL_TIMEOUT {
-            let timeout = show_duration(STALL_TIMEOUT);
+            let timeout = format_duration(STALL_TIMEOUT);
             break Err(CliError::Unavailable(format!(
                 "{host}: no progress and no response for {timeout}"
             )));

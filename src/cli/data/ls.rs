@@ -107,7 +107,7 @@ impl Ls {
         result.unreachable_slots.sort_unstable();
         result.unreachable_slots.dedup();
         if self.output.is_json() {
-            return output::json(&PageBody { next: cursor, ..result });
+            return output::print_json(&PageBody { next: cursor, ..result });
         }
 
         if !result.unreachable_slots.is_empty() {

@@ -72,7 +72,7 @@ pub(super) fn warn_about_wildcard(prefix: &[u8], output: Output) {
 
 impl PrefixDeletion<'_> {
     /// Fetches one page of the keys to delete.
-    pub(in crate::cli) async fn page(
+    pub(in crate::cli) async fn next_page(
         &self,
         cursor: Option<&str>,
     ) -> Result<PageBody<'static>, CliError> {
@@ -85,7 +85,7 @@ impl PrefixDeletion<'_> {
         let mut progress = KeyProgress::new("deleted");
 
         loop {
-            let page = self.page(cursor.as_deref()).await?;
+            let page = self.next_page(cursor.as_deref()).await?;
             if !page.items.is_empty() {
                 let response = self.delete(&page.items).await?;
                 counts.add(from_json(&response)?);

@@ -9,7 +9,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::diagram::diagram;
+use super::diagram::render_diagram;
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, RestResponse, block_on, fetch};
 use crate::cli::output::{self, from_json};
@@ -62,7 +62,7 @@ impl PendingTrace<'_> {
     /// Fetches the trace and draws it. If that fails, returns an explanation instead.
     pub(super) fn diagram(&self) -> String {
         match self.fetch().and_then(|trace| from_json(&trace)) {
-            Ok(trace) => diagram(&trace),
+            Ok(trace) => render_diagram(&trace),
             Err(error) => format!("the node returned no trace: {error}"),
         }
     }
@@ -74,7 +74,7 @@ impl PendingTrace<'_> {
             result.as_ref().ok().and_then(Value::as_object).cloned().unwrap_or_default();
         document.insert("trace".to_owned(), json!(self.fetch().ok()));
 
-        output::json(&document)?;
+        output::print_json(&document)?;
         result.map(drop)
     }
 

@@ -79,11 +79,11 @@ impl WriteArgs {
             && let Some(value) = &value
         {
             let body = String::from_utf8_lossy(&response.body);
-            return output::line(if self.output.is_json() { &body } else { value.0.get() });
+            return output::print_line(if self.output.is_json() { &body } else { value.0.get() });
         }
 
         let is_strict = self.request.is_strict() || self.idempotency_key.is_some();
-        let receipt = match response.success() {
+        let receipt = match response.error_for_status() {
             Ok(response) => response.json(),
             Err(error) if is_strict => Err(self.add_retry_advice(error.with_strict_advice())),
             Err(error) => Err(self.add_retry_advice(error)),
@@ -103,7 +103,7 @@ impl WriteArgs {
         if let Some(trace) = trace {
             // Separate the diagram from the receipt before it, or from the error after it.
             let (before, after) = if result.is_ok() { ("\n", "") } else { ("", "\n") };
-            output::line(&format!("{before}{}{after}", trace.diagram()))?;
+            output::print_line(&format!("{before}{}{after}", trace.diagram()))?;
         }
         result
     }

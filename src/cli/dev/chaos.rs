@@ -98,7 +98,7 @@ pub(super) async fn run(dir: &Path, seed: u64) -> ! {
         sleep(FAULT_INTERVAL).await;
         // This can fail if, for example, the user has already killed the node.
         if let Err(error) = inject_and_heal(dir, &mut schedule).await {
-            output::note(&format!("a3: chaos: skipped a fault: {error}"));
+            output::print_note(&format!("a3: chaos: skipped a fault: {error}"));
         }
     }
 }
@@ -109,14 +109,14 @@ async fn inject_and_heal(dir: &Path, schedule: &mut ChaosSchedule) -> Result<(),
     let Some(ChaosFault { inject, heal, seconds }) = schedule.next(&nodes) else { return Ok(()) };
 
     request_state(dir, &inject).await?;
-    output::note(&format!(
+    output::print_note(&format!(
         "a3: chaos: {} for {seconds} s",
         inject.subcommand().unwrap_or_default()
     ));
     sleep(Duration::from_secs(seconds)).await;
 
     while let Err(error) = apply(dir, &heal).await {
-        output::note(&format!("a3: chaos: cannot heal the fault yet: {error}"));
+        output::print_note(&format!("a3: chaos: cannot heal the fault yet: {error}"));
         sleep(FAULT_INTERVAL).await;
     }
     Ok(())

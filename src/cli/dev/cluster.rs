@@ -131,7 +131,7 @@ impl DevCluster {
     }
 
     /// Returns the nodes that are stopped but still belong to the cluster.
-    pub(super) fn stopped(&self) -> impl Iterator<Item = &DevNodePlan> {
+    pub(super) fn stopped_nodes(&self) -> impl Iterator<Item = &DevNodePlan> {
         self.members.iter().filter(|m| m.process.is_none() && !m.saved.left).map(|m| &m.node)
     }
 
@@ -195,7 +195,7 @@ impl DevCluster {
             if std::mem::take(&mut self.members[index].restart_on_exit)
                 && let Err(error) = self.start_or_resume(number)
             {
-                output::line(&error.to_string())?;
+                output::print_line(&error.to_string())?;
             }
         }
         Ok(())
@@ -211,16 +211,16 @@ impl DevCluster {
         let name = &node.name;
         let pid = process.pid;
         if process.stopping {
-            return output::line(&format!("{name} (pid {pid}) has stopped"));
+            return output::print_line(&format!("{name} (pid {pid}) has stopped"));
         }
         if has_left {
-            return output::line(&format!("{name} (pid {pid}) has left the cluster"));
+            return output::print_line(&format!("{name} (pid {pid}) has left the cluster"));
         }
 
         let log = node.log.display();
-        output::line(&format!("{name} (pid {pid}) {}; its log is {log}", exit_text(status)))?;
+        output::print_line(&format!("{name} (pid {pid}) {}; its log is {log}", exit_text(status)))?;
         let command = self.command_line(&format!("start {}", node.number));
-        output::verbatim(&format!("  to start it again: {command}"))
+        output::print_verbatim(&format!("  to start it again: {command}"))
     }
 
     /// Returns an `a3 dev` command for this cluster that the user can paste into a shell.
@@ -262,7 +262,7 @@ impl DevCluster {
                 () = signals.next() => false,
             };
             if !stopped {
-                output::note(&format!("a3: {} did not stop in time; killing it", node.name));
+                output::print_note(&format!("a3: {} did not stop in time; killing it", node.name));
                 // This fails only if the process has already exited.
                 let _ = process.child.kill().await;
             }
@@ -308,7 +308,7 @@ impl DevCluster {
             }
         };
         self.save()?;
-        output::line(&format!("n{number} (pid {pid}) was added"))
+        output::print_line(&format!("n{number} (pid {pid}) was added"))
     }
 
     fn plan_next_node(&self) -> Result<DevNodePlan, CliError> {
@@ -338,14 +338,14 @@ impl DevCluster {
                 return Err(CliError::Failed(format!("n{node} is already running (pid {pid})")));
             }
             process.resume();
-            return output::line(&format!("n{node} (pid {pid}) is running again"));
+            return output::print_line(&format!("n{node} (pid {pid}) is running again"));
         }
 
         let pid = self.launch(index)?;
         self.members[index].saved.stopped = false;
         self.members[index].saved.left = false;
         self.save()?;
-        output::line(&format!("n{node} (pid {pid}) was started again"))
+        output::print_line(&format!("n{node} (pid {pid}) was started again"))
     }
 
     /// Resumes the given node, or all nodes if `only` is `None`.
@@ -364,7 +364,7 @@ impl DevCluster {
     ///
     /// # Errors
     /// If a node fails to start. The remaining nodes are still started.
-    pub(super) fn revive(&mut self, only: Option<u16>) -> Result<(), CliError> {
+    pub(super) fn restart_stopped(&mut self, only: Option<u16>) -> Result<(), CliError> {
         let mut dead = Vec::new();
         for member in &mut self.members {
             if only.is_some_and(|node| node != member.node.number) {
@@ -432,8 +432,8 @@ impl DevNode {
                 None if self.saved.left => LEFT.to_owned(),
                 None => self.last_exit.clone(),
             },
-            http: self.node.http().to_string(),
-            mesh: self.node.mesh(),
+            http: self.node.http_host().to_string(),
+            mesh: self.node.mesh_address(),
             data_dir: self.node.data_dir.clone(),
             log: self.node.log.clone(),
             left: self.saved.left,

@@ -16,8 +16,8 @@ use super::super::CliError;
 use super::super::arguments::{NodeArg, parse_duration_arg};
 use super::super::client::{self, Client, Host};
 use super::super::cluster::health::check_ready;
-use super::super::output::terminal::fits;
-use super::super::output::{self, Output, line};
+use super::super::output::terminal::fits_terminal;
+use super::super::output::{self, Output, print_line};
 use super::cluster::{POLL_INTERVAL, READY_TIMEOUT, STOP_TIMEOUT};
 use super::load::table::render;
 use super::logs::LogsArgs;
@@ -268,26 +268,35 @@ impl DevCommand {
                 let on = switch == LoadSwitch::On;
                 let request =
                     ControlRequest::Load { on, interval_ms: interval, timeout_ms: timeout };
-                change(&args, &request).await
+                apply_and_show(&args, &request).await
             }
 
-            Self::Pause { node, args } => change(&args, &ControlRequest::Pause { node }).await,
+            Self::Pause { node, args } => {
+                apply_and_show(&args, &ControlRequest::Pause { node }).await
+            }
             Self::Cut { node, from, args } => cut(&args, &node, from).await,
             Self::Slow { node, delay, args } => {
-                change(&args, &ControlRequest::Slow { node, ms: delay }).await
+                apply_and_show(&args, &ControlRequest::Slow { node, ms: delay }).await
             }
             Self::Clock { node, offset, args } => {
-                change(&args, &ControlRequest::Clock { node, ms: offset }).await
+                apply_and_show(&args, &ControlRequest::Clock { node, ms: offset }).await
             }
             Self::Fill { node, args } => {
-                change(&args, &ControlRequest::Disk { node, fault: Some(DiskFault::Full) }).await
+                apply_and_show(&args, &ControlRequest::Disk { node, fault: Some(DiskFault::Full) })
+                    .await
             }
             Self::Freeze { node, args } => {
-                change(&args, &ControlRequest::Disk { node, fault: Some(DiskFault::Frozen) }).await
+                apply_and_show(
+                    &args,
+                    &ControlRequest::Disk { node, fault: Some(DiskFault::Frozen) },
+                )
+                .await
             }
-            Self::Drop { node, args } => change(&args, &ControlRequest::Drop { node }).await,
+            Self::Drop { node, args } => {
+                apply_and_show(&args, &ControlRequest::Drop { node }).await
+            }
             Self::Heal { node, from, only, args } => {
-                change(&args, &ControlRequest::Heal { node, from, only }).await
+                apply_and_show(&args, &ControlRequest::Heal { node, from, only }).await
             }
         }
     }
@@ -307,7 +316,7 @@ impl DevClusterArgs {
     /// Prints the nodes. The text format also lists the active faults.
     fn list(&self, state: &DevState) -> Result<(), CliError> {
         if self.output.is_json() {
-            return output::json(&state.nodes);
+            return output::print_json(&state.nodes);
         }
 
         let mut faults: Vec<String> =
@@ -317,12 +326,12 @@ impl DevClusterArgs {
             [] => String::new(),
             faults => format!("\n\nfaults: {}", faults.join("; ")),
         };
-        line(&format!("{}{faults}", self.table(&state.nodes)))
+        print_line(&format!("{}{faults}", self.render_table(&state.nodes)))
     }
 
     /// Formats the nodes as a table. If it is too wide for the terminal, the DATA column is
     /// replaced by a footer that shows the cluster directory.
-    fn table(&self, rows: &[DevNodeRow]) -> String {
+    fn render_table(&self, rows: &[DevNodeRow]) -> String {
         let header = ["NODE", "PID", "STATE", "REST", "MESH", "DATA"];
         let cells = |row: &DevNodeRow| {
             let pid = row.pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
@@ -331,7 +340,7 @@ impl DevClusterArgs {
             vec![name, pid, row.state.clone(), rest, row.mesh.clone()]
         };
 
-        let mut wide = output::table(&header);
+        let mut wide = output::new_table(&header);
         wide.set_content_arrangement(ContentArrangement::Disabled);
         for row in rows {
             wide.add_row([cells(row), vec![row.data_dir.display().to_string()]].concat());
@@ -339,7 +348,7 @@ impl DevClusterArgs {
         let wide = output::render_table(&wide);
 
         match rows.first().and_then(|row| row.data_dir.parent()) {
-            Some(dir) if !self.output.is_wide() && !fits(&wide) => {
+            Some(dir) if !self.output.is_wide() && !fits_terminal(&wide) => {
                 let narrow =
                     output::render_rows(&header[..5], &rows.iter().map(cells).collect::<Vec<_>>());
                 format!("{narrow}\n\ndata and logs: {}", dir.display())
@@ -353,20 +362,20 @@ impl DevClusterArgs {
         let url = format!("http://{}", row.http);
         format!(
             "{}\n\nconsole     {url}/\nSwagger UI  {url}/swagger-ui/\nmetrics     {url}/metrics",
-            self.table(std::slice::from_ref(row))
+            self.render_table(std::slice::from_ref(row))
         )
     }
 
     /// Prints `row` as JSON if that was requested, and `text` otherwise.
     fn show(&self, row: &DevNodeRow, text: &str) -> Result<(), CliError> {
-        if self.output.is_json() { output::json(&[row]) } else { line(text) }
+        if self.output.is_json() { output::print_json(&[row]) } else { print_line(text) }
     }
 }
 
 /// Applies a request and prints its effect.
-async fn change(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), CliError> {
+async fn apply_and_show(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), CliError> {
     let state = apply(&args.dir().await?, request).await?;
-    if args.output.is_json() { output::json(&state) } else { line(&request.effect()) }
+    if args.output.is_json() { output::print_json(&state) } else { print_line(&request.effect()) }
 }
 
 /// Cuts each node of a group off from the others. The links within the group stay up.
@@ -390,7 +399,7 @@ async fn cut(
     let state = apply(&dir, last).await?;
 
     let effects = Vec::from_iter(requests.iter().map(ControlRequest::effect));
-    if args.output.is_json() { output::json(&state) } else { line(&effects.join("\n")) }
+    if args.output.is_json() { output::print_json(&state) } else { print_line(&effects.join("\n")) }
 }
 
 /// Returns the nodes that `group` will be cut off from. Both sides are validated up front, so that
@@ -452,7 +461,11 @@ async fn show_load(args: &DevClusterArgs, show_cases: bool) -> Result<(), CliErr
     let report = state.load.ok_or_else(|| {
         CliError::NotFound("the workload has not run yet; start it with a3 dev load on".into())
     })?;
-    if args.output.is_json() { output::json(&report) } else { line(&render(&report, show_cases)) }
+    if args.output.is_json() {
+        output::print_json(&report)
+    } else {
+        print_line(&render(&report, show_cases))
+    }
 }
 
 async fn add(
@@ -466,7 +479,7 @@ async fn add(
 
     let next = state.nodes.iter().rev().nth(1).map_or(1, |previous| previous.node + 1);
     if row.node != next {
-        output::note(&format!(
+        output::print_note(&format!(
             "one of n{next}'s ports is in use, so the new node is n{}",
             row.node
         ));
@@ -508,7 +521,7 @@ async fn stop(args: &DevClusterArgs, node: u16, kill: bool, text: String) -> Res
 /// for an unrelated reason must not fail the command.
 async fn wait_or_warn(dir: &Path, condition: WaitCondition) {
     if let Err(error) = condition.wait(dir, NOTICE_TIMEOUT).await {
-        output::note(&format!("a3: {error}"));
+        output::print_note(&format!("a3: {error}"));
     }
 }
 
@@ -521,7 +534,7 @@ async fn wait_ready(dir: &Path, row: &DevNodeRow) -> Result<(), CliError> {
     let client = Client::new();
     let host = Host::from_address(row.http.clone());
     let node = row.node;
-    output::note(&format!("starting n{node}; its log is {}", row.log.display()));
+    output::print_note(&format!("starting n{node}; its log is {}", row.log.display()));
 
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {

@@ -43,7 +43,7 @@ pub(super) enum CommandEvent {
 
 /// Prints the cluster's environment variables, which tells the wrapper to start the command.
 pub(super) fn announce(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> Result<(), CliError> {
-    let urls = cluster.nodes().map(|(node, _)| credentials::url(&node.http().to_string()));
+    let urls = cluster.nodes().map(|(node, _)| credentials::url(&node.http_host().to_string()));
     let hosts = urls.collect::<Result<Vec<_>, _>>()?.join(",");
     let files = workspace.security.as_ref();
     let read = |file| std::fs::read_to_string(file).map_err(|e| CliError::for_path(file, e));
@@ -56,7 +56,7 @@ pub(super) fn announce(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> Re
         ("A3_CA_FILE", files.map(|files| files.certificate.clone().into())),
         ("CLUSTER_CA", files.map(|files| files.ca.clone().into())),
     ];
-    output::verbatim(&json!(variables).to_string())
+    output::print_verbatim(&json!(variables).to_string())
 }
 
 /// Waits until the parent reports that its command has exited, or until stdin closes, which happens
@@ -97,7 +97,7 @@ async fn stop(command: Pid) {
 }
 
 /// Reports the logs and faults of a failed run. The faults come last, so that they stay on screen.
-pub(super) fn report(failure: &str, running: &RunningCluster, seed: Option<u64>) -> String {
+pub(super) fn failure_report(failure: &str, running: &RunningCluster, seed: Option<u64>) -> String {
     let logs = LogReader::default().read(&running.cluster.rows(), REPORT_LINES);
     let mut lines = vec!["a3: the last lines of the nodes' logs:".to_owned()];
     lines.extend(logs.iter().map(|line| format!("  {line}")));

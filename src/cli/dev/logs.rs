@@ -40,7 +40,7 @@ impl LogLine {
     fn short_event(&self) -> Option<String> {
         let node = self.node;
         let (_, event) = self.text.split_once(" a3::events: ")?;
-        let topic = topic_of(event);
+        let topic = event_topic(event);
         let Some((message, fields)) = event.split_once(" key=") else {
             let message = event.trim_start_matches("anti-entropy ");
             return Some(format!("[{topic}] n{node}: {message}"));
@@ -62,7 +62,7 @@ impl LogLine {
     }
 }
 
-fn topic_of(event: &str) -> &'static str {
+fn event_topic(event: &str) -> &'static str {
     match event.split(' ').next().unwrap_or_default() {
         "write" => "WRITE",
         "replicate" => "REPLICATE",
@@ -94,7 +94,7 @@ impl LogReader {
             // A line without a timestamp, such as a startup error, inherits the previous line's.
             let mut time = String::new();
             for text in last_lines(log, self.offsets.entry(*node).or_default(), count) {
-                time = time_of(&text).map_or(time, str::to_owned);
+                time = line_timestamp(&text).map_or(time, str::to_owned);
                 lines.push((time.clone(), LogLine { node: *node, text }));
             }
         }
@@ -104,7 +104,7 @@ impl LogReader {
     }
 }
 
-fn time_of(line: &str) -> Option<&str> {
+fn line_timestamp(line: &str) -> Option<&str> {
     let (time, _) = line.trim_start_matches(r#"{"timestamp":""#).split_once('Z')?;
     time.starts_with(|c: char| c.is_ascii_digit()).then_some(time)
 }

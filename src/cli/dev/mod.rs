@@ -47,7 +47,7 @@ use process::error_with_log;
 use running::RunningCluster;
 use secure::DevSecurity;
 pub(super) use timeline::TimelineFormat;
-use welcome::{DevWorkspace, welcome};
+use welcome::{DevWorkspace, welcome_text};
 
 const TWO_COPIES_WARNING: &str = "\
     With 2 copies, locks, counters and conditions fail while a node is down.\n\
@@ -186,7 +186,7 @@ impl Dev {
         let security = DevSecurity::prepare(dir, self.secure)?;
 
         if !has_parent {
-            output::note(&format!("starting in {}", dir.display()));
+            output::print_note(&format!("starting in {}", dir.display()));
         }
         let cluster = cluster.start(security.as_ref().map(|files| files.ca.clone()))?;
         let mut running = Mutex::new(RunningCluster::new(cluster, dir, lessons)?);
@@ -203,7 +203,9 @@ impl Dev {
         // Build the report now, before shutting down adds to the logs or deletes them.
         let running = running.get_mut();
         let failure_report = match &result {
-            Ok(Some(failure)) => Some(for_command::report(failure, running, self.chaos.flatten())),
+            Ok(Some(failure)) => {
+                Some(for_command::failure_report(failure, running, self.chaos.flatten()))
+            }
             _ => None,
         };
 
@@ -216,7 +218,7 @@ impl Dev {
 
         let cleanup = self.clean_up(&running.cluster, &workspace, result.is_err());
         if let Some(report) = failure_report {
-            output::note(&report);
+            output::print_note(&report);
         }
         result.and(cleanup)
     }
@@ -232,12 +234,12 @@ impl Dev {
         if workspace.temporary && self.for_command {
             std::fs::remove_dir_all(dir).map_err(|e| CliError::for_path(dir, e))
         } else if has_failed || self.for_command {
-            output::note(&format!("a3: the data and logs are kept in {}", dir.display()));
+            output::print_note(&format!("a3: the data and logs are kept in {}", dir.display()));
             Ok(())
         } else if workspace.temporary {
             remove_unless_in_use(cluster, dir)
         } else {
-            output::line(&format!("stopped; kept {}", dir.display()))
+            output::print_line(&format!("stopped; kept {}", dir.display()))
         }
     }
 
@@ -259,13 +261,13 @@ impl Dev {
 
         let seed = self.chaos.flatten();
         if let Some(seed) = seed {
-            output::note(&chaos::replay_hint(seed));
+            output::print_note(&chaos::replay_hint(seed));
         }
         let cluster = &running.get_mut().cluster;
         if self.for_command {
             for_command::announce(cluster, workspace)?;
         } else {
-            greet(cluster, workspace, started_at).await?;
+            print_welcome(cluster, workspace, started_at).await?;
         }
 
         tokio::select! {
@@ -277,7 +279,7 @@ impl Dev {
     }
 }
 
-async fn greet(
+async fn print_welcome(
     cluster: &DevCluster,
     workspace: &DevWorkspace<'_>,
     started_at: Instant,
@@ -288,11 +290,11 @@ async fn greet(
     let copies = ring::describe_replication(rf, count);
     let seconds = started_at.elapsed().as_secs_f64();
 
-    output::line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
+    output::print_line(&format!("a3.store: {nodes}, {copies}, ready in {seconds:.1} s\n"))?;
     if rf == 2 && count > 1 {
-        output::line(TWO_COPIES_WARNING)?;
+        output::print_line(TWO_COPIES_WARNING)?;
     }
-    output::verbatim(&welcome(cluster, workspace))
+    output::print_verbatim(&welcome_text(cluster, workspace))
 }
 
 /// Waits until every node is ready. With `require_connected`, each node must also reach all the
@@ -313,7 +315,8 @@ async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Re
         loop {
             running.cluster.check_started()?;
             running.sync_state()?;
-            let Err(error) = wait::check_ready_and_connected(&client, &node.http(), &peers).await
+            let Err(error) =
+                wait::check_ready_and_connected(&client, &node.http_host(), &peers).await
             else {
                 break;
             };
@@ -337,7 +340,7 @@ async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Re
 async fn replication_factor(cluster: &DevCluster) -> Result<u8, CliError> {
     let (node, _) =
         cluster.nodes().next().ok_or_else(|| CliError::Failed("no node is running".into()))?;
-    Ok(fetch::<ClusterBody>(&Client::new(), &node.http(), "/cluster").await?.rf)
+    Ok(fetch::<ClusterBody>(&Client::new(), &node.http_host(), "/cluster").await?.rf)
 }
 
 /// Monitors the nodes until canceled.
@@ -377,7 +380,7 @@ fn create_private_dir(dir: &Path, may_exist: bool) -> Result<(), CliError> {
 fn remove_unless_in_use(cluster: &DevCluster, dir: &Path) -> Result<(), CliError> {
     let running = cluster.running_elsewhere();
     if !running.is_empty() {
-        return output::line(&format!(
+        return output::print_line(&format!(
             "stopped; {} is still running, so {} was kept",
             running.join(", "),
             dir.display()
@@ -385,5 +388,5 @@ fn remove_unless_in_use(cluster: &DevCluster, dir: &Path) -> Result<(), CliError
     }
 
     std::fs::remove_dir_all(dir).map_err(|e| CliError::for_path(dir, e))?;
-    output::line(&format!("stopped; removed {}", dir.display()))
+    output::print_line(&format!("stopped; removed {}", dir.display()))
 }

@@ -36,11 +36,11 @@ pub(super) struct DevNodePlan {
 }
 
 impl DevNodePlan {
-    pub(super) fn http(&self) -> Host {
+    pub(super) fn http_host(&self) -> Host {
         Host::from_address(format!("{LOOPBACK}:{}", self.http_port))
     }
 
-    pub(super) fn mesh(&self) -> String {
+    pub(super) fn mesh_address(&self) -> String {
         format!("{LOOPBACK}:{}", self.mesh_port)
     }
 
@@ -233,7 +233,10 @@ impl DevClusterPlan {
         if self.founders > 1 || node.number > 1 {
             let seeds = all.iter().filter(|n| n.number <= self.founders || n.number < node.number);
             flag("cluster-size", self.founders.to_string().into());
-            flag("seeds", seeds.map(DevNodePlan::mesh).collect::<Vec<_>>().join(",").into());
+            flag(
+                "seeds",
+                seeds.map(DevNodePlan::mesh_address).collect::<Vec<_>>().join(",").into(),
+            );
         }
 
         if let Some(ca) = &self.ca {
@@ -282,11 +285,11 @@ impl DevClusterPlan {
 }
 
 pub(super) fn quoted_path(path: &Path) -> String {
-    quoted(&path.to_string_lossy())
+    shell_quote(&path.to_string_lossy())
 }
 
 /// Quotes a word for a shell.
-pub(super) fn quoted(word: &str) -> String {
+pub(super) fn shell_quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=@%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
         word.to_owned()
@@ -303,7 +306,11 @@ mod tests {
     fn command_line(plan: &DevClusterPlan, count: u16, saved: &SavedDevNode) -> String {
         let all: Vec<_> = (1..=count).map(|number| plan.node(number).unwrap()).collect();
         let arguments = plan.arguments(&plan.node(saved.node).unwrap(), saved, &all);
-        arguments.iter().map(|word| quoted(&word.to_string_lossy())).collect::<Vec<_>>().join(" ")
+        arguments
+            .iter()
+            .map(|word| shell_quote(&word.to_string_lossy()))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     fn plain(node: u16) -> SavedDevNode {
@@ -376,8 +383,8 @@ mod tests {
 
     #[test]
     fn arguments_are_quoted_for_the_shell() {
-        assert_eq!(quoted("it's"), r"'it'\''s'");
-        assert_eq!(quoted(""), "''");
-        assert_eq!(quoted("--a=b:1,c"), "--a=b:1,c");
+        assert_eq!(shell_quote("it's"), r"'it'\''s'");
+        assert_eq!(shell_quote(""), "''");
+        assert_eq!(shell_quote("--a=b:1,c"), "--a=b:1,c");
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use a3_ports::Clock as _;
 use a3_protocol::faults::FaultSet;
 use a3_timeline::recording::Moment;
-use a3_types::units::show_duration;
+use a3_types::units::format_duration;
 use a3_types::{DiskFault, NodeNum};
 use serde::Serialize;
 use serde_json::Value;
@@ -112,7 +112,7 @@ impl RunningCluster {
     pub(super) fn show_logs(&mut self) {
         let lines = self.logs.read(&self.cluster.rows(), usize::MAX);
         for text in lines.iter().filter_map(LogLine::for_terminal) {
-            output::note(&text);
+            output::print_note(&text);
         }
     }
 
@@ -154,7 +154,7 @@ impl RunningCluster {
             }
             ControlRequest::Ls => to_json(&self.state()),
             ControlRequest::Lessons => to_json(&self.steps.lessons),
-            ControlRequest::Words => to_json(&glossary::words()),
+            ControlRequest::Words => to_json(&glossary::glossary_entries()),
             ControlRequest::StepResult => to_json(&self.steps.report()),
             ControlRequest::TakeDrop { node } => self.take_drop(node).map(Value::Bool),
             _ => {
@@ -187,7 +187,7 @@ impl RunningCluster {
             let effect = ControlRequest::TakeDrop { node }.effect();
             self.add_to_history(&effect);
             self.send_state(true)?;
-            output::line(&effect)?;
+            output::print_line(&effect)?;
         }
         Ok(was_pending)
     }
@@ -267,7 +267,7 @@ impl RunningCluster {
             },
         }
 
-        output::line(&request.effect())
+        output::print_line(&request.effect())
     }
 
     fn heal(
@@ -294,14 +294,16 @@ impl RunningCluster {
 
         self.drops.retain(|other| node.is_some_and(|node| node != *other));
         self.cluster.resume(node);
-        self.cluster.revive(node)
+        self.cluster.restart_stopped(node)
     }
 
     fn heal_kind(&mut self, node: Option<u16>, kind: FaultKind) -> Result<(), CliError> {
         for number in self.select_nodes(node)? {
             let node = NodeNum(number);
             match (kind, self.faults.disk(node)) {
-                (FaultKind::Kill | FaultKind::Stop, _) => self.cluster.revive(Some(number))?,
+                (FaultKind::Kill | FaultKind::Stop, _) => {
+                    self.cluster.restart_stopped(Some(number))?
+                }
                 (FaultKind::Pause, _) => self.cluster.resume(Some(number)),
                 (FaultKind::Cut, _) => {
                     for other in self.cluster.rows() {
@@ -382,7 +384,7 @@ fn check_limit(description: &str, ms: u64, limit: Duration) -> Result<(), CliErr
     if Duration::from_millis(ms) > limit {
         return Err(CliError::Usage(format!(
             "{description} can be at most {}",
-            show_duration(limit)
+            format_duration(limit)
         )));
     }
     Ok(())

@@ -49,7 +49,7 @@ impl DevSecurity {
 
         // A token in a file can leak, so nodes treat it like any other client's token.
         let own_token = credentials::cli_token_claims();
-        let token = ca.tokens().sign(&AccessToken {
+        let token = ca.token_signer().sign(&AccessToken {
             name: "dev".to_owned(),
             cluster: Some(AccessToken::ANY_CLUSTER),
             expires: Some(own_token.created + TOKEN_LIFETIME_S),
@@ -73,7 +73,7 @@ impl DevSecurity {
     }
 
     /// Returns a `curl` command prefix that authenticates with the cluster.
-    pub(super) fn curl(&self) -> String {
+    pub(super) fn curl_command(&self) -> String {
         format!("curl -K {}", quoted_path(&self.curl))
     }
 }

@@ -144,7 +144,7 @@ async fn run_step(
     match (lesson.steps.get(report.progress.step), &lesson.challenge) {
         (Some(step), _) => runner.run_step(&step.commands, publish).await,
         (None, Some(challenge)) if report.since_ms.is_some() => {
-            let verdict = runner.judge(lesson, challenge).await?;
+            let verdict = runner.evaluate_goal(lesson, challenge).await?;
             Ok(StepResult {
                 passed: verdict.is_solved,
                 commands: Vec::new(),

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::cluster::DevCluster;
 use super::lessons::lesson::PAGES;
-use super::plan::{DevNodePlan, quoted, quoted_path};
+use super::plan::{DevNodePlan, quoted_path, shell_quote};
 use super::process::is_on_path;
 use super::secure::DevSecurity;
 use crate::cli::client::host::DEFAULT_ADDRESS;
@@ -20,7 +20,7 @@ pub(super) struct DevWorkspace<'a> {
 }
 
 /// Returns the welcome text. Every command in it can be pasted into another terminal as is.
-pub(super) fn welcome(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> String {
+pub(super) fn welcome_text(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> String {
     let nodes: Vec<&DevNodePlan> = cluster.nodes().map(|(node, _)| node).collect();
     let mut paragraphs = vec![terminal_setup(cluster, workspace.dir)];
     if let Some((first, last)) = nodes.first().zip(nodes.last()) {
@@ -34,7 +34,7 @@ pub(super) fn welcome(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> Str
         paragraphs.push(format!("To use a3 without --host:\n  export CLUSTER_CA={ca}"));
     }
 
-    for node in cluster.stopped() {
+    for node in cluster.stopped_nodes() {
         let start = cluster.command_line(&format!("start {}", node.number));
         paragraphs.push(format!("{} is stopped. To start it:\n  {start}", node.name));
     }
@@ -48,7 +48,7 @@ pub(super) fn welcome(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> Str
 fn terminal_setup(cluster: &DevCluster, dir: &Path) -> String {
     let mut commands = Vec::new();
     if !is_on_path(&cluster.binary) {
-        commands.push(format!("alias a3={}", quoted(&quoted_path(&cluster.binary))));
+        commands.push(format!("alias a3={}", shell_quote(&quoted_path(&cluster.binary))));
     }
     if !is_discoverable(dir) {
         commands.push(format!("export {DIR_VARIABLE}={}", quoted_path(dir)));
@@ -63,12 +63,12 @@ fn terminal_setup(cluster: &DevCluster, dir: &Path) -> String {
 
 /// Returns the table of things to try.
 fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSecurity>) -> String {
-    let url = format!("http://{}", first.http());
-    let is_default = security.is_none() && first.http().to_string() == DEFAULT_ADDRESS;
+    let url = format!("http://{}", first.http_host());
+    let is_default = security.is_none() && first.http_host().to_string() == DEFAULT_ADDRESS;
     let host = if is_default { String::new() } else { format!(" --host {}", first.name) };
     let curl = match security {
         // The extra options make the command too long for one line.
-        Some(files) => format!("{} \\\n{:15}https", files.curl(), ""),
+        Some(files) => format!("{} \\\n{:15}https", files.curl_command(), ""),
         None => "curl http".to_owned(),
     };
     // A single node has no link to cut.
@@ -79,7 +79,7 @@ fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSec
         ("See it", format!("{url}/"), "the console"),
         ("Learn it", "a3 learn".into(), lessons.as_str()),
         ("Use it", format!("a3 put color blue --trace{host}"), ""),
-        ("", format!("{curl}://{}/kv/color", last.http()), ""),
+        ("", format!("{curl}://{}/kv/color", last.http_host()), ""),
         ("Break it", format!("a3 dev {fault} {}", last.number), ""),
         ("Heal it", "a3 dev heal".into(), ""),
         ("Look up", format!("{url}/swagger-ui/"), "the API"),

@@ -154,7 +154,7 @@ fn report_spawn_error(program: &OsStr, error: &io::Error) -> ExitCode {
         io::ErrorKind::NotFound => (EXIT_NOT_FOUND, "command not found".to_owned()),
         _ => (EXIT_NOT_RUNNABLE, error.to_string()),
     };
-    output::note(&format!("a3: cannot run {}: {reason}", program.display()));
+    output::print_note(&format!("a3: cannot run {}: {reason}", program.display()));
     code.into()
 }
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use a3_protocol::faults::FaultName;
-use a3_types::units::show_duration;
+use a3_types::units::format_duration;
 use a3_types::{DiskFault, NodeNum};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
@@ -141,7 +141,7 @@ impl ControlRequest {
 
     /// Describes the request's effect for the user. Scripts and lessons may match these sentences.
     pub(in crate::cli) fn effect(&self) -> String {
-        let time = |ms: u64| show_duration(Duration::from_millis(ms));
+        let time = |ms: u64| format_duration(Duration::from_millis(ms));
         let names = |nodes: &[u16]| {
             let all = nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" and ");
             all.replacen(" and ", ", ", nodes.len().saturating_sub(2))

@@ -3,7 +3,7 @@
 use a3_types::text::pluralize;
 use tokio::time::Instant;
 
-use super::terminal::progress;
+use super::terminal::show_progress;
 use super::transfer::REDRAW_INTERVAL;
 
 /// Shows how many keys have been processed, and how fast. The line is erased on drop.
@@ -22,7 +22,11 @@ impl KeyProgress {
         if self.last_drawn_at.unwrap_or(self.started_at).elapsed() >= REDRAW_INTERVAL {
             self.last_drawn_at = Some(Instant::now());
             let rate = keys as f64 / self.started_at.elapsed().as_secs_f64();
-            progress(&format!("{} {}, {rate:.0} per second", pluralize(keys, "key"), self.verb));
+            show_progress(&format!(
+                "{} {}, {rate:.0} per second",
+                pluralize(keys, "key"),
+                self.verb
+            ));
         }
     }
 }
@@ -30,7 +34,7 @@ impl KeyProgress {
 impl Drop for KeyProgress {
     fn drop(&mut self) {
         if self.last_drawn_at.is_some() {
-            progress("");
+            show_progress("");
         }
     }
 }

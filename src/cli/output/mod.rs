@@ -16,7 +16,7 @@ use serde_json::Value;
 use textwrap::core::display_width;
 
 use super::CliError;
-use terminal::{TerminalSize, fits, wrap_for};
+use terminal::{TerminalSize, fits_terminal, wrap_for};
 
 /// Table cells wrap at spaces, except that words longer than this may be split.
 const WORD_COLUMNS_MAX: usize = 24;
@@ -62,7 +62,7 @@ impl Output {
     /// is suppressed with `-o json`, where stderr must contain only JSON.
     pub(super) fn warn_unconfirmed(self, action: &str) {
         if !self.is_json() {
-            note(&format!(
+            print_note(&format!(
                 "a3: warning: {action} without confirmation because there is no terminal; --yes \
                  hides this warning"
             ));
@@ -72,7 +72,7 @@ impl Output {
     /// Points out a likely mistake that did not make the command fail. Suppressed with `-o json`.
     pub(super) fn hint(self, text: &str) {
         if !self.is_json() {
-            note(text);
+            print_note(text);
         }
     }
 
@@ -82,7 +82,11 @@ impl Output {
         document: &Value,
         render: impl FnOnce(&T) -> String,
     ) -> Result<(), CliError> {
-        if self.is_json() { json(document) } else { line(&render(&from_json(document)?)) }
+        if self.is_json() {
+            print_json(document)
+        } else {
+            print_line(&render(&from_json(document)?))
+        }
     }
 }
 
@@ -102,26 +106,26 @@ pub(super) fn write_unless_closed(bytes: &[u8]) -> Result<bool, CliError> {
 }
 
 /// Prints text to stdout. On a terminal, long lines are word-wrapped.
-pub(super) fn line(text: &str) -> Result<(), CliError> {
-    verbatim(&wrap_for(text, io::stdout()))
+pub(super) fn print_line(text: &str) -> Result<(), CliError> {
+    print_verbatim(&wrap_for(text, io::stdout()))
 }
 
 /// Prints text to stdout without wrapping it, for JSON or for commands that the user may copy.
-pub(super) fn verbatim(text: &str) -> Result<(), CliError> {
+pub(super) fn print_verbatim(text: &str) -> Result<(), CliError> {
     write(format!("{text}\n").as_bytes())
 }
 
 /// Prints text to stderr. On a terminal, long lines are word-wrapped.
-pub(super) fn note(text: &str) {
+pub(super) fn print_note(text: &str) {
     // `eprintln!` would panic if stderr is closed, and the panic would replace the exit code.
     let _ = writeln!(io::stderr(), "{}", wrap_for(text, io::stderr()));
 }
 
 /// Writes an indented JSON value to stdout.
-pub(super) fn json(value: &impl Serialize) -> Result<(), CliError> {
+pub(super) fn print_json(value: &impl Serialize) -> Result<(), CliError> {
     let text = serde_json::to_string_pretty(value)
         .map_err(|e| CliError::Failed(format!("cannot format the JSON: {e}")))?;
-    verbatim(&text)
+    print_verbatim(&text)
 }
 
 /// Asks the user a yes/no question. Returns `None` if there is no terminal to ask on.
@@ -160,12 +164,12 @@ pub(super) fn format_time(ms: Option<u64>) -> String {
 }
 
 /// Returns an empty table with this header. It adapts to the width of the terminal.
-pub(super) fn table(header: &[&str]) -> Table {
+pub(super) fn new_table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     table.set_header(header.iter().copied());
 
-    if let Some(size) = TerminalSize::of(io::stdout()) {
+    if let Some(size) = TerminalSize::from_stream(io::stdout()) {
         table.set_width(u16::try_from(size.columns).unwrap_or(u16::MAX));
     }
     table
@@ -174,16 +178,16 @@ pub(super) fn table(header: &[&str]) -> Table {
 /// Formats rows as a table if it fits the terminal, otherwise each row as a paragraph. Without a
 /// terminal, every table fits.
 pub(super) fn render_rows(header: &[&str], rows: &[Vec<String>]) -> String {
-    let mut table = table(header);
+    let mut table = new_table(header);
     table.add_rows(rows);
     table.set_content_arrangement(ContentArrangement::Disabled);
 
     let text = render_table(&table);
-    if fits(&text) { text } else { paragraphs(header, rows) }
+    if fits_terminal(&text) { text } else { render_as_paragraphs(header, rows) }
 }
 
 /// Formats each row as its first cell, followed by one line for each other cell.
-fn paragraphs(header: &[&str], rows: &[Vec<String>]) -> String {
+fn render_as_paragraphs(header: &[&str], rows: &[Vec<String>]) -> String {
     let width = header.iter().map(|name| name.len()).max().unwrap_or(0);
 
     let mut lines = Vec::new();
@@ -239,7 +243,7 @@ mod tests {
 
     #[test]
     fn narrow_table_breaks_its_cells_between_words() {
-        let mut table = table(&["SETTING", "VALUE", "MEANING"]);
+        let mut table = new_table(&["SETTING", "VALUE", "MEANING"]);
         table.set_width(48).add_row([
             "ANTI_ENTROPY_INTERVAL",
             "one two three four",
@@ -256,7 +260,7 @@ mod tests {
         let row = |cells: [&str; 3]| cells.map(str::to_owned).to_vec();
         let rows = [row(["n1", "alive", "-"]), row(["n2", "down", "b"])];
 
-        let text = paragraphs(&["NODE", "STATE", "ZONE"], &rows);
+        let text = render_as_paragraphs(&["NODE", "STATE", "ZONE"], &rows);
         assert_eq!(text, "n1\n  STATE  alive\n  ZONE   -\nn2\n  STATE  down\n  ZONE   b");
     }
 }

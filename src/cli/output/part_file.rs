@@ -25,7 +25,7 @@ pub(in crate::cli) struct PartFile {
 }
 
 impl PartFile {
-    pub(in crate::cli) fn begin(path: &Path) -> Result<Self, CliError> {
+    pub(in crate::cli) fn create(path: &Path) -> Result<Self, CliError> {
         if path.is_dir() {
             return Err(CliError::Usage(format!(
                 "{} is a directory; specify a file inside it",
@@ -124,7 +124,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("n.db");
         let part_path = dir.path().join("n.db.part");
-        let begin = || PartFile::begin(&path);
+        let begin = || PartFile::create(&path);
         let error = |result: Result<PartFile, CliError>| result.err().unwrap().to_string();
 
         // A killed process left this file.
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 
-        let refused = error(PartFile::begin(dir.path()));
+        let refused = error(PartFile::create(dir.path()));
         assert!(refused.contains("is a directory"), "{refused}");
     }
 }

@@ -19,7 +19,7 @@ pub(in crate::cli) struct TerminalSize {
 
 impl TerminalSize {
     /// Returns `None` if the stream is not a terminal, or the terminal has no size.
-    pub(in crate::cli) fn of(stream: impl AsFd) -> Option<Self> {
+    pub(in crate::cli) fn from_stream(stream: impl AsFd) -> Option<Self> {
         let size = rustix::termios::tcgetwinsize(stream).ok()?;
         let columns = usize::from(size.ws_col);
         let rows = usize::from(size.ws_row);
@@ -35,12 +35,13 @@ impl TerminalSize {
 
 /// Word-wraps `text` if the stream is a terminal, which would otherwise break lines inside words.
 pub(in crate::cli) fn wrap_for(text: &str, stream: impl AsFd) -> String {
-    TerminalSize::of(stream).map_or_else(|| text.to_owned(), |size| wrap(text, size.columns))
+    TerminalSize::from_stream(stream)
+        .map_or_else(|| text.to_owned(), |size| wrap(text, size.columns))
 }
 
 /// Whether `text` fits on stdout without wrapping.
-pub(in crate::cli) fn fits(text: &str) -> bool {
-    let size = TerminalSize::of(io::stdout());
+pub(in crate::cli) fn fits_terminal(text: &str) -> bool {
+    let size = TerminalSize::from_stream(io::stdout());
     size.is_none_or(|size| text.lines().all(|line| display_width(line) <= size.columns))
 }
 
@@ -92,12 +93,12 @@ fn unbreakable_pieces(line: &str) -> Box<dyn Iterator<Item = Word<'_>> + '_> {
 }
 
 /// Overwrites the progress line on stderr, if that is a terminal. An empty string erases the line.
-pub(in crate::cli) fn progress(text: &str) {
+pub(in crate::cli) fn show_progress(text: &str) {
     let mut stderr = io::stderr();
     if stderr.is_terminal() {
         // The line must not wrap, or only its last row could be erased. Leave a column for the
         // cursor.
-        let width = TerminalSize::of(&stderr).map_or(usize::MAX, |size| size.columns - 1);
+        let width = TerminalSize::from_stream(&stderr).map_or(usize::MAX, |size| size.columns - 1);
         // Progress is cosmetic, so write errors are ignored.
         let _ = write!(stderr, "{ERASE_LINE}{}", truncate(text, width));
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use a3_types::units::human_bytes;
 use tokio::time::Instant;
 
-use super::terminal::progress;
+use super::terminal::show_progress;
 
 /// Minimum time between two updates of the terminal.
 pub(super) const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ impl TransferProgressLine {
         }
 
         self.last_drawn_at = Instant::now();
-        progress(&self.text(bytes, self.started_at.elapsed()));
+        show_progress(&self.text(bytes, self.started_at.elapsed()));
     }
 
     fn text(&self, bytes: u64, elapsed: Duration) -> String {
@@ -66,7 +66,7 @@ impl TransferProgressLine {
 
     pub(in crate::cli) fn clear(&self) {
         if self.enabled {
-            progress("");
+            show_progress("");
         }
     }
 }

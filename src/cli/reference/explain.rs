@@ -27,7 +27,7 @@ impl Explain {
         let entries: Vec<&GlossaryEntry>;
         let problems: Vec<ProblemKind>;
         if self.word.is_empty() {
-            entries = glossary::words().iter().collect();
+            entries = glossary::glossary_entries().iter().collect();
             problems = problem_kinds().collect();
         } else {
             entries = Vec::from_iter(glossary::find(&word));
@@ -39,17 +39,17 @@ impl Explain {
 
         if self.output.is_json() {
             let problems: Vec<Value> = problems.iter().map(problem_json).collect();
-            return output::json(&json!({ "words": entries, "problems": problems }));
+            return output::print_json(&json!({ "words": entries, "problems": problems }));
         }
 
         let screen = Screen::for_stdout();
         if self.word.is_empty() {
-            return output::line(&render_index(screen));
+            return output::print_line(&render_index(screen));
         }
 
         let entries = entries.into_iter().map(|entry| render_entry(screen, entry));
         let problems = problems.iter().map(|kind| render_problem(screen, kind));
-        output::line(&entries.chain(problems).collect::<Vec<_>>().join("\n\n"))
+        output::print_line(&entries.chain(problems).collect::<Vec<_>>().join("\n\n"))
     }
 }
 
@@ -70,7 +70,7 @@ fn unknown_term(word: &str) -> CliError {
 fn closest_term(word: &str) -> Option<&'static str> {
     let word = normalize(word);
     let names = || {
-        let words = glossary::words().iter().flat_map(GlossaryEntry::names);
+        let words = glossary::glossary_entries().iter().flat_map(GlossaryEntry::names);
         words.chain(problem_kinds().map(|kind| kind.name))
     };
 
@@ -80,14 +80,14 @@ fn closest_term(word: &str) -> Option<&'static str> {
 }
 
 fn render_entry(screen: Screen, entry: &GlossaryEntry) -> String {
-    let mut lines = vec![screen.bold(&entry.word), screen.item("  ", &entry.text)];
+    let mut lines = vec![screen.bold(&entry.word), screen.render_item("  ", &entry.text)];
     if !entry.also.is_empty() {
-        lines.push(screen.item("  Also:    ", &entry.also.join(", ")));
+        lines.push(screen.render_item("  Also:    ", &entry.also.join(", ")));
     }
-    lines.extend(entry.dynamo.iter().map(|names| screen.item("  Dynamo:  ", names)));
+    lines.extend(entry.dynamo.iter().map(|names| screen.render_item("  Dynamo:  ", names)));
     if !entry.lessons.is_empty() {
         let commands: Vec<_> = entry.lessons.iter().map(|n| format!("`a3 learn {n}`")).collect();
-        lines.push(screen.item("  See it:  ", &commands.join(", ")));
+        lines.push(screen.render_item("  See it:  ", &commands.join(", ")));
     }
 
     lines.join("\n")
@@ -96,8 +96,8 @@ fn render_entry(screen: Screen, entry: &GlossaryEntry) -> String {
 fn render_problem(screen: Screen, kind: &ProblemKind) -> String {
     let ProblemKind { name, status, title, help, .. } = kind;
     let head = format!("{} (a problem code, with status {})", screen.bold(name), status.as_u16());
-    let text = screen.item("  ", &format!("{title}. {help}"));
-    format!("{head}\n{text}\n{}", screen.item("  ", kind.retry_help()))
+    let text = screen.render_item("  ", &format!("{title}. {help}"));
+    format!("{head}\n{text}\n{}", screen.render_item("  ", kind.retry_help()))
 }
 
 fn problem_json(kind: &ProblemKind) -> Value {
@@ -107,12 +107,13 @@ fn problem_json(kind: &ProblemKind) -> Value {
 }
 
 fn render_index(screen: Screen) -> String {
-    let words: Vec<&str> = glossary::words().iter().map(|entry| entry.word.as_str()).collect();
+    let words: Vec<&str> =
+        glossary::glossary_entries().iter().map(|entry| entry.word.as_str()).collect();
     let mut codes: Vec<&str> = problem_kinds().map(|kind| kind.name).collect();
     codes.sort_unstable();
 
     let section = |title: &str, names: &[&str]| {
-        format!("{}\n{}", screen.bold(title), screen.item("  ", &names.join(", ")))
+        format!("{}\n{}", screen.bold(title), screen.render_item("  ", &names.join(", ")))
     };
     format!(
         "{}\n\n{}\n\nTo read about one of them, run for example: a3 explain quorum",

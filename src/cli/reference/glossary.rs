@@ -30,7 +30,7 @@ impl GlossaryEntry {
 }
 
 /// Returns all entries, in the order in which they appear in the glossary.
-pub(in crate::cli) fn words() -> &'static [GlossaryEntry] {
+pub(in crate::cli) fn glossary_entries() -> &'static [GlossaryEntry] {
     static WORDS: LazyLock<Vec<GlossaryEntry>> =
         LazyLock::new(|| GLOSSARY_MARKDOWN.split("\n## ").skip(1).map(parse_entry).collect());
     &WORDS
@@ -65,7 +65,7 @@ pub(in crate::cli) fn find(word: &str) -> Option<&'static GlossaryEntry> {
     let endings = [("", ""), ("s", ""), ("es", ""), ("ies", "y")];
     endings.into_iter().find_map(|(plural, singular)| {
         let form = word.strip_suffix(plural)?.to_owned() + singular;
-        words().iter().find(|entry| entry.names().any(|name| normalize(name) == form))
+        glossary_entries().iter().find(|entry| entry.names().any(|name| normalize(name) == form))
     })
 }
 
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn each_name_leads_to_its_own_entry() {
-        for entry in words() {
+        for entry in glossary_entries() {
             for name in entry.names() {
                 assert_eq!(find(name), Some(entry), "{name}");
             }
@@ -107,12 +107,12 @@ mod tests {
 
     #[test]
     fn entries_are_sorted_and_have_one_or_two_sentences() {
-        assert!(words().len() > 40);
-        for pair in words().windows(2) {
+        assert!(glossary_entries().len() > 40);
+        for pair in glossary_entries().windows(2) {
             assert!(normalize(&pair[0].word) < normalize(&pair[1].word), "{}", pair[1].word);
         }
 
-        for GlossaryEntry { word, text, .. } in words() {
+        for GlossaryEntry { word, text, .. } in glossary_entries() {
             assert!(text.ends_with('.'), "{word}: {text}");
             assert!(text.matches(". ").count() < 2, "{word}: {text}");
             assert!(!text.contains(" - "), "{word} has an unknown fact: {text}");

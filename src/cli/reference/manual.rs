@@ -28,12 +28,12 @@ pub(in crate::cli) struct Manual;
 
 impl Manual {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        output::write(&page().map_err(|error| CliError::Failed(error.to_string()))?)
+        output::write(&render_page().map_err(|error| CliError::Failed(error.to_string()))?)
     }
 }
 
 /// Renders a single page for all commands. By default, `clap_mangen` creates one page per command.
-fn page() -> io::Result<Vec<u8>> {
+fn render_page() -> io::Result<Vec<u8>> {
     let mut cli = Cli::command().disable_help_subcommand(true);
     cli.build();
     let man = Man::new(cli.clone());
@@ -69,7 +69,7 @@ fn render_subcommands(parent: &Command, page: &mut Vec<u8>) -> io::Result<()> {
 
 #[test]
 fn manual_has_a_section_for_each_command() {
-    let page = String::from_utf8(page().unwrap()).unwrap();
+    let page = String::from_utf8(render_page().unwrap()).unwrap();
     for part in [".SH \"A3 PUT\"", ".SH \"A3 DEV KILL\"", r"\-\-ttl", "69 unavailable", ".SH FILES"]
     {
         assert!(page.contains(part), "{part}");

@@ -19,7 +19,7 @@ pub(in crate::cli) enum Markup {
 }
 
 /// Splits text into spans of plain text, code and glossary terms, without their delimiters.
-pub(in crate::cli) fn parts(text: &str) -> Vec<(Markup, &str)> {
+pub(in crate::cli) fn parse_spans(text: &str) -> Vec<(Markup, &str)> {
     let mut parts = Vec::new();
     let mut plain_start = 0;
     let mut position = 0;
@@ -46,7 +46,7 @@ pub(in crate::cli) fn parts(text: &str) -> Vec<(Markup, &str)> {
 
 /// Returns the spans in `text` that have the given kind of markup.
 pub(in crate::cli) fn spans_of_kind(text: &str, kind: Markup) -> impl Iterator<Item = &str> {
-    parts(text).into_iter().filter(move |(found, _)| *found == kind).map(|(_, part)| part)
+    parse_spans(text).into_iter().filter(move |(found, _)| *found == kind).map(|(_, part)| part)
 }
 
 /// Replaces each `[text](target)` link with its text, except inside code spans.
@@ -92,7 +92,8 @@ pub(in crate::cli) struct Screen {
 
 impl Screen {
     pub(in crate::cli) fn for_stdout() -> Self {
-        let width = TerminalSize::of(io::stdout()).map_or(COLUMNS_MAX, |size| size.columns);
+        let width =
+            TerminalSize::from_stream(io::stdout()).map_or(COLUMNS_MAX, |size| size.columns);
         let is_color_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || std::env::var_os("TERM").is_some_and(|name| name == "dumb");
 
@@ -120,17 +121,17 @@ impl Screen {
 
     /// Styles `text` and wraps it to the screen width. Code spans are never split, so that the
     /// reader can copy them.
-    pub(in crate::cli) fn text(self, text: &str) -> String {
-        text.lines().map(|line| self.item("", line)).collect::<Vec<_>>().join("\n")
+    pub(in crate::cli) fn render_text(self, text: &str) -> String {
+        text.lines().map(|line| self.render_item("", line)).collect::<Vec<_>>().join("\n")
     }
 
     /// Wraps a line after a label, indenting the continuation lines by the label's width.
-    pub(in crate::cli) fn item(self, label: &str, line: &str) -> String {
+    pub(in crate::cli) fn render_item(self, label: &str, line: &str) -> String {
         let indent = label.chars().count();
         let mut result = label.to_owned();
         let mut column = indent;
 
-        for StyledWord { text, width } in self.words(line) {
+        for StyledWord { text, width } in self.styled_words(line) {
             if column > indent && column + 1 + width > self.columns {
                 result.push_str(&format!("\n{:indent$}", ""));
                 column = indent;
@@ -146,11 +147,11 @@ impl Screen {
     }
 
     /// Splits a line into styled words. A code span counts as a single word.
-    fn words(self, line: &str) -> Vec<StyledWord> {
+    fn styled_words(self, line: &str) -> Vec<StyledWord> {
         let mut words = Vec::new();
         let mut word = StyledWord::default();
 
-        for (kind, part) in parts(line) {
+        for (kind, part) in parse_spans(line) {
             for (index, piece) in part.split(|c| c == ' ' && kind != Markup::Code).enumerate() {
                 if index > 0 {
                     words.push(std::mem::take(&mut word));
@@ -180,11 +181,11 @@ mod tests {
 
     #[test]
     fn unmatched_delimiters_are_plain_text() {
-        let found = parts("A *hint*: `a * b`.");
+        let found = parse_spans("A *hint*: `a * b`.");
         assert_eq!(found[..4], [(Plain, "A "), (Word, "hint"), (Plain, ": "), (Code, "a * b")]);
 
         for plain in ["2 * 3 * 4", "a ` b", "**", "é*"] {
-            assert_eq!(parts(plain), [(Plain, plain)]);
+            assert_eq!(parse_spans(plain), [(Plain, plain)]);
         }
     }
 
@@ -197,10 +198,10 @@ mod tests {
     fn lines_wrap_between_words_and_not_in_code() {
         let plain = Screen { columns: 16, is_styled: false };
         let text = "The *read repair* of `a3 get k`.\n\nEnd";
-        assert_eq!(plain.text(text), "The read repair\nof `a3 get k`.\n\nEnd");
-        assert_eq!(plain.item("1) ", "one two three four"), "1) one two three\n   four");
+        assert_eq!(plain.render_text(text), "The read repair\nof `a3 get k`.\n\nEnd");
+        assert_eq!(plain.render_item("1) ", "one two three four"), "1) one two three\n   four");
 
         let styled = Screen { columns: 4, is_styled: true };
-        assert_eq!(styled.text("*a* `b`."), "\x1b[1ma\x1b[0m \x1b[36mb\x1b[0m.");
+        assert_eq!(styled.render_text("*a* `b`."), "\x1b[1ma\x1b[0m \x1b[36mb\x1b[0m.");
     }
 }

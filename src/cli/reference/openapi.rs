@@ -10,6 +10,6 @@ pub(in crate::cli) struct Openapi {}
 
 impl Openapi {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        output::verbatim(crate::http::openapi_json().trim_end())
+        output::print_verbatim(crate::http::openapi_json().trim_end())
     }
 }

@@ -23,7 +23,7 @@ impl Config {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let (raw, config) = self.settings.load()?;
         for warning in &config.warnings {
-            output::note(&format!("a3: warning: {warning}"));
+            output::print_note(&format!("a3: warning: {warning}"));
         }
 
         if self.output.is_json() {
@@ -36,10 +36,10 @@ impl Config {
                     "meaning": entry.setting.meaning,
                 })
             });
-            return output::json(&rows.collect::<Vec<_>>());
+            return output::print_json(&rows.collect::<Vec<_>>());
         }
 
-        let mut table = output::table(&["SETTING", "VALUE", "FROM", "MEANING"]);
+        let mut table = output::new_table(&["SETTING", "VALUE", "FROM", "MEANING"]);
         for entry in &raw.stated {
             table.add_row([
                 entry.setting.name,
@@ -48,7 +48,7 @@ impl Config {
                 entry.setting.meaning,
             ]);
         }
-        output::line(&output::render_table(&table))
+        output::print_line(&output::render_table(&table))
     }
 }
 

@@ -42,7 +42,7 @@ impl Serve {
     pub(super) fn run(self) -> Result<ExitCode, CliError> {
         let config = self.config()?;
         if io::stderr().is_terminal() && starts_alone(&config) {
-            output::note(&single_node_advice(&config));
+            output::print_note(&single_node_advice(&config));
         }
         self.serve(config, None)
     }
@@ -57,10 +57,10 @@ impl Serve {
         let variables = crate::server::memory::missing_allocator_variables(&config);
         if !variables.is_empty()
             && std::env::var_os(ALLOCATORS_TUNED_ENV).is_none()
-            && self.settings.can_load_again()
+            && self.settings.can_reload()
         {
             let error = reexec(&[&variables[..], &[(ALLOCATORS_TUNED_ENV, "1")]].concat());
-            output::note(&format!("cannot restart with tuned allocator settings: {error}\n"));
+            output::print_note(&format!("cannot restart with tuned allocator settings: {error}\n"));
         }
 
         Ok(config)

@@ -70,7 +70,7 @@ impl Restore {
         let restored = a3_storage::restore(&options, &SystemEntropy::default())?;
 
         if self.output.is_json() {
-            return output::json(&json!({
+            return output::print_json(&json!({
                 "data_dir": options.data_dir.display().to_string(),
                 "node": restored.about.node.to_string(),
                 "instance": restored.instance.to_string(),
@@ -80,7 +80,7 @@ impl Restore {
                 "rebuilding": restored.rebuilding,
             }));
         }
-        output::line(&summary(&options, &restored))
+        output::print_line(&summary(&options, &restored))
     }
 }
 

@@ -43,7 +43,7 @@ impl SettingFlags {
     }
 
     /// Whether the settings would survive a re-exec. A `--config` pipe can be read only once.
-    pub(super) fn can_load_again(&self) -> bool {
+    pub(super) fn can_reload(&self) -> bool {
         self.file.as_ref().is_none_or(|path| path.is_file())
     }
 
@@ -73,7 +73,7 @@ impl Args for SettingFlags {
             .value_parser(value_parser!(PathBuf));
         command
             .arg(file.help("TOML file with settings; their names are in lower case"))
-            .args(TABLE.iter().map(flag))
+            .args(TABLE.iter().map(flag_for))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -99,7 +99,7 @@ impl FromArgMatches for SettingFlags {
 
 /// Builds the flag for a setting. Values are validated by the `config` module rather than by clap,
 /// so that flags, files and environment variables all produce the same error messages.
-fn flag(setting: &'static Setting) -> Arg {
+fn flag_for(setting: &'static Setting) -> Arg {
     let meaning = setting.meaning.trim_end_matches('.');
     let help = format!("{meaning} [default: {}] [env: {}]", setting.default_text(), setting.name);
     let arg = Arg::new(setting.name).long(setting.flag()).help(help).help_heading("Settings");

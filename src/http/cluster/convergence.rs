@@ -25,7 +25,7 @@ use crate::rest::repair::{
     ChunkBody, ConvergenceBody, KeyBody, OperationBody, PairBody, RepairBody, ScrubBody,
 };
 use crate::rest::states::CopyStatus;
-use crate::rest::{encode_key, names};
+use crate::rest::{encode_key, node_names};
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(convergence)).routes(routes!(repair))
@@ -72,7 +72,7 @@ async fn convergence(State(api): Api, uri: Uri) -> Result<Json<ConvergenceBody>,
         _ => CompareDepth::Chunks,
     };
     let view = api.node.convergence(depth).await.ok_or_else(no_cluster)?;
-    Ok(Json(ConvergenceBody::of(view, depth)))
+    Ok(Json(ConvergenceBody::from_view(view, depth)))
 }
 
 /// Start a repair
@@ -114,15 +114,15 @@ fn parse_repair_request(body: &[u8]) -> Result<RepairRequest, Problem> {
         return Ok(RepairRequest::default());
     }
 
-    let mut fields = JsonFields::of_body(body)?;
+    let mut fields = JsonFields::from_body(body)?;
     let expected = "a list of numbers from 0 to 15; an empty list means all chunks";
-    let chunks = fields.take("chunks", Some(Vec::new()), expected, |value| chunks(&value));
+    let chunks = fields.take("chunks", Some(Vec::new()), expected, |value| parse_chunks(&value));
     let dry_run = fields.take("dry_run", Some(false), "true or false", |value| value.as_bool());
     fields.finish(dry_run.zip(chunks).map(|(dry_run, chunks)| RepairRequest { dry_run, chunks }))
 }
 
 /// Parses a list of chunk numbers, and sorts and deduplicates it.
-fn chunks(value: &Value) -> Option<Vec<u8>> {
+fn parse_chunks(value: &Value) -> Option<Vec<u8>> {
     // JSON does not distinguish `1.0` from `1`, so accept both.
     let chunk = |value: &Value| {
         (0..Span::FANOUT as u8).find(|chunk| value.as_f64() == Some(f64::from(*chunk)))
@@ -149,11 +149,11 @@ fn key_body(key: &Key) -> KeyBody {
 
 impl ConvergenceBody {
     /// Builds the response. Differing keys are included only if `depth` compares keys.
-    fn of(view: ConvergenceView, depth: CompareDepth) -> Self {
+    fn from_view(view: ConvergenceView, depth: CompareDepth) -> Self {
         let pairs: Vec<PairBody> = view
             .pairs
             .into_iter()
-            .map(|(a, b, result)| PairBody::of([a, b], result, depth))
+            .map(|(a, b, result)| PairBody::new([a, b], result, depth))
             .collect();
         let scrubs = view
             .scrubs
@@ -175,8 +175,12 @@ impl ConvergenceBody {
 }
 
 impl PairBody {
-    fn of(nodes: [NodeNum; 2], pair: Result<PairConvergence, String>, depth: CompareDepth) -> Self {
-        let nodes = names(&nodes);
+    fn new(
+        nodes: [NodeNum; 2],
+        pair: Result<PairConvergence, String>,
+        depth: CompareDepth,
+    ) -> Self {
+        let nodes = node_names(&nodes);
         let pair = match pair {
             Ok(pair) => pair,
             Err(reason) => {
@@ -191,7 +195,7 @@ impl PairBody {
 
         let with_keys = depth > CompareDepth::Chunks;
         let key_status = (with_keys && pair.differing > 0).then_some(CopyStatus::Differs);
-        let chunk_statuses = pair.chunks.iter().map(|chunk| agreement(chunk.agreement));
+        let chunk_statuses = pair.chunks.iter().map(|chunk| copy_status(chunk.agreement));
 
         Self {
             nodes,
@@ -208,14 +212,14 @@ impl From<ChunkState> for ChunkBody {
     fn from(state: ChunkState) -> Self {
         Self {
             chunk: state.chunk,
-            status: agreement(state.agreement),
+            status: copy_status(state.agreement),
             since_ms: state.since_ms,
             equal_up_to_ms: (state.equal_up_to_ms > 0).then_some(state.equal_up_to_ms),
         }
     }
 }
 
-fn agreement(agreement: Agreement) -> CopyStatus {
+fn copy_status(agreement: Agreement) -> CopyStatus {
     match agreement {
         Agreement::Equal => CopyStatus::Equal,
         Agreement::Differs => CopyStatus::Differs,
@@ -260,7 +264,7 @@ mod tests {
         let pairs = pairs.into_iter().map(|result| (NodeNum(1), NodeNum(2), result)).collect();
         let scrubs = vec![(NodeNum(1), Some(5)), (NodeNum(2), None)];
         let view = ConvergenceView { asked: NodeNum(3), pairs, moving: 0, scrubs };
-        serde_json::to_value(ConvergenceBody::of(view, depth)).unwrap()
+        serde_json::to_value(ConvergenceBody::from_view(view, depth)).unwrap()
     }
 
     #[test]
@@ -313,7 +317,8 @@ mod tests {
 
         let pairs = vec![(NodeNum(1), NodeNum(2), Ok(convergence(&[Equal], &[])))];
         let view = ConvergenceView { asked: NodeNum(3), pairs, moving: 7, scrubs: vec![] };
-        let moving = serde_json::to_value(ConvergenceBody::of(view, CompareDepth::Deep)).unwrap();
+        let moving =
+            serde_json::to_value(ConvergenceBody::from_view(view, CompareDepth::Deep)).unwrap();
         assert_eq!((&moving["status"], &moving["moving_slots"]), (&json!("unknown"), &json!(7)));
 
         let silent = body(vec![Err("both are down".into())], CompareDepth::Keys);

@@ -6,13 +6,13 @@ use a3_node::report::{
 use a3_protocol::topology::spread::MemberShare;
 use a3_types::{Degradation, NodeNum, Slot, Topology};
 
-use super::change::kind;
+use super::change::change_kind;
 use crate::rest::cluster::{
     ClusterBody, DegradationBody, HealthBody, HintTargetBody, HintsBody, MemberBody, PlacementBody,
     RingBody, RingChangeBody, ShareBody, SlotBody,
 };
 use crate::rest::states::HealthStatus;
-use crate::rest::{encode_key, names};
+use crate::rest::{encode_key, node_names};
 
 impl From<ClusterView> for ClusterBody {
     fn from(view: ClusterView) -> Self {
@@ -89,8 +89,8 @@ impl From<HealthView> for HealthBody {
             slots_at_quorum: view.slots_at_quorum,
             slots_unavailable: view.slots_unavailable,
             slots_total: view.slots_total,
-            members_down: names(&view.members_down),
-            members_not_ready: names(&view.members_not_ready),
+            members_down: node_names(&view.members_down),
+            members_not_ready: node_names(&view.members_not_ready),
             hints_pending: view.hints_pending,
         }
     }
@@ -130,7 +130,7 @@ fn current_change(topology: &Topology) -> Option<RingChangeBody> {
     let moving = topology.moving.as_ref()?;
     Some(RingChangeBody {
         since: moving.since.0,
-        change: kind(&moving.change).to_owned(),
+        change: change_kind(&moving.change).to_owned(),
         text: topology.change_text().unwrap_or_default(),
         rf_before: moving.rf,
         slots: topology.moving_slots().count(),
@@ -143,8 +143,8 @@ impl From<RingView> for RingBody {
         let topology = view.topology;
         let slot = |slot: Slot| SlotBody {
             slot: slot.to_string(),
-            replicas: names(topology.home_replicas(slot)),
-            before: topology.previous_replicas(slot).map(names),
+            replicas: node_names(topology.home_replicas(slot)),
+            before: topology.previous_replicas(slot).map(node_names),
         };
 
         Self {
@@ -169,9 +169,9 @@ impl From<PlacementView> for PlacementBody {
             key_base64,
             token: view.token.to_string(),
             slot: view.slot.to_string(),
-            home_replicas: names(&view.home_replicas),
-            fallbacks: names(&view.fallbacks),
-            reachable: names(&view.reachable),
+            home_replicas: node_names(&view.home_replicas),
+            fallbacks: node_names(&view.fallbacks),
+            reachable: node_names(&view.reachable),
             copies: None,
         }
     }

@@ -162,7 +162,7 @@ impl LiveStream {
 
         let run_id = run_id(&self.node.identity());
         let dev = self.dev.as_ref().map(|panel| panel.state());
-        let snapshot = LiveSnapshot { snapshot: SnapshotBody::of(&self.node).await, dev };
+        let snapshot = LiveSnapshot { snapshot: SnapshotBody::from_node(&self.node).await, dev };
         let cluster = Event::default().event("cluster").retry(RECONNECT_DELAY).json_data(snapshot);
 
         let mut events = vec![cluster];
@@ -188,7 +188,7 @@ impl From<event_log::Event> for EventBody {
 }
 
 impl SnapshotBody {
-    async fn of(node: &Node) -> Self {
+    async fn from_node(node: &Node) -> Self {
         let health = node.confirmed_health().await;
         let readiness = node.readiness();
         Self {

@@ -20,7 +20,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::problem::{Code, Problem};
-use super::request::key::{KEY, key};
+use super::request::key::{KEY, parse_key};
 use super::request::parameter::FLAG;
 use super::request::query::{NoParameters, parameters};
 use super::request::sender::TokenHolder;
@@ -119,20 +119,20 @@ parameters! {
 async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementBody>, Problem> {
     let (params, query) = PlacementParameters::read(request.uri.query());
     query.finish()?;
-    let key = key(params.key.unwrap_or_default())?;
+    let key = parse_key(params.key.unwrap_or_default())?;
 
     let mut placement = PlacementBody::from(api.node.placement(&key).ok_or_else(no_cluster)?);
     if params.copies == Some(true) {
-        if let Some(holder) = TokenHolder::of(&request.extensions) {
+        if let Some(holder) = TokenHolder::from_extensions(&request.extensions) {
             holder.check(&key, false)?;
         }
-        placement.copies = Some(copies(&api, key).await);
+        placement.copies = Some(read_copies(&api, key).await);
     }
     Ok(Json(placement))
 }
 
 /// Returns the copy on each home replica that replies. Reading at `one` avoids read repair.
-async fn copies(api: &ApiState, key: Key) -> Vec<CopyBody> {
+async fn read_copies(api: &ApiState, key: Key) -> Vec<CopyBody> {
     let deadline = Instant::now() + api.request_timeout;
     let get = Get { key, level: Level::One, deadline, purpose: ReadPurpose::Copies };
     let Ok(read) = api.node.get(get).await else { return Vec::new() };

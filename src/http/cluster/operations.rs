@@ -144,7 +144,7 @@ fn parse_id(id: &str) -> Option<Uuid> {
 }
 
 fn no_such_operation() -> Problem {
-    Problem::of(Code::NoSuchOperation)
+    Problem::from_code(Code::NoSuchOperation)
 }
 
 impl From<OperationView> for OperationBody {

@@ -38,7 +38,7 @@ use crate::http::request::parameter::{FLAG, PREFIX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::{Requester, Share};
-use crate::http::response::failure::{FailedOperation, problem_of};
+use crate::http::response::failure::{FailedOperation, failure_problem};
 use crate::http::{Api, ApiState};
 use crate::rest::problem::ImportBody;
 
@@ -130,7 +130,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
             .map_err(|reason| Problem::new(Code::BadRequest, reason))?,
     };
 
-    let client = Requester::of(&parts.extensions);
+    let client = Requester::from_extensions(&parts.extensions);
     let permit = api.imports.try_take(&client, 1);
     let _permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many imports are running"))?;
@@ -140,7 +140,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let dry_run = params.dry_run.unwrap_or_default();
     let tally = Mutex::new(ImportTally::new(dry_run));
     let restamp = params.restamp == Some(true) || params.if_absent == Some(true);
-    let holder = TokenHolder::of(&parts.extensions);
+    let holder = TokenHolder::from_extensions(&parts.extensions);
     let is_admin = holder.as_ref().is_none_or(|TokenHolder(token)| token.grants.admin);
     let mut source = ImportSource {
         body,
@@ -174,7 +174,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         });
         Box::pin(api.node.import(Box::pin(lines), options, on_result)).await
     };
-    response(result, tally.into_inner())
+    import_response(result, tally.into_inner())
 }
 
 fn check_uncompressed(headers: &HeaderMap) -> Result<(), Problem> {
@@ -188,7 +188,7 @@ fn check_uncompressed(headers: &HeaderMap) -> Result<(), Problem> {
 }
 
 /// Builds the response. An import that ran to completion succeeds unless every line was rejected.
-fn response(
+fn import_response(
     result: Result<(), ImportError<Problem>>,
     tally: ImportTally,
 ) -> Result<Json<ImportBody>, Problem> {
@@ -204,7 +204,7 @@ fn response(
     let (problem, stopped_at) = match error {
         ImportError::Source(problem) => (problem, None),
         ImportError::Line { number, failure } => {
-            let problem = problem_of(FailedOperation::Write, failure)
+            let problem = failure_problem(FailedOperation::Write, failure)
                 .with_context(&format!("line {number} cannot be written"));
             (problem, Some(number))
         }
@@ -309,7 +309,7 @@ impl ImportSource<'_> {
             Ok(ParsedLine::Error) => {
                 self.tally.lock().mark_incomplete("the export that created it failed")
             }
-            Err(error) => self.tally.lock().refuse(number, error),
+            Err(error) => self.tally.lock().record_rejection(number, error),
         }
         None
     }

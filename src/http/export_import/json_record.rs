@@ -47,10 +47,10 @@ pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
     }
 
     if let Ok(record) = serde_json::from_slice::<ConsulRecord>(text) {
-        return record.fields();
+        return record.into_fields();
     }
     if let Ok(record) = serde_json::from_slice::<EtcdRecord>(text) {
-        return record.fields();
+        return record.into_fields();
     }
     Err(error)
 }
@@ -62,9 +62,9 @@ pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
 /// If the line is not a valid record.
 pub(super) fn parse_line(text: &[u8]) -> Result<LineFields, LineError> {
     if !is_object(text) {
-        return Err(LineError::bad("the line is not a JSON object"));
+        return Err(LineError::invalid("the line is not a JSON object"));
     }
-    serde_json::from_slice(text).map_err(|error| LineError::bad(explain_error(&error, text)))
+    serde_json::from_slice(text).map_err(|error| LineError::invalid(explain_error(&error, text)))
 }
 
 /// Rewrites a serde error into advice for someone who is importing a file.
@@ -99,10 +99,10 @@ fn is_object(text: &[u8]) -> bool {
 }
 
 impl ConsulRecord {
-    fn fields(self) -> Result<LineFields, LineError> {
+    fn into_fields(self) -> Result<LineFields, LineError> {
         if self.flags != 0 {
             let detail = "flags: a3 does not store flags; set them to 0 to import only the value";
-            return Err(LineError { key: Some(self.key), ..LineError::bad(detail) });
+            return Err(LineError { key: Some(self.key), ..LineError::invalid(detail) });
         }
         let value_base64 = Some(self.value.unwrap_or_default());
         Ok(LineFields { key: Some(self.key), value_base64, ..LineFields::default() })
@@ -110,14 +110,14 @@ impl ConsulRecord {
 }
 
 impl EtcdRecord {
-    fn fields(self) -> Result<LineFields, LineError> {
+    fn into_fields(self) -> Result<LineFields, LineError> {
         if self.lease.is_some() {
             let key = BASE64.read(self.key.as_bytes()).ok();
             let detail = "lease: the file does not say when this key's lease expires; write the \
                  key with a ttl";
             return Err(LineError {
                 key: key.map(|key| String::from_utf8_lossy(&key).into_owned()),
-                ..LineError::bad(detail)
+                ..LineError::invalid(detail)
             });
         }
 

@@ -206,7 +206,7 @@ impl JsonValues {
         if at_eof && std::mem::take(&mut self.scanner.in_record) {
             self.record.clear();
             let detail = "the body ends in the middle of this record; the file may be truncated";
-            return Some((self.first_line, Err(LineError::bad(detail))));
+            return Some((self.first_line, Err(LineError::invalid(detail))));
         }
         None
     }
@@ -227,7 +227,7 @@ impl JsonValues {
         }
 
         let fields = match &self.key_columns {
-            Some(columns) => columns.record(&record),
+            Some(columns) => columns.to_record(&record),
             None => parse_record(&record),
         };
         (self.first_line, fields)

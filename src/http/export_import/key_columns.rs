@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::line::{LineError, LineFields};
-use crate::http::request::parameter::{ParameterKind, pattern};
+use crate::http::request::parameter::{ParameterKind, pattern_schema};
 
 /// The size limit for a row, which is needed because all of its fields are parsed into memory.
 pub(super) const ROW_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -22,7 +22,7 @@ pub(super) const KEY_COLUMNS: ParameterKind<KeyColumns> = ParameterKind::new(
         let names = names.map(|name| (!name.is_empty()).then(|| name.to_owned()));
         names.collect::<Option<_>>().map(KeyColumns)
     },
-    || pattern("^[^,]+(,[^,]+)*$"),
+    || pattern_schema("^[^,]+(,[^,]+)*$"),
 );
 
 /// The columns whose values are joined with `/` to form the key.
@@ -42,8 +42,8 @@ impl KeyColumns {
     ///
     /// # Errors
     /// If the row is not an object, or lacks one of the key columns.
-    pub(super) fn record(&self, row: &[u8]) -> Result<LineFields, LineError> {
-        let invalid = || LineError::bad("the line is not a valid JSON object");
+    pub(super) fn to_record(&self, row: &[u8]) -> Result<LineFields, LineError> {
+        let invalid = || LineError::invalid("the line is not a valid JSON object");
         let row = std::str::from_utf8(row).map_err(|_| invalid())?.trim_ascii();
         let fields: BTreeMap<String, &RawValue> =
             serde_json::from_str(row).map_err(|_| invalid())?;
@@ -51,7 +51,9 @@ impl KeyColumns {
         let mut key_parts = Vec::new();
         for name in self.0.iter() {
             let part = find_field(&fields, name).and_then(key_part).ok_or_else(|| {
-                LineError::bad(format!("{name}: missing or empty; a key needs text or a number"))
+                LineError::invalid(format!(
+                    "{name}: missing or empty; a key needs text or a number"
+                ))
             })?;
             key_parts.push(part);
         }
@@ -98,7 +100,7 @@ impl SeenKeys {
         if self.0.contains(&hash) {
             let detail = "an earlier row has the same key; add a column that makes it unique, as \
                 in --key-column first,second";
-            return Err(LineError { key: record.key, ..LineError::bad(detail) });
+            return Err(LineError { key: record.key, ..LineError::invalid(detail) });
         }
 
         if self.0.len() < SEEN_KEYS_MAX {
@@ -117,17 +119,17 @@ mod tests {
         let columns = KEY_COLUMNS.read(b"user id,day").unwrap();
         let row = r#"{"day": 1.50, "User-Id": "\u00e9", "tags": [1]}"#;
 
-        let record = columns.record(format!("{row}\r").as_bytes()).unwrap();
+        let record = columns.to_record(format!("{row}\r").as_bytes()).unwrap();
         assert_eq!(
             (record.key.unwrap(), record.value.unwrap()),
             ("\u{e9}/1.50".into(), row.into())
         );
 
         for day in ["null", "\"\"", "true", "[1]"] {
-            let error = columns.record(format!(r#"{{"user id":1,"day":{day}}}"#).as_bytes());
+            let error = columns.to_record(format!(r#"{{"user id":1,"day":{day}}}"#).as_bytes());
             assert!(error.unwrap_err().detail.starts_with("day: missing or empty"), "{day}");
         }
-        assert!(columns.record(b"[1]").is_err());
+        assert!(columns.to_record(b"[1]").is_err());
         assert!(KEY_COLUMNS.read(b"a,").is_err());
     }
 }

@@ -88,7 +88,7 @@ pub(super) struct LineError {
 }
 
 impl LineError {
-    pub(super) fn bad(detail: impl Into<String>) -> Self {
+    pub(super) fn invalid(detail: impl Into<String>) -> Self {
         Self { code: Code::BadLine, detail: detail.into(), key: None }
     }
 
@@ -119,20 +119,20 @@ impl LineFields {
         }
 
         let original_key = parse_key(self.key.as_deref(), self.key_base64.as_deref())?;
-        let key = key::key(Bytes::from([prefix, original_key.as_bytes()].concat()))?;
+        let key = key::parse_key(Bytes::from([prefix, original_key.as_bytes()].concat()))?;
 
         // Only CSV exports, which always have a checksum, encode content types.
         let checksum = self.checksum.take();
         if checksum.is_some() {
             self.decode_content_type()?;
         }
-        let entry = self.entry(&key, bodies).map_err(|error| error.with_key(&key))?;
+        let entry = self.into_entry(&key, bodies).map_err(|error| error.with_key(&key))?;
 
         // An edited row must not be stored under its original version.
         if !restamp
             && checksum.is_some_and(|checksum| !matches_checksum(&original_key, &entry, &checksum))
         {
-            return Err(LineError::bad(CHECKSUM_MISMATCH).with_key(&key));
+            return Err(LineError::invalid(CHECKSUM_MISMATCH).with_key(&key));
         }
         Ok(ParsedLine::Entry { key, entry })
     }
@@ -152,22 +152,22 @@ impl LineFields {
         match (self.end.take(), self.error.take()) {
             (Some(_), None) if self == Self::default() => Ok(ParsedLine::End),
             (None, Some(_)) if self == Self::default() => Ok(ParsedLine::Error),
-            _ => Err(LineError::bad(
+            _ => Err(LineError::invalid(
                 "end, error: must not be combined with other fields; they belong only in the last \
                  line of an export",
             )),
         }
     }
 
-    fn entry(mut self, key: &Key, bodies: &BodyBudget) -> Result<ImportEntry, LineError> {
+    fn into_entry(mut self, key: &Key, bodies: &BodyBudget) -> Result<ImportEntry, LineError> {
         if self.damaged {
-            return Err(LineError::bad(
+            return Err(LineError::invalid(
                 "damaged: this record was damaged when it was exported, so the line has no value",
             ));
         }
 
         let version = self.version.as_deref().map(str::parse::<Version>).transpose();
-        let version = version.map_err(|error| LineError::bad(format!("version: {error}")))?;
+        let version = version.map_err(|error| LineError::invalid(format!("version: {error}")))?;
         let value = self.value(key, bodies, version.is_some())?;
         match version {
             Some(version) => self.versioned_entry(version, value),
@@ -184,17 +184,19 @@ impl LineFields {
     ) -> Result<Option<Bytes>, LineError> {
         let bytes: Bytes = match (self.value.take(), self.value_base64.take()) {
             (Some(_), Some(_)) => {
-                return Err(LineError::bad("value_base64: must not be combined with value"));
+                return Err(LineError::invalid("value_base64: must not be combined with value"));
             }
             (Some(text), None) => text.into(),
             (None, Some(encoded)) => read("value_base64", &BASE64, &encoded)?,
             (None, None) if self.deleted => return Ok(None),
             (None, None) => {
-                return Err(LineError::bad("value: missing; send value, value_base64 or deleted"));
+                return Err(LineError::invalid(
+                    "value: missing; send value, value_base64 or deleted",
+                ));
             }
         };
         if self.deleted {
-            return Err(LineError::bad("deleted: must not be combined with a value"));
+            return Err(LineError::invalid("deleted: must not be combined with a value"));
         }
 
         // A versioned value was stored before, possibly under a higher `VALUE_BYTES_MAX`.
@@ -216,7 +218,7 @@ impl LineFields {
         value: Option<Bytes>,
     ) -> Result<ImportEntry, LineError> {
         if self.ttl.is_some() {
-            return Err(LineError::bad(
+            return Err(LineError::invalid(
                 "ttl: must not be combined with a version; use expires_at_ms",
             ));
         }
@@ -224,7 +226,7 @@ impl LineFields {
 
         let Some(bytes) = value else {
             if self.expires_at_ms.is_some() || self.content_type.is_some() {
-                return Err(LineError::bad(
+                return Err(LineError::invalid(
                     "deleted: must not be combined with an expiry time or a content type",
                 ));
             }
@@ -232,13 +234,13 @@ impl LineFields {
         };
 
         if version.is_expiry() {
-            return Err(LineError::bad(
+            return Err(LineError::invalid(
                 "version: ends in an odd number, which is reserved for expired values",
             ));
         }
         let latest_expiry = written.ms() + TTL_MS_MAX;
         if self.expires_at_ms.is_some_and(|at| at > latest_expiry) {
-            return Err(LineError::bad(
+            return Err(LineError::invalid(
                 "expires_at_ms: must be at most 9999 days after the time in written",
             ));
         }
@@ -255,11 +257,11 @@ impl LineFields {
     fn write_time(&self, version: Version, is_tombstone: bool) -> Result<Hlc, LineError> {
         let written = match self.written.as_deref() {
             Some(text) => parse_hlc(text).ok_or_else(|| {
-                LineError::bad("written: must be 16 lowercase hexadecimal digits")
+                LineError::invalid("written: must be 16 lowercase hexadecimal digits")
             })?,
             None if version.rmw == 0 => version.hlc,
             None => {
-                return Err(LineError::bad(
+                return Err(LineError::invalid(
                     "written: missing; it is optional only if the version ends in -0",
                 ));
             }
@@ -269,7 +271,7 @@ impl LineFields {
         let was_imported =
             is_tombstone && written > version.hlc && version.is_plausible_at(version.hlc);
         if !version.is_plausible_at(written) && !was_imported {
-            return Err(LineError::bad(
+            return Err(LineError::invalid(
                 "version: does not match the time in written; copy both from the same exported \
                  line",
             ));
@@ -280,10 +282,10 @@ impl LineFields {
     /// Builds a record that will be assigned a new version.
     fn new_write(self, value: Option<Bytes>) -> Result<ImportEntry, LineError> {
         if self.written.is_some() {
-            return Err(LineError::bad("written: must not be sent without a version"));
+            return Err(LineError::invalid("written: must not be sent without a version"));
         }
         if self.ttl.is_some() && self.expires_at_ms.is_some() {
-            return Err(LineError::bad("ttl: must not be combined with expires_at_ms"));
+            return Err(LineError::invalid("ttl: must not be combined with expires_at_ms"));
         }
 
         let ttl = self.ttl.as_ref().map(|text| read("ttl", &TTL, text)).transpose()?;
@@ -293,7 +295,7 @@ impl LineFields {
                 || self.expires_at_ms.is_some()
                 || self.content_type.is_some() =>
             {
-                return Err(LineError::bad(
+                return Err(LineError::invalid(
                     "deleted: must not be combined with an expiry time or a content type",
                 ));
             }
@@ -316,7 +318,7 @@ fn matches_checksum(key: &Key, entry: &ImportEntry, checksum: &str) -> bool {
 }
 
 fn read<T>(name: &str, kind: &ParameterKind<T>, text: &str) -> Result<T, LineError> {
-    kind.read(text.as_bytes()).map_err(|reason| LineError::bad(format!("{name}: {reason}")))
+    kind.read(text.as_bytes()).map_err(|reason| LineError::invalid(format!("{name}: {reason}")))
 }
 
 /// Parses the key. `key_base64` takes precedence, because an export writes both fields for a key
@@ -325,9 +327,9 @@ fn parse_key(text: Option<&str>, encoded: Option<&str>) -> Result<Key, LineError
     let bytes = match (text, encoded) {
         (_, Some(encoded)) => read("key_base64", &BASE64, encoded)?,
         (Some(text), None) => Bytes::copy_from_slice(text.as_bytes()),
-        (None, None) => return Err(LineError::bad("key: missing; send key or key_base64")),
+        (None, None) => return Err(LineError::invalid("key: missing; send key or key_base64")),
     };
-    Ok(key::key(bytes)?)
+    Ok(key::parse_key(bytes)?)
 }
 
 fn parse_hlc(text: &str) -> Option<Hlc> {

@@ -63,7 +63,7 @@ impl NdjsonLines {
             }
 
             let fields = match &self.key_columns {
-                Some(columns) => columns.record(&line),
+                Some(columns) => columns.to_record(&line),
                 None => parse_line(&line),
             };
             return Some((self.line_number, fields));

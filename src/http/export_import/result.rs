@@ -63,7 +63,7 @@ impl ImportTally {
         self.body.valid = self.body.valid.map(|valid| valid + 1);
 
         if self.body.preview.len() < PREVIEW_MAX {
-            let value = value_of(&line.entry);
+            let value = entry_value(&line.entry);
             let excerpt = value.map(|value| &value[..value.len().min(PREVIEW_BYTES_MAX)]);
             self.body.preview.push(LinePreview {
                 line: line.number,
@@ -74,7 +74,7 @@ impl ImportTally {
         }
     }
 
-    pub(super) fn refuse(&mut self, line: u64, error: LineError) {
+    pub(super) fn record_rejection(&mut self, line: u64, error: LineError) {
         self.body.lines += 1;
         self.body.refused += 1;
 
@@ -112,7 +112,7 @@ impl ImportTally {
             }
             LineResult::Expired => &mut self.body.expired,
             LineResult::Refused(refusal) => {
-                return self.refuse(line, LineError::from(refusal).with_key(key));
+                return self.record_rejection(line, LineError::from(refusal).with_key(key));
             }
         };
 
@@ -154,7 +154,7 @@ impl From<LineRefusal> for LineError {
 }
 
 /// Returns the value of a line, or `None` for a deletion.
-fn value_of(entry: &ImportEntry) -> Option<&Bytes> {
+fn entry_value(entry: &ImportEntry) -> Option<&Bytes> {
     match entry {
         ImportEntry::Exact { content: Content::Value { bytes, .. }, .. }
         | ImportEntry::New { content: NewContent::Value { bytes, .. }, .. } => Some(bytes),

@@ -202,7 +202,8 @@ fn large_values_of_escaped_characters_round_trip() {
         let record = Record::new(&key, version_at(0x50000, 0), Hlc(0x50000), Content::value(value));
 
         let mut line = Vec::new();
-        let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::of(&record, true)) };
+        let item =
+            ListedKey { key: key.clone(), outline: Some(RecordInfo::from_record(&record, true)) };
         write_line(&RecordLine::from(&item), &mut line);
 
         let mut lines = NdjsonLines::new(line_bytes_max(bodies.largest_value_bytes()));
@@ -225,7 +226,8 @@ fn exported_row(key: &str, value: &str, content_type: Option<&str>) -> (Key, Rec
     let record = Record::new(&key, version_at(0x50000, 0), Hlc(0x50000), content);
 
     let mut row = Vec::new();
-    let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::of(&record, true)) };
+    let item =
+        ListedKey { key: key.clone(), outline: Some(RecordInfo::from_record(&record, true)) };
     assert!(write_csv_row(&item, &mut row));
     (key, record, String::from_utf8(row).unwrap())
 }
@@ -342,7 +344,7 @@ proptest! {
         let mut lines = Vec::new();
         let mut rows = HEADER.to_vec();
         for (key, record) in &all {
-            let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::of(record, true)) };
+            let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::from_record(record, true)) };
             write_line(&RecordLine::from(&item), &mut lines);
             prop_assert!(write_csv_row(&item, &mut rows));
         }

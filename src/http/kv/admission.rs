@@ -69,7 +69,8 @@ impl AdmissionControl {
 
     /// Returns the default timeout, which grows with the largest value allowed for the key.
     pub(super) fn default_timeout(&self, key: Option<&Key>) -> Duration {
-        let bytes = key.and_then(|key| self.value_limits.of(key)).unwrap_or(self.value_bytes_max);
+        let bytes =
+            key.and_then(|key| self.value_limits.lookup(key)).unwrap_or(self.value_bytes_max);
         self.request_timeout + transfer_time(bytes.saturating_sub(DEFAULT_VALUE_BYTES_MAX))
     }
 

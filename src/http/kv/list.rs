@@ -23,10 +23,12 @@ use super::list_stream::{PageTimeouts, PageWriter, stream_pages};
 use crate::http::problem::Problem;
 use crate::http::request::accept::prefers;
 use crate::http::request::cursor::{self, CursorKind};
-use crate::http::request::parameter::{FLAG, PREFIX, ParameterKind, TIMEOUT, custom_format, text};
+use crate::http::request::parameter::{
+    FLAG, PREFIX, ParameterKind, TIMEOUT, custom_format, string_schema,
+};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
-use crate::http::response::budget::json;
+use crate::http::response::budget::serialize_json;
 use crate::http::{Api, ApiState};
 use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, PageBody};
 
@@ -64,7 +66,7 @@ parameters! {
 const AFTER: ParameterKind<Key> = ParameterKind::new(
     "a key of 1 to 1024 bytes",
     |bytes| Key::new(bytes.to_vec()).ok(),
-    || text().min_length(Some(1)).max_length(Some(KEY_BYTES_MAX)),
+    || string_schema().min_length(Some(1)).max_length(Some(KEY_BYTES_MAX)),
 );
 
 pub(in crate::http) const CURSOR: ParameterKind<Bytes> = ParameterKind::new(
@@ -92,7 +94,7 @@ const LIMIT: ParameterKind<usize> = ParameterKind::new(
 const DELIMITER: ParameterKind<Bytes> = ParameterKind::new(
     "1 to 64 bytes long",
     |bytes| (1..=DELIMITER_BYTES_MAX).contains(&bytes.len()).then(|| Bytes::copy_from_slice(bytes)),
-    || text().min_length(Some(1)).max_length(Some(DELIMITER_BYTES_MAX)),
+    || string_schema().min_length(Some(1)).max_length(Some(DELIMITER_BYTES_MAX)),
 );
 
 /// List keys
@@ -149,10 +151,11 @@ async fn list(
 
 fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Response {
     let cursor = page.next.as_ref().map(|position| encode_cursor(position));
-    let link = cursor.as_ref().and_then(|cursor| link(request, cursor));
+    let link = cursor.as_ref().and_then(|cursor| next_page_link(request, cursor));
 
     let headers = [(CONTENT_TYPE, "application/json"), (VARY, "accept")];
-    let mut response = (headers, json(&PageBody::of(page, cursor), bytes)).into_response();
+    let mut response =
+        (headers, serialize_json(&PageBody::from_page(page, cursor), bytes)).into_response();
     if let Some(link) = link {
         response.headers_mut().insert(LINK, link);
     }
@@ -193,7 +196,7 @@ pub(in crate::http) fn encode_cursor(position: &[u8]) -> String {
 }
 
 /// Returns a `Link` header that points to the next page.
-fn link(request: &ListRequest, cursor: &str) -> Option<HeaderValue> {
+fn next_page_link(request: &ListRequest, cursor: &str) -> Option<HeaderValue> {
     let ListRequest { prefix, delimiter, from: _, limit, values, partial } = request;
 
     let mut query = String::new();
@@ -276,7 +279,7 @@ mod tests {
         };
         assert_eq!(request, expected);
 
-        let link = link(&request, "abc").unwrap();
+        let link = next_page_link(&request, "abc").unwrap();
         assert_eq!(
             link,
             "</kv?prefix=a%2F%FF&delimiter=%2F&values=true&partial=true&limit=7&cursor=abc>; rel=\"next\""

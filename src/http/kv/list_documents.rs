@@ -51,7 +51,7 @@ impl<'a> From<&'a Bytes> for CommonPrefixBody<'a> {
 }
 
 impl<'a> PageBody<'a> {
-    pub(super) fn of(page: &'a KeyPage, next: Option<String>) -> Self {
+    pub(super) fn from_page(page: &'a KeyPage, next: Option<String>) -> Self {
         Self {
             items: page.items.iter().map(ItemBody::from).collect(),
             common_prefixes: page.common_prefixes.iter().map(CommonPrefixBody::from).collect(),
@@ -79,7 +79,7 @@ impl ListingEndBody {
     }
 }
 
-pub(super) fn problem_of(failure: ListingFailure) -> Problem {
+pub(super) fn to_problem(failure: ListingFailure) -> Problem {
     let ListingFailure { kind, slots, failed } = failure;
     let code = match kind {
         FailureKind::NotReady => return Problem::new(Code::NotReady, kind.to_string()),
@@ -135,7 +135,7 @@ mod tests {
             let content_type = Some(ContentType::new("text/plain").unwrap());
             let content =
                 Content::Value { bytes: value.into(), content_type, expires_at_ms: Some(9) };
-            RecordInfo::of(&Record::new(&key, version, Hlc::from_ms(5), content), true)
+            RecordInfo::from_record(&Record::new(&key, version, Hlc::from_ms(5), content), true)
         });
         ListedKey { key, outline }
     }

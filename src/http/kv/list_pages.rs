@@ -8,7 +8,7 @@ use a3_types::limits::{VALUE_BYTES_CEILING, transfer_time};
 use a3_types::text::{escaped_bytes_max, json_bytes_max};
 use tokio::time::Instant;
 
-use super::list_documents::problem_of;
+use super::list_documents::to_problem;
 use crate::http::ApiState;
 use crate::http::problem::Problem;
 use crate::http::request::shares::Requester;
@@ -32,7 +32,7 @@ impl PageReader {
         let ApiState { node, responses, .. } = &*self.api;
         let deadline = Instant::now() + memory_timeout;
         let read = || async {
-            node.list(self.request.clone(), Instant::now() + self.timeout).await.map_err(problem_of)
+            node.list(self.request.clone(), Instant::now() + self.timeout).await.map_err(to_problem)
         };
 
         let page = read().await?;
@@ -46,7 +46,7 @@ impl PageReader {
             let deadline =
                 deadline.max(Instant::now() + self.timeout + transfer_time(memory.bytes));
             let result = Box::pin(node.complete_page(&mut page, deadline)).await;
-            result.map_err(|error| failure::problem_of(FailedOperation::Read, error))?;
+            result.map_err(|error| failure::failure_problem(FailedOperation::Read, error))?;
         }
         Ok((page, memory))
     }

@@ -35,7 +35,7 @@ use super::problem::{Code, Problem};
 use super::request::body::check_unencoded;
 use super::request::conditions::{ReadConditions, WriteConditions};
 use super::request::digest::check_digests;
-use super::request::key::{KeyInPath, key_of_path};
+use super::request::key::{KeyInPath, key_from_path};
 use super::request::parameter::{
     FLAG, LEVEL, PUT_TTL, ParameterKind, PutTtl, REGISTER_LEVEL, TIMEOUT, VALUE_TYPE, string_enum,
 };
@@ -294,8 +294,8 @@ pub(super) async fn head(state: Api, request: Request) -> Result<Response, Probl
 )]
 pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let key = key_of_path(parts.uri.path())?;
-    let conditions = WriteConditions::of(&parts.headers)?;
+    let key = key_from_path(parts.uri.path())?;
+    let conditions = WriteConditions::from_headers(&parts.headers)?;
 
     let (params, mut query) = PutParameters::read(parts.uri.query());
     if !conditions.is_empty() || params.ttl == Some(PutTtl::Keep) {
@@ -306,7 +306,8 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
     query.finish()?;
 
     let content_type = stored_content_type(&parts)?;
-    let buffered = api.bodies.read_value(&Requester::of(&parts.extensions), &key, body).await?;
+    let buffered =
+        api.bodies.read_value(&Requester::from_extensions(&parts.extensions), &key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
 
     let (edit, has_ttl) = put_edit(buffered.bytes.clone(), content_type, params.ttl);
@@ -345,8 +346,8 @@ fn put_edit(bytes: Bytes, content_type: Option<ContentType>, ttl: Option<PutTtl>
 )]
 pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
-    let key = key_of_path(parts.uri.path())?;
-    let conditions = WriteConditions::of(&parts.headers)?;
+    let key = key_from_path(parts.uri.path())?;
+    let conditions = WriteConditions::from_headers(&parts.headers)?;
 
     let (params, mut query) = DeleteParameters::read(parts.uri.query());
     if !conditions.is_empty() {

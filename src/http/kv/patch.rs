@@ -17,7 +17,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::body::{BodyBudget, check_unencoded};
 use crate::http::request::conditions::WriteConditions;
 use crate::http::request::digest::check_digests;
-use crate::http::request::key::{KeyInPath, key_of_path};
+use crate::http::request::key::{KeyInPath, key_from_path};
 use crate::http::request::parameter::{FLAG, INTEGER, NEW_TTL, REGISTER_LEVEL, TIMEOUT};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
@@ -102,11 +102,11 @@ parameters! {
 )]
 pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let key = key_of_path(parts.uri.path())?;
-    let conditions = WriteConditions::of(&parts.headers)?;
+    let key = key_from_path(parts.uri.path())?;
+    let conditions = WriteConditions::from_headers(&parts.headers)?;
     let (params, mut query) = PatchParameters::read(parts.uri.query());
 
-    let client = Requester::of(&parts.extensions);
+    let client = Requester::from_extensions(&parts.extensions);
     let buffered = api.bodies.read_value(&client, &key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
     let has_body = !buffered.bytes.is_empty();
@@ -140,7 +140,7 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
                 "the patch is empty; to change only the expiry time, send no Content-Type",
             );
         }
-        (None, true, false) => return Err(Problem::of(Code::UnsupportedPatch)),
+        (None, true, false) => return Err(Problem::from_code(Code::UnsupportedPatch)),
         (None, true, true) => {
             check_unencoded(&parts.headers)?;
             Edit::Update { update: parse_merge(buffered.bytes.clone(), &key, &api.bodies)?, ttl }
@@ -184,7 +184,7 @@ pub(super) fn parse_merge(patch: Bytes, key: &Key, bodies: &BodyBudget) -> Resul
 
     let patch = MergePatch::new(patch)
         .map_err(|error| Problem::new(Code::BadRequest, error.to_string()))?;
-    Ok(Update::Merge { patch, bytes_max: bodies.limit_of(key).min(MERGE_BYTES_MAX) })
+    Ok(Update::Merge { patch, bytes_max: bodies.limit_for(key).min(MERGE_BYTES_MAX) })
 }
 
 fn is_merge_patch(headers: &HeaderMap) -> bool {

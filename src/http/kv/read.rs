@@ -18,10 +18,10 @@ use super::recording::RecordedOperation;
 use super::watch::WatchPermit;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::conditions::ReadConditions;
-use crate::http::request::key::key_of_path;
+use crate::http::request::key::key_from_path;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::document_bytes;
-use crate::http::response::failure::{FailedOperation, problem_of};
+use crate::http::response::failure::{FailedOperation, failure_problem};
 use crate::http::server::access::LongPolled;
 use crate::http::{ApiState, response};
 
@@ -30,12 +30,12 @@ pub(super) async fn read_value(
     parts: &Parts,
     params: GetParameters,
 ) -> Result<Response, Problem> {
-    let key = key_of_path(parts.uri.path())?;
-    let mut conditions = ReadConditions::of(&parts.headers)?;
+    let key = key_from_path(parts.uri.path())?;
+    let mut conditions = ReadConditions::from_headers(&parts.headers)?;
     conditions.translate_dates(|second| api.node.timestamp_at(second));
-    let client = Requester::of(&parts.extensions);
+    let client = Requester::from_extensions(&parts.extensions);
     let level = params.consistency.unwrap_or_default();
-    let form = ReadForm::of(parts, &params);
+    let form = ReadForm::from_request(parts, &params);
 
     // Read the key, either right away or once it has changed.
     let wait = params.wait.unwrap_or_default();
@@ -84,7 +84,7 @@ enum ReadForm {
 }
 
 impl ReadForm {
-    fn of(parts: &Parts, params: &GetParameters) -> Self {
+    fn from_request(parts: &Parts, params: &GetParameters) -> Self {
         if params.view.is_some() {
             Self::Record
         } else if parts.method == Method::HEAD {
@@ -138,7 +138,7 @@ async fn long_poll(
     // Boxed to keep the futures of ordinary reads small.
     let found = Box::pin(api.node.long_poll(get, timeout, is_change, now + wait)).await;
     recording.end_read(found.as_ref());
-    found.map_err(|failure| problem_of(FailedOperation::Read, failure))
+    found.map_err(|failure| failure_problem(FailedOperation::Read, failure))
 }
 
 /// Reads a key for a handler's own use, without reserving memory for a response.
@@ -173,5 +173,5 @@ async fn read_with_permit(
     let recording = RecordedOperation::read(api, &get);
     let found = api.node.get_with_backpressure(get, begin_wait).await;
     recording.end_read(found.as_ref());
-    found.map_err(|failure| problem_of(FailedOperation::Read, failure))
+    found.map_err(|failure| failure_problem(FailedOperation::Read, failure))
 }

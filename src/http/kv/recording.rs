@@ -10,7 +10,7 @@ use a3_types::{Condition, EntityTags, Key, Level, Ttl, Update};
 use super::write::WriteKind;
 use crate::http::ApiState;
 use crate::http::problem::Code;
-use crate::http::response::failure::{FailedOperation, problem_of};
+use crate::http::response::failure::{FailedOperation, failure_problem};
 
 /// An operation whose request has been recorded and whose response is still to come. Outside of
 /// `a3 dev`, all of its methods do nothing.
@@ -21,7 +21,7 @@ pub(super) struct RecordedOperation<'a> {
 
 impl<'a> RecordedOperation<'a> {
     pub(super) fn read(api: &'a ApiState, get: &Get) -> Self {
-        Self::begin(api, &get.key, || request(RequestAction::Get, get.level, None))
+        Self::begin(api, &get.key, || client_request(RequestAction::Get, get.level, None))
     }
 
     pub(super) fn write(api: &'a ApiState, write: &Write) -> Self {
@@ -41,7 +41,7 @@ impl<'a> RecordedOperation<'a> {
                     ..edit_request(&put.edit)
                 };
                 Self {
-                    kind: Some(WriteKind::of(&put.edit)),
+                    kind: Some(WriteKind::from_edit(&put.edit)),
                     ..Self::begin(api, &put.key, describe)
                 }
             }
@@ -66,8 +66,8 @@ impl<'a> RecordedOperation<'a> {
         describe: impl FnOnce() -> ClientRequest<'r>,
     ) -> Self {
         let recorder = api.dev.as_ref().and_then(|dev| dev.recorder());
-        let request =
-            recorder.map(|recorder| (recorder, key.clone(), recorder.request(key, describe())));
+        let request = recorder
+            .map(|recorder| (recorder, key.clone(), recorder.record_request(key, describe())));
         Self { request, kind: None }
     }
 
@@ -76,7 +76,7 @@ impl<'a> RecordedOperation<'a> {
             result.map_or_else(failure_response, |found| ClientResponse {
                 status: if found.live { 200 } else { 404 },
                 version: found.record.as_ref().map(|record| record.version),
-                value: found.live.then(|| Excerpt::of(found.value())),
+                value: found.live.then(|| Excerpt::from_value(found.value())),
                 strict: Some(found.strict),
                 purged_up_to: found.record.is_none().then_some(found.purged_up_to),
                 problem: None,
@@ -110,12 +110,12 @@ impl<'a> RecordedOperation<'a> {
 
     fn end<'r>(self, describe: impl FnOnce() -> ClientResponse<'r>) {
         if let Some((recorder, key, request)) = self.request {
-            recorder.response(&key, request, describe());
+            recorder.record_response(&key, request, describe());
         }
     }
 }
 
-fn request(action: RequestAction<'_>, level: Level, ttl: Option<Ttl>) -> ClientRequest<'_> {
+fn client_request(action: RequestAction<'_>, level: Level, ttl: Option<Ttl>) -> ClientRequest<'_> {
     let ttl_ms = ttl.map(Ttl::ms);
     ClientRequest {
         action,
@@ -129,23 +129,25 @@ fn request(action: RequestAction<'_>, level: Level, ttl: Option<Ttl>) -> ClientR
 fn plain_request(content: &NewContent, level: Level) -> ClientRequest<'_> {
     match content {
         NewContent::Value { bytes, ttl, .. } => {
-            request(RequestAction::Put(Excerpt::of(bytes)), level, *ttl)
+            client_request(RequestAction::Put(Excerpt::from_value(bytes)), level, *ttl)
         }
-        NewContent::Tombstone => request(RequestAction::Delete, level, None),
+        NewContent::Tombstone => client_request(RequestAction::Delete, level, None),
     }
 }
 
 fn edit_request(edit: &Edit) -> ClientRequest<'_> {
     match edit {
         Edit::Write(content) => plain_request(content, Level::Linearizable),
-        Edit::Touch { ttl } => request(RequestAction::Touch, Level::Linearizable, *ttl),
+        Edit::Touch { ttl } => client_request(RequestAction::Touch, Level::Linearizable, *ttl),
         Edit::Update { update, ttl } => {
             let action = match update {
-                Update::Replace { bytes, .. } => RequestAction::Put(Excerpt::of(bytes)),
+                Update::Replace { bytes, .. } => RequestAction::Put(Excerpt::from_value(bytes)),
                 Update::Add(addition) => RequestAction::Add(addition.amount),
-                Update::Merge { patch, .. } => RequestAction::Merge(Excerpt::of(patch.bytes())),
+                Update::Merge { patch, .. } => {
+                    RequestAction::Merge(Excerpt::from_value(patch.bytes()))
+                }
             };
-            request(action, Level::Linearizable, *ttl)
+            client_request(action, Level::Linearizable, *ttl)
         }
     }
 }
@@ -163,7 +165,7 @@ fn failure_response<'r>(failure: &Failure) -> ClientResponse<'r> {
     let version = failure.failed_condition.as_ref().and_then(|current| current.version);
     ClientResponse {
         version,
-        ..problem_response(problem_of(FailedOperation::Write, failure.clone()).code())
+        ..problem_response(failure_problem(FailedOperation::Write, failure.clone()).code())
     }
 }
 

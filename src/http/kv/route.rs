@@ -10,7 +10,7 @@ use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
 
-use crate::http::request::key::key_of_path;
+use crate::http::request::key::key_from_path;
 
 static A3_ROUTE: HeaderName = HeaderName::from_static("a3-route");
 static A3_NODE: HeaderName = HeaderName::from_static("a3-node");
@@ -22,11 +22,11 @@ pub(in crate::http) struct RouteHintRequest {
 }
 
 impl RouteHintRequest {
-    pub(in crate::http) fn of(request: &Request) -> Option<Self> {
+    pub(in crate::http) fn from_request(request: &Request) -> Option<Self> {
         if request.headers().get(&A3_ROUTE)? != "true" {
             return None;
         }
-        let key = key_of_path(request.uri().path()).ok()?;
+        let key = key_from_path(request.uri().path()).ok()?;
 
         // OPTIONS is excluded because it does not require a token.
         match request.method().as_str() {

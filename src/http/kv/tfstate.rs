@@ -37,12 +37,12 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::body::check_unencoded;
 use crate::http::request::conditions::WriteConditions;
 use crate::http::request::digest::check_digests;
-use crate::http::request::key::{self, KeyInPath, key_of_path};
-use crate::http::request::parameter::{ParameterKind, text};
+use crate::http::request::key::{self, KeyInPath, key_from_path};
+use crate::http::request::parameter::{ParameterKind, string_schema};
 use crate::http::request::query::{Query, parameters};
 use crate::http::request::shares::Requester;
 use crate::http::response::documents::ValueBytes;
-use crate::http::response::failure::{FailedOperation, condition_failed, problem_of};
+use crate::http::response::failure::{FailedOperation, condition_failed, failure_problem};
 use crate::http::{Api, ApiState, response};
 use crate::rest::records::ReceiptBody;
 
@@ -65,7 +65,7 @@ parameters! {
 }
 
 const LOCK_ID: ParameterKind<String> =
-    ParameterKind::new("text", |bytes| String::from_utf8(bytes.to_vec()).ok(), text);
+    ParameterKind::new("text", |bytes| String::from_utf8(bytes.to_vec()).ok(), string_schema);
 
 /// Read Terraform or OpenTofu state
 ///
@@ -111,7 +111,7 @@ async fn get_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
 )]
 async fn store_state(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let state = TerraformState::of(&api, &parts)?;
+    let state = TerraformState::from_request(&api, &parts)?;
 
     check_unencoded(&parts.headers)?;
     let buffered = api.bodies.read_state(&state.client, &state.key, body).await?;
@@ -144,7 +144,7 @@ fn check_state(body: &[u8]) -> Result<(), Problem> {
     ),
 )]
 async fn delete_state(State(api): Api, parts: Parts) -> Result<Response, Problem> {
-    TerraformState::of(&api, &parts)?.write(NewContent::Tombstone, "deleted").await
+    TerraformState::from_request(&api, &parts)?.write(NewContent::Tombstone, "deleted").await
 }
 
 /// Handles `LOCK` and `UNLOCK`, both of which the holder may safely retry.
@@ -153,7 +153,7 @@ async fn delete_state(State(api): Api, parts: Parts) -> Result<Response, Problem
 /// case, we remove the first lock that we see, but never one that was acquired after it.
 pub(in crate::http) async fn lock(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let state = TerraformState::of(&api, &parts)?;
+    let state = TerraformState::from_request(&api, &parts)?;
     let is_lock = parts.method == "LOCK";
     if !state.condition.is_empty() {
         return Err(Problem::new(Code::BadRequest, "LOCK and UNLOCK do not support conditions"));
@@ -170,8 +170,8 @@ pub(in crate::http) async fn lock(State(api): Api, request: Request) -> Result<R
 
     for _ in 0..ATTEMPTS_MAX {
         let lock = state.read(&state.lock_key).await?;
-        id = id.or_else(|| holder(&lock).and_then(parse_lock_id));
-        let content = match (holder(&lock), is_lock) {
+        id = id.or_else(|| lock_holder(&lock).and_then(parse_lock_id));
+        let content = match (lock_holder(&lock), is_lock) {
             (Some(holder), _) if id.is_some() && parse_lock_id(holder) != id => {
                 return Ok(locked_response(holder));
             }
@@ -184,7 +184,7 @@ pub(in crate::http) async fn lock(State(api): Api, request: Request) -> Result<R
             return Ok(StatusCode::OK.into_response());
         }
     }
-    Err(Problem::of(Code::Conflict))
+    Err(Problem::from_code(Code::Conflict))
 }
 
 /// The state and the lock that a request refers to.
@@ -200,16 +200,23 @@ struct TerraformState<'a> {
 }
 
 impl<'a> TerraformState<'a> {
-    fn of(api: &'a ApiState, parts: &Parts) -> Result<Self, Problem> {
-        let key = key_of_path(parts.uri.path())?;
-        let lock_key = key::key([key.as_bytes(), LOCK_SUFFIX].concat().into())?;
+    fn from_request(api: &'a ApiState, parts: &Parts) -> Result<Self, Problem> {
+        let key = key_from_path(parts.uri.path())?;
+        let lock_key = key::parse_key([key.as_bytes(), LOCK_SUFFIX].concat().into())?;
         let (params, query) = StateParameters::read(parts.uri.query());
         query.finish()?;
 
         let id = params.ID.filter(|id| !id.is_empty());
-        let mut condition = WriteConditions::of(&parts.headers)?.condition;
+        let mut condition = WriteConditions::from_headers(&parts.headers)?.condition;
         condition.translate_date(|second| api.node.timestamp_at(second));
-        Ok(Self { api, client: Requester::of(&parts.extensions), key, lock_key, id, condition })
+        Ok(Self {
+            api,
+            client: Requester::from_extensions(&parts.extensions),
+            key,
+            lock_key,
+            id,
+            condition,
+        })
     }
 
     /// Replaces or deletes the state, provided that the client holds the lock throughout.
@@ -221,10 +228,10 @@ impl<'a> TerraformState<'a> {
                 (live_version(&found), self.condition.is_met_by(live_record(&found)))
             };
 
-            match holder(&self.read(&self.lock_key).await?) {
+            match lock_holder(&self.read(&self.lock_key).await?) {
                 Some(holder) if self.id.is_none() => return Ok(locked_response(holder)),
                 holder if holder.and_then(parse_lock_id) != self.id => {
-                    return Err(Problem::of(Code::LockLost));
+                    return Err(Problem::from_code(Code::LockLost));
                 }
                 _ => {}
             }
@@ -245,14 +252,14 @@ impl<'a> TerraformState<'a> {
             self.check_lock_unchanged()
                 .await
                 .map_err(|problem| problem.with_outcome(Outcome::Applied))?;
-            return Ok(response::receipt(StatusCode::OK, &self.key, &receipt, message));
+            return Ok(response::receipt_response(StatusCode::OK, &self.key, &receipt, message));
         }
-        Err(Problem::of(Code::Conflict))
+        Err(Problem::from_code(Code::Conflict))
     }
 
     async fn check_lock_unchanged(&self) -> Result<(), Problem> {
         let lock = self.read(&self.lock_key).await?;
-        if holder(&lock).and_then(parse_lock_id) != self.id {
+        if lock_holder(&lock).and_then(parse_lock_id) != self.id {
             let detail =
                 "the lock changed during the write, so another run may overwrite the state";
             return Err(Problem::new(Code::LockLost, detail));
@@ -284,7 +291,7 @@ impl<'a> TerraformState<'a> {
         match Box::pin(permit.run(execute_write(self.api, Write::Conditional(put)))).await {
             Ok(receipt) => Ok(Some(receipt)),
             Err(Failure { kind: FailureKind::ConditionFailed, .. }) => Ok(None),
-            Err(failure) => Err(problem_of(FailedOperation::Write, failure)),
+            Err(failure) => Err(failure_problem(FailedOperation::Write, failure)),
         }
     }
 }
@@ -305,7 +312,7 @@ fn version_condition(version: Option<Version>) -> Condition {
 }
 
 /// Returns the JSON that describes the lock's holder, or `None` if the lock is free.
-fn holder(lock: &ReadResult) -> Option<&Bytes> {
+fn lock_holder(lock: &ReadResult) -> Option<&Bytes> {
     let Some(Record { content: Content::Value { bytes, .. }, .. }) = &lock.record else {
         return None;
     };
@@ -327,5 +334,5 @@ fn json_content(bytes: Bytes) -> NewContent {
 
 fn locked_response(holder: &Bytes) -> Response {
     let response = ([(CONTENT_TYPE, "application/json")], holder.clone()).into_response();
-    Problem::of(Code::StateLocked).attach_to(response)
+    Problem::from_code(Code::StateLocked).attach_to(response)
 }

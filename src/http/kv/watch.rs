@@ -172,7 +172,7 @@ async fn start_watch(
         let deadline = Instant::now() + timeout.unwrap_or(api.request_timeout);
         match api.node.watch(&client_name, prefix.clone(), cursor.as_ref(), deadline).await {
             Err(WatchError::Busy) if deadline < final_deadline => sleep_until(deadline).await,
-            result => return result.map_err(problem_of),
+            result => return result.map_err(to_problem),
         }
     }
 }
@@ -184,7 +184,7 @@ fn is_legacy_client(headers: &HeaderMap) -> bool {
     ![ACCEPT, ACCEPT_ENCODING, CONNECTION, USER_AGENT].iter().any(|name| headers.contains_key(name))
 }
 
-fn problem_of(error: WatchError) -> Problem {
+fn to_problem(error: WatchError) -> Problem {
     match error {
         WatchError::Gone(gone) => gone_problem(gone),
         WatchError::Busy => Problem::new(Code::Overloaded, "too many watches are catching up"),

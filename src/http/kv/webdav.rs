@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use super::read::look_up;
 use crate::http::Api;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::key::key_of_path;
+use crate::http::request::key::key_from_path;
 use crate::http::request::query::Query;
 use crate::http::request::shares::Requester;
 use crate::http::response::{http_date, no_value};
@@ -31,8 +31,10 @@ pub(in crate::http) async fn propfind(
         return describe_directory(path, &parts.headers, now_ms);
     }
 
-    let key = key_of_path(path)?;
-    let found = look_up(&api, &Requester::of(&parts.extensions), &key, Level::Quorum, None).await?;
+    let key = key_from_path(path)?;
+    let found =
+        look_up(&api, &Requester::from_extensions(&parts.extensions), &key, Level::Quorum, None)
+            .await?;
     let Some(Record {
         version, written, content: Content::Value { bytes, content_type, .. }, ..
     }) = &found.record
@@ -52,7 +54,7 @@ pub(in crate::http) async fn propfind(
 
 fn describe_directory(path: &str, headers: &HeaderMap, now_ms: u64) -> Result<Response, Problem> {
     if path != "/kv/" {
-        key_of_path(path)?;
+        key_from_path(path)?;
     }
     if headers.get("depth").is_none_or(|depth| depth != "0") {
         let detail = "PROPFIND on a directory requires Depth: 0; use GET /kv?prefix= to list keys";

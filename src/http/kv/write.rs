@@ -44,9 +44,9 @@ impl WriteRequest<'_> {
         timeout: Option<Duration>,
     ) -> Result<Response, Problem> {
         let key = self.key.clone();
-        let kind = WriteKind::of(&self.edit);
+        let kind = WriteKind::from_edit(&self.edit);
         let level = level.unwrap_or_default();
-        let client = Requester::of(&parts.extensions);
+        let client = Requester::from_extensions(&parts.extensions);
 
         let permit =
             api.admission.admit_write(&client, &key, self.edit.size(), level, timeout).await?;
@@ -62,9 +62,12 @@ impl WriteRequest<'_> {
         // Pinned here, so that `run` does not hold a second copy of this large future.
         let execution = pin!(execute_write(api, write));
         match permit.run(execution).await {
-            Ok(receipt) => {
-                Ok(response::receipt(kind.status(&receipt), &key, &receipt, kind.message()))
-            }
+            Ok(receipt) => Ok(response::receipt_response(
+                kind.status(&receipt),
+                &key,
+                &receipt,
+                kind.message(),
+            )),
             Err(failure) if kind.lacks_value(&failure) => Err(response::no_value(&key, None)),
             Err(mut failure) if prefers_representation(&parts.headers) => {
                 let memory =
@@ -91,9 +94,9 @@ impl WriteRequest<'_> {
         // Fingerprint the request before applying the default TTL, so that a retry is recognized
         // even by a node with different DEFAULT_TTL rules.
         let idempotency = conditions.idempotency(method, &edit);
-        let default_ttl = if has_ttl { None } else { default_ttls.of(&key).flatten() };
+        let default_ttl = if has_ttl { None } else { default_ttls.lookup(&key).flatten() };
 
-        match edit.or_ttl(default_ttl) {
+        match edit.with_default_ttl(default_ttl) {
             Edit::Write(content) if conditions.is_empty() => {
                 Write::Plain(Put { key, content, level, deadline })
             }
@@ -154,7 +157,7 @@ pub(super) enum WriteKind {
 }
 
 impl WriteKind {
-    pub(super) fn of(edit: &Edit) -> Self {
+    pub(super) fn from_edit(edit: &Edit) -> Self {
         match edit {
             Edit::Write(NewContent::Tombstone) => Self::Delete,
             Edit::Write(_) | Edit::Update { update: Update::Replace { .. }, .. } => Self::Put,

@@ -106,7 +106,7 @@ const STATE_CONDITION_FAILED: (u16, &str) =
     (412, "A condition, such as If-Match, is false. Nothing was written.");
 
 /// Returns the status and description of each error that an operation can return.
-pub(super) fn errors_of(operation: &str) -> Vec<(u16, &'static str)> {
+pub(super) fn errors_for(operation: &str) -> Vec<(u16, &'static str)> {
     let specific_errors: &[(u16, &str)] = match operation {
         "getValue" => &[NO_VALUE, READ_CONDITION_FAILED, BAD_RANGE, TIMED_OUT],
         "headValue" => &[NO_VALUE, READ_CONDITION_FAILED, TIMED_OUT],

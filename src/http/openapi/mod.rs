@@ -25,7 +25,7 @@ use super::request::query::NoParameters;
 use super::{ApiState, routes as all_routes};
 use crate::rest::NodeName;
 use crate::rest::problem::{BadParameter, CheckBody, FailedReplica, ProblemBody};
-use errors::{DEADLINE_MISSED, LOCKED, errors_of};
+use errors::{DEADLINE_MISSED, LOCKED, errors_for};
 
 /// The `id` of an operation.
 #[derive(Debug, ToSchema)]
@@ -90,7 +90,7 @@ async fn problem_page(_: NoParameters, uri: Uri) -> Result<impl IntoResponse, Pr
 }
 
 /// Returns the skeleton of the OpenAPI document, to which the routes add their paths and schemas.
-pub(super) fn base() -> OpenApi {
+pub(super) fn base_document() -> OpenApi {
     let tag = |name: &str, help: &str| TagBuilder::new().name(name).description(Some(help)).build();
     let info = InfoBuilder::new()
         .title("a3.store")
@@ -200,7 +200,7 @@ fn complete_operation(path: &str, operation: &mut Operation, has_body: bool) {
     add_error_responses(operation, &id, has_body);
 
     describe_request_id(operation);
-    if errors_of(&id).contains(&DEADLINE_MISSED) {
+    if errors_for(&id).contains(&DEADLINE_MISSED) {
         describe_deadline(operation);
     }
     if path == "/kv/{key}" {
@@ -227,7 +227,7 @@ fn mark_optional_inputs(operation: &mut Operation, id: &str) {
 }
 
 fn add_error_responses(operation: &mut Operation, id: &str, has_body: bool) {
-    for (status, help) in errors_of(id) {
+    for (status, help) in errors_for(id) {
         let mut response = problem_response(help, has_body);
         if status == 412 {
             let is_write = matches!(id, "putValue" | "touchValue" | "deleteValue");

@@ -256,7 +256,7 @@ impl Code {
     }
 
     /// Returns the code of an error response that did not come from a handler.
-    pub(super) fn of_status(status: StatusCode) -> Code {
+    pub(super) fn from_status(status: StatusCode) -> Code {
         match status {
             StatusCode::NOT_FOUND => Code::NoSuchPage,
             StatusCode::METHOD_NOT_ALLOWED => Code::MethodNotAllowed,

@@ -17,7 +17,7 @@ use axum::http::header::{
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use crate::rest::names;
+use crate::rest::node_names;
 use crate::rest::problem::{CheckBody, FailedReplica, ImportBody, ProblemBody};
 use crate::rest::records::MERGE_PATCH;
 
@@ -69,7 +69,7 @@ impl Problem {
     }
 
     /// Returns a problem whose detail is the help text of its code.
-    pub(in crate::http) fn of(code: Code) -> Self {
+    pub(in crate::http) fn from_code(code: Code) -> Self {
         Self::new(code, code.kind().help)
     }
 
@@ -120,7 +120,7 @@ impl Problem {
         failed: &[(NodeNum, ReplyError)],
     ) -> Self {
         self.0.body.required = Some(required);
-        self.0.body.acked = Some(names(acked));
+        self.0.body.acked = Some(node_names(acked));
 
         let describe = |failure: &(NodeNum, ReplyError)| FailedReplica {
             skipped: (failure.1 == ReplyError::NotAsked).then_some(true),
@@ -185,13 +185,13 @@ impl Problem {
     }
 
     /// Takes the problem out of an error response, or derives one from the status if there is none.
-    pub(in crate::http) fn of_response(response: &mut Response) -> Self {
+    pub(in crate::http) fn from_response(response: &mut Response) -> Self {
         if let Some(problem) = response.extensions_mut().remove::<Problem>() {
             return problem;
         }
 
         let status = response.status();
-        match Code::of_status(status) {
+        match Code::from_status(status) {
             Code::BadRequest => {
                 let reason = status.canonical_reason();
                 Self::new(
@@ -199,12 +199,12 @@ impl Problem {
                     reason.unwrap_or("the node could not parse the request"),
                 )
             }
-            code => Self::of(code),
+            code => Self::from_code(code),
         }
     }
 
     /// Sets the outcome of a write, unless it is already set.
-    pub(in crate::http) fn or_outcome(mut self, outcome: Outcome) -> Self {
+    pub(in crate::http) fn with_default_outcome(mut self, outcome: Outcome) -> Self {
         self.0.body.outcome.get_or_insert_with(|| outcome.as_str().into());
         self
     }
@@ -313,7 +313,7 @@ mod tests {
         let mut response =
             (StatusCode::METHOD_NOT_ALLOWED, [("allow", "GET")], "nope").into_response();
 
-        let problem = Problem::of_response(&mut response);
+        let problem = Problem::from_response(&mut response);
         assert_eq!(problem.code(), Code::MethodNotAllowed);
         problem.render("r", &mut response);
 
@@ -325,7 +325,7 @@ mod tests {
     #[test]
     fn retryable_problem_has_retry_after() {
         let mut response = Problem::new(Code::Overloaded, "").into_response();
-        let problem = Problem::of_response(&mut response);
+        let problem = Problem::from_response(&mut response);
         problem.render("r", &mut response);
         assert_eq!(response.headers()[RETRY_AFTER], "1");
     }
@@ -334,10 +334,10 @@ mod tests {
     fn known_outcome_is_not_overwritten() {
         let known = Problem::new(Code::TimedOut, "")
             .with_outcome(Outcome::Applied)
-            .or_outcome(Outcome::NotApplied);
+            .with_default_outcome(Outcome::NotApplied);
         assert_eq!(known.0.body.outcome, Some("applied".into()));
 
-        let unknown = Problem::new(Code::BadKey, "").or_outcome(Outcome::NotApplied);
+        let unknown = Problem::new(Code::BadKey, "").with_default_outcome(Outcome::NotApplied);
         assert_eq!(unknown.0.body.outcome, Some("not_applied".into()));
     }
 }

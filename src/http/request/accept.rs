@@ -38,7 +38,7 @@ fn preference(headers: &HeaderMap, media_type: &str) -> Preference {
     let matching = ranges.filter_map(|range| {
         let (name, parameters) = range.split_once(';').unwrap_or((range, ""));
         let specificity = specificity(name.trim(), media_type)?;
-        Some(Preference { quality: quality(parameters), specificity })
+        Some(Preference { quality: parse_quality(parameters), specificity })
     });
     matching.max_by_key(|found| (found.specificity, found.quality)).unwrap_or_default()
 }
@@ -58,7 +58,7 @@ fn specificity(range: &str, media_type: &str) -> Option<Specificity> {
 }
 
 /// Parses the `q` parameter into thousandths. An invalid value counts as 0.
-fn quality(parameters: &str) -> u16 {
+fn parse_quality(parameters: &str) -> u16 {
     let mut pairs = parameters.split(';').filter_map(|parameter| parameter.split_once('='));
     let Some((_, text)) = pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("q")) else {
         return 1000;

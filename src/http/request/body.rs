@@ -59,7 +59,7 @@ impl BodyBudget {
             largest_value_bytes: options.largest_value_bytes(),
             batch_bytes_max: options.batch_bytes_max,
             timeout: options.body_timeout,
-            memory: SharedLimit::of_bytes(options.memory.body_bytes),
+            memory: SharedLimit::for_bytes(options.memory.body_bytes),
             overdraft: Arc::default(),
         }
     }
@@ -84,7 +84,7 @@ impl BodyBudget {
         key: &Key,
         body: Body,
     ) -> Result<BufferedBody, Problem> {
-        self.read_up_to(client, self.limit_of(key), |_| self.too_large_for(key), body).await
+        self.read_up_to(client, self.limit_for(key), |_| self.too_large_for(key), body).await
     }
 
     /// Like [`Self::read_value`], but with the larger default limit for Terraform state.
@@ -94,7 +94,8 @@ impl BodyBudget {
         key: &Key,
         body: Body,
     ) -> Result<BufferedBody, Problem> {
-        let max = self.value_limits.of(key).unwrap_or(self.value_bytes_max.max(STATE_BYTES_MAX));
+        let max =
+            self.value_limits.lookup(key).unwrap_or(self.value_bytes_max.max(STATE_BYTES_MAX));
         self.read_up_to(client, max, |max| value_too_large(max, PREFIX_LIMIT_LABEL), body).await
     }
 
@@ -161,14 +162,14 @@ impl BodyBudget {
         self.largest_value_bytes
     }
 
-    pub(in crate::http) fn limit_of(&self, key: &Key) -> usize {
-        self.value_limits.of(key).unwrap_or(self.value_bytes_max)
+    pub(in crate::http) fn limit_for(&self, key: &Key) -> usize {
+        self.value_limits.lookup(key).unwrap_or(self.value_bytes_max)
     }
 
     /// # Errors
     /// If a new value is too long.
     pub(in crate::http) fn check_value(&self, key: &Key, value: &[u8]) -> Result<(), Problem> {
-        if value.len() > self.limit_of(key) { Err(self.too_large_for(key)) } else { Ok(()) }
+        if value.len() > self.limit_for(key) { Err(self.too_large_for(key)) } else { Ok(()) }
     }
 
     async fn read_up_to(
@@ -241,13 +242,14 @@ impl BodyBudget {
             }
         }
 
-        body.shares.push(self.memory.force(&client.as_bulk(), bytes));
+        body.shares.push(self.memory.force_take(&client.as_bulk(), bytes));
         Ok(())
     }
 
     fn too_large_for(&self, key: &Key) -> Problem {
-        let setting = self.value_limits.of(key).map_or(NODE_LIMIT_LABEL, |_| PREFIX_LIMIT_LABEL);
-        value_too_large(self.limit_of(key), setting)
+        let setting =
+            self.value_limits.lookup(key).map_or(NODE_LIMIT_LABEL, |_| PREFIX_LIMIT_LABEL);
+        value_too_large(self.limit_for(key), setting)
     }
 }
 
@@ -281,7 +283,7 @@ pub(in crate::http) fn check_unencoded(headers: &HeaderMap) -> Result<(), Proble
     if encodings.all(|encoding| encoding.is_empty() || encoding.eq_ignore_ascii_case(b"identity")) {
         return Ok(());
     }
-    Err(Problem::of(Code::UnsupportedEncoding))
+    Err(Problem::from_code(Code::UnsupportedEncoding))
 }
 
 fn body_error(error: &(dyn Error + 'static)) -> Problem {

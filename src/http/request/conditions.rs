@@ -20,8 +20,8 @@ use utoipa::IntoParams;
 use utoipa::openapi::ObjectBuilder;
 use utoipa::openapi::path::{Parameter, ParameterIn};
 
-use super::etag::{tags, tags_schema};
-use super::parameter::{describe, pattern, text};
+use super::etag::{parse_tags, tags_schema};
+use super::parameter::{describe, pattern_schema, string_schema};
 use crate::http::problem::{Code, Problem};
 
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -47,7 +47,7 @@ pub(in crate::http) struct WriteConditions<'a> {
 
 /// Returns the OpenAPI schema of an idempotency key.
 pub(in crate::http) fn idempotency_schema() -> ObjectBuilder {
-    pattern("^[!-~]{1,255}$")
+    pattern_schema("^[!-~]{1,255}$")
 }
 
 const UNMODIFIED_HELP: &str = "Returns 412 if the value has been written since this HTTP date. \
@@ -63,12 +63,12 @@ headers! {
             "Applies the write only if the current value matches none of these ETags, and returns \
              412 otherwise. Use `*` to create a key only if it does not exist. A PATCH that sets \
              only `ttl` always fails with `*`.";
-        "If-Unmodified-Since": text(), UNMODIFIED_HELP;
+        "If-Unmodified-Since": string_schema(), UNMODIFIED_HELP;
         "Idempotency-Key": idempotency_schema(),
             "A unique ID that makes this request safe to retry on any node. The write is applied \
              only once, and retries return the original result, which is kept for ten minutes. \
              Reusing the ID for a different request returns 422.";
-        "Prefer": text(),
+        "Prefer": string_schema(),
             "With `return=representation`, a 412 response contains the current value instead of \
              problem details and includes the `Preference-Applied` header. A 412 that is replayed \
              for an Idempotency-Key always contains problem details.";
@@ -78,9 +78,9 @@ headers! {
 impl<'a> WriteConditions<'a> {
     /// # Errors
     /// A `bad-request` problem. Nothing was written.
-    pub(in crate::http) fn of(headers: &'a HeaderMap) -> Result<Self, Problem> {
+    pub(in crate::http) fn from_headers(headers: &'a HeaderMap) -> Result<Self, Problem> {
         let condition = Condition {
-            if_none_match: tags(headers, &IF_NONE_MATCH)?,
+            if_none_match: parse_tags(headers, &IF_NONE_MATCH)?,
             ..match_condition(headers)?
         };
         Ok(Self { condition, key: idempotency_key(headers)? })
@@ -134,22 +134,22 @@ impl<'a> WriteConditions<'a> {
             body,
             &ttl,
         ];
-        Some(IdempotencyId::of(key, &fingerprint_parts))
+        Some(IdempotencyId::from_request(key, &fingerprint_parts))
     }
 }
 
 /// Parses `If-Match` or, in its absence, `If-Unmodified-Since`. Both reads and writes evaluate this
 /// condition first.
 fn match_condition(headers: &HeaderMap) -> Result<Condition, Problem> {
-    let if_match = tags(headers, &IF_MATCH)?;
+    let if_match = parse_tags(headers, &IF_MATCH)?;
     let if_unmodified_since =
-        if if_match.is_none() { date(headers, &IF_UNMODIFIED_SINCE) } else { None };
+        if if_match.is_none() { parse_date_header(headers, &IF_UNMODIFIED_SINCE) } else { None };
     Ok(Condition { if_match, if_unmodified_since, ..Condition::default() })
 }
 
 /// Parses a header as a single HTTP date, in seconds since 1970. The RFC requires anything else to
 /// be ignored.
-fn date(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+fn parse_date_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let mut lines = headers.get_all(name).iter();
     let line = lines.next()?;
     if lines.next().is_some() {
@@ -219,25 +219,28 @@ headers! {
             "Returns 412 unless the value matches one of these ETags. `*` matches any value. Weak \
              ETags (`W/`) are treated as strong.";
         "If-None-Match": tags_schema(), "Returns 304 if the value matches one of these ETags.";
-        "Range": text(),
+        "Range": string_schema(),
             "One range of bytes: `bytes=0-99`, `bytes=100-` or `bytes=-100`. The response is 206 \
              with that part of the value. Ignored by HEAD.";
-        "If-Range": text(), "Range is ignored unless the value matches this ETag.";
-        "If-Modified-Since": text(),
+        "If-Range": string_schema(), "Range is ignored unless the value matches this ETag.";
+        "If-Modified-Since": string_schema(),
             "Returns 304 if the value has not been written since this HTTP date. Ignored if \
              If-None-Match is present or the date is invalid.";
-        "If-Unmodified-Since": text(), UNMODIFIED_HELP;
+        "If-Unmodified-Since": string_schema(), UNMODIFIED_HELP;
     }
 }
 
 impl ReadConditions {
     /// # Errors
     /// A `bad-request` problem.
-    pub(in crate::http) fn of(headers: &HeaderMap) -> Result<Self, Problem> {
+    pub(in crate::http) fn from_headers(headers: &HeaderMap) -> Result<Self, Problem> {
         let precondition = match_condition(headers)?;
-        let if_none_match = tags(headers, &IF_NONE_MATCH)?;
-        let modified_since =
-            if if_none_match.is_none() { date(headers, &IF_MODIFIED_SINCE) } else { None };
+        let if_none_match = parse_tags(headers, &IF_NONE_MATCH)?;
+        let modified_since = if if_none_match.is_none() {
+            parse_date_header(headers, &IF_MODIFIED_SINCE)
+        } else {
+            None
+        };
 
         Ok(Self {
             precondition,
@@ -330,7 +333,9 @@ mod tests {
     }
 
     fn write(fields: &[(&'static str, &str)]) -> Result<Condition, Code> {
-        WriteConditions::of(&headers(fields)).map(|c| c.condition).map_err(|problem| problem.code())
+        WriteConditions::from_headers(&headers(fields))
+            .map(|c| c.condition)
+            .map_err(|problem| problem.code())
     }
 
     #[test]
@@ -413,7 +418,9 @@ mod tests {
         let long = "k".repeat(IDEMPOTENCY_KEY_BYTES_MAX);
         for key in ["a", "\"8e03978e-40d5-43dd-bc93-6894a57f9324\"", &long] {
             assert!(
-                !WriteConditions::of(&headers(&[("idempotency-key", key)])).unwrap().is_empty()
+                !WriteConditions::from_headers(&headers(&[("idempotency-key", key)]))
+                    .unwrap()
+                    .is_empty()
             );
         }
 
@@ -435,7 +442,7 @@ mod tests {
     fn request_fingerprint_covers_everything_that_has_an_effect() {
         let fingerprint = |method: Method, fields: &[(&'static str, &str)], edit: &Edit| {
             let fields = [&[("idempotency-key", "a")], fields].concat();
-            WriteConditions::of(&headers(&fields))
+            WriteConditions::from_headers(&headers(&fields))
                 .unwrap()
                 .idempotency(&method, edit)
                 .unwrap()
@@ -482,7 +489,7 @@ mod tests {
     fn evaluate_read(fields: &[(&'static str, &str)]) -> ReadDecision {
         let content = Content::value("v");
         let record = Record::new(&Key::new("k").unwrap(), version(), Hlc::from_ms(5_999), content);
-        ReadConditions::of(&headers(fields)).unwrap().evaluate(&record)
+        ReadConditions::from_headers(&headers(fields)).unwrap().evaluate(&record)
     }
 
     #[test]

@@ -19,16 +19,16 @@ pub(in crate::http) enum CursorKind {
 const CHECKSUM_BYTES: usize = 4;
 
 pub(in crate::http) fn encode(kind: CursorKind, position: &[u8]) -> String {
-    BASE64_URL_SAFE_NO_PAD.encode([position, &checksum_of(kind, position)].concat())
+    BASE64_URL_SAFE_NO_PAD.encode([position, &cursor_checksum(kind, position)].concat())
 }
 
 pub(in crate::http) fn decode(kind: CursorKind, cursor: &[u8]) -> Option<Bytes> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(cursor).ok()?;
     let (position, checksum) = bytes.split_at_checked(bytes.len().checked_sub(CHECKSUM_BYTES)?)?;
-    (checksum == checksum_of(kind, position)).then(|| Bytes::copy_from_slice(position))
+    (checksum == cursor_checksum(kind, position)).then(|| Bytes::copy_from_slice(position))
 }
 
-fn checksum_of(kind: CursorKind, position: &[u8]) -> [u8; CHECKSUM_BYTES] {
+fn cursor_checksum(kind: CursorKind, position: &[u8]) -> [u8; CHECKSUM_BYTES] {
     (xxh3_64_with_seed(position, kind as u64) as u32).to_be_bytes()
 }
 

@@ -20,7 +20,7 @@ pub(in crate::http) struct VersionHeaders {
 }
 
 impl VersionHeaders {
-    pub(in crate::http) fn of(version: &Version) -> Self {
+    pub(in crate::http) fn from_version(version: &Version) -> Self {
         let mut quoted = String::with_capacity(40);
         // Writing to a string cannot fail.
         let _ = write!(quoted, "\"{version}\"");
@@ -49,7 +49,10 @@ const COMPRESSION_SUFFIXES: &[&str] = &["gzip", "br", "zstd", "deflate"];
 /// - is neither `*` nor a list of tags,
 /// - is empty, which suggests that the client has lost its ETag,
 /// - or lists more than [`CONDITION_TAGS_MAX`].
-pub(super) fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTags>, Problem> {
+pub(super) fn parse_tags(
+    headers: &HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<EntityTags>, Problem> {
     let mut lines = headers.get_all(name).iter().map(HeaderValue::as_bytes);
     let Some(first) = lines.next() else { return Ok(None) };
     let second = lines.next();
@@ -61,28 +64,30 @@ pub(super) fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Enti
     let mut count = 0;
     for line in [first].into_iter().chain(second).chain(lines) {
         let mut rest = line;
-        while let Some((tag, tail)) = next_tag(rest).map_err(|MalformedTag| malformed(name))? {
+        while let Some((tag, tail)) =
+            next_tag(rest).map_err(|MalformedTag| malformed_header(name))?
+        {
             rest = tail;
             count += 1;
             if count > CONDITION_TAGS_MAX {
                 let detail = format!("{name} has more than {CONDITION_TAGS_MAX} ETags");
                 return Err(Problem::new(Code::BadRequest, detail));
             }
-            versions.extend(std::str::from_utf8(tag).ok().and_then(version_of));
+            versions.extend(std::str::from_utf8(tag).ok().and_then(parse_version));
         }
     }
 
-    if count == 0 { Err(malformed(name)) } else { Ok(Some(EntityTags::Of(versions))) }
+    if count == 0 { Err(malformed_header(name)) } else { Ok(Some(EntityTags::Of(versions))) }
 }
 
-/// Returns the schema of what [`tags`] accepts, except for the maximum number of tags.
+/// Returns the schema of what [`parse_tags`] accepts, except for the maximum number of tags.
 pub(super) fn tags_schema() -> ObjectBuilder {
     let tags = "^(\\*|[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\"\
         ([ \\t]*,[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\")*[ \\t,]*)$";
     custom_format("entity-tags", tags)
 }
 
-fn malformed(name: &HeaderName) -> Problem {
+fn malformed_header(name: &HeaderName) -> Problem {
     Problem::new(
         Code::BadRequest,
         format!("{name} must be * or a list of ETags, each in double quotes"),
@@ -90,7 +95,7 @@ fn malformed(name: &HeaderName) -> Problem {
 }
 
 /// Parses the version in a tag, ignoring any compression suffix that a proxy has appended.
-fn version_of(tag: &str) -> Option<Version> {
+fn parse_version(tag: &str) -> Option<Version> {
     let without_suffix =
         COMPRESSION_SUFFIXES.iter().find_map(|name| tag.strip_suffix(name)?.strip_suffix('-'));
     let version = match without_suffix {
@@ -151,7 +156,7 @@ mod tests {
         for line in lines {
             headers.append(IF_MATCH, HeaderValue::from_bytes(line).unwrap());
         }
-        tags(&headers, &IF_MATCH).map_err(|problem| problem.code())
+        parse_tags(&headers, &IF_MATCH).map_err(|problem| problem.code())
     }
 
     fn of(versions: &[Version]) -> Result<Option<EntityTags>, Code> {
@@ -160,7 +165,7 @@ mod tests {
 
     #[test]
     fn version_is_quoted_only_in_etag() {
-        let headers = VersionHeaders::of(&version());
+        let headers = VersionHeaders::from_version(&version());
         assert_eq!(headers.etag, "\"000000000000018f-2-0\"");
         assert_eq!(headers.version, "000000000000018f-2-0");
     }

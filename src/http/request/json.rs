@@ -31,7 +31,7 @@ impl JsonFields {
     /// # Errors
     /// A `bad-request` problem if the body is not a JSON object, and `bad-body` if it has too many
     /// values.
-    pub(in crate::http) fn of_body(body: &[u8]) -> Result<Self, Problem> {
+    pub(in crate::http) fn from_body(body: &[u8]) -> Result<Self, Problem> {
         if has_too_many_values(body) {
             let detail = format!(
                 "the body has more than {VALUES_MAX} JSON values; a batch is limited to 1000 \
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn values_are_counted_before_they_are_parsed() {
-        let of = |text: String| JsonFields::of_body(text.as_bytes()).err().map(|p| p.code());
+        let of = |text: String| JsonFields::from_body(text.as_bytes()).err().map(|p| p.code());
         let many = r#"{"":0},"#.repeat(VALUES_MAX);
         assert_eq!(of(format!(r#"{{"a\\": [{many}0]}}"#)), Some(Code::BadBody));
         assert_eq!(of(format!(r#"{{"a": "{}"}}"#, many.replace('"', "\\\""))), None);

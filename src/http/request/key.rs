@@ -11,7 +11,7 @@ use bytes::Bytes;
 use utoipa::IntoParams;
 use utoipa::openapi::path::{Parameter, ParameterIn};
 
-use super::parameter::{ParameterKind, describe, text, with_example};
+use super::parameter::{ParameterKind, describe, string_schema, with_example};
 use crate::http::problem::{Code, Problem};
 
 /// Returns what follows `/kv/` or `/tfstate/` in a path.
@@ -19,12 +19,12 @@ pub(in crate::http) fn raw_key(path: &str) -> Option<&str> {
     path.strip_prefix("/kv/").or_else(|| path.strip_prefix("/tfstate/"))
 }
 
-/// A key as a query parameter. It is validated later by [`key`], because invalid keys have their
-/// own problem codes.
+/// A key as a query parameter. It is validated later by [`parse_key`], because invalid keys have
+/// their own problem codes.
 pub(in crate::http) const KEY: ParameterKind<Bytes> = ParameterKind::new(
     "a key",
     |bytes| Some(Bytes::copy_from_slice(bytes)),
-    || with_example(text().min_length(Some(1)), "name"),
+    || with_example(string_schema().min_length(Some(1)), "name"),
 )
 .required();
 
@@ -45,8 +45,8 @@ impl IntoParams for KeyInPath {
 
 /// # Errors
 /// A `bad-key` or `key-too-long` problem.
-pub(in crate::http) fn key_of_path(path: &str) -> Result<Key, Problem> {
-    key(Bytes::from(key_bytes(path)?.into_owned()))
+pub(in crate::http) fn key_from_path(path: &str) -> Result<Key, Problem> {
+    parse_key(Bytes::from(key_bytes(path)?.into_owned()))
 }
 
 /// Decodes the key in a path without enforcing the maximum length.
@@ -65,7 +65,7 @@ pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
         ));
     }
 
-    percent_decoded(raw.as_bytes()).ok_or_else(|| {
+    percent_decode(raw.as_bytes()).ok_or_else(|| {
         Problem::new(
             Code::BadKey,
             "the key has a % without two hexadecimal digits after it; encode % as %25",
@@ -75,7 +75,7 @@ pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
 
 /// # Errors
 /// A `bad-key` or `key-too-long` problem.
-pub(in crate::http) fn key(bytes: Bytes) -> Result<Key, Problem> {
+pub(in crate::http) fn parse_key(bytes: Bytes) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| match error {
         KeyError::Empty => Problem::new(Code::BadKey, error.to_string()),
         KeyError::TooLong(_) => Problem::new(Code::KeyTooLong, error.to_string()),
@@ -83,7 +83,7 @@ pub(in crate::http) fn key(bytes: Bytes) -> Result<Key, Problem> {
 }
 
 /// Decodes once. Returns `None` if a `%` is not followed by two hexadecimal digits.
-pub(in crate::http) fn percent_decoded(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
+pub(in crate::http) fn percent_decode(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
     let Some(first) = raw.iter().position(|b| *b == b'%') else {
         return Some(Cow::Borrowed(raw));
     };
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     fn key(path: &str) -> Result<Vec<u8>, Code> {
-        key_of_path(path).map(|k| k.as_bytes().to_vec()).map_err(|p| p.code())
+        key_from_path(path).map(|k| k.as_bytes().to_vec()).map_err(|p| p.code())
     }
 
     #[test]

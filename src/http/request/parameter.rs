@@ -69,39 +69,43 @@ pub(in crate::http) const FLAG: ParameterKind<bool> = ParameterKind::new(
 pub(in crate::http) const LEVEL: ParameterKind<Level> = ParameterKind::new(
     "one, quorum, all or linearizable",
     |text| std::str::from_utf8(text).ok()?.parse().ok(),
-    || string_enum(Level::EVERY.map(Level::as_str)),
+    || string_enum(Level::VARIANTS.map(Level::as_str)),
 );
 
 /// The consistency levels that are valid for a write that goes through Paxos.
 pub(in crate::http) const REGISTER_LEVEL: ParameterKind<Level> = ParameterKind::new(
     "quorum or linearizable; a conditional write, a write with an Idempotency-Key or ttl=keep, and \
      a PATCH are always linearizable",
-    |text| (LEVEL.parse)(text).filter(|level| level.suits_register()),
+    |text| (LEVEL.parse)(text).filter(|level| level.supports_conditional_writes()),
     || string_enum(["quorum", "linearizable"]),
 );
 
 pub(in crate::http) const PREFIX: ParameterKind<Bytes> = ParameterKind::new(
     "at most 1024 bytes long, like a key",
     |bytes| (bytes.len() <= KEY_BYTES_MAX).then(|| Bytes::copy_from_slice(bytes)),
-    || text().max_length(Some(KEY_BYTES_MAX)),
+    || string_schema().max_length(Some(KEY_BYTES_MAX)),
 );
 
 pub(in crate::http) const TIMEOUT: ParameterKind<Duration> = ParameterKind::new(
     "a duration from 50ms to 60s, such as 500ms or 2s",
     |text| {
-        duration(text, &[("ms", 5), ("s", 2), ("m", 1)])
+        parse_duration_in(text, &[("ms", 5), ("s", 2), ("m", 1)])
             .filter(|timeout| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(timeout))
     },
-    || pattern("^(([5-9][0-9]|[1-9][0-9]{2,3}|[1-5][0-9]{4}|60000)ms|([1-9]|[1-5][0-9]|60)s|1m)$"),
+    || {
+        pattern_schema(
+            "^(([5-9][0-9]|[1-9][0-9]{2,3}|[1-5][0-9]{4}|60000)ms|([1-9]|[1-5][0-9]|60)s|1m)$",
+        )
+    },
 );
 
 pub(in crate::http) const TTL: ParameterKind<Ttl> = ParameterKind::new(
     "a duration from 1ms to 9999d, such as 60s, 15m, 12h or 30d",
     |text| {
-        let ttl = duration(text, &[("ms", 12), ("s", 9), ("m", 7), ("h", 5), ("d", 4)])?;
+        let ttl = parse_duration_in(text, &[("ms", 12), ("s", 9), ("m", 7), ("h", 5), ("d", 4)])?;
         Ttl::from_ms(ttl.as_millis() as u64)
     },
-    || pattern("^[1-9]([0-9]{0,11}ms|[0-9]{0,8}s|[0-9]{0,6}m|[0-9]{0,4}h|[0-9]{0,3}d)$"),
+    || pattern_schema("^[1-9]([0-9]{0,11}ms|[0-9]{0,8}s|[0-9]{0,6}m|[0-9]{0,4}h|[0-9]{0,3}d)$"),
 );
 
 /// A new time to live, or `none`.
@@ -110,7 +114,7 @@ pub(in crate::http) const NEW_TTL: ParameterKind<Option<Ttl>> = ParameterKind::n
     |text| if text == b"none" { Some(None) } else { (TTL.parse)(text).map(Some) },
     || {
         let ttl = "^([1-9]([0-9]{0,11}ms|[0-9]{0,8}s|[0-9]{0,6}m|[0-9]{0,4}h|[0-9]{0,3}d)|none)$";
-        pattern(ttl)
+        pattern_schema(ttl)
     },
 );
 
@@ -127,7 +131,7 @@ pub(in crate::http) const PUT_TTL: ParameterKind<PutTtl> = ParameterKind::new(
         if text == b"keep" { Some(PutTtl::Keep) } else { (NEW_TTL.parse)(text).map(PutTtl::New) }
     },
     || {
-        pattern(
+        pattern_schema(
             "^([1-9]([0-9]{0,11}ms|[0-9]{0,8}s|[0-9]{0,6}m|[0-9]{0,4}h|[0-9]{0,3}d)|none|keep)$",
         )
     },
@@ -154,18 +158,18 @@ pub(in crate::http) const VALUE_TYPE: ParameterKind<Option<ContentType>> = Param
         }
         ContentType::new(Bytes::copy_from_slice(text)).ok().map(Some)
     },
-    text,
+    string_schema,
 );
 
 pub(in crate::http) const BASE64: ParameterKind<Bytes> = ParameterKind::new(
     "base64 with padding",
     |text| BASE64_STANDARD.decode(text).ok().map(Bytes::from),
-    text,
+    string_schema,
 );
 
 /// Parses a duration that has no spaces or leading zeros. `units` lists the allowed units and their
 /// maximum number of digits, so that the schema's regular expression can accept the same input.
-fn duration(text: &[u8], units: &[(&str, usize)]) -> Option<Duration> {
+fn parse_duration_in(text: &[u8], units: &[(&str, usize)]) -> Option<Duration> {
     let text = std::str::from_utf8(text).ok()?;
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let (_, digits_max) = units.iter().find(|(name, _)| *name == unit)?;
@@ -177,7 +181,7 @@ fn duration(text: &[u8], units: &[(&str, usize)]) -> Option<Duration> {
 }
 
 /// Returns the schema for an arbitrary string.
-pub(in crate::http) fn text() -> ObjectBuilder {
+pub(in crate::http) fn string_schema() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::String)
 }
 
@@ -188,18 +192,18 @@ pub(super) fn with_example(schema: ObjectBuilder, example: &str) -> ObjectBuilde
     schema.example(Some(example.into()))
 }
 
-pub(in crate::http) fn pattern(pattern: &str) -> ObjectBuilder {
-    text().pattern(Some(pattern))
+pub(in crate::http) fn pattern_schema(pattern: &str) -> ObjectBuilder {
+    string_schema().pattern(Some(pattern))
 }
 
 /// Returns the schema for a string in a custom format. `tests/system/run api` has a generator for
 /// each of these formats.
 pub(in crate::http) fn custom_format(format: &str, pattern: &str) -> ObjectBuilder {
-    text().pattern(Some(pattern)).format(Some(SchemaFormat::Custom(format.into())))
+    string_schema().pattern(Some(pattern)).format(Some(SchemaFormat::Custom(format.into())))
 }
 
 pub(in crate::http) fn string_enum<const N: usize>(words: [&str; N]) -> ObjectBuilder {
-    text().enum_values(Some(words))
+    string_schema().enum_values(Some(words))
 }
 
 pub(super) fn describe(

@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use percent_encoding::percent_decode_str;
 
-use super::key::percent_decoded;
+use super::key::percent_decode;
 use super::parameter::ParameterKind;
 use crate::http::problem::{BadParameter, Problem};
 
@@ -62,7 +62,7 @@ impl<'a> Query<'a> {
     }
 
     fn add(&mut self, name: &str, value: &'a str, known: &[&'static str]) {
-        let known_name = form_decoded(name)
+        let known_name = form_decode(name)
             .and_then(|name| known.iter().find(|known| known.as_bytes() == name.as_ref()));
         let Some(&name) = known_name else {
             let reason = if known.is_empty() {
@@ -76,7 +76,7 @@ impl<'a> Query<'a> {
             return self.add_error(name, "given more than once");
         }
 
-        match form_decoded(value) {
+        match form_decode(value) {
             Some(value) => self.parameters.push((name, value)),
             None => self.add_error(
                 name,
@@ -139,12 +139,12 @@ fn resembles(name: &str, reserved: &str) -> bool {
 }
 
 /// Decodes text from an HTML form: `+` becomes a space, and the result is percent-decoded.
-fn form_decoded(raw: &str) -> Option<Cow<'_, [u8]>> {
+fn form_decode(raw: &str) -> Option<Cow<'_, [u8]>> {
     if !raw.contains('+') {
-        return percent_decoded(raw.as_bytes());
+        return percent_decode(raw.as_bytes());
     }
     let spaced = raw.replace('+', " ");
-    percent_decoded(spaced.as_bytes()).map(|decoded| Cow::Owned(decoded.into_owned()))
+    percent_decode(spaced.as_bytes()).map(|decoded| Cow::Owned(decoded.into_owned()))
 }
 
 /// Rejects requests with query parameters, for paths that have none.

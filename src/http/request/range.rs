@@ -15,7 +15,7 @@ const RANGES_MAX: usize = 100;
 ///
 /// # Errors
 /// A `bad-range` problem if the range cannot be satisfied.
-pub(in crate::http) fn requested_part(
+pub(in crate::http) fn requested_range(
     headers: &HeaderMap,
     etag: &HeaderValue,
     length: usize,
@@ -76,7 +76,7 @@ mod tests {
     fn range_is_cut_to_the_value_or_rejected() {
         let part = |range: &str, length| {
             let headers = HeaderMap::from_iter([(RANGE, range.parse().unwrap())]);
-            requested_part(&headers, &HeaderValue::from_static("\"v\""), length).map_err(drop)
+            requested_range(&headers, &HeaderValue::from_static("\"v\""), length).map_err(drop)
         };
         let huge = "9".repeat(30);
 

@@ -15,7 +15,7 @@ pub(in crate::http) struct TokenHolder(pub(in crate::http) Arc<AccessToken>);
 
 impl TokenHolder {
     /// Returns `None` if the request did not need a token.
-    pub(in crate::http) fn of(extensions: &Extensions) -> Option<Self> {
+    pub(in crate::http) fn from_extensions(extensions: &Extensions) -> Option<Self> {
         extensions.get().cloned()
     }
 

@@ -53,12 +53,12 @@ pub(in crate::http) enum RequesterId {
 }
 
 impl Requester {
-    pub(in crate::http) fn of(extensions: &Extensions) -> Self {
+    pub(in crate::http) fn from_extensions(extensions: &Extensions) -> Self {
         let address = extensions.get::<ConnectionAddresses>().map(|addresses| addresses.client);
-        Self { holder: TokenHolder::of(extensions), address, is_bulk: false }
+        Self { holder: TokenHolder::from_extensions(extensions), address, is_bulk: false }
     }
 
-    pub(in crate::http) fn at(address: IpAddr) -> Self {
+    pub(in crate::http) fn from_address(address: IpAddr) -> Self {
         Self { address: Some(address), ..Self::default() }
     }
 
@@ -84,7 +84,7 @@ impl<S: Sync> FromRequestParts<S> for Requester {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self::of(&parts.extensions))
+        Ok(Self::from_extensions(&parts.extensions))
     }
 }
 
@@ -118,7 +118,7 @@ impl SharedLimit {
         Self::with_headroom(max, max.div_ceil(HEADROOM_DIVISOR))
     }
 
-    pub(in crate::http) fn of_bytes(max: usize) -> Arc<Self> {
+    pub(in crate::http) fn for_bytes(max: usize) -> Arc<Self> {
         Self::with_headroom(
             max,
             max.div_ceil(HEADROOM_DIVISOR).max(HEADROOM_BYTES.min(max / 4 * 3)),
@@ -158,7 +158,7 @@ impl SharedLimit {
         amount: usize,
     ) -> Option<Share> {
         let is_free = self.used() < self.max && self.waiting.load(Ordering::SeqCst) == 0;
-        (is_free || self.fits_headroom(client, amount)).then(|| self.force(client, amount))
+        (is_free || self.fits_headroom(client, amount)).then(|| self.force_take(client, amount))
     }
 
     fn fits_headroom(&self, client: &Requester, amount: usize) -> bool {
@@ -218,13 +218,17 @@ impl SharedLimit {
 
         tokio::select! {
             biased;
-            _queue_guard = wait_in_queue => Some(self.force(client, amount)),
-            () = wait_for_headroom, if is_behind_bulk => Some(self.force(client, amount)),
+            _queue_guard = wait_in_queue => Some(self.force_take(client, amount)),
+            () = wait_for_headroom, if is_behind_bulk => Some(self.force_take(client, amount)),
         }
     }
 
     /// Returns a share even if the limit is exhausted.
-    pub(in crate::http) fn force(self: &Arc<Self>, client: &Requester, amount: usize) -> Share {
+    pub(in crate::http) fn force_take(
+        self: &Arc<Self>,
+        client: &Requester,
+        amount: usize,
+    ) -> Share {
         let used = self.used.fetch_add(amount, Ordering::SeqCst) + amount;
         let is_bulk = client.is_bulk || self.is_bulk(amount);
         let excess = if is_bulk { used.saturating_sub(self.max).min(amount) } else { 0 };
@@ -305,7 +309,7 @@ mod tests {
     use super::*;
 
     fn at(number: u8) -> Requester {
-        Requester::at([10, 0, 0, number].into())
+        Requester::from_address([10, 0, 0, number].into())
     }
 
     fn take_all(limit: &Arc<SharedLimit>, client: &Requester) -> Vec<Share> {
@@ -315,7 +319,7 @@ mod tests {
     #[test]
     fn bulk_shares_leave_the_headroom_to_ordinary_ones() {
         let limit = SharedLimit::new(100);
-        let [greedy, other] = [1, 2].map(|last| Requester::at([10, 0, 0, last].into()));
+        let [greedy, other] = [1, 2].map(|last| Requester::from_address([10, 0, 0, last].into()));
 
         let _downloads = [60, 60].map(|amount| limit.try_take(&greedy, amount).unwrap());
         assert!(limit.try_take(&other, 60).is_none());
@@ -365,7 +369,7 @@ mod tests {
     #[test]
     fn share_lasts_as_long_as_its_bytes() {
         let limit = SharedLimit::new(10);
-        let part = limit.force(&at(1), 3).attach(Bytes::from_static(b"abc")).slice(1..);
+        let part = limit.force_take(&at(1), 3).attach(Bytes::from_static(b"abc")).slice(1..);
         assert_eq!(limit.used(), 3);
         drop(part);
         assert_eq!(limit.used(), 0);

@@ -38,7 +38,7 @@ impl ResponseBudget {
     pub(in crate::http) fn new(memory: &MemoryPlan) -> Self {
         Self {
             small: SharedLimit::new(memory.small_response_bytes),
-            large: SharedLimit::of_bytes(memory.response_bytes),
+            large: SharedLimit::for_bytes(memory.response_bytes),
         }
     }
 
@@ -98,7 +98,7 @@ impl ResponseBudget {
         bytes: usize,
     ) -> ResponseMemory {
         let share =
-            (bytes > UNCOUNTED_BYTES_MAX).then(|| self.limit_for(bytes).force(client, bytes));
+            (bytes > UNCOUNTED_BYTES_MAX).then(|| self.limit_for(bytes).force_take(client, bytes));
         ResponseMemory { bytes, share }
     }
 }
@@ -137,7 +137,7 @@ pub(in crate::http) fn document_bytes(value: &[u8]) -> usize {
 }
 
 /// Serializes a document into a preallocated buffer, because growing it would copy the values.
-pub(in crate::http) fn json(document: &impl Serialize, bytes: usize) -> Vec<u8> {
+pub(in crate::http) fn serialize_json(document: &impl Serialize, bytes: usize) -> Vec<u8> {
     let mut json = Vec::with_capacity(bytes);
     // Serializing to memory cannot fail, because all map keys are strings.
     let _ = serde_json::to_writer(&mut json, document);

@@ -6,7 +6,7 @@ use a3_types::{Key, NodeNum, Record};
 use utoipa::ToSchema;
 
 use crate::rest::records::{CopyBody, ReceiptBody, RecordBody};
-use crate::rest::{encode_key, names};
+use crate::rest::{encode_key, node_names};
 
 /// A value, consisting of arbitrary bytes.
 #[derive(Debug, ToSchema)]
@@ -15,7 +15,7 @@ use crate::rest::{encode_key, names};
 pub(in crate::http) struct ValueBytes(Vec<u8>);
 
 impl ReceiptBody {
-    pub(in crate::http) fn of(key: &Key, receipt: &Receipt, message: &str) -> Self {
+    pub(in crate::http) fn from_receipt(key: &Key, receipt: &Receipt, message: &str) -> Self {
         let (key, key_base64) = encode_key(key.as_bytes());
         Self {
             ok: true,
@@ -24,8 +24,8 @@ impl ReceiptBody {
             key_base64,
             version: receipt.version.to_string(),
             consistency: receipt.level.to_string(),
-            replicas: names(&receipt.replicas),
-            acked: names(&receipt.acked),
+            replicas: node_names(&receipt.replicas),
+            acked: node_names(&receipt.acked),
             hinted: receipt
                 .hinted
                 .iter()
@@ -50,14 +50,14 @@ impl From<&(NodeNum, Option<RecordSummary>)> for CopyBody {
 
 impl<'a> RecordBody<'a> {
     /// Returns `None` for a tombstone.
-    pub(in crate::http) fn of(
+    pub(in crate::http) fn from_record(
         key: &'a Key,
         record: &'a Record,
         found: &'a ReadResult,
     ) -> Option<Self> {
         Some(Self {
             strict: found.strict,
-            replicas: names(&found.replicas),
+            replicas: node_names(&found.replicas),
             copies: found.copies.iter().map(CopyBody::from).collect(),
             ..Self::without_copies(key, record)?
         })
@@ -89,7 +89,7 @@ mod tests {
     fn receipt_lists_replicas_and_hints() {
         let key = Key::new("a \"b\"\n").unwrap();
         assert_eq!(
-            serde_json::to_value(ReceiptBody::of(&key, &receipt(), "stored")).unwrap(),
+            serde_json::to_value(ReceiptBody::from_receipt(&key, &receipt(), "stored")).unwrap(),
             json!({
                 "ok": true, "message": "stored", "key": "a \"b\"\n", "version": "000000000000018f-1-0",
                 "consistency": "quorum", "replicas": ["n1", "n2"], "acked": ["n1"], "hinted": {"n2": "n3"},
@@ -101,7 +101,8 @@ mod tests {
     #[test]
     fn binary_key_is_also_returned_as_base64() {
         let key = Key::new(vec![b'a', 0xff]).unwrap();
-        let body = serde_json::to_value(ReceiptBody::of(&key, &receipt(), "stored")).unwrap();
+        let body =
+            serde_json::to_value(ReceiptBody::from_receipt(&key, &receipt(), "stored")).unwrap();
         assert_eq!((&body["key"], &body["key_base64"]), (&json!("a\u{fffd}"), &json!("Yf8=")));
     }
 
@@ -116,7 +117,7 @@ mod tests {
                 expires_at_ms: None,
             };
             let record = Record::new(&key, version, Hlc::from_ms(5), content);
-            let summary = RecordSummary::of(&record, Hlc::from_ms(6));
+            let summary = RecordSummary::from_record(&record, Hlc::from_ms(6));
             let found = ReadResult {
                 record: Some(record.clone()),
                 live: true,
@@ -125,7 +126,7 @@ mod tests {
                 copies: vec![(NodeNum(1), Some(summary)), (NodeNum(2), None)],
                 purged_up_to: Version::default(),
             };
-            serde_json::to_value(RecordBody::of(&key, &record, &found).unwrap()).unwrap()
+            serde_json::to_value(RecordBody::from_record(&key, &record, &found).unwrap()).unwrap()
         };
 
         let text = record_json(b"hi");

@@ -27,7 +27,7 @@ pub(in crate::http) enum FailedOperation {
 
 /// Converts a failure to a problem. If a write has no recorded outcome, it is reported as unknown,
 /// which is always safe.
-pub(in crate::http) fn problem_of(operation: FailedOperation, failure: Failure) -> Problem {
+pub(in crate::http) fn failure_problem(operation: FailedOperation, failure: Failure) -> Problem {
     let problem = match failure.kind {
         FailureKind::Unavailable => Problem::new(Code::Unavailable, describe_shortage(&failure)),
         FailureKind::TimedOut => Problem::new(Code::TimedOut, describe_shortage(&failure)),
@@ -209,7 +209,7 @@ mod tests {
             failed_condition: None,
             down_for: None,
         };
-        serde_json::from_slice(&problem_of(operation, failure).body("r")).unwrap()
+        serde_json::from_slice(&failure_problem(operation, failure).body("r")).unwrap()
     }
 
     #[test]

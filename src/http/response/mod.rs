@@ -22,9 +22,9 @@ use bytes::Bytes;
 use super::problem::{Code, Problem};
 use super::request::conditions::{ReadConditions, ReadDecision, prefers_representation};
 use super::request::etag::VersionHeaders;
-use super::request::range::requested_part;
+use super::request::range::requested_range;
 use crate::rest::records::{ReceiptBody, RecordBody};
-use failure::{FailedOperation, condition_failed, problem_of};
+use failure::{FailedOperation, condition_failed, failure_problem};
 
 static A3_VERSION: HeaderName = HeaderName::from_static("a3-version");
 pub(super) static A3_STRICT: HeaderName = HeaderName::from_static("a3-strict");
@@ -60,21 +60,22 @@ const VALUE_POLICY: &str = "sandbox; frame-ancestors 'none'";
 const MEDIA_POLICY: &str = "sandbox allow-same-origin; frame-ancestors 'none'";
 
 /// Returns the response to a successful write.
-pub(super) fn receipt(
+pub(super) fn receipt_response(
     status: StatusCode,
     key: &Key,
     receipt: &Receipt,
     message: &'static str,
 ) -> Response {
     // Serializing strings, booleans and lists to memory cannot fail.
-    let body = serde_json::to_vec(&ReceiptBody::of(key, receipt, message)).unwrap_or_default();
+    let body =
+        serde_json::to_vec(&ReceiptBody::from_receipt(key, receipt, message)).unwrap_or_default();
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
 
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     insert_version(headers, &receipt.version);
-    headers.insert(A3_STRICT.clone(), flag(receipt.strict));
+    headers.insert(A3_STRICT.clone(), bool_header(receipt.strict));
     insert_expiry(headers, receipt.expires_at_ms);
     response
 }
@@ -96,14 +97,14 @@ pub(super) fn for_read(
         ReadDecision::Failed => {
             let mut response = condition_failed(Some(&record.version)).into_response();
             insert_version(response.headers_mut(), &record.version);
-            response.headers_mut().insert(A3_STRICT.clone(), flag(found.strict));
+            response.headers_mut().insert(A3_STRICT.clone(), bool_header(found.strict));
             return response;
         }
         // The record view also shows the copies, which may have changed even if the value has not.
         ReadDecision::NotModified if !record_view => StatusCode::NOT_MODIFIED.into_response(),
         _ if record_view => {
-            let body = RecordBody::of(key, record, found)
-                .map(|body| budget::json(&body, budget::document_bytes(found.value())))
+            let body = RecordBody::from_record(key, record, found)
+                .map(|body| budget::serialize_json(&body, budget::document_bytes(found.value())))
                 .unwrap_or_default();
             with_type(body.into(), HeaderValue::from_static("application/json"))
         }
@@ -113,7 +114,7 @@ pub(super) fn for_read(
     let headers = response.headers_mut();
     headers.reserve(8);
     insert_version(headers, &record.version);
-    headers.insert(A3_STRICT.clone(), flag(found.strict));
+    headers.insert(A3_STRICT.clone(), bool_header(found.strict));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     insert_last_modified(headers, record, now_ms);
     insert_expiry(headers, record.expires_at_ms());
@@ -134,7 +135,7 @@ pub(super) fn apply_range(
     let Content::Value { bytes, .. } = &record.content else { return response };
     let Some(etag) = response.headers().get(ETAG) else { return response };
 
-    let range = match requested_part(request, etag, bytes.len()) {
+    let range = match requested_range(request, etag, bytes.len()) {
         Ok(None) => return response,
         Ok(Some(part)) => {
             let range = format!("{}-{}", part.start, part.end - 1);
@@ -172,7 +173,7 @@ pub(super) fn for_failed_write(
 ) -> Response {
     let failed_condition = failure.failed_condition.clone();
     let kind = failure.kind;
-    let problem = problem_of(FailedOperation::Write, failure);
+    let problem = failure_problem(FailedOperation::Write, failure);
     let Some(failed_condition) = failed_condition else {
         let mut response = problem.into_response();
         if let FailureKind::Unfit { expires_at_ms, .. } = kind {
@@ -235,10 +236,10 @@ pub(super) fn suggest_allowed_methods(method: &Method, response: &mut Response) 
 fn not_found(key: &Key, record: Option<&Record>, strict: bool) -> Response {
     let mut response = no_value(key, record).into_response();
     let headers = response.headers_mut();
-    headers.insert(A3_STRICT.clone(), flag(strict));
+    headers.insert(A3_STRICT.clone(), bool_header(strict));
     if let Some(record) = record {
-        headers.insert(A3_VERSION.clone(), VersionHeaders::of(&record.version).version);
-        headers.insert(A3_DELETED.clone(), flag(true));
+        headers.insert(A3_VERSION.clone(), VersionHeaders::from_version(&record.version).version);
+        headers.insert(A3_DELETED.clone(), bool_header(true));
     }
     response
 }
@@ -279,7 +280,7 @@ fn with_type(body: Body, content_type: HeaderValue) -> Response {
 }
 
 pub(super) fn insert_version(headers: &mut HeaderMap, version: &Version) {
-    let version = VersionHeaders::of(version);
+    let version = VersionHeaders::from_version(version);
     headers.insert(ETAG, version.etag);
     headers.insert(A3_VERSION.clone(), version.version);
 }
@@ -305,7 +306,7 @@ fn insert_expiry(headers: &mut HeaderMap, expires_at_ms: Option<u64>) {
     }
 }
 
-fn flag(value: bool) -> HeaderValue {
+fn bool_header(value: bool) -> HeaderValue {
     HeaderValue::from_static(if value { "true" } else { "false" })
 }
 
@@ -352,7 +353,7 @@ mod tests {
 
     /// Returns the response as the middleware sends it.
     async fn render(mut response: Response) -> (StatusCode, HeaderMap, Bytes) {
-        let problem = Problem::of_response(&mut response);
+        let problem = Problem::from_response(&mut response);
         problem.render("r", &mut response);
         let (parts, body) = response.into_parts();
         (parts.status, parts.headers, body.collect().await.unwrap().to_bytes())
@@ -439,7 +440,7 @@ mod tests {
             async |name: &'static str, value: &'static str, found: &ReadResult, record_view| {
                 let mut headers = HeaderMap::new();
                 headers.insert(name, HeaderValue::from_static(value));
-                let conditions = ReadConditions::of(&headers).unwrap();
+                let conditions = ReadConditions::from_headers(&headers).unwrap();
                 status_and_has_etag(for_read(&key, found, &conditions, record_view, NOW_MS)).await
             };
 

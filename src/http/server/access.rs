@@ -25,7 +25,7 @@ use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
-use super::credentials::token_of;
+use super::credentials::extract_token;
 use super::sites::{is_browser, is_safe};
 use super::token_usage::{TokenCounters, TokenUsage};
 use crate::http::problem::{Code, Problem};
@@ -51,7 +51,7 @@ parameters! {
 }
 
 /// Extracts the `prefix` parameter from a query.
-pub(super) fn prefix_of(query: Option<&str>) -> Option<Bytes> {
+pub(super) fn prefix_from_query(query: Option<&str>) -> Option<Bytes> {
     PrefixParameter::read(query).0.prefix
 }
 
@@ -95,7 +95,7 @@ impl<'a> Permission<'a> {
             }
             "/metrics" => Self::Metrics,
             "/kv" | "/watch" | "/export" | "/traces" => {
-                Self::Read(prefix_of(query).unwrap_or_default().to_vec().into())
+                Self::Read(prefix_from_query(query).unwrap_or_default().to_vec().into())
             }
             // With parameters, the response may reveal any key.
             "/cluster/convergence" if query.is_some() => Self::Read(Cow::default()),
@@ -186,7 +186,7 @@ impl AccessCheck {
             return Ok(());
         }
 
-        let token = match token_of(request)? {
+        let token = match extract_token(request)? {
             Some(text) => self.verify(&text).ok_or_else(|| {
                 Problem::invalid_token(
                     "the access token was not issued by this cluster, or is incomplete",
@@ -198,7 +198,7 @@ impl AccessCheck {
                 self.without_token.increment(1);
                 return Ok(());
             }
-            None => return Err(Problem::of(Code::NeedsToken)),
+            None => return Err(Problem::from_code(Code::NeedsToken)),
         };
 
         let holder = holder.insert(TokenHolder(token));
@@ -213,7 +213,7 @@ impl AccessCheck {
                 body: std::mem::take(request.body_mut()),
                 node: Arc::clone(&self.node),
                 holder: holder.clone(),
-                counters: self.usage.of(&holder.0.name),
+                counters: self.usage.counters_for(&holder.0.name),
             };
             *request.body_mut() = Body::new(body);
         }
@@ -227,7 +227,7 @@ impl AccessCheck {
         method: &Method,
         response: Response,
     ) -> Response {
-        let counters = self.usage.of(&holder.0.name);
+        let counters = self.usage.counters_for(&holder.0.name);
         counters.requests.increment(1);
         if *method == Method::HEAD {
             return response;

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::level_filters::LevelFilter;
 use tracing::{debug, info};
 
-use super::access::{PartlyForbidden, prefix_of};
+use super::access::{PartlyForbidden, prefix_from_query};
 use super::sites::is_safe;
 use crate::http::options::URI_BYTES_MAX;
 use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
@@ -101,7 +101,7 @@ impl AuditLog {
             log: self,
             method: request.method().clone(),
             uri: request.uri().clone(),
-            from: ConnectionAddresses::of(request).map(|addresses| addresses.client),
+            from: ConnectionAddresses::from_request(request).map(|addresses| addresses.client),
             holder: holder.cloned(),
             id: id.clone(),
             is_admitted,
@@ -180,7 +180,7 @@ fn affects_whole_cluster(method: &Method, path: &str) -> bool {
 }
 
 fn redacted_prefix(uri: &Uri) -> Option<String> {
-    let prefix = prefix_of(uri.query())?;
+    let prefix = prefix_from_query(uri.query())?;
     Some(redact_token(&String::from_utf8_lossy(&prefix)).into_owned())
 }
 

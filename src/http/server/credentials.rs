@@ -16,7 +16,9 @@ use crate::http::problem::{Code, Problem};
 
 /// # Errors
 /// A `needs-token` problem if the header is malformed, or uses Basic in a cross-site request.
-pub(in crate::http) fn token_of<B>(request: &Request<B>) -> Result<Option<Cow<'_, str>>, Problem> {
+pub(in crate::http) fn extract_token<B>(
+    request: &Request<B>,
+) -> Result<Option<Cow<'_, str>>, Problem> {
     let unauthorized = |detail| Problem::new(Code::NeedsToken, detail);
     let mut values = request.headers().get_all(AUTHORIZATION).iter();
     let Some(header) = values.next() else { return Ok(None) };
@@ -31,7 +33,7 @@ pub(in crate::http) fn token_of<B>(request: &Request<B>) -> Result<Option<Cow<'_
     }
 
     let is_basic = scheme.eq_ignore_ascii_case("basic");
-    let token = if is_basic { password(text.trim()) } else { None };
+    let token = if is_basic { basic_auth_password(text.trim()) } else { None };
     match token {
         Some(_) if is_from_other_site(request) => Err(unauthorized(
             "Basic authentication is not allowed in a cross-site request (see Origin, Referer or \
@@ -45,7 +47,7 @@ pub(in crate::http) fn token_of<B>(request: &Request<B>) -> Result<Option<Cow<'_
     }
 }
 
-fn password(credentials: &str) -> Option<String> {
+fn basic_auth_password(credentials: &str) -> Option<String> {
     let decoded = BASE64_STANDARD.decode(credentials).ok()?;
     Some(String::from_utf8_lossy(&decoded).split_once(':')?.1.trim().to_owned())
 }
@@ -57,7 +59,7 @@ mod tests {
     fn token(headers: &[(&str, &str)]) -> Result<Option<String>, Code> {
         let request = Request::builder().header("host", "a:1");
         let request = headers.iter().fold(request, |r, (n, v)| r.header(*n, *v)).body(()).unwrap();
-        token_of(&request).map(|token| token.map(Cow::into_owned)).map_err(|p| p.code())
+        extract_token(&request).map(|token| token.map(Cow::into_owned)).map_err(|p| p.code())
     }
 
     #[test]

@@ -19,14 +19,14 @@ const PRIVATE_DOMAINS: &[&str] = &["localhost", "local", "internal", "test", "ho
 const DEFAULT_PORT: u16 = 80;
 
 impl ConnectionAddresses {
-    pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {
+    pub(super) fn from_request<B>(request: &Request<B>) -> Option<Self> {
         request.extensions().get().copied()
     }
 }
 
 /// Returns the host and port that a request was sent to. An absolute URI, which HTTP/2 normally
 /// uses, takes precedence over the `Host` header (RFC 9112, section 3.2.2).
-pub(super) fn authority_of<B>(request: &Request<B>) -> Option<&str> {
+pub(super) fn request_authority<B>(request: &Request<B>) -> Option<&str> {
     let host = || request.headers().get(HOST).map(HeaderValue::to_str).and_then(Result::ok);
     request.uri().authority().map(|authority| authority.as_str()).or_else(host)
 }
@@ -35,11 +35,12 @@ pub(super) fn authority_of<B>(request: &Request<B>) -> Option<&str> {
 /// clients on this machine can reach.
 pub(in crate::http) fn is_on_loopback<B>(request: &Request<B>) -> bool {
     let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
-    let host = authority_of(request).map_or("", |authority| split_authority(authority).0);
+    let host = request_authority(request).map_or("", |authority| split_authority(authority).0);
     let has_loopback_name = host.eq_ignore_ascii_case("localhost")
         || host.trim_matches(['[', ']']).parse().is_ok_and(is_loopback);
     has_loopback_name
-        && ConnectionAddresses::of(request).is_some_and(|address| is_loopback(address.local.ip()))
+        && ConnectionAddresses::from_request(request)
+            .is_some_and(|address| is_loopback(address.local.ip()))
 }
 
 /// HTTP/1.1 requires exactly one Host header. HTTP/2 carries the host as the authority.
@@ -251,9 +252,9 @@ mod tests {
             request.body(()).unwrap()
         };
 
-        assert_eq!(authority_of(&request("/kv/a", Some("a:1"))), Some("a:1"));
-        assert_eq!(authority_of(&request("http://b:2/kv/a", None)), Some("b:2"));
-        assert_eq!(authority_of(&request("http://b:2/kv/a", Some("a:1"))), Some("b:2"));
-        assert_eq!(authority_of(&request("/kv/a", None)), None);
+        assert_eq!(request_authority(&request("/kv/a", Some("a:1"))), Some("a:1"));
+        assert_eq!(request_authority(&request("http://b:2/kv/a", None)), Some("b:2"));
+        assert_eq!(request_authority(&request("http://b:2/kv/a", Some("a:1"))), Some("b:2"));
+        assert_eq!(request_authority(&request("/kv/a", None)), None);
     }
 }

@@ -22,7 +22,7 @@ metrics::table! {
 
 pub(super) struct Metrics {
     requests: [[Counter; STATUS_CLASSES.len()]; METHODS.len()],
-    seconds: Histogram,
+    duration_seconds: Histogram,
     in_flight: Gauge,
     shed: Counter,
 }
@@ -34,7 +34,7 @@ impl Default for Metrics {
         };
         Self {
             requests: METHODS.map(|method| STATUS_CLASSES.map(|class| counter(method, class))),
-            seconds: metrics::histogram(HTTP_SECONDS, &[]),
+            duration_seconds: metrics::histogram(HTTP_SECONDS, &[]),
             in_flight: metrics::gauge(HTTP_IN_FLIGHT, &[]),
             shed: metrics::counter(HTTP_SHED, &[]),
         }
@@ -64,7 +64,7 @@ impl Metrics {
         // Both functions return only valid indexes.
         self.requests[method_index(method)][class_index(status)].increment(1);
         if let Some(latency) = latency {
-            self.seconds.record(latency.as_secs_f64());
+            self.duration_seconds.record(latency.as_secs_f64());
         }
     }
 }

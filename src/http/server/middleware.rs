@@ -28,7 +28,7 @@ use tracing::Instrument;
 
 use super::access::{AccessCheck, LongPolled};
 use super::audit::AuditLog;
-use super::hosts::{Hosts, authority_of, check_host};
+use super::hosts::{Hosts, check_host, request_authority};
 use super::metrics::Metrics;
 use super::prefix::ProxyPrefix;
 use super::request_ids::{RequestIds, X_REQUEST_ID};
@@ -119,7 +119,7 @@ impl Middleware {
     ) -> Result<Option<Share>, Problem> {
         let Some(client) = client else { return Ok(None) };
         let permit = self.requests.take(&client, 1, started_at + self.wait_max).await;
-        permit.map(Some).ok_or_else(|| Problem::of(Code::Overloaded))
+        permit.map(Some).ok_or_else(|| Problem::from_code(Code::Overloaded))
     }
 
     /// Validates the request line and the headers.
@@ -128,7 +128,7 @@ impl Middleware {
         if request.extensions().get::<MissingTls>().is_some()
             && !is_health_check(request.uri().path())
         {
-            return Err(Problem::of(Code::NeedsHttps));
+            return Err(Problem::from_code(Code::NeedsHttps));
         }
         if request.extensions().get::<ConflictingLengths>().is_some() {
             return Err(Problem::new(
@@ -138,9 +138,9 @@ impl Middleware {
         }
 
         check_host(request)?;
-        let local = ConnectionAddresses::of(request).map(|addresses| addresses.local);
-        if let Some(host) =
-            authority_of(request).and_then(|authority| self.hosts.unknown_host(authority, local))
+        let local = ConnectionAddresses::from_request(request).map(|addresses| addresses.local);
+        if let Some(host) = request_authority(request)
+            .and_then(|authority| self.hosts.unknown_host(authority, local))
         {
             let detail = format!(
                 "this node does not know the host name {host}; if it is yours, add it to HTTP_HOSTS"
@@ -149,7 +149,7 @@ impl Middleware {
         }
 
         if !is_allowed(request, &self.origins) {
-            return Err(Problem::of(Code::CrossSite));
+            return Err(Problem::from_code(Code::CrossSite));
         }
         Ok(())
     }
@@ -157,7 +157,7 @@ impl Middleware {
 
 fn check_head_size(request: &Request) -> Result<(), Problem> {
     if request.uri().path_and_query().is_some_and(|uri| uri.as_str().len() > URI_BYTES_MAX) {
-        return Err(Problem::of(Code::UriTooLong));
+        return Err(Problem::from_code(Code::UriTooLong));
     }
 
     let header_bytes: usize = request
@@ -166,7 +166,7 @@ fn check_head_size(request: &Request) -> Result<(), Problem> {
         .map(|(name, value)| name.as_str().len() + value.len() + ": \r\n".len())
         .sum();
     if header_bytes > HEADERS_BYTES_MAX {
-        return Err(Problem::of(Code::HeadersTooLarge));
+        return Err(Problem::from_code(Code::HeadersTooLarge));
     }
     Ok(())
 }
@@ -234,7 +234,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     let started_at = Instant::now();
     let _in_flight = InFlight::enter(middleware);
     let method = request.method().clone();
-    let context = RequestContext::of(middleware, request.headers());
+    let context = RequestContext::new(middleware, request.headers());
 
     // The span adds the request ID to log lines. If they are disabled, it costs one atomic load.
     let trace = request_trace(&request, &context.id, context.traceparent.as_ref());
@@ -253,7 +253,8 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     let had_token = verdict.is_ok() && holder.is_some();
 
     // Run the handler as soon as the node has capacity for it.
-    let client = (!is_probe(request.uri().path())).then(|| Requester::of(request.extensions()));
+    let client =
+        (!is_probe(request.uri().path())).then(|| Requester::from_extensions(request.extensions()));
     let permit = match verdict {
         Ok(()) => middleware.acquire_permit(client, started_at).await,
         Err(problem) => Err(problem),
@@ -314,12 +315,12 @@ struct RequestContext<'a> {
 }
 
 impl<'a> RequestContext<'a> {
-    fn of(middleware: &'a Middleware, headers: &HeaderMap) -> Self {
+    fn new(middleware: &'a Middleware, headers: &HeaderMap) -> Self {
         let traceparent = headers.get(&TRACEPARENT);
         Self {
-            id: middleware.ids.of(headers),
+            id: middleware.ids.get_or_generate(headers),
             traceparent: traceparent.filter(|value| is_traceparent(value.as_bytes())).cloned(),
-            proxy_prefix: ProxyPrefix::of(headers),
+            proxy_prefix: ProxyPrefix::from_request(headers),
             origin: listed_origin(headers, &middleware.origins),
         }
     }
@@ -360,7 +361,7 @@ fn add_default_headers(method: &Method, headers: &mut HeaderMap) {
 
 /// Returns the response for a handler that panicked. A write may or may not have been applied.
 fn panic_response(method: &Method) -> Response {
-    let mut problem = Problem::of(Code::Internal);
+    let mut problem = Problem::from_code(Code::Internal);
     if !is_safe(method) {
         problem = problem.with_outcome(Outcome::Unknown);
     }
@@ -381,10 +382,10 @@ fn render_error(response: &mut Response, method: &Method, id: &HeaderValue, metr
     }
 
     let id = id.to_str().unwrap_or_default();
-    let mut problem = Problem::of_response(response);
+    let mut problem = Problem::from_response(response);
     if !is_safe(method) {
         // If the write had reached the replicas, the problem would already have an outcome.
-        problem = problem.or_outcome(Outcome::NotApplied);
+        problem = problem.with_default_outcome(Outcome::NotApplied);
     }
     problem.render(id, response);
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -560,12 +561,13 @@ mod tests {
     #[test]
     fn request_id_is_generated_when_missing_or_invalid() {
         let middleware = middleware(&[]);
-        let of =
-            |id: &str| middleware.ids.of(request("GET", "/", &[("x-request-id", id)]).headers());
+        let of = |id: &str| {
+            middleware.ids.get_or_generate(request("GET", "/", &[("x-request-id", id)]).headers())
+        };
         assert_eq!(of("abc-1"), "abc-1");
         assert_eq!(of("a b"), "000000000abc000000000001");
         assert_eq!(of(&"x".repeat(129)), "000000000abc000000000002");
-        assert_eq!(middleware.ids.of(&HeaderMap::new()), "000000000abc000000000003");
+        assert_eq!(middleware.ids.get_or_generate(&HeaderMap::new()), "000000000abc000000000003");
     }
 
     #[test]

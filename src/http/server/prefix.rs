@@ -14,7 +14,7 @@ pub(super) struct ProxyPrefix(String);
 
 impl ProxyPrefix {
     /// Returns `None` unless the header is a plain path. `//host` would lead to another host.
-    pub(super) fn of(request: &HeaderMap) -> Option<Self> {
+    pub(super) fn from_request(request: &HeaderMap) -> Option<Self> {
         let path = request.get(&X_FORWARDED_PREFIX)?.to_str().ok()?.trim_end_matches('/');
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%:@".contains(&byte);
         let is_segment = |text: &str| !text.is_empty() && text.bytes().all(is_plain);
@@ -40,7 +40,7 @@ mod tests {
     fn behind(prefix: &'static str, name: HeaderName, value: &'static str) -> HeaderValue {
         let request = [(X_FORWARDED_PREFIX.clone(), HeaderValue::from_static(prefix))];
         let mut response = HeaderMap::from_iter([(name.clone(), HeaderValue::from_static(value))]);
-        if let Some(prefix) = ProxyPrefix::of(&HeaderMap::from_iter(request)) {
+        if let Some(prefix) = ProxyPrefix::from_request(&HeaderMap::from_iter(request)) {
             prefix.apply(&mut response);
         }
         response[name].clone()

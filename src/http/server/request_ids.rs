@@ -22,7 +22,7 @@ impl RequestIds {
         Self { prefix: entropy.u64() >> 16, next: AtomicU64::new(1) }
     }
 
-    pub(super) fn of(&self, headers: &HeaderMap) -> HeaderValue {
+    pub(super) fn get_or_generate(&self, headers: &HeaderMap) -> HeaderValue {
         match headers.get(&X_REQUEST_ID) {
             Some(id) if is_request_id(id.as_bytes()) => id.clone(),
             _ => self.generate(),

@@ -12,7 +12,7 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
 use percent_encoding::percent_decode_str;
 
-use super::hosts::authority_of;
+use super::hosts::request_authority;
 use crate::http::request::key::raw_key;
 use crate::http::response::EXPOSED_HEADERS;
 
@@ -49,7 +49,7 @@ pub(in crate::http) fn is_from_other_site<B>(request: &Request<B>) -> bool {
     let headers = request.headers();
     match (headers.get(&SEC_FETCH_SITE), headers.get(ORIGIN).or(headers.get(REFERER))) {
         (Some(site), _) => !matches!(site.as_bytes(), b"same-origin" | b"none"),
-        (None, page) => page.is_some_and(|page| !is_own_origin(page, authority_of(request))),
+        (None, page) => page.is_some_and(|page| !is_own_origin(page, request_authority(request))),
     }
 }
 

@@ -52,7 +52,7 @@ impl TokenUsage {
 
     /// Returns the counters for a token name. The token must already be verified, or anyone could
     /// create time series.
-    pub(super) fn of(&self, name: &str) -> Arc<TokenCounters> {
+    pub(super) fn counters_for(&self, name: &str) -> Arc<TokenCounters> {
         let mut by_name = self.by_name.lock();
         if let Some(counters) = by_name.get(name) {
             return Arc::clone(counters);
@@ -72,7 +72,8 @@ mod tests {
     #[test]
     fn names_beyond_the_limit_share_their_counters() {
         let usage = TokenUsage::new();
-        let is_named = |n: &usize| !Arc::ptr_eq(&usage.of(&format!("job-{n}")), &usage.overflow);
+        let is_named =
+            |n: &usize| !Arc::ptr_eq(&usage.counters_for(&format!("job-{n}")), &usage.overflow);
         assert_eq!((0..1000).filter(is_named).count(), NAMES_MAX);
         assert!(is_named(&0));
     }

@@ -39,7 +39,7 @@ impl<T> Batcher<T> {
 
     /// Takes the next message: as many items as fit into [`MESH_MESSAGE_BYTES_MAX`], or a single
     /// larger one. Empty if nothing is queued.
-    pub(super) fn message(&mut self) -> Drain<'_, (usize, T)> {
+    pub(super) fn drain_batch(&mut self) -> Drain<'_, (usize, T)> {
         let mut items = 0;
         let mut bytes = 0;
         for (size, _) in &self.queue {
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     fn next(batcher: &mut Batcher<u32>) -> Vec<u32> {
-        batcher.message().map(|(_, item)| item).collect()
+        batcher.drain_batch().map(|(_, item)| item).collect()
     }
 
     #[test]
@@ -114,7 +114,7 @@ mod tests {
 
             let mut seen = 0;
             while !batcher.is_empty() {
-                let message: Vec<_> = batcher.message().collect();
+                let message: Vec<_> = batcher.drain_batch().collect();
                 let bytes: usize = message.iter().map(|(size, _)| size).sum();
                 prop_assert!(bytes <= MESH_MESSAGE_BYTES_MAX || message.len() == 1);
                 for (_, n) in message {

@@ -33,7 +33,7 @@ pub(in crate::mesh) fn size_on_stream(request: &PeerRequest) -> Option<usize> {
 
     // The reply to a read contains the value, which may be large.
     let is_read = proposal.condition == Condition::never();
-    let bytes = message_size::of_proposal(proposal, trace.as_deref());
+    let bytes = message_size::proposal_size(proposal, trace.as_deref());
     (!is_read && followers.is_empty() && bytes <= FORWARD_BYTES_MAX).then_some(bytes)
 }
 
@@ -94,7 +94,7 @@ impl PendingForwards {
 
     /// Moves queued proposals into a message. They count as sent from then on.
     pub(super) fn fill(&mut self, message: &mut proto::Requests) {
-        message.proposals = self.queue.message().map(|(_, forward)| forward).collect();
+        message.proposals = self.queue.drain_batch().map(|(_, forward)| forward).collect();
         message.abandoned = std::mem::take(&mut self.abandoned);
     }
 

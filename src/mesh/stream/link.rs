@@ -23,7 +23,7 @@ use super::peer::{Attempt, MatchedReply, Outbox, Peer};
 use super::pending::Lane;
 use crate::mesh::context::MeshContext;
 use crate::mesh::endpoint;
-use crate::mesh::pieces::{PIECES_HEADER, divide};
+use crate::mesh::pieces::{PIECES_HEADER, split_into_pieces};
 use crate::mesh::progress::Progress;
 use crate::mesh::wire::replica::{self, LastTopology};
 use crate::mesh::wire::{forward, proto, status};
@@ -127,13 +127,14 @@ async fn open(
     let channel = channel.map_err(|error| setup_error(status::connection_error(&error)))?;
 
     let link = shared.entropy.uuid().to_string();
-    let lanes = Lane::BOTH.map(|lane| greet(peer, shared, attempt, channel.clone(), &link, lane));
+    let lanes =
+        Lane::BOTH.map(|lane| open_stream(peer, shared, attempt, channel.clone(), &link, lane));
     let lanes = timeout(options.greeting_timeout, try_join_all(lanes)).await;
     Ok(stream::select_all(lanes.unwrap_or(Err(PeerError::Unreachable))?))
 }
 
 /// Opens one stream of a link, and returns its replies after the greeting.
-async fn greet(
+async fn open_stream(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
     attempt: &Attempt,
@@ -148,9 +149,9 @@ async fn greet(
     let outbox = Outbox::new(peer.clone(), shared.clone(), attempt.clone(), lane);
     let reads_pieces = Arc::new(AtomicBool::new(false));
     let should_divide = Arc::clone(&reads_pieces);
-    let mut request = Request::new(
-        outbox.flat_map(move |message| divide(message, should_divide.load(Ordering::Relaxed))),
-    );
+    let mut request = Request::new(outbox.flat_map(move |message| {
+        split_into_pieces(message, should_divide.load(Ordering::Relaxed))
+    }));
 
     request.metadata_mut().insert(PIECES_HEADER, MetadataValue::from_static("1"));
     request.metadata_mut().insert(LINK_HEADER, link);
@@ -161,7 +162,7 @@ async fn greet(
     }
 
     let sent_at = Instant::now();
-    let to_error = |status| setup_error(status::error(&status));
+    let to_error = |status| setup_error(status::to_peer_error(&status));
     let response = endpoint::client(channel).exchange(request).await.map_err(to_error)?;
     reads_pieces.store(response.metadata().contains_key(PIECES_HEADER), Ordering::Relaxed);
     if offers_proposals && response.metadata().contains_key(PROPOSALS_HEADER) {
@@ -215,7 +216,7 @@ async fn read_replies(
                 deadline = Some(Instant::now() + shared.options.drain_timeout);
             }
             Some(Ok(Some(message))) => {
-                shared.metrics.received(&message);
+                shared.metrics.record_received(&message);
                 let header = match shared.admit(message.header, Some(attempt.target.instance)) {
                     Ok(header) => header,
                     Err(error) => return error,
@@ -257,9 +258,9 @@ fn complete_requests(
     let now = Instant::now();
     for MatchedReply { result, request, .. } in matched.drain(..) {
         let Some(request) = request else { continue };
-        shared.metrics.seconds.record((now - request.queued_at).as_secs_f64());
+        shared.metrics.duration_seconds.record((now - request.queued_at).as_secs_f64());
         if let Err(error) = &result {
-            shared.metrics.failed(error);
+            shared.metrics.record_failure(error);
         }
         request.reply_to.send(result.map(|reply| shared.options.read_values.hold(reply)));
     }
@@ -289,7 +290,7 @@ fn complete_forwards(
 
 /// Returns the error with which new requests are rejected while the link is down.
 fn link_error(status: &Status) -> PeerError {
-    match status::error(status) {
+    match status::to_peer_error(status) {
         error @ (PeerError::WrongRecipient | PeerError::ForeignCluster(_)) => error,
         _ => PeerError::Unreachable,
     }

@@ -66,7 +66,7 @@ struct PeerState {
 }
 
 impl PeerState {
-    fn takes_proposals(&self) -> bool {
+    fn accepts_proposals(&self) -> bool {
         self.connection == ConnectionState::Up && self.proposals_attempt == Some(self.attempt)
     }
 }
@@ -163,8 +163,8 @@ impl Peer {
 
     // ----------------------------------------------------------------------------------- proposals
 
-    pub(in crate::mesh) fn takes_proposals(&self) -> bool {
-        self.state.lock().takes_proposals()
+    pub(in crate::mesh) fn accepts_proposals(&self) -> bool {
+        self.state.lock().accepts_proposals()
     }
 
     /// Sends a proposal on the stream and waits for the reply. `bytes` is the proposal's size.
@@ -179,7 +179,7 @@ impl Peer {
         let mut guard = {
             let request = proto::ProposeRequest::write(request)?;
             let mut state = self.state.lock();
-            if !state.takes_proposals() {
+            if !state.accepts_proposals() {
                 return Err(PeerError::Unreachable);
             }
             let id = state.forwards.push(request, bytes, caller, options)?;
@@ -283,10 +283,10 @@ impl Peer {
     }
 
     /// Returns the requests whose deadline has passed, and whether the link is up.
-    pub(in crate::mesh) fn overdue(&self, now: Instant) -> (OverdueRequests, bool) {
+    pub(in crate::mesh) fn take_overdue(&self, now: Instant) -> (OverdueRequests, bool) {
         let mut state = self.state.lock();
         let is_up = state.connection == ConnectionState::Up;
-        (state.pending.overdue(now), is_up)
+        (state.pending.take_overdue(now), is_up)
     }
 
     /// Pairs each reply with its pending request.
@@ -322,7 +322,7 @@ impl Peer {
             return Poll::Pending;
         }
 
-        let requests = state.pending.message(lane, wire::replica::request);
+        let requests = state.pending.take_batch(lane, wire::replica::write_request);
         let mut message = proto::Requests { requests, ..Default::default() };
         if has_forwards {
             state.forwards.fill(&mut message);
@@ -369,7 +369,7 @@ pub(super) struct Outbox {
     shared: Arc<MeshContext>,
     attempt: Attempt,
     lane: Lane,
-    greeted: bool,
+    greeting_sent: bool,
     idle_yield: IdleYield,
 }
 
@@ -380,7 +380,7 @@ impl Outbox {
         attempt: Attempt,
         lane: Lane,
     ) -> Self {
-        Self { peer, shared, attempt, lane, greeted: false, idle_yield: IdleYield::default() }
+        Self { peer, shared, attempt, lane, greeting_sent: false, idle_yield: IdleYield::default() }
     }
 }
 
@@ -389,27 +389,27 @@ impl Stream for Outbox {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        let mut message = if this.greeted {
+        let mut message = if this.greeting_sent {
             match this.peer.poll_message(&mut this.idle_yield, &this.attempt, this.lane, context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Ready(Some(message)) => {
                     if !message.requests.is_empty() {
-                        this.shared.metrics.batch(message.requests.len());
+                        this.shared.metrics.record_batch(message.requests.len());
                     }
                     message
                 }
             }
         } else {
-            this.greeted = true;
+            this.greeting_sent = true;
             proto::Requests::default()
         };
 
         // Without a handler the node has been dropped, and the stream ends.
         let Some(handler) = this.shared.handler() else { return Poll::Ready(None) };
         let recipient = Some(this.attempt.target.instance);
-        message.header = Some(wire::header(&handler.header(recipient), recipient));
-        this.shared.metrics.sent(&message);
+        message.header = Some(wire::write_header(&handler.header(recipient), recipient));
+        this.shared.metrics.record_sent(&message);
         Poll::Ready(Some(message))
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - Every pushed request is returned exactly once: by [`PendingRequests::take_by_id`],
-//!   [`PendingRequests::overdue`], [`PendingRequests::take_sent`] or
+//!   [`PendingRequests::take_overdue`], [`PendingRequests::take_sent`] or
 //!   [`PendingRequests::take_queued`].
 //! - An id is used once, so a late reply never matches another request.
 //! - The queued and sent bytes of a lane stay within the limit, except for a single larger request.
@@ -36,7 +36,7 @@ impl Lane {
     pub(in crate::mesh) const BOTH: [Lane; 2] = [Lane::Small, Lane::Large];
 
     /// Returns the lane for records with this much content.
-    pub(in crate::mesh) fn of(content_bytes: usize) -> Self {
+    pub(in crate::mesh) fn for_size(content_bytes: usize) -> Self {
         if content_bytes > SMALL_VALUE_BYTES_MAX { Lane::Large } else { Lane::Small }
     }
 
@@ -105,8 +105,8 @@ impl PendingRequests {
         reply_to: ReplyTo,
         now: Instant,
     ) -> Result<(Lane, bool), ReplyTo> {
-        let MessageSize { content, bytes } = message_size::of_call(&call);
-        let lane = Lane::of(content);
+        let MessageSize { content, bytes } = message_size::call_size(&call);
+        let lane = Lane::for_size(content);
         let used_bytes = self.bytes[lane.index()];
         if used_bytes > 0 && used_bytes + bytes > self.bytes_max {
             return Err(reply_to);
@@ -137,12 +137,12 @@ impl PendingRequests {
 
     /// Dequeues a lane's next batch, which may be empty, and marks its requests as sent. `encode`
     /// converts each request to its wire format.
-    pub(in crate::mesh) fn message<T>(
+    pub(in crate::mesh) fn take_batch<T>(
         &mut self,
         lane: Lane,
         mut encode: impl FnMut(u64, ReplicaCall) -> T,
     ) -> Vec<T> {
-        let message = self.queues[lane.index()].message();
+        let message = self.queues[lane.index()].drain_batch();
         let mut out = Vec::with_capacity(message.len());
         for (_, (call, request)) in message {
             out.push(encode(self.sent.insert(request), call));
@@ -158,7 +158,7 @@ impl PendingRequests {
     }
 
     /// Removes and returns all requests whose deadline has passed.
-    pub(in crate::mesh) fn overdue(&mut self, now: Instant) -> OverdueRequests {
+    pub(in crate::mesh) fn take_overdue(&mut self, now: Instant) -> OverdueRequests {
         let mut overdue = OverdueRequests::default();
         for lane in Lane::BOTH {
             let expired = self.queues[lane.index()].remove(|(_, request)| request.deadline <= now);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     fn ids(requests: &mut PendingRequests, lane: Lane) -> Vec<u64> {
-        requests.message(lane, |id, _| id)
+        requests.take_batch(lane, |id, _| id)
     }
 
     #[tokio::test(start_paused = true)]
@@ -324,10 +324,10 @@ mod tests {
         requests.push(due_in(10), replies.reply_to(2), now).unwrap();
         requests.push(read("k"), replies.reply_to(3), now).unwrap();
 
-        let overdue = requests.overdue(now + Duration::from_millis(50));
+        let overdue = requests.take_overdue(now + Duration::from_millis(50));
         assert_eq!((overdue.sent.len(), overdue.queued.len()), (1, 1));
 
-        let overdue = requests.overdue(now + Duration::from_millis(1000));
+        let overdue = requests.take_overdue(now + Duration::from_millis(1000));
         assert_eq!(
             (overdue.sent.len(), overdue.queued.len()),
             (1, 1),

@@ -55,9 +55,9 @@ pub(in crate::mesh) struct StreamState {
 impl ServedStream {
     /// Handles one message. All of its requests go to the handler in one call.
     fn receive(&mut self, message: proto::Requests) -> Result<(), Status> {
-        self.metrics.received(&message);
+        self.metrics.record_received(&message);
         let (header, to) = wire::read_header(message.header)?;
-        self.caller.check(&header).map_err(status::status)?;
+        self.caller.check(&header).map_err(status::to_status)?;
         self.handler
             .admit(&header, to)
             .map_err(|error| status::not_admitted(error, &*self.handler))?;
@@ -95,18 +95,18 @@ impl ServedStream {
         }
     }
 
-    fn message(&mut self, results: Vec<(u64, ReplicaResult)>) -> proto::Replies {
+    fn build_message(&mut self, results: Vec<(u64, ReplicaResult)>) -> proto::Replies {
         let topologies = &mut self.state.topologies;
         let replies = results
             .into_iter()
-            .map(|(id, result)| replica::reply(id, result, topologies))
+            .map(|(id, result)| replica::write_reply(id, result, topologies))
             .collect();
 
-        let header = wire::header(&self.handler.header(self.state.from), self.state.from);
+        let header = wire::write_header(&self.handler.header(self.state.from), self.state.from);
         let verdicts = self.proposals.take_verdicts();
         let message =
             proto::Replies { header: Some(header), replies, verdicts, ..Default::default() };
-        self.metrics.sent(&message);
+        self.metrics.record_sent(&message);
         message
     }
 
@@ -114,7 +114,7 @@ impl ServedStream {
     /// on another node. Returns it at most once.
     fn last_message(&mut self) -> Option<proto::Replies> {
         let is_due = self.proposals.close() && self.state.from.is_some();
-        is_due.then(|| proto::Replies { is_last: true, ..self.message(Vec::new()) })
+        is_due.then(|| proto::Replies { is_last: true, ..self.build_message(Vec::new()) })
     }
 }
 
@@ -127,7 +127,7 @@ impl Stream for ServedStream {
 
         loop {
             if std::mem::take(&mut this.state.owes_greeting) {
-                return Poll::Ready(Some(Ok(this.message(Vec::new()))));
+                return Poll::Ready(Some(Ok(this.build_message(Vec::new()))));
             }
 
             match this.guard.replies.poll_batch(
@@ -138,7 +138,7 @@ impl Stream for ServedStream {
             ) {
                 Outgoing::Batch(results) => {
                     this.proposals.advance(context);
-                    return Poll::Ready(Some(Ok(this.message(results))));
+                    return Poll::Ready(Some(Ok(this.build_message(results))));
                 }
                 Outgoing::Yield => return Poll::Pending,
                 Outgoing::Full => break,
@@ -172,7 +172,7 @@ impl Stream for ServedStream {
         this.proposals.start(&this.handler);
         this.proposals.advance(context);
         if this.proposals.has_verdicts() {
-            return Poll::Ready(Some(Ok(this.message(Vec::new()))));
+            return Poll::Ready(Some(Ok(this.build_message(Vec::new()))));
         }
         Poll::Pending
     }

@@ -97,7 +97,7 @@ impl ReplyQueues {
             return Outgoing::Yield;
         }
 
-        let batch = lane_state.queue.message().map(|(_, item)| item).collect();
+        let batch = lane_state.queue.drain_batch().map(|(_, item)| item).collect();
         if was_full && !state.is_full(&self.bounds) {
             // Wake the link's other stream, which may now be able to resume reading.
             let waker = state.lanes[lane.other().index()].waker.take();
@@ -132,12 +132,12 @@ pub(super) enum Outgoing {
 
 impl Inbox for ReplyQueues {
     fn deliver(&self, tag: u64, result: ReplicaResult) {
-        let MessageSize { content, bytes } = message_size::of_reply(&result);
+        let MessageSize { content, bytes } = message_size::reply_size(&result);
         let mut state = self.state.lock();
         let was_full = state.is_full(&self.bounds);
         state.in_flight -= 1;
 
-        let mut lane = Lane::of(content);
+        let mut lane = Lane::for_size(content);
         if !state.lanes[lane.index()].attached {
             lane = lane.other();
         }

@@ -44,8 +44,10 @@ impl ServedProposals {
                 Ok(request) if has_capacity && size_on_stream(&request).is_some() => {
                     self.queued.push((id, *from, request));
                 }
-                Ok(_) => self.verdicts.push(forward::reply(id, Err(PeerError::Overloaded))),
-                Err(malformed) => self.verdicts.push(forward::reply(id, Err(malformed.into()))),
+                Ok(_) => self.verdicts.push(forward::write_reply(id, Err(PeerError::Overloaded))),
+                Err(malformed) => {
+                    self.verdicts.push(forward::write_reply(id, Err(malformed.into())))
+                }
             }
         }
     }
@@ -78,7 +80,7 @@ impl ServedProposals {
                 return;
             };
             self.abort_handles.remove(&id);
-            let verdict = forward::reply(id, result.unwrap_or(Err(PeerError::Lost)));
+            let verdict = forward::write_reply(id, result.unwrap_or(Err(PeerError::Lost)));
             bytes += verdict.encoded_len();
             self.verdicts.push(verdict);
         }

@@ -61,7 +61,9 @@ async fn every_request_and_reply_kind_round_trips() {
         match tag {
             0 => assert_eq!(
                 result,
-                Ok(ReplicaReply::Stored { replaced: Some(RecordSummary::of(&record, Hlc::ZERO)) })
+                Ok(ReplicaReply::Stored {
+                    replaced: Some(RecordSummary::from_record(&record, Hlc::ZERO))
+                })
             ),
             1 => assert_eq!(
                 result,

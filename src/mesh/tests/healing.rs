@@ -81,7 +81,7 @@ async fn failures_return_distinct_errors() {
     assert!(is_protocol_error(&send(digests()).await), "an invalid reply");
 
     two.calls.lock().clear();
-    let mixed = vec![Span::chunk(1), Span::of_slot(Slot(1))];
+    let mixed = vec![Span::chunk(1), Span::from_slot(Slot(1))];
     let invalid =
         PeerRequest::GetChunkHash { epoch: Epoch(3), left_out: SlotSet::NONE, spans: mixed };
     assert!(is_protocol_error(&send(invalid).await), "an invalid request");

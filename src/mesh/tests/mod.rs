@@ -218,7 +218,7 @@ impl Node {
                 floor: Floor::default(),
             },
             ReplicaRequest::Write { key, record } => {
-                let seen = RecordSummary::of(&record, Hlc::ZERO);
+                let seen = RecordSummary::from_record(&record, Hlc::ZERO);
                 self.records.lock().insert(key, record);
                 ReplicaReply::Stored { replaced: Some(seen) }
             }

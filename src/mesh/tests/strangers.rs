@@ -5,7 +5,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::*;
 use crate::mesh::wire::proto::{self, mesh_client::MeshClient, reply, request};
-use crate::mesh::wire::{header, status};
+use crate::mesh::wire::{status, write_header};
 
 /// Sends messages on one stream, keeps it open and returns the replies.
 async fn exchange(
@@ -42,7 +42,7 @@ fn get(id: u64, key: &'static [u8]) -> proto::Request {
 
 fn message(from: &Node, to: u128, requests: Vec<proto::Request>) -> proto::Requests {
     proto::Requests {
-        header: Some(header(&from.header, Some(instance(to)))),
+        header: Some(write_header(&from.header, Some(instance(to)))),
         requests,
         ..Default::default()
     }
@@ -92,7 +92,7 @@ async fn rejected_message_ends_stream_with_reason() {
     assert!(next(&mut replies).await.unwrap().replies.is_empty(), "the greeting");
     let refusal = next(&mut replies).await.unwrap_err();
     assert_eq!(
-        (refusal.code(), status::error(&refusal)),
+        (refusal.code(), status::to_peer_error(&refusal)),
         (Code::FailedPrecondition, PeerError::WrongRecipient)
     );
     assert_eq!(two.requests.load(Ordering::SeqCst), 0);
@@ -104,6 +104,6 @@ async fn message_without_header_ends_stream() {
     let server = TestServer::start(&two, None);
     let bare = proto::Requests { header: None, requests: vec![get(1, b"k")], ..Default::default() };
     let refusal = next(&mut exchange(&server, vec![bare]).await).await.unwrap_err();
-    assert!(matches!(status::error(&refusal), PeerError::Protocol(_)));
+    assert!(matches!(status::to_peer_error(&refusal), PeerError::Protocol(_)));
     assert_eq!(two.requests.load(Ordering::SeqCst), 0);
 }

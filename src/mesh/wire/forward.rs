@@ -11,11 +11,14 @@ pub(in crate::mesh) fn read_request(
     request.ok_or("the proposal is missing")?.read()
 }
 
-pub(in crate::mesh) fn reply(id: u64, result: Result<PeerReply, PeerError>) -> proto::Forwarded {
-    match result.and_then(|reply| proto::ProposeReply::write(reply).map_err(lost)) {
+pub(in crate::mesh) fn write_reply(
+    id: u64,
+    result: Result<PeerReply, PeerError>,
+) -> proto::Forwarded {
+    match result.and_then(|reply| proto::ProposeReply::write(reply).map_err(invalid_reply_error)) {
         Ok(reply) => proto::Forwarded { id, reply: Some(reply), code: 0, detail: String::new() },
         Err(error) => {
-            let status = status::status(error);
+            let status = status::to_status(error);
             let code = status.code() as i32;
             let detail = status.message().to_owned();
             proto::Forwarded { id, reply: None, code, detail }
@@ -25,13 +28,13 @@ pub(in crate::mesh) fn reply(id: u64, result: Result<PeerReply, PeerError>) -> p
 
 pub(in crate::mesh) fn read_reply(wire: proto::Forwarded) -> Result<PeerReply, PeerError> {
     match wire.reply {
-        Some(reply) => reply.read().map_err(lost),
-        None => Err(status::error(&Status::new(Code::from_i32(wire.code), wire.detail))),
+        Some(reply) => reply.read().map_err(invalid_reply_error),
+        None => Err(status::to_peer_error(&Status::new(Code::from_i32(wire.code), wire.detail))),
     }
 }
 
 /// Even an invalid reply shows that the proposal was handled, so its outcome is unknown.
-fn lost(error: Malformed) -> PeerError {
+fn invalid_reply_error(error: Malformed) -> PeerError {
     tracing::warn!(%error, "the reply to a proposal is invalid");
     PeerError::Lost
 }

@@ -14,7 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::Malformed;
 use super::proto::{self, chunk_state, converge_request};
-use super::register::{read_register, register};
+use super::register::{read_register, write_register};
 use super::value::{
     CallMessage, WireValue, calls, enumeration, message, read, replica_replies, values,
     wrong_call_error,
@@ -23,7 +23,7 @@ use super::value::{
 // ----------------------------------------------------------------------------------------- digests
 
 message!(proto::ChunkHashReply { left_out, digests, ..Default::default() } = ChunkHashes);
-values! { u32 = Span: span, read_span; }
+values! { u32 = Span: write_span, read_span; }
 
 calls! {
     ChunkHashRequest { epoch, left_out, spans } =
@@ -55,7 +55,7 @@ pub(super) fn check_hashes(spans: &[Span], hashes: &ChunkHashes) -> Result<(), M
 
 /// Encodes a span as a marker bit followed by its hex digits, so the highest set bit gives its
 /// length.
-fn span(span: Span) -> u32 {
+fn write_span(span: Span) -> u32 {
     1 << (4 * span.digits()) | u32::from(span.bits())
 }
 
@@ -144,7 +144,7 @@ impl CallMessage for proto::RangeRequest {
         if !held.is_sorted_by_key(|entry| entry.token) {
             return Err("the entries are not in order".into());
         }
-        if held.iter().any(|entry| leaves.binary_search(&Leaf::of(entry.token)).is_err()) {
+        if held.iter().any(|entry| leaves.binary_search(&Leaf::from_token(entry.token)).is_err()) {
             return Err("an entry is outside the requested leaves".into());
         }
 
@@ -269,7 +269,7 @@ pub(super) fn check_page(
 impl WireValue<proto::SlotEntry> for SlotEntry {
     fn into_wire(self) -> proto::SlotEntry {
         let (key, record, state) = self;
-        let register = state.map(|state| register(state, record.as_ref()));
+        let register = state.map(|state| write_register(state, record.as_ref()));
         proto::SlotEntry { key: key.into_wire(), record: record.into_wire(), register }
     }
 

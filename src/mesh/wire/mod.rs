@@ -66,7 +66,7 @@ message!(proto::Header { cluster, node, instance, to_instance, hlc, wall_ms, mar
     (Header { cluster, node, instance, hlc, wall_ms, mark, known_mark }, to_instance));
 
 /// Encodes a header addressed to the instance `to`, or to any instance if that is `None`.
-pub(super) fn header(header: &Header, to: Option<InstanceId>) -> proto::Header {
+pub(super) fn write_header(header: &Header, to: Option<InstanceId>) -> proto::Header {
     (*header, to).into_wire()
 }
 

@@ -45,7 +45,7 @@ impl CallMessage for proto::ProposeRequest {
             idempotency: idempotency.into_wire(),
             timeout_ms,
             ttl_ms: ttl.map_or(0, Ttl::ms),
-            trace: trace.as_deref().map(replica::trace),
+            trace: trace.as_deref().map(replica::write_trace),
             wants_steps,
             followers: followers.into_iter().map(write_follower).collect::<Result<_, _>>()?,
             update: update.into_wire(),
@@ -116,7 +116,7 @@ fn read_edit(
         Some(Content::Tombstone) if ttl.is_some() => {
             return Err("the proposal has a time to live without a value".into());
         }
-        Some(content) => Edit::Write(NewContent::of(content, ttl)),
+        Some(content) => Edit::Write(NewContent::from_content(content, ttl)),
     })
 }
 
@@ -278,7 +278,7 @@ values! {
         |verdict: Verdict| proto::ProposeReply { verdict: verdict.into_wire(), ..Default::default() },
         |wire: proto::ProposeReply| read_verdict(wire.verdict).map(|verdict| *verdict);
     String = TraceStepKind: |kind: TraceStepKind| kind.as_str().to_owned(),
-        |name: String| Ok(TraceStepKind::named(&name));
+        |name: String| Ok(TraceStepKind::from_name(&name));
 }
 message!(proto::TraceStep { at_us, node, kind, peer, label, detail } = TraceStep);
 calls! {

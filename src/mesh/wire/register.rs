@@ -90,7 +90,8 @@ fn is_stored_record(state: &Accepted, stored: Option<&Record>) -> bool {
 
 impl WireValue<proto::Promise> for Promise {
     fn into_wire(self) -> proto::Promise {
-        let accepted = self.accepted.map(|state| accepted_with_record(state, self.record.as_ref()));
+        let accepted =
+            self.accepted.map(|state| write_accepted_with_record(state, self.record.as_ref()));
         let results = Some(self.results).filter(|found| *found != FoundResults::default());
         let record = self.record.into_wire();
         let floor = self.floor.into_wire();
@@ -109,8 +110,8 @@ impl WireValue<proto::Promise> for Promise {
     }
 }
 
-pub(super) fn register(register: Register, stored: Option<&Record>) -> proto::Register {
-    let accepted = register.accepted.map(|state| accepted_with_record(state, stored));
+pub(super) fn write_register(register: Register, stored: Option<&Record>) -> proto::Register {
+    let accepted = register.accepted.map(|state| write_accepted_with_record(state, stored));
     proto::Register { promised: register.promised.into_wire(), accepted }
 }
 
@@ -124,7 +125,7 @@ pub(super) fn read_register(
 }
 
 /// Encodes an accepted state, omitting its record if that equals `stored`.
-fn accepted_with_record(mut state: Accepted, stored: Option<&Record>) -> proto::Accepted {
+fn write_accepted_with_record(mut state: Accepted, stored: Option<&Record>) -> proto::Accepted {
     let as_stored = is_stored_record(&state, stored);
     if as_stored {
         state.record = None;

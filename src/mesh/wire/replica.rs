@@ -18,7 +18,7 @@ use super::value::{WireValue, convert, oneof, read};
 
 /// Encodes a request, whose reply will carry the same ID. The deadline is not sent, because it is
 /// only meaningful on this node's clock.
-pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
+pub(in crate::mesh) fn write_request(id: u64, call: ReplicaCall) -> proto::Request {
     use request::Request;
 
     let mut results_of = Vec::new();
@@ -58,7 +58,7 @@ pub(in crate::mesh) fn request(id: u64, call: ReplicaCall) -> proto::Request {
         request: Some(request),
         is_background: call.kind.is_background(),
         is_read_repair: call.kind == CallKind::ReadRepair,
-        trace: call.trace.as_deref().map(trace),
+        trace: call.trace.as_deref().map(write_trace),
         results_of,
     }
 }
@@ -119,7 +119,7 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
     })
 }
 
-pub(super) fn trace(trace: &Trace) -> proto::Trace {
+pub(super) fn write_trace(trace: &Trace) -> proto::Trace {
     let traceparent = trace.traceparent().unwrap_or_default().to_owned();
     proto::Trace { request_id: trace.request_id().to_owned(), traceparent }
 }
@@ -147,7 +147,7 @@ oneof!(reply::Reply = ReplicaResult {
 });
 
 /// Encodes the reply to the request with this ID.
-pub(in crate::mesh) fn reply(
+pub(in crate::mesh) fn write_reply(
     id: u64,
     result: ReplicaResult,
     topologies: &mut LastTopology,

@@ -31,23 +31,25 @@ const NUMBER_IN_USE: &str = "number-in-use";
 const NUMBER_IN_USE_TEXT: &str = "lives as instance";
 
 /// Returns the status that a server sends for an error.
-pub(in crate::mesh) fn status(error: PeerError) -> Status {
+pub(in crate::mesh) fn to_status(error: PeerError) -> Status {
     match error {
-        PeerError::WrongRecipient => refusal(WRONG_RECIPIENT, error.to_string()),
+        PeerError::WrongRecipient => refusal_status(WRONG_RECIPIENT, error.to_string()),
         PeerError::ForeignCluster(cluster) => {
-            let mut status = refusal(FOREIGN_CLUSTER, error.to_string());
+            let mut status = refusal_status(FOREIGN_CLUSTER, error.to_string());
             // A UUID is printable ASCII, so the conversion cannot fail.
             if let Ok(cluster) = MetadataValue::try_from(cluster.to_string()) {
                 status.metadata_mut().insert(CLUSTER_HEADER, cluster);
             }
             status
         }
-        PeerError::Refused(reason) => refusal(REFUSED, reason),
-        PeerError::NumberInUse(reason) => refusal(NUMBER_IN_USE, reason),
+        PeerError::Refused(reason) => refusal_status(REFUSED, reason),
+        PeerError::NumberInUse(reason) => refusal_status(NUMBER_IN_USE, reason),
         PeerError::Protocol(detail) => Status::invalid_argument(detail),
         PeerError::Overloaded => Status::resource_exhausted(error.to_string()),
         PeerError::TimedOut => Status::deadline_exceeded(error.to_string()),
-        PeerError::Unreachable | PeerError::Untrusted(_) => refusal(REFUSED, error.to_string()),
+        PeerError::Unreachable | PeerError::Untrusted(_) => {
+            refusal_status(REFUSED, error.to_string())
+        }
         PeerError::Lost => Status::aborted(error.to_string()),
     }
 }
@@ -56,25 +58,25 @@ pub(in crate::mesh) fn status(error: PeerError) -> Status {
 /// own cluster ID, since from the caller's point of view we are the foreign cluster.
 pub(in crate::mesh) fn not_admitted(error: PeerError, handler: &dyn PeerHandler) -> Status {
     match (error, handler.header(None).cluster) {
-        (PeerError::ForeignCluster(_), Some(ours)) => status(PeerError::ForeignCluster(ours)),
-        (error, _) => status(error),
+        (PeerError::ForeignCluster(_), Some(ours)) => to_status(PeerError::ForeignCluster(ours)),
+        (error, _) => to_status(error),
     }
 }
 
 impl From<Malformed> for Status {
     fn from(malformed: Malformed) -> Self {
-        status(malformed.into())
+        to_status(malformed.into())
     }
 }
 
-fn refusal(reason: &'static str, text: String) -> Status {
+fn refusal_status(reason: &'static str, text: String) -> Status {
     let mut status = Status::failed_precondition(text);
     status.metadata_mut().insert(REFUSAL_HEADER, MetadataValue::from_static(reason));
     status
 }
 
 /// Converts a received status to an error.
-pub(in crate::mesh) fn error(status: &Status) -> PeerError {
+pub(in crate::mesh) fn to_peer_error(status: &Status) -> PeerError {
     if status.source().is_some() {
         return connection_error(status);
     }

@@ -102,7 +102,7 @@ impl AccessTokens {
             if let Err(error) = self.save_and_unmark().await {
                 log::debug!(%error, "cannot save the list of access tokens");
             }
-            sleep(self.parts.jittered(SYNC_INTERVAL)).await;
+            sleep(self.parts.with_jitter(SYNC_INTERVAL)).await;
 
             let other_members = self.other_members();
             let index = self.parts.entropy.below(other_members.len() as u64) as usize;

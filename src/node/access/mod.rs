@@ -101,7 +101,7 @@ impl AccessTokens {
             state.list.check_token(token, state.complete_for, now_ms)?
         };
         if is_unlisted {
-            self.merge(AccessEntries::of(token.clone(), false));
+            self.merge(AccessEntries::single(token.clone(), false));
         }
         Ok(())
     }
@@ -138,7 +138,7 @@ impl AccessTokens {
     pub fn new_token(&self, name: String, grants: Grants, ttl: Option<Ttl>) -> AccessToken {
         let now_ms = self.parts.clock.wall_ms();
         AccessToken {
-            id: AccessId::of(self.parts.entropy.uuid()),
+            id: AccessId::from_random(self.parts.entropy.uuid()),
             name,
             created: now_ms / 1000,
             expires: ttl.map(|ttl| now_ms.saturating_add(ttl.ms()).div_ceil(1000)),
@@ -167,7 +167,7 @@ impl AccessTokens {
 
         let now_ms = self.parts.clock.wall_ms();
         self.state.lock().list.check_capacity(&token, now_ms).map_err(AccessError::Full)?;
-        self.merge(AccessEntries::of(token.clone(), false));
+        self.merge(AccessEntries::single(token.clone(), false));
 
         let informed = self.replicate(self.entry(&token.id)).await;
         if informed.members.is_empty() { Err(AccessError::NotListed(informed)) } else { Ok(token) }

@@ -37,7 +37,7 @@ use a3_ports::Clock;
 use a3_ports::metrics::{self, Gauge};
 use a3_protocol::peers::median_clock::{Median, MedianClock, MedianTime, WALL_MS_CEILING};
 use a3_protocol::peers::timeline::Timeline;
-use a3_protocol::replica::too_far_ahead;
+use a3_protocol::replica::is_too_far_ahead;
 use a3_types::{Epoch, Hlc, HybridClock, NodeNum};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -260,7 +260,8 @@ impl NodeClock {
     fn is_too_far_ahead(&self, timestamp: Hlc, state: &mut ClockState) -> bool {
         // Most timestamps are not ahead at all, so avoid computing the median for them.
         timestamp > state.hybrid.now(0)
-            && too_far_ahead(timestamp, self.reading(state).latest.ms(), self.skew_max_ms).is_some()
+            && is_too_far_ahead(timestamp, self.reading(state).latest.ms(), self.skew_max_ms)
+                .is_some()
     }
 
     /// Advances the hybrid clock to another node's timestamp, unless it is too far ahead.
@@ -365,7 +366,7 @@ impl NodeClock {
     pub fn hybrid_ahead_ms(&self) -> Option<u64> {
         let mut state = self.state.lock();
         let median = self.median(&mut state, self.wall_ms());
-        too_far_ahead(state.hybrid.now(0), median.later().ms(), self.skew_max_ms)
+        is_too_far_ahead(state.hybrid.now(0), median.later().ms(), self.skew_max_ms)
     }
 
     /// Returns the members whose clocks need to be sampled. The list is usually empty, and may

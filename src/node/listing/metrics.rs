@@ -8,7 +8,7 @@ use crate::kv::coordinator::metrics::{OPERATION_FAILURES, OPERATION_SECONDS};
 
 #[derive(Debug)]
 pub(super) struct Metrics {
-    seconds: Histogram,
+    duration_seconds: Histogram,
     failures: Counter,
 }
 
@@ -16,13 +16,13 @@ impl Metrics {
     pub(super) fn new() -> Self {
         let labels = [("operation", "list"), ("consistency", "quorum")];
         Self {
-            seconds: metrics::histogram(OPERATION_SECONDS, &labels),
+            duration_seconds: metrics::histogram(OPERATION_SECONDS, &labels),
             failures: metrics::counter(OPERATION_FAILURES, &labels),
         }
     }
 
     pub(super) fn record_page(&self, elapsed: Duration, failed: bool) {
-        self.seconds.record(elapsed.as_secs_f64());
+        self.duration_seconds.record(elapsed.as_secs_f64());
         if failed {
             self.failures.increment(1);
         }

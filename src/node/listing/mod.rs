@@ -115,7 +115,7 @@ impl Lister {
     /// # Errors
     /// A slot is unavailable and `partial` is false, or the deadline passes before any key is
     /// resolved.
-    pub async fn page(
+    pub async fn list_page(
         &self,
         request: ListRequest,
         deadline: Instant,
@@ -126,7 +126,7 @@ impl Lister {
         page
     }
 
-    /// Reads the huge value that [`Self::page`] omitted, if there is one.
+    /// Reads the huge value that [`Self::list_page`] omitted, if there is one.
     ///
     /// # Errors
     /// The read failed for a reason other than corruption.
@@ -142,7 +142,7 @@ impl Lister {
                 page.strict &= found.strict;
                 page.covered &= self.coverage_of(&key, &found) >= Coverage::Covered;
                 match found.record {
-                    Some(record) if found.live => Some(RecordInfo::of(&record, true)),
+                    Some(record) if found.live => Some(RecordInfo::from_record(&record, true)),
                     // The key was deleted or has expired since it was listed.
                     _ => return Ok(()),
                 }
@@ -256,7 +256,7 @@ impl Lister {
     ) -> Result<(Option<RecordInfo>, Coverage), ()> {
         let found = self.coordinator.read(quorum_read(&key, deadline)).await.map_err(|_| ())?;
         let coverage = self.coverage_of(&key, &found);
-        Ok((found.record.map(|record| RecordInfo::of(&record, true)), coverage))
+        Ok((found.record.map(|record| RecordInfo::from_record(&record, true)), coverage))
     }
 
     fn coverage_of(&self, key: &Key, found: &ReadResult) -> Coverage {
@@ -286,10 +286,10 @@ fn page_at_deadline(machine: ListingMachine) -> Result<KeyPage, ListingFailure> 
     Err(ListingFailure {
         kind: FailureKind::TimedOut,
         slots: SlotSet::NONE,
-        failed: machine.failed(),
+        failed: machine.failures(),
     })
 }
 
 fn listing_failure(machine: &ListingMachine, kind: FailureKind) -> ListingFailure {
-    ListingFailure { kind, slots: machine.missing(), failed: machine.failed() }
+    ListingFailure { kind, slots: machine.missing_slots(), failed: machine.failures() }
 }

@@ -133,7 +133,8 @@ impl Cluster {
             values: false,
             partial,
         };
-        let page = self.lister(ONE).page(request, Instant::now() + Duration::from_secs(1)).await?;
+        let page =
+            self.lister(ONE).list_page(request, Instant::now() + Duration::from_secs(1)).await?;
         Ok((page.items.iter().map(|item| item.key.to_string()).collect(), page))
     }
 }

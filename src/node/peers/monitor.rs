@@ -56,7 +56,7 @@ pub(crate) async fn run(parts: NodeParts) {
             .collect();
         reports.insert(parts.me, diagnosis.report(&measures, started_at.elapsed()));
 
-        let health_view = ClusterHealthView::of(parts.me, reports);
+        let health_view = ClusterHealthView::from_reports(parts.me, reports);
         log_changes(&parts, &parts.health.view(), &health_view);
         metrics.update(&parts, peers(), &health_view);
         parts.health.set_view(health_view, &reachable);
@@ -84,7 +84,7 @@ fn measure(parts: &NodeParts, members: &[Member]) -> Measurements {
 
 fn log_changes(parts: &NodeParts, old: &ClusterHealthView, new: &ClusterHealthView) {
     for &(node, degradation) in new.degraded() {
-        if !old.has(node, degradation) {
+        if !old.has_degradation(node, degradation) {
             let cause = degradation.describe(node);
             log::warn!("{cause}: {}", degradation.advice(node));
             parts.events.record(node, EventKind::Membership, format!("is degraded: {cause}"));
@@ -92,7 +92,7 @@ fn log_changes(parts: &NodeParts, old: &ClusterHealthView, new: &ClusterHealthVi
     }
 
     for &(node, degradation) in old.degraded() {
-        if !new.has(node, degradation) && parts.health.is_reachable(node) {
+        if !new.has_degradation(node, degradation) && parts.health.is_reachable(node) {
             log::info!(%node, cause = degradation.as_str(), "a member has recovered");
             let text = format!("has recovered ({})", degradation.as_str());
             parts.events.record(node, EventKind::Membership, text);
@@ -124,7 +124,7 @@ impl Metrics {
         health_view: &ClusterHealthView,
     ) {
         for (degradation, gauge) in &self.degradations {
-            gauge.set(f64::from(health_view.has(parts.me, *degradation)));
+            gauge.set(f64::from(health_view.has_degradation(parts.me, *degradation)));
         }
 
         for node in peers {
@@ -134,7 +134,7 @@ impl Metrics {
             });
             let round_trip_ms = parts.health.round_trip(node).ms().unwrap_or(0);
             gauges.round_trip.set(f64::from(round_trip_ms) / 1000.0);
-            gauges.slow.set(f64::from(health_view.has(node, Degradation::Slow)));
+            gauges.slow.set(f64::from(health_view.has_degradation(node, Degradation::Slow)));
         }
     }
 }

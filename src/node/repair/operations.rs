@@ -191,7 +191,7 @@ impl Operations {
         (view, progress)
     }
 
-    pub(crate) fn running(&self) -> usize {
+    pub(crate) fn running_count(&self) -> usize {
         self.0.lock().iter().filter(|o| o.outcome.is_none()).count()
     }
 
@@ -323,6 +323,6 @@ mod tests {
         );
         assert!(operations.view(Uuid::from_u128(150)).is_some());
         assert!(operations.view(Uuid::from_u128(1)).is_none());
-        assert_eq!(operations.running(), 1);
+        assert_eq!(operations.running_count(), 1);
     }
 }

@@ -42,7 +42,7 @@ impl Node {
         let gossiped = self.parts.directory.info(node);
         // Our own published info may be seconds old, so build a fresh one.
         let info = if node == self.identity.node {
-            gossiped.map(|info| Arc::new(self.self_report.info(info.stamp)))
+            gossiped.map(|info| Arc::new(self.self_report.node_info(info.stamp)))
         } else {
             gossiped
         };
@@ -99,14 +99,14 @@ impl Node {
             self.parts.member_states(members, |node| !self.parts.health.is_reachable(node));
         let serves = |node: NodeNum| !down.contains(&node) && !not_ready.contains(&node);
 
-        let slots = SlotCounts::of(&ring, serves);
+        let slots = SlotCounts::from_ring(&ring, serves);
         let health_view = self.parts.health.view();
 
         // A degraded member may still be able to serve a request, but not within its timeout.
         let limit = |node| {
             if serves(node) { Ability::allowed_by_topology(node, &ring) } else { Ability::Nothing }
         };
-        let eventual_ability = |node| Ability::of(node, &health_view).min(limit(node));
+        let eventual_ability = |node| Ability::for_node(node, &health_view).min(limit(node));
         let timely_ability = |node| Ability::unless_slow(node, &health_view).min(limit(node));
 
         let placements = || Slot::all().map(|slot| ring.placement(slot));
@@ -193,7 +193,7 @@ impl Node {
 
     /// Returns the events numbered above `after`, oldest first. Pass 0 for all retained events.
     pub fn events(&self, after: u64) -> Vec<Event> {
-        self.parts.events.after(after)
+        self.parts.events.events_after(after)
     }
 
     /// Logs an event about this node.
@@ -251,7 +251,7 @@ struct SlotCounts {
 }
 
 impl SlotCounts {
-    fn of(ring: &Ring, serves: impl Fn(NodeNum) -> bool) -> Self {
+    fn from_ring(ring: &Ring, serves: impl Fn(NodeNum) -> bool) -> Self {
         let mut counts = Self::default();
         for slot in Slot::all() {
             match ring.placement(slot).health(&serves) {

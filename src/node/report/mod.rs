@@ -137,7 +137,7 @@ pub struct RingView {
 impl RingView {
     /// Evaluates how well the replicas are spread across members and zones.
     pub fn spread(&self) -> Spread {
-        Spread::of(&self.topology)
+        Spread::from_topology(&self.topology)
     }
 }
 

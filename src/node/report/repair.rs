@@ -45,8 +45,8 @@ impl Node {
     /// See [`RepairRefused`]. Nothing was started.
     pub fn repair(&self, request: RepairRequest) -> Result<OperationView, RepairRefused> {
         let ring = self.parts.routing.ring().ok_or(RepairRefused::NoCluster)?;
-        let peers = self.anti_entropy.partners(&ring);
-        if self.operations.running() >= REPAIRS_MAX {
+        let peers = self.anti_entropy.repair_peers(&ring);
+        if self.operations.running_count() >= REPAIRS_MAX {
             return Err(RepairRefused::TooMany);
         }
 

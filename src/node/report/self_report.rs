@@ -91,7 +91,7 @@ impl SelfReport {
 
         loop {
             tick.tick().await;
-            let requests = self.coordinator.requests();
+            let requests = self.coordinator.request_count();
             let before = self.last_request_count.swap(requests, Ordering::Relaxed);
             self.requests_per_second.store(requests - before, Ordering::Relaxed);
 
@@ -101,7 +101,7 @@ impl SelfReport {
     }
 
     /// Builds the status report that gossip spreads, labeled with the version `stamp`.
-    pub fn info(&self, stamp: InfoVersion) -> NodeInfo {
+    pub fn node_info(&self, stamp: InfoVersion) -> NodeInfo {
         let totals = self.parts.store.totals();
         let hints = self.parts.store.hint_totals();
 

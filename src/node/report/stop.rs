@@ -41,7 +41,7 @@ impl MemberReports {
 
     fn ability(&self, node: NodeNum) -> Ability {
         let is_serving = self.infos.get(&node).is_some_and(|info| info.state == NodeState::Serving);
-        if is_serving && !self.health_view.has(node, Degradation::Unreached) {
+        if is_serving && !self.health_view.has_degradation(node, Degradation::Unreached) {
             Ability::unless_slow(node, &self.health_view)
         } else {
             Ability::Nothing
@@ -62,7 +62,7 @@ impl Node {
         topology.member(stopping)?;
 
         let reports = self.collect_reports(&topology.members).await;
-        let cost = StopCost::of(&ring, stopping, |node| reports.ability(node));
+        let cost = StopCost::compute(&ring, stopping, |node| reports.ability(node));
         let others = || topology.members.iter().map(|m| m.node).filter(|node| *node != stopping);
 
         let mut reasons = Vec::new();
@@ -99,13 +99,13 @@ impl Node {
             replies.into_iter().flatten().map(|info| (info.stamp.node, info)).collect();
 
         let health_reports = infos.iter().map(|(node, info)| (*node, info.health.clone()));
-        let health_view = ClusterHealthView::of(self.parts.me, health_reports.collect());
+        let health_view = ClusterHealthView::from_reports(self.parts.me, health_reports.collect());
         MemberReports { infos, health_view }
     }
 
     async fn fetch_current_info(&self, node: NodeNum) -> Option<NodeInfo> {
         if node == self.parts.me {
-            return Some(self.self_report.info(self.parts.directory.info(node)?.stamp));
+            return Some(self.self_report.node_info(self.parts.directory.info(node)?.stamp));
         }
         self.parts.fetch_info(node, REPLY_TIMEOUT).await
     }

@@ -36,7 +36,7 @@ impl MemberDirectory {
     }
 
     /// Returns all known members, including this node once it has started gossiping.
-    pub fn all(&self) -> BTreeMap<NodeNum, MemberEntry> {
+    pub fn entries(&self) -> BTreeMap<NodeNum, MemberEntry> {
         self.0.read().clone()
     }
 

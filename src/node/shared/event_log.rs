@@ -63,7 +63,7 @@ impl EventLog {
     }
 
     /// Returns the retained events after event `number`, oldest first. Pass 0 to get all of them.
-    pub fn after(&self, number: u64) -> Vec<Event> {
+    pub fn events_after(&self, number: u64) -> Vec<Event> {
         let buffer = self.buffer.lock();
         let first = buffer.events.partition_point(|event| event.number <= number);
         buffer.events.range(first..).cloned().collect()
@@ -135,22 +135,22 @@ mod tests {
             events.record(N1, EventKind::Repair, format!("did {n}"));
         }
 
-        let all = events.after(0);
+        let all = events.events_after(0);
         assert_eq!((all.len(), all[0].number, all[999].number), (EVENTS_MAX, 201, 1_200));
         assert_eq!(all[0].text, "did 201");
         assert_eq!(
-            events.after(1_198).iter().map(|e| e.number).collect::<Vec<_>>(),
+            events.events_after(1_198).iter().map(|e| e.number).collect::<Vec<_>>(),
             [1_199, 1_200]
         );
-        assert!(events.after(1_200).is_empty());
-        assert!(events.after(u64::MAX).is_empty());
+        assert!(events.events_after(1_200).is_empty());
+        assert!(events.events_after(u64::MAX).is_empty());
     }
 
     #[test]
     fn repeated_event_is_logged_once_until_the_state_changes() {
         let wall = FakeClock::at(0);
         let events = EventLog::new(wall.clone());
-        let count = || events.after(0).len();
+        let count = || events.events_after(0).len();
 
         for _ in 0..3 {
             events.record(N2, EventKind::Membership, "is down");
@@ -167,7 +167,7 @@ mod tests {
 
         wall.set(DEDUPLICATION_WINDOW_MS);
         events.record(N2, EventKind::Membership, "is down");
-        assert_eq!(events.after(5).last().map(|e| e.at_ms), Some(DEDUPLICATION_WINDOW_MS));
+        assert_eq!(events.events_after(5).last().map(|e| e.at_ms), Some(DEDUPLICATION_WINDOW_MS));
     }
 
     #[test]

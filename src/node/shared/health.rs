@@ -126,13 +126,14 @@ impl PeerHealthTable {
     /// Replaces the health view. `peers` are the other members that are reachable.
     pub(crate) fn set_view(&self, view: ClusterHealthView, peers: &[NodeNum]) {
         for (node, entry) in self.entries.lock().iter_mut() {
-            entry.health.set_slow(view.has(*node, Degradation::Slow));
+            entry.health.set_slow(view.has_degradation(*node, Degradation::Slow));
         }
         if let Some(shortest) = peers.iter().map(|node| self.timeout(*node)).min() {
             self.shortest_timeout_us.store(shortest.as_micros() as u64, Ordering::Relaxed);
         }
 
-        self.is_frozen.store(view.has(self.me, Degradation::DiskFrozen), Ordering::Relaxed);
+        self.is_frozen
+            .store(view.has_degradation(self.me, Degradation::DiskFrozen), Ordering::Relaxed);
         *self.view.write() = Arc::new(view);
     }
 
@@ -206,8 +207,8 @@ impl PeerHealthTable {
     pub fn set_liveness(&self, node: NodeNum, liveness: Liveness) {
         // If no peer can reach this node, it receives no gossip and would consider everyone down.
         // In that case, rely on replies alone.
-        let is_down =
-            liveness == Liveness::Down && !self.view().has(self.me, Degradation::Unreached);
+        let is_down = liveness == Liveness::Down
+            && !self.view().has_degradation(self.me, Degradation::Unreached);
 
         let mut entries = self.entries.lock();
         let entry = entries.entry(node).or_default();
@@ -246,7 +247,7 @@ impl PeerHealthTable {
     }
 
     fn record_recovery(&self, node: NodeNum) {
-        self.recoveries.change(|returns| *returns.entry(node).or_default() += 1);
+        self.recoveries.modify(|returns| *returns.entry(node).or_default() += 1);
     }
 
     fn now_us(&self) -> u64 {

@@ -29,7 +29,7 @@ impl<T: Clone> Latest<T> {
         self.0.state.lock().value.clone()
     }
 
-    pub fn change(&self, change: impl FnOnce(&mut T)) {
+    pub fn modify(&self, change: impl FnOnce(&mut T)) {
         {
             let mut state = self.0.state.lock();
             change(&mut state.value);
@@ -87,13 +87,13 @@ mod tests {
         let mut follower = latest.follow();
         assert_eq!(follower.changed().now_or_never(), None);
 
-        latest.change(|value| *value = 1);
-        latest.change(|value| *value += 1);
+        latest.modify(|value| *value = 1);
+        latest.modify(|value| *value += 1);
         assert_eq!(follower.changed().now_or_never(), Some(()));
         assert_eq!(follower.changed().now_or_never(), None);
         assert_eq!((follower.get(), latest.get()), (2, 2));
 
-        latest.change(|value| *value = 3);
+        latest.modify(|value| *value = 3);
         assert_eq!((follower.get(), follower.changed().now_or_never()), (3, None), "it was seen");
     }
 
@@ -112,7 +112,7 @@ mod tests {
         }
         yield_now().await;
 
-        latest.change(|_| {});
+        latest.modify(|_| {});
         while woken.lock().len() < 50 {
             yield_now().await;
         }

@@ -40,7 +40,7 @@ impl MissedSlots {
     pub(crate) fn check(&self, topology: &Topology, store: &dyn Store) -> MissedFloors {
         let mut state = self.state.write();
         let missed =
-            state.reported.missed(topology, store.identity().node, |slot| store.floor(slot));
+            state.reported.missed_floors(topology, store.identity().node, |slot| store.floor(slot));
         state.cached = Some((topology.epoch, missed.slots));
         missed
     }

@@ -120,7 +120,7 @@ impl Routing {
         let epoch = topology.epoch;
         *newest = Some(NewestTopology { ring: Arc::new(Ring::new(topology)), is_fenced });
         drop(newest);
-        self.epoch.change(|current| *current = epoch);
+        self.epoch.modify(|current| *current = epoch);
     }
 
     /// Saves a newer topology of this node's cluster, sets the addresses of its new instances, and

@@ -15,7 +15,7 @@ const WORK_TO_PAUSE_RATIO: u32 = 2;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 pub(crate) struct BackgroundThrottle<'a> {
-    served: &'a ClientRequestCount,
+    client_requests: &'a ClientRequestCount,
     /// The number of served requests at the end of the previous step.
     previous_count: u64,
     started_at: Instant,
@@ -26,7 +26,7 @@ pub(crate) struct BackgroundThrottle<'a> {
 impl<'a> BackgroundThrottle<'a> {
     pub(crate) fn new(served: &'a ClientRequestCount) -> Self {
         Self {
-            served,
+            client_requests: served,
             previous_count: served.total(),
             started_at: Instant::now(),
             peer_has_clients: false,
@@ -40,7 +40,7 @@ impl<'a> BackgroundThrottle<'a> {
 
     /// Finishes a step, and pauses if there was client traffic during it.
     pub(crate) async fn finish_step(&mut self) {
-        let served = self.served.total();
+        let served = self.client_requests.total();
         if self.peer_has_clients || served != self.previous_count {
             sleep((self.started_at.elapsed() / WORK_TO_PAUSE_RATIO).min(PAUSE_MAX)).await;
         }

@@ -79,9 +79,9 @@ pub(crate) fn recorder() -> Option<Arc<Recorder>> {
 }
 
 /// Records a decision, if the request has a recorder.
-pub(crate) fn note(label: &str, detail: &str) {
+pub(crate) fn record_note(label: &str, detail: &str) {
     if let Some(recorder) = recorder() {
-        recorder.note(label, detail);
+        recorder.record_note(label, detail);
     }
 }
 

@@ -55,7 +55,7 @@ impl Recorder {
     }
 
     /// Records the response to the client, even if the recording is full.
-    pub fn respond(&self, status: u16, detail: &str) {
+    pub fn record_response(&self, status: u16, detail: &str) {
         let step = self.step(TraceStepKind::Response, None, &format!("response {status}"), detail);
         let mut recorded = self.recording.0.lock();
         recorded.status = Some(status);
@@ -63,7 +63,7 @@ impl Recorder {
     }
 
     /// Records a decision that this node made.
-    pub(crate) fn note(&self, label: &str, detail: &str) {
+    pub(crate) fn record_note(&self, label: &str, detail: &str) {
         self.push(self.step(TraceStepKind::Note, None, label, detail));
     }
 
@@ -153,9 +153,9 @@ mod tests {
         let recording = recorder.recording();
 
         for _ in 0..TRACE_STEPS_MAX + 5 {
-            recorder.note("read", &"é".repeat(TRACE_TEXT_CHARS_MAX + 1));
+            recorder.record_note("read", &"é".repeat(TRACE_TEXT_CHARS_MAX + 1));
         }
-        recorder.respond(200, "");
+        recorder.record_response(200, "");
         assert!(!recording.read().is_complete);
 
         drop(recorder);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::feed::{Feed, FeedEnd, Progress, Subscription};
 use super::memory::CountGuard;
-use super::own_reader::{Handover, Overlap, OwnReader};
+use super::own_reader::{DedicatedReader, Handover, Overlap};
 use super::{Cursor, WatchEnd, WatchError, WatchUpdate, Watches};
 
 /// A watch is closed if its replacement reader cannot start within this time.
@@ -37,7 +37,7 @@ pub struct ActiveWatch {
 }
 
 impl ActiveWatch {
-    pub(super) async fn begin(
+    pub(super) async fn start(
         watches: &Arc<Watches>,
         client: &str,
         prefix: Bytes,
@@ -45,9 +45,9 @@ impl ActiveWatch {
         deadline: Instant,
     ) -> Result<Self, WatchError> {
         let _open_guard = watches.open_watches.enter();
-        let reader = OwnReader::begin(watches, client, &prefix, cursor, deadline).await?;
+        let reader = DedicatedReader::start(watches, client, &prefix, cursor, deadline).await?;
 
-        let feed = Feed::new(Progress::at(reader.start_cursor.clone()), None);
+        let feed = Feed::new(Progress::from_cursor(reader.start_cursor.clone()), None);
         let cursor = feed.cursor();
         let subscription = feed.subscribe(&prefix);
         let (sender, handover) = oneshot::channel();
@@ -110,7 +110,7 @@ impl ActiveWatch {
 
     /// Starts a new dedicated reader at the current cursor.
     fn resume(&mut self) -> Subscription {
-        let feed = Feed::new(Progress::at(Cursor::clone(&self.cursor)), None);
+        let feed = Feed::new(Progress::from_cursor(Cursor::clone(&self.cursor)), None);
         let subscription = feed.subscribe(&self.prefix);
         let (sender, handover) = oneshot::channel();
         self.handover = handover;
@@ -121,7 +121,8 @@ impl ActiveWatch {
         self.watches.parts.spawn.spawn(Box::pin(async move {
             let cursor = feed.cursor();
             let deadline = Instant::now() + RESUME_TIMEOUT;
-            match OwnReader::begin(&watches, &client, &prefix, Some(&cursor), deadline).await {
+            match DedicatedReader::start(&watches, &client, &prefix, Some(&cursor), deadline).await
+            {
                 Ok(reader) => Box::pin(reader.run(feed, sender)).await,
                 Err(WatchError::Gone(gone)) => feed.end(FeedEnd::Final(WatchEnd::Gone(gone))),
                 Err(_) => feed.end(FeedEnd::Final(WatchEnd::Stalled)),

@@ -40,7 +40,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn at(cursor: Cursor) -> Self {
+    pub(super) fn from_cursor(cursor: Cursor) -> Self {
         Self { cursor: Arc::new(cursor), busy_members: Vec::new(), reports: 0 }
     }
 }
@@ -169,7 +169,7 @@ impl Feed {
     }
 
     /// Waits until the sole subscriber has read all changes, and then frees them.
-    pub(super) async fn drained(&self) {
+    pub(super) async fn wait_until_drained(&self) {
         while self.state.lock().inboxes().any(|inbox| !inbox.unread.lock().is_empty()) {
             self.wake_reader.notified().await;
         }
@@ -177,7 +177,7 @@ impl Feed {
     }
 
     /// Waits until the sole subscriber has unsubscribed.
-    pub(super) async fn unused(&self) {
+    pub(super) async fn wait_until_unused(&self) {
         while self.is_used() {
             self.wake_reader.notified().await;
         }

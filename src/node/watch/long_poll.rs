@@ -70,7 +70,7 @@ impl Watches {
                     // A watch reports only later changes, so read the key again once it is active.
                     let start_deadline = deadline.min(Instant::now() + timeout);
                     let filter = WatchFilter::One(key.clone());
-                    reader = LogReader::begin(self, filter, POLL_TIMEOUT, None, start_deadline)
+                    reader = LogReader::start(self, filter, POLL_TIMEOUT, None, start_deadline)
                         .await
                         .ok();
                     if reader.is_none() {

@@ -22,14 +22,14 @@ const REPORTED_BYTES_MIN: usize = 64 * 1024;
 const REQUEST_BYTES: usize = 2 * 1024;
 
 // How the budget is divided, in sixteenths.
-const LOG_PART: usize = 6;
-const READERS_PART: usize = 4;
-const FEED_PART: usize = 3;
-const REPORTED_PART: usize = 2;
-const REQUESTS_PART: usize = 1;
+const LOG_SHARE: usize = 6;
+const READERS_SHARE: usize = 4;
+const FEED_SHARE: usize = 3;
+const REPORTED_SHARE: usize = 2;
+const REQUESTS_SHARE: usize = 1;
 
 pub(super) struct WatchMemory {
-    sixteenth: usize,
+    unit_bytes: usize,
     /// One permit per byte that is available to dedicated readers.
     readers: Arc<Semaphore>,
     /// One permit per byte of extra memory that readers may use to remember reported versions.
@@ -60,27 +60,27 @@ impl WatchMemory {
     pub(super) fn new(bytes: usize) -> Self {
         let sixteenth = bytes.clamp(WATCH_BYTES_MIN, WATCH_BYTES_MAX) / 16;
         Self {
-            sixteenth,
-            readers: Arc::new(Semaphore::new(READERS_PART * sixteenth)),
-            reported: Arc::new(Semaphore::new(REPORTED_PART * sixteenth)),
+            unit_bytes: sixteenth,
+            readers: Arc::new(Semaphore::new(READERS_SHARE * sixteenth)),
+            reported: Arc::new(Semaphore::new(REPORTED_SHARE * sixteenth)),
             queues: Mutex::default(),
             waiters: LiveCount::default(),
         }
     }
 
     pub(super) fn log_bytes(&self) -> usize {
-        LOG_PART * self.sixteenth
+        LOG_SHARE * self.unit_bytes
     }
 
     /// Returns the shared feed's capacity, which is its part of the budget minus what its reader
     /// uses.
     pub(super) fn feed_bytes(&self, members: usize) -> usize {
         let reader = members * PAGE_BYTES + REPORTED_BYTES_MAX;
-        (FEED_PART * self.sixteenth).saturating_sub(reader).max(self.sixteenth)
+        (FEED_SHARE * self.unit_bytes).saturating_sub(reader).max(self.unit_bytes)
     }
 
     pub(super) fn requests_max(&self) -> usize {
-        REQUESTS_PART * self.sixteenth / REQUEST_BYTES
+        REQUESTS_SHARE * self.unit_bytes / REQUEST_BYTES
     }
 
     /// Returns how many readers one client can have.
@@ -89,7 +89,7 @@ impl WatchMemory {
     }
 
     fn share_bytes(&self) -> usize {
-        READERS_PART * self.sixteenth / 4 * 3
+        READERS_SHARE * self.unit_bytes / 4 * 3
     }
 
     /// Returns the memory for one reader. It is capped so that a reader fits in any size of
@@ -138,7 +138,7 @@ impl WatchMemory {
 
     #[cfg(test)]
     pub(super) fn readers_in_use(&self, members: usize) -> usize {
-        let used = READERS_PART * self.sixteenth - self.readers.available_permits();
+        let used = READERS_SHARE * self.unit_bytes - self.readers.available_permits();
         used / self.reader_bytes(members)
     }
 }
@@ -146,7 +146,7 @@ impl WatchMemory {
 impl ReaderMemory {
     /// Grows the reservation to cover `reported`. If the pool is exhausted, evicts its oldest
     /// versions.
-    pub(super) fn fit(&mut self, reported: &mut ReportedVersions) {
+    pub(super) fn resize_for(&mut self, reported: &mut ReportedVersions) {
         let reserved_bytes = REPORTED_BYTES_MIN + self.reported.num_permits();
         let extra =
             u32::try_from(reported.bytes().saturating_sub(reserved_bytes)).unwrap_or(u32::MAX);

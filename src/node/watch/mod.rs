@@ -129,14 +129,14 @@ impl Watches {
     ///
     /// # Errors
     /// The cursor has become invalid, or too few members replied in time.
-    pub async fn begin(
+    pub async fn start_watch(
         self: &Arc<Self>,
         client: &str,
         prefix: Bytes,
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<ActiveWatch, WatchError> {
-        let result = ActiveWatch::begin(self, client, prefix, cursor, deadline).await;
+        let result = ActiveWatch::start(self, client, prefix, cursor, deadline).await;
         if let Err(WatchError::Gone(_)) = result {
             self.watches_gone.increment(1);
         }

@@ -143,7 +143,7 @@ impl ChangeNotifier {
     /// Wakes the requests that match any change after `position`. Returns the new log position.
     fn wake_matching(&self, log: &ChangeLog, mut position: LogPosition) -> LogPosition {
         loop {
-            let page = log.all(position);
+            let page = log.unfiltered_page(position);
             let mut waiters = self.waiters.lock();
             if !page.reaches {
                 // The log has already discarded some of the changes, and any of them might match.

@@ -62,7 +62,7 @@ pub(super) struct Handover {
     pub(super) overlap: Weak<Overlap>,
 }
 
-pub(super) struct OwnReader {
+pub(super) struct DedicatedReader {
     watches: Arc<Watches>,
     prefix: Bytes,
     reader: LogReader,
@@ -84,8 +84,8 @@ impl Watches {
     }
 }
 
-impl OwnReader {
-    pub(super) async fn begin(
+impl DedicatedReader {
+    pub(super) async fn start(
         watches: &Arc<Watches>,
         client: &str,
         prefix: &Bytes,
@@ -98,7 +98,7 @@ impl OwnReader {
 
         let wait = if watches.should_share() { HANDOVER_POLL_TIMEOUT } else { POLL_TIMEOUT };
         let filter = WatchFilter::Prefix(prefix.clone());
-        let reader = LogReader::begin(watches, filter, wait, cursor, deadline).await?;
+        let reader = LogReader::start(watches, filter, wait, cursor, deadline).await?;
         let start_cursor = cursor.cloned().unwrap_or_else(|| reader.machine.cursor());
 
         Ok(Self {
@@ -120,7 +120,7 @@ impl OwnReader {
     ) -> impl Future<Output = ()> {
         // Publish these right away, so that the first update has them even if the task has not run.
         let early = self.reader.take_early_changes();
-        feed.publish(&[], &early, Progress::at(self.reader.machine.cursor()));
+        feed.publish(&[], &early, Progress::from_cursor(self.reader.machine.cursor()));
 
         async move {
             match self.follow(&feed).await {
@@ -134,7 +134,7 @@ impl OwnReader {
     async fn follow(&mut self, feed: &Feed) -> Result<Subscription, FeedEnd> {
         let mut lag = Duration::ZERO;
         loop {
-            self.memory.fit(self.reader.machine.reported_mut());
+            self.memory.resize_for(self.reader.machine.reported_mut());
             self.wait_for_client(feed, &mut lag).await?;
             if let Some(subscription) = self.try_to_share() {
                 return Ok(subscription);
@@ -143,13 +143,13 @@ impl OwnReader {
             let polled_at = Instant::now();
             let changes = tokio::select! {
                 biased;
-                () = feed.unused() => return Err(FeedEnd::Detached),
+                () = feed.wait_until_unused() => return Err(FeedEnd::Detached),
                 changes = self.reader.next(polled_at + POLL_TIMEOUT) => {
                     changes.map_err(FeedEnd::Final)?
                 }
             };
             lag = lag.saturating_sub(polled_at.elapsed());
-            feed.publish(&[], &changes, Progress::at(self.reader.machine.cursor()));
+            feed.publish(&[], &changes, Progress::from_cursor(self.reader.machine.cursor()));
         }
     }
 
@@ -159,7 +159,7 @@ impl OwnReader {
         let mut read_at = Instant::now();
         loop {
             let started_at = Instant::now();
-            let is_drained = timeout(CHECK_INTERVAL, feed.drained()).await.is_ok();
+            let is_drained = timeout(CHECK_INTERVAL, feed.wait_until_drained()).await.is_ok();
             *lag = CLIENT_LAG_MAX.min(*lag + started_at.elapsed());
             if feed.was_read() {
                 read_at = Instant::now();
@@ -178,14 +178,14 @@ impl OwnReader {
     /// Subscribes to the shared feed. Returns the subscription once the reader has caught up.
     fn try_to_share(&mut self) -> Option<Subscription> {
         if !self.watches.should_share() {
-            self.reader.wait = POLL_TIMEOUT;
+            self.reader.poll_timeout = POLL_TIMEOUT;
             self.target = None;
             return None;
         }
 
         // The longer the handover takes, the less often the reader polls.
         let now_ms = self.reader.now_ms();
-        self.reader.wait =
+        self.reader.poll_timeout =
             Duration::from_millis(now_ms / 10).clamp(HANDOVER_POLL_TIMEOUT, POLL_TIMEOUT / 4);
 
         if let Some((subscription, since_ms)) = &self.target

@@ -37,13 +37,13 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) struct LogReader {
     watches: Arc<Watches>,
-    watched: WatchFilter,
+    filter: WatchFilter,
     pub(super) machine: WatchMachine,
     requests: FuturesUnordered<BoxFuture<'static, ChangesReply>>,
     /// The origin of the times that are passed to the state machine.
     started_at: Instant,
     /// How long a member may wait for a change; at most [`POLL_TIMEOUT`].
-    pub(super) wait: Duration,
+    pub(super) poll_timeout: Duration,
     /// Changes that arrived before the watch was active, at most one page per member.
     early_changes: Vec<KeyChange>,
     /// The total time spent waiting for replies, excluding time spent waiting for the client.
@@ -76,11 +76,11 @@ impl LogReader {
         };
         let reader = Self {
             watches: Arc::clone(watches),
-            watched,
+            filter: watched,
             machine: WatchMachine::new(ring, slots, cursor)?,
             requests: FuturesUnordered::new(),
             started_at: Instant::now(),
-            wait: POLL_TIMEOUT,
+            poll_timeout: POLL_TIMEOUT,
             early_changes: Vec::new(),
             polling_time: Duration::ZERO,
             last_page_at: BTreeMap::new(),
@@ -93,8 +93,8 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Starts a reader; see [`Watches::begin`]. Members hold each request for up to `wait`.
-    pub(super) async fn begin(
+    /// Starts a reader; see [`Watches::start_watch`]. Members hold each request for up to `wait`.
+    pub(super) async fn start(
         watches: &Arc<Watches>,
         watched: WatchFilter,
         wait: Duration,
@@ -107,7 +107,7 @@ impl LogReader {
         };
 
         let mut reader = Self::new(watches, watched, ring, cursor).map_err(WatchError::Gone)?;
-        reader.wait = wait;
+        reader.poll_timeout = wait;
         reader.activate(cursor.is_some(), deadline).await?;
         Ok(reader)
     }
@@ -183,13 +183,13 @@ impl LogReader {
             }
             let kind =
                 if failed.is_empty() { FailureKind::TimedOut } else { FailureKind::Unavailable };
-            let slots = self.machine.uncovered();
+            let slots = self.machine.uncovered_slots();
             return Err(WatchError::Failed { kind, slots, failed: failed.into_iter().collect() });
         }
 
         self.machine.activate();
         for node in self.paused_members.take().unwrap_or_default() {
-            self.request_changes(node, Duration::ZERO, self.wait);
+            self.request_changes(node, Duration::ZERO, self.poll_timeout);
         }
         Ok(())
     }
@@ -223,7 +223,7 @@ impl LogReader {
             Some(paused_members) if self.last_page_at.contains_key(&node) => {
                 paused_members.push(node)
             }
-            _ => self.request_changes(node, delay, self.wait),
+            _ => self.request_changes(node, delay, self.poll_timeout),
         }
         Ok(changes)
     }
@@ -237,7 +237,7 @@ impl LogReader {
         // `wait` is at most `POLL_TIMEOUT`, so it fits.
         let wait_ms = wait.as_millis() as u32;
         let request = ChangesRequest {
-            watched: self.watched.clone(),
+            watched: self.filter.clone(),
             from: self.machine.position(node),
             wait_ms,
         };

@@ -49,7 +49,7 @@ impl Watches {
         let all_keys = WatchFilter::Prefix(Bytes::new());
         let deadline = Instant::now() + START_TIMEOUT;
         if let Ok(mut reader) =
-            LogReader::begin(&self, all_keys, POLL_TIMEOUT, None, deadline).await
+            LogReader::start(&self, all_keys, POLL_TIMEOUT, None, deadline).await
         {
             reader.machine.track_duplicates();
             let bytes_max = self.memory.feed_bytes(self.member_count());

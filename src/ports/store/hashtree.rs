@@ -25,9 +25,9 @@ pub struct LeafContents {
 impl LeafContents {
     /// Adds an intact record.
     pub fn add(&mut self, token: Token, key: Key, record: &Record) {
-        let sum = HashSum::of(token, &record.version, record.checksum);
-        self.leaves.entry(Leaf::of(token)).or_default().add(sum);
-        self.intact.push((LeafEntry::of(token, record), key));
+        let sum = HashSum::for_record(token, &record.version, record.checksum);
+        self.leaves.entry(Leaf::from_token(token)).or_default().add(sum);
+        self.intact.push((LeafEntry::from_record(token, record), key));
     }
 
     /// Returns the keys of all damaged rows and registers, as far as they can be read.

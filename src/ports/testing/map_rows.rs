@@ -55,7 +55,7 @@ impl MapRows {
     fn sums(&self, seed: TokenSeed) -> impl Iterator<Item = (Token, HashSum)> {
         self.records.iter().map(move |(key, record)| {
             let token = key.token(seed);
-            (token, HashSum::of(token, &record.version, record.checksum))
+            (token, HashSum::for_record(token, &record.version, record.checksum))
         })
     }
 
@@ -80,8 +80,8 @@ impl MapRows {
 
         let stored = if damaged { None } else { row };
         let floor = if damaged { Floor::default() } else { floor.unwrap_or_default() };
-        let seen = stored.map(|r| RecordSummary::of(r, Hlc::ZERO));
-        match (replica::write(stored, &floor, record), seen) {
+        let seen = stored.map(|r| RecordSummary::from_record(r, Hlc::ZERO));
+        match (replica::decide_write(stored, &floor, record), seen) {
             (WriteRule::BelowFloor, _) => ReplicaReply::BelowFloor { floor },
             (WriteRule::Superseded | WriteRule::Conflict { replace: false }, Some(by)) => {
                 ReplicaReply::Superseded { by }
@@ -102,8 +102,13 @@ impl MapRows {
         let space_left = self.hint_bytes_max.map_or(u64::MAX, |max| max - used());
 
         let kept = kept.map(|hint| (hint.record.version, hint.counted));
-        match replica::hint(kept, hint.record.version, hint.counted, hint_bytes(&hint), space_left)
-        {
+        match replica::decide_hint(
+            kept,
+            hint.record.version,
+            hint.counted,
+            hint_bytes(&hint),
+            space_left,
+        ) {
             HintRule::Keep { counted } => {
                 self.hints.insert(hint_id, Hint { counted, ..hint });
             }
@@ -132,7 +137,7 @@ impl Rows for MapRows {
         let in_slots =
             newest.into_iter().filter(|(key, _)| scan.slots.contains(key.token(seed).slot()));
         let info = |key, record| {
-            (!self.damaged.contains(key)).then(|| RecordInfo::of(record, scan.values))
+            (!self.damaged.contains(key)).then(|| RecordInfo::from_record(record, scan.values))
         };
         scan_rows(in_slots.map(|(key, record)| (key.clone(), info(key, record))), scan)
     }
@@ -154,7 +159,7 @@ impl Rows for MapRows {
                 self.prepare(token.slot(), key, *ballot, results_of)
             }
             ReplicaRequest::Remember { key, results } => {
-                let stored = results.iter().map(|r| (ResultId::of(key, r.request.key), *r));
+                let stored = results.iter().map(|r| (ResultId::from_keys(key, r.request.key), *r));
                 self.merge_results(token.slot(), stored.collect());
                 ReplicaReply::Accepted
             }
@@ -182,7 +187,7 @@ impl Rows for MapRows {
         match part {
             ReadPart::Record => ReplicaReply::Record { record: newest.cloned(), floor },
             ReadPart::Version | ReadPart::Confirmation(_) => ReplicaReply::Version {
-                seen: newest.map(|r| RecordSummary::of(r, Hlc::ZERO)),
+                seen: newest.map(|r| RecordSummary::from_record(r, Hlc::ZERO)),
                 floor,
             },
         }
@@ -226,7 +231,7 @@ impl Rows for MapRows {
     fn leaf_sums(&self, seed: TokenSeed, slot: Slot) -> Option<Vec<HashSum>> {
         let mut sums = vec![HashSum::default(); Leaf::PER_SLOT];
         for (token, sum) in self.sums(seed).filter(|(token, _)| token.slot() == slot) {
-            sums[Leaf::of(token).index_in_slot()].add(sum);
+            sums[Leaf::from_token(token).index_in_slot()].add(sum);
         }
         (!self.uncounted.contains(slot)).then_some(sums)
     }
@@ -247,7 +252,7 @@ impl Rows for MapRows {
         let mut contents = LeafContents::default();
         for (key, record) in &self.records {
             let token = key.token(seed);
-            if token.slot() != slot || !leaves.contains(&Leaf::of(token)) {
+            if token.slot() != slot || !leaves.contains(&Leaf::from_token(token)) {
                 continue;
             }
             if self.damaged.contains(key) {

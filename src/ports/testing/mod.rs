@@ -54,7 +54,7 @@ impl<R: Rows + ?Sized> DiskState<R> {
 
     /// Returns the token seed, or `None` if the node has no cluster yet, and therefore no records.
     pub fn seed(&self) -> Option<TokenSeed> {
-        self.identity.cluster.map(TokenSeed::of)
+        self.identity.cluster.map(TokenSeed::for_cluster)
     }
 
     /// Applies a batch as one transaction, and reports its changes to the log.
@@ -69,7 +69,7 @@ impl<R: Rows + ?Sized> DiskState<R> {
             match (request, reply) {
                 (ReplicaRequest::Write { key, record }, ReplicaReply::Stored { .. })
                 | (ReplicaRequest::Hint { key, record, .. }, ReplicaReply::Hinted) => {
-                    Some(KeyChange::of(key, record))
+                    Some(KeyChange::from_record(key, record))
                 }
                 _ => None,
             }

@@ -35,8 +35,9 @@ impl MapRows {
         }
         let register = self.registers.entry(key.clone()).or_default();
         register.promised = ballot;
-        let find =
-            |of| Ok::<_, Infallible>(self.results.get(&(slot, ResultId::of(key, of))).copied());
+        let find = |of| {
+            Ok::<_, Infallible>(self.results.get(&(slot, ResultId::from_keys(key, of))).copied())
+        };
         let rows = self.results.len() as u64;
         let Ok(results) = register::look_up_results(results_of, accepted.as_ref(), rows, find);
         ReplicaReply::Promised(Box::new(Promise { accepted, record, floor, results }))

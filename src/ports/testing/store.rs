@@ -91,7 +91,7 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
             let expired = disk.rows.expire_due(seed, now, limit);
             access
                 .change_log()
-                .add(expired.iter().map(|(key, tombstone)| KeyChange::of(key, tombstone)));
+                .add(expired.iter().map(|(key, tombstone)| KeyChange::from_record(key, tombstone)));
             for (key, tombstone) in &expired {
                 access.on_stored(key, tombstone);
                 access.trace(format_args!(
@@ -186,7 +186,9 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
                 if let Some(record) = record {
                     access.on_stored(key, record);
                 }
-                access.change_log().add(record.iter().map(|record| KeyChange::of(key, record)));
+                access
+                    .change_log()
+                    .add(record.iter().map(|record| KeyChange::from_record(key, record)));
                 let version = record.as_ref().map(|r| r.version);
                 access.trace(format_args!("merges {key:?}: {version:?}, {register:?}"));
             }

@@ -46,7 +46,7 @@ pub struct ListedToken {
 }
 
 impl ListedToken {
-    fn merged(self, other: Self) -> Self {
+    fn merged_with(self, other: Self) -> Self {
         let revoked = self.revoked || other.revoked;
         // Keep the more complete copy, because older releases drop fields that they do not know.
         let mut token = self.token.max(other.token);
@@ -61,7 +61,7 @@ impl ListedToken {
         self.token.as_ref().is_some_and(|token| token.is_expired(now_ms))
     }
 
-    fn expires(&self) -> bool {
+    fn has_expiry(&self) -> bool {
         self.token.as_ref().is_some_and(|token| token.expires.is_some())
     }
 }
@@ -72,7 +72,7 @@ impl ListedToken {
 pub struct AccessEntries(pub BTreeMap<AccessId, ListedToken>);
 
 impl AccessEntries {
-    pub fn of(token: AccessToken, revoked: bool) -> Self {
+    pub fn single(token: AccessToken, revoked: bool) -> Self {
         Self([(token.id.clone(), ListedToken { token: Some(token), revoked })].into())
     }
 
@@ -159,7 +159,7 @@ impl AccessList {
             }
             // Tokens issued by release 0.2.0 carry no cluster ID. Accept one if it is listed or was
             // created after this cluster was bootstrapped.
-            None => listed.is_some() || token.created > u64::from(cluster.founded_s()),
+            None => listed.is_some() || token.created > u64::from(cluster.created_at_s()),
         };
         if is_ours { Ok(listed.is_none()) } else { Err(TokenRejection::OtherCluster) }
     }
@@ -179,7 +179,8 @@ impl AccessList {
         }
 
         let has_ttl = token.expires.is_some();
-        if entries.values().filter(|entry| entry.expires() == has_ttl).count() < ACCESS_LIST_MAX {
+        if entries.values().filter(|entry| entry.has_expiry() == has_ttl).count() < ACCESS_LIST_MAX
+        {
             Ok(())
         } else if has_ttl {
             Err(format!(
@@ -233,7 +234,7 @@ impl AccessList {
                 id = normalized;
             }
 
-            let merged = self.get(&id).cloned().unwrap_or_default().merged(listed);
+            let merged = self.get(&id).cloned().unwrap_or_default().merged_with(listed);
             if self.get(&id) != Some(&merged) && !merged.is_expired(self.expiry_cutoff_ms) {
                 self.set(id.clone(), Some(merged));
                 changed.push(id);

@@ -9,7 +9,7 @@ const NOW_S: u64 = 1_800_000_000;
 const NOW_MS: u64 = NOW_S * 1000;
 
 fn cluster() -> ClusterId {
-    ClusterId::founded(Uuid::from_u128(1), NOW_MS - 60_000)
+    ClusterId::generate(Uuid::from_u128(1), NOW_MS - 60_000)
 }
 
 fn token(id: usize, expires: Option<u64>) -> AccessToken {
@@ -27,7 +27,7 @@ fn token(id: usize, expires: Option<u64>) -> AccessToken {
 fn list_of(tokens: impl IntoIterator<Item = (AccessToken, bool)>) -> AccessList {
     let mut list = AccessList::default();
     for (token, revoked) in tokens {
-        list.merge(AccessEntries::of(token, revoked));
+        list.merge(AccessEntries::single(token, revoked));
     }
     list
 }
@@ -79,13 +79,13 @@ fn revocation_stays_until_the_token_has_expired_everywhere() {
         list.drop_expired(NOW_MS + EXPIRED_RETENTION_MS),
         std::slice::from_ref(&short_lived.id)
     );
-    assert_eq!(list.merge(AccessEntries::of(short_lived.clone(), true)), []);
+    assert_eq!(list.merge(AccessEntries::single(short_lived.clone(), true)), []);
     assert_eq!(list.drop_expired(u64::MAX), []);
     assert_eq!(list.digest(), list_of([(permanent, true)]).digest());
 
     list.drop_expired(NOW_MS);
     assert_eq!(
-        list.merge(AccessEntries::of(short_lived, true)).len(),
+        list.merge(AccessEntries::single(short_lived, true)).len(),
         1,
         "the clock was corrected"
     );
@@ -99,7 +99,7 @@ fn revoked_and_expired_tokens_free_up_capacity() {
     assert!(list.check_capacity(&next, NOW_MS).is_err());
     assert_eq!(list.check_capacity(&next, NOW_MS + 1000), Ok(()));
 
-    list.merge(AccessEntries::of(token(0, Some(NOW_S + 1)), true));
+    list.merge(AccessEntries::single(token(0, Some(NOW_S + 1)), true));
     assert_eq!(list.check_capacity(&next, NOW_MS), Ok(()));
 }
 

@@ -104,7 +104,7 @@ pub struct KeyPage {
 
 /// A key that needs a quorum read before the walk can continue.
 #[derive(Debug)]
-struct UnsureKey {
+struct UnresolvedKey {
     key: Key,
     /// True if a copy is damaged, and false if a source may have omitted the key's tombstone.
     is_damaged: bool,
@@ -130,7 +130,7 @@ pub struct ListingMachine {
     sources: ScanSources,
     /// The next position to process, or `None` once all keys have been processed.
     position: Option<Bytes>,
-    unsure_key: Option<UnsureKey>,
+    unsure_key: Option<UnresolvedKey>,
     items: Vec<ListedKey>,
     common_prefixes: Vec<Bytes>,
     keys_examined: usize,
@@ -306,13 +306,13 @@ impl ListingMachine {
         })
     }
 
-    pub fn missing(&self) -> SlotSet {
-        self.sources.missing()
+    pub fn missing_slots(&self) -> SlotSet {
+        self.sources.missing_slots()
     }
 
     /// Returns each node whose scan failed, and why.
-    pub fn failed(&self) -> Vec<(NodeNum, String)> {
-        self.sources.failed()
+    pub fn failures(&self) -> Vec<(NodeNum, String)> {
+        self.sources.failures()
     }
 
     /// Returns the page, which covers everything up to the walk's current position.
@@ -325,7 +325,11 @@ impl ListingMachine {
         KeyPage {
             strict: coverage == Coverage::Strict,
             covered: coverage >= Coverage::Covered,
-            missing: if self.request.partial { self.sources.missing() } else { SlotSet::NONE },
+            missing: if self.request.partial {
+                self.sources.missing_slots()
+            } else {
+                SlotSet::NONE
+            },
             next: if is_last_page { None } else { self.position },
             items: self.items,
             common_prefixes: self.common_prefixes,
@@ -336,7 +340,7 @@ impl ListingMachine {
 
     /// Whether a required slot is unavailable. The keys listed so far remain valid.
     fn is_failed(&self) -> bool {
-        !self.request.partial && !self.sources.missing().is_empty()
+        !self.request.partial && !self.sources.missing_slots().is_empty()
     }
 
     fn listed_count(&self) -> usize {
@@ -388,7 +392,8 @@ impl ListingMachine {
         self.has_seen_lag |= any_live && !is_live;
 
         if any_damaged || (is_live && may_be_deleted) {
-            self.unsure_key = Some(UnsureKey { key, is_damaged: any_damaged, skipping_sources });
+            self.unsure_key =
+                Some(UnresolvedKey { key, is_damaged: any_damaged, skipping_sources });
         } else {
             self.list_if_live(key, newest, &skipping_sources);
         }

@@ -33,7 +33,7 @@ pub enum Coverage {
 }
 
 impl Coverage {
-    pub fn of(placement: &Placement, replied: impl Fn(NodeNum) -> bool) -> Self {
+    pub fn from_replies(placement: &Placement, replied: impl Fn(NodeNum) -> bool) -> Self {
         if placement.meets(Level::Quorum, &replied) {
             Self::Strict
         } else if placement.is_covered_by(replied) {

@@ -186,7 +186,7 @@ impl ScanSources {
         self.sources.iter_mut().enumerate().filter(|(_, source)| !source.slots.is_empty())
     }
 
-    pub(super) fn missing(&self) -> SlotSet {
+    pub(super) fn missing_slots(&self) -> SlotSet {
         self.missing
     }
 
@@ -194,7 +194,7 @@ impl ScanSources {
         self.coverage
     }
 
-    pub(super) fn failed(&self) -> Vec<(NodeNum, String)> {
+    pub(super) fn failures(&self) -> Vec<(NodeNum, String)> {
         self.failed.iter().map(|(node, reason)| (*node, reason.clone())).collect()
     }
 
@@ -306,7 +306,7 @@ impl ScanSources {
                 nodes_in_use.insert(node);
             }
             let is_counted = |node| self.slots[slot.index()].nodes.contains(&node);
-            self.coverage = self.coverage.min(Coverage::of(placement, is_counted));
+            self.coverage = self.coverage.min(Coverage::from_replies(placement, is_counted));
         }
 
         for (node, slots) in new_sources {

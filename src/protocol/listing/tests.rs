@@ -177,7 +177,7 @@ impl World {
         loop {
             let more = match machine.state() {
                 ListingState::Met => return Ok(machine.into_page()),
-                ListingState::Failed => return Err(machine.missing().iter().collect()),
+                ListingState::Failed => return Err(machine.missing_slots().iter().collect()),
                 ListingState::Unsure(key) => {
                     machine.on_read(Ok((self.truth.get(&key).cloned(), Coverage::Strict)))
                 }

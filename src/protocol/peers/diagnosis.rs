@@ -54,17 +54,17 @@ impl Measurements {
 #[derive(Debug, Default)]
 pub struct Diagnosis {
     /// When each current symptom began. The node is `None` for this node's own symptoms.
-    onsets: BTreeMap<(Option<NodeNum>, Degradation), Duration>,
+    degraded_since: BTreeMap<(Option<NodeNum>, Degradation), Duration>,
 }
 
 impl Diagnosis {
     /// Builds the report for these measurements. `now` must come from a monotonic clock.
     pub fn report(&mut self, measures: &Measurements, now: Duration) -> HealthReport {
         // Only symptoms that are observed again carry over, so an interruption resets the timer.
-        let previous_onsets = std::mem::take(&mut self.onsets);
+        let previous_onsets = std::mem::take(&mut self.degraded_since);
         let mut has_persisted = |node: Option<NodeNum>, degradation: Degradation| {
             let onset = previous_onsets.get(&(node, degradation)).copied().unwrap_or(now);
-            self.onsets.insert((node, degradation), onset);
+            self.degraded_since.insert((node, degradation), onset);
             now.saturating_sub(onset) >= reporting_delay(degradation)
         };
 

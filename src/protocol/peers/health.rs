@@ -54,7 +54,7 @@ pub struct PeerHealth {
     replies_while_down: u32,
     is_slow: bool,
     round_trip: RoundTrip,
-    hangs: u32,
+    hang_count: u32,
     /// Timeouts before this time are attributed to the previous hang.
     same_hang_until_us: u64,
     /// The estimated p99 latency, clamped so that the resulting timeout stays within its limits.
@@ -68,7 +68,7 @@ impl Default for PeerHealth {
             replies_while_down: 0,
             is_slow: false,
             round_trip: RoundTrip::default(),
-            hangs: 0,
+            hang_count: 0,
             same_hang_until_us: 0,
             p99_us: TIMEOUT_MIN_US / TIMEOUT_P99_FACTOR,
         }
@@ -87,7 +87,7 @@ impl PeerHealth {
 
     /// Whether the peer replies, however slowly.
     pub fn is_reachable(&self) -> bool {
-        !self.is_down() && self.hangs < HANGS_MAX
+        !self.is_down() && self.hang_count < HANGS_MAX
     }
 
     fn is_down(&self) -> bool {
@@ -100,7 +100,7 @@ impl PeerHealth {
 
     /// Whether the peer needs probes in quick succession, because its state may be changing.
     pub fn is_in_doubt(&self) -> bool {
-        self.hangs > 0 || self.is_down() || self.round_trip.is_in_doubt()
+        self.hang_count > 0 || self.is_down() || self.round_trip.is_in_doubt()
     }
 
     /// Records a probe's round-trip time, or `None` if it went unanswered. Returns true if this
@@ -113,7 +113,7 @@ impl PeerHealth {
                 self.replies_while_down = self.replies_while_down.saturating_add(1);
             }
             None => {
-                self.round_trip.forget();
+                self.round_trip.reset();
                 self.replies_while_down = 0;
             }
         }
@@ -145,8 +145,8 @@ impl PeerHealth {
 
     /// Records a reply whose duration is unknown. Returns true if it made the peer reachable again.
     pub fn on_untimed_reply(&mut self) -> bool {
-        let was_hanging = self.hangs >= HANGS_MAX;
-        self.hangs = 0;
+        let was_hanging = self.hang_count >= HANGS_MAX;
+        self.hang_count = 0;
         self.same_hang_until_us = 0;
         was_hanging && !self.is_down()
     }
@@ -157,9 +157,9 @@ impl PeerHealth {
         if now_us < self.same_hang_until_us {
             return false;
         }
-        self.hangs += 1;
+        self.hang_count += 1;
         self.same_hang_until_us = now_us + self.timeout_us();
-        self.hangs == HANGS_MAX
+        self.hang_count == HANGS_MAX
     }
 
     /// Records whether gossip reports the peer as down. Returns true if the peer came back; its
@@ -172,7 +172,7 @@ impl PeerHealth {
         }
 
         if has_recovered {
-            self.hangs = 0;
+            self.hang_count = 0;
             self.same_hang_until_us = 0;
         }
         has_recovered

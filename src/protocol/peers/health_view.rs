@@ -26,10 +26,10 @@ pub struct ClusterHealthView {
 impl ClusterHealthView {
     /// Creates a view in which every member is healthy and nearby.
     pub fn new(me: NodeNum) -> Self {
-        Self::of(me, BTreeMap::new())
+        Self::from_reports(me, BTreeMap::new())
     }
 
-    pub fn of(me: NodeNum, mut reports: BTreeMap<NodeNum, HealthReport>) -> Self {
+    pub fn from_reports(me: NodeNum, mut reports: BTreeMap<NodeNum, HealthReport>) -> Self {
         let mut degraded = Vec::new();
         for (node, report) in &reports {
             degraded.extend(report.sicknesses.iter().map(|degradation| (*node, *degradation)));
@@ -60,7 +60,7 @@ impl ClusterHealthView {
             .map(|(_, degradation)| *degradation)
     }
 
-    pub fn has(&self, node: NodeNum, degradation: Degradation) -> bool {
+    pub fn has_degradation(&self, node: NodeNum, degradation: Degradation) -> bool {
         self.degraded.contains(&(node, degradation))
     }
 
@@ -87,7 +87,7 @@ impl ClusterHealthView {
     fn is_lagging(&self, node: NodeNum) -> bool {
         [Degradation::DiskFrozen, Degradation::DiskFull, Degradation::Unreached]
             .into_iter()
-            .any(|degradation| self.has(node, degradation))
+            .any(|degradation| self.has_degradation(node, degradation))
     }
 
     /// Orders replicas for a read: this node, then the nearest. Those that lag come last.
@@ -107,7 +107,7 @@ impl ClusterHealthView {
                 voters.iter().map(|voter| self.round_trip_ms(node, *voter)).collect();
             round_trips.sort_unstable();
             let round_ms = round_trips.get(majority(replicas) - 1).copied().unwrap_or(0);
-            (self.is_lagging(node) || self.has(node, Degradation::Slow), round_ms)
+            (self.is_lagging(node) || self.has_degradation(node, Degradation::Slow), round_ms)
         });
     }
 
@@ -167,7 +167,10 @@ mod tests {
                 degraded.iter().filter(|(node, _)| *node == by).map(|(_, s)| *s).collect();
             (NodeNum(by), HealthReport { sicknesses, distances })
         };
-        ClusterHealthView::of(NodeNum(me), round_trips.into_iter().zip(1..).map(report).collect())
+        ClusterHealthView::from_reports(
+            NodeNum(me),
+            round_trips.into_iter().zip(1..).map(report).collect(),
+        )
     }
 
     fn readers(health_view: &ClusterHealthView, ring: [u16; 3]) -> [u16; 3] {
@@ -220,7 +223,7 @@ mod tests {
                 let distances = accusers.contains(&by).then_some(slow).into_iter().collect();
                 (NodeNum(by), HealthReport { distances, ..HealthReport::default() })
             };
-            ClusterHealthView::of(NodeNum(1), (1..=5).map(report).collect()).degraded
+            ClusterHealthView::from_reports(NodeNum(1), (1..=5).map(report).collect()).degraded
         };
 
         assert_eq!(degraded_with(&[2, 3]), []);

@@ -12,7 +12,7 @@ pub const BUCKETS: usize = 208;
 const BUCKETS_PER_DOUBLING: usize = 8;
 
 /// Returns the bucket of an operation that took this many microseconds.
-pub fn bucket(us: u64) -> usize {
+pub fn bucket_index(us: u64) -> usize {
     if us < BUCKETS_PER_DOUBLING as u64 {
         return us as usize;
     }
@@ -79,6 +79,10 @@ impl LatencyWindow {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use bucket_index as bucket;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,7 +91,7 @@ mod tests {
     fn buckets_are_contiguous_and_narrow() {
         let mut last = 0;
         for us in 0..100_000u64 {
-            let index = bucket(us);
+            let index = bucket_index(us);
             assert!(index == last || index == last + 1, "{us} falls into {index} after {last}");
             assert!(us <= upper_bound_us(index), "{us}: {index} ends at {}", upper_bound_us(index));
             assert!(
@@ -98,7 +102,7 @@ mod tests {
             last = index;
         }
 
-        assert_eq!((bucket(u64::MAX), bucket(1 << 28)), (BUCKETS - 1, BUCKETS - 1));
+        assert_eq!((bucket_index(u64::MAX), bucket_index(1 << 28)), (BUCKETS - 1, BUCKETS - 1));
         assert_eq!(upper_bound_us(BUCKETS - 1), (1 << 28) - 1);
     }
 
@@ -107,14 +111,14 @@ mod tests {
         let mut counts = vec![0; BUCKETS];
         assert_eq!(p99_us(counts.iter().copied()), None);
 
-        counts[bucket(1_000)] = 99;
-        counts[bucket(50_000)] = 1;
+        counts[bucket_index(1_000)] = 99;
+        counts[bucket_index(50_000)] = 1;
         assert!(
             p99_us(counts.iter().copied()).is_some_and(|us| (50_000..=57_000).contains(&us)),
             "the slowest reply counts"
         );
 
-        counts[bucket(1_000)] = 200;
+        counts[bucket_index(1_000)] = 200;
         assert!(p99_us(counts.iter().copied()).is_some_and(|us| (1_000..=1_125).contains(&us)));
     }
 
@@ -122,10 +126,10 @@ mod tests {
     fn old_latencies_leave_the_window() {
         let mut window = LatencyWindow::default();
         let mut counts = vec![0; BUCKETS];
-        counts[bucket(9_000)] = 5;
+        counts[bucket_index(9_000)] = 5;
         assert!(window.update(counts.clone()).is_some_and(|us| us >= 9_000));
 
-        counts[bucket(100)] = 5;
+        counts[bucket_index(100)] = 5;
         let p99s: Vec<_> =
             (0..LatencyWindow::SNAPSHOTS_MAX).map(|_| window.update(counts.clone())).collect();
         assert!(p99s.iter().all(|us| us.is_some_and(|us| us < 1_000)), "{p99s:?}");

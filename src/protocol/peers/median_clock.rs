@@ -73,7 +73,7 @@ impl Median {
     }
 
     fn distances(&self, wall_ms: u64) -> [i64; 2] {
-        let mut distances = self.0.map(|middle| difference(wall_ms, middle.ms()));
+        let mut distances = self.0.map(|middle| clock_offset_ms(wall_ms, middle.ms()));
         distances.sort_by_key(|distance| distance.abs());
         distances
     }
@@ -117,7 +117,7 @@ impl MedianClock {
 
         // The peer's clock has advanced by up to `took_ms` since it was read. Keep the previous
         // offset if it is still plausible, because it may have come from a faster reply.
-        let min_offset_ms = difference(wall_ms, now_ms);
+        let min_offset_ms = clock_offset_ms(wall_ms, now_ms);
         let possible = min_offset_ms..=min_offset_ms + took_ms as i64;
         let offset_ms = previous
             .map(|sample| sample.offset_ms)
@@ -138,7 +138,7 @@ impl MedianClock {
     /// Always false until the members are known.
     pub fn confirms(&mut self, wall_ms: u64, now_ms: u64) -> bool {
         self.refresh(now_ms);
-        let min_offset_ms = difference(wall_ms, now_ms);
+        let min_offset_ms = clock_offset_ms(wall_ms, now_ms);
         let others =
             self.offsets_ms.iter().filter(|offset_ms| **offset_ms >= min_offset_ms).count();
         !self.members.is_empty() && 2 * (others + 1) > self.members.len()
@@ -147,7 +147,7 @@ impl MedianClock {
     /// Returns how far `wall_ms` is ahead of a node's clock, or `None` if that clock is unknown.
     pub fn ahead_of_ms(&mut self, node: NodeNum, wall_ms: u64, now_ms: u64) -> Option<i64> {
         self.refresh(now_ms);
-        self.samples.get(&node).map(|sample| difference(wall_ms, now_ms) - sample.offset_ms)
+        self.samples.get(&node).map(|sample| clock_offset_ms(wall_ms, now_ms) - sample.offset_ms)
     }
 
     /// Returns the members without a recent clock sample, including this node, or an empty list if
@@ -194,7 +194,7 @@ impl MedianClock {
 
     /// Returns the known clock with this rank, where 0 is the earliest. Our own clock is included.
     fn clock_at_rank(&self, rank: usize, wall_ms: u64, now_ms: u64) -> Hlc {
-        let own = difference(wall_ms, now_ms);
+        let own = clock_offset_ms(wall_ms, now_ms);
         let others = &self.offsets_ms;
 
         // The other clocks are already sorted. Clamping our own between two neighbors gives the
@@ -233,7 +233,7 @@ impl MedianClock {
     }
 }
 
-fn difference(wall_ms: u64, now_ms: u64) -> i64 {
+fn clock_offset_ms(wall_ms: u64, now_ms: u64) -> i64 {
     wall_ms.min(WALL_MS_CEILING) as i64 - now_ms.min(WALL_MS_CEILING) as i64
 }
 
@@ -277,7 +277,7 @@ mod tests {
     fn middle(members: u16, own: i64, others: &[i64]) -> [Option<i64>; 2] {
         let time = clock_with(members, others).time(WALL.saturating_add_signed(own), 5_000);
         [time.earlier, time.later]
-            .map(|time| (time > Hlc::ZERO).then(|| difference(time.ms(), WALL)))
+            .map(|time| (time > Hlc::ZERO).then(|| clock_offset_ms(time.ms(), WALL)))
     }
 
     #[test]

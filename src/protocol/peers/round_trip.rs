@@ -41,7 +41,7 @@ impl RoundTrip {
     }
 
     /// Discards the probes after an outage, because they no longer describe the peer.
-    pub fn forget(&mut self) {
+    pub fn reset(&mut self) {
         *self = Self { best_ms: self.best_ms, ..Self::default() };
     }
 

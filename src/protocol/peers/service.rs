@@ -19,8 +19,8 @@ pub enum Ability {
 
 impl Ability {
     /// Returns what a reachable member can do, given its degradations.
-    pub fn of(node: NodeNum, health_view: &ClusterHealthView) -> Self {
-        let has = |degradation| health_view.has(node, degradation);
+    pub fn for_node(node: NodeNum, health_view: &ClusterHealthView) -> Self {
+        let has = |degradation| health_view.has_degradation(node, degradation);
         if has(Degradation::DiskFrozen) || has(Degradation::DiskFull) {
             Self::Reads
         } else if has(Degradation::HintsFull) {
@@ -36,12 +36,12 @@ impl Ability {
         if ring.topology().transient_member() == Some(node) { Self::Writes } else { Self::Hints }
     }
 
-    /// Like [`Self::of`], but does not rely on a slow member, which may not respond in time.
+    /// Like [`Self::compute`], but does not rely on a slow member, which may not respond in time.
     pub fn unless_slow(node: NodeNum, health_view: &ClusterHealthView) -> Self {
-        if health_view.has(node, Degradation::Slow) {
+        if health_view.has_degradation(node, Degradation::Slow) {
             Self::Nothing
         } else {
-            Self::of(node, health_view)
+            Self::for_node(node, health_view)
         }
     }
 }
@@ -74,7 +74,7 @@ pub struct StopCost {
 }
 
 impl StopCost {
-    pub fn of(ring: &Ring, stopping: NodeNum, ability: impl Fn(NodeNum) -> Ability) -> Self {
+    pub fn compute(ring: &Ring, stopping: NodeNum, ability: impl Fn(NodeNum) -> Ability) -> Self {
         let ability_after = |node| if node == stopping { Ability::Nothing } else { ability(node) };
         let is_healthy = |node| node == stopping || ability(node) >= Ability::Writes;
 
@@ -109,7 +109,7 @@ pub struct ChangeCost {
 }
 
 impl ChangeCost {
-    pub fn of(before: &Ring, during: &Ring, ability: impl Fn(NodeNum) -> Ability) -> Self {
+    pub fn compute(before: &Ring, during: &Ring, ability: impl Fn(NodeNum) -> Ability) -> Self {
         let ability_during = |node| ability(node).min(Ability::allowed_by_topology(node, during));
         let loses_service = |slot: &Slot| {
             let old = before.placement(*slot);
@@ -166,7 +166,7 @@ mod tests {
     fn may_stop_n1(members: u16, copies: u8, n2: Ability) -> bool {
         let ring = Ring::new(Arc::new(initial_topology(members, copies)));
         let ability = |node| if node == NodeNum(2) { n2 } else { Ability::Hints };
-        StopCost::of(&ring, NodeNum(1), ability).is_acceptable()
+        StopCost::compute(&ring, NodeNum(1), ability).is_acceptable()
     }
 
     #[test]
@@ -181,12 +181,11 @@ mod tests {
         ] {
             let before = Ring::new(Arc::new(initial_topology(3, copies)));
             let during = Ring::new(Arc::new(begin(before.topology(), &request).unwrap()));
-            let cost_if =
-                |of_n3| {
-                    ChangeCost::of(&before, &during, |node| {
-                        if node == n3 { of_n3 } else { Ability::Hints }
-                    })
-                };
+            let cost_if = |of_n3| {
+                ChangeCost::compute(&before, &during, |node| {
+                    if node == n3 { of_n3 } else { Ability::Hints }
+                })
+            };
 
             let cost = cost_if(Ability::Nothing);
             assert_eq!(

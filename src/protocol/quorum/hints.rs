@@ -47,7 +47,7 @@ impl WriteHints {
             self.promoted.remove(index);
         } else {
             self.sent.retain(|hint| !matches_request(hint));
-            self.refused.push((from, ReplyError::of(reply)));
+            self.refused.push((from, ReplyError::from_result(reply)));
         }
     }
 
@@ -67,7 +67,7 @@ impl WriteHints {
 
     /// Counts the extra copies that hints contribute to a write set. Each disk counts at most once,
     /// and a hint does not count if its target has the record itself.
-    pub(super) fn disks(
+    pub(super) fn count_holders(
         &self,
         set: &[NodeNum],
         counts: impl Fn(&WriteHint) -> bool,

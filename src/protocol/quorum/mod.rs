@@ -88,7 +88,7 @@ pub(super) mod testing {
     }
 
     pub(super) fn summary(version: Version, live: bool) -> RecordSummary {
-        RecordSummary::of(&record(version, live.then_some("v")), Hlc::ZERO)
+        RecordSummary::from_record(&record(version, live.then_some("v")), Hlc::ZERO)
     }
 
     pub(super) fn stored(replaced: Option<RecordSummary>) -> ReplicaResult {

@@ -24,8 +24,8 @@ pub enum Reply<T> {
 
 impl<T> Reply<T> {
     /// Converts an error or an unexpected reply into a failure.
-    pub fn failed(result: &ReplicaResult) -> Self {
-        Reply::Failed(ReplyError::of(result))
+    pub fn from_failure(result: &ReplicaResult) -> Self {
+        Reply::Failed(ReplyError::from_result(result))
     }
 
     /// Whether a reply may still arrive.
@@ -83,7 +83,7 @@ impl<T> Replies<T> {
     /// Starts a round that needs a majority of the home replicas. Returns all connected replicas as
     /// recipients, or nobody if they are too few for a majority.
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[NodeNum; 4]> {
-        let mut recipients = self.ask_home_replicas(reachability);
+        let mut recipients = self.send_to_home_replicas(reachability);
         if self.state() == QuorumState::Failed {
             self.cancel();
             recipients.clear();
@@ -93,7 +93,7 @@ impl<T> Replies<T> {
 
     /// Marks connected home replicas as pending and returns them, skipping any that already have a
     /// pending or successful request.
-    pub(super) fn ask_home_replicas(
+    pub(super) fn send_to_home_replicas(
         &mut self,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[NodeNum; 4]> {
@@ -221,25 +221,25 @@ impl<T> Replies<T> {
         self.placement.meets_with(level, |node| self.get(node).is_some_and(&counts), fallbacks)
     }
 
-    pub fn given(&self) -> impl Iterator<Item = (NodeNum, &T)> {
+    pub fn received(&self) -> impl Iterator<Item = (NodeNum, &T)> {
         self.iter().filter_map(|(n, reply)| {
             if let Reply::Given(given) = reply { Some((n, given)) } else { None }
         })
     }
 
     /// Returns the replies of nodes that owned the slot before the current topology change.
-    pub(crate) fn given_before_change(&self) -> impl Iterator<Item = (NodeNum, &T)> {
-        self.given().filter(|(n, _)| self.placement.was_home(*n))
+    pub(crate) fn received_before_change(&self) -> impl Iterator<Item = (NodeNum, &T)> {
+        self.received().filter(|(n, _)| self.placement.was_home(*n))
     }
 
     /// Returns the replicas that replied, and the reason why each of the others did not.
-    pub fn given_and_failed(&self) -> (Vec<NodeNum>, Vec<(NodeNum, ReplyError)>) {
-        (self.given().map(|(n, _)| n).collect(), self.failed(|_, _| None))
+    pub fn received_and_failed(&self) -> (Vec<NodeNum>, Vec<(NodeNum, ReplyError)>) {
+        (self.received().map(|(n, _)| n).collect(), self.failures(|_, _| None))
     }
 
     /// Returns the nodes that gave no usable reply, each with the reason. `rejected` can disqualify
     /// a reply that did arrive.
-    pub(super) fn failed(
+    pub(super) fn failures(
         &self,
         rejected: impl Fn(NodeNum, &T) -> Option<ReplyError>,
     ) -> Vec<(NodeNum, ReplyError)> {
@@ -277,7 +277,7 @@ mod tests {
         replies.on_reply(n(4), Reply::Given(()));
         assert_eq!(replies.state(), QuorumState::Met);
         assert_eq!(
-            replies.given_and_failed(),
+            replies.received_and_failed(),
             (nodes(&[1, 2, 4, 5]), vec![(n(3), ReplyError::NoReply)])
         );
     }
@@ -307,6 +307,6 @@ mod tests {
 
         replies.on_reply(n(3), Reply::Failed(ReplyError::Preempted));
         assert_eq!(replies.state(), QuorumState::Failed);
-        assert_eq!(replies.given().collect::<Vec<_>>(), [(n(2), &2)]);
+        assert_eq!(replies.received().collect::<Vec<_>>(), [(n(2), &2)]);
     }
 }

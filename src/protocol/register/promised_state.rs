@@ -13,7 +13,7 @@ pub(super) struct PromisedState<'a> {
     /// The state accepted under the highest ballot, unless a purge has invalidated that ballot.
     pub(super) accepted: Option<&'a Accepted>,
     /// The results recorded under idempotency keys, which are returned to retried requests.
-    recent: Cow<'a, IdempotencyHistory>,
+    recent_results: Cow<'a, IdempotencyHistory>,
     /// The newest record in any replica's row.
     pub(super) row: Option<&'a Record>,
     pub(super) floor_version: Version,
@@ -21,9 +21,9 @@ pub(super) struct PromisedState<'a> {
 }
 
 impl<'a> PromisedState<'a> {
-    pub(super) fn of(replies: &'a Replies<Box<Promise>>, now: Hlc) -> Self {
+    pub(super) fn from_replies(replies: &'a Replies<Box<Promise>>, now: Hlc) -> Self {
         let promises: SmallVec<[(NodeNum, &Promise); 4]> =
-            replies.given().map(|(n, p)| (n, &**p)).collect();
+            replies.received().map(|(n, p)| (n, &**p)).collect();
         let all = || promises.iter().map(|(_, p)| *p);
 
         let floor_ballot = all().map(|p| p.floor.ballot).max().unwrap_or_default();
@@ -52,7 +52,7 @@ impl<'a> PromisedState<'a> {
             _ => Cow::Owned(IdempotencyHistory::NONE),
         };
 
-        Self { accepted, recent, row, floor_version, floor_ballot, promises }
+        Self { accepted, recent_results: recent, row, floor_version, floor_ballot, promises }
     }
 
     fn row_version(&self) -> Version {
@@ -82,8 +82,8 @@ impl<'a> PromisedState<'a> {
         self.unwritten_state().map_or(self.row, |a| a.record.as_ref())
     }
 
-    pub(super) fn recent(&self) -> &IdempotencyHistory {
-        &self.recent
+    pub(super) fn recent_results(&self) -> &IdempotencyHistory {
+        &self.recent_results
     }
 
     /// Whether a majority accepted this record under the same ballot. If so, no older state can be
@@ -117,7 +117,7 @@ fn is_written_everywhere(state: &Accepted, replies: &Replies<Box<Promise>>) -> b
     let Some(record) = &state.record else { return true };
 
     // A replica that is gaining the slot may not have the record yet, so it is ignored.
-    replies.given_before_change().all(|(_, promise)| match &promise.record {
+    replies.received_before_change().all(|(_, promise)| match &promise.record {
         Some(row) => row.version >= state.version(),
         // The row may have been purged, because a register outlives its key's tombstone.
         None => promise.floor.covers(&record.version, record.written),

@@ -1,7 +1,7 @@
 //! Remembers the results of requests with an `Idempotency-Key`, so that a retry gets the same one.
 //!
 //! A result is chosen together with its write, as part of the register's state. The state keeps
-//! the last [`LAST_RESULTS`]. Older ones, its *overflow*, move into a table on each replica:
+//! the last [`RECENT_RESULTS_MAX`]. Older ones, its *overflow*, move into a table on each replica:
 //!
 //! 1. When a state is chosen, its proposer sends the overflow to the replicas. It does not wait.
 //! 2. Each promise says whether the replica has stored the overflow of its accepted state.
@@ -19,7 +19,7 @@
 //! results have no expiry time, and older nodes cannot store the overflow. Failed conditions are
 //! then evicted first, because retrying one cannot apply a write twice.
 
-use a3_types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
+use a3_types::limits::{RECENT_RESULTS_MAX, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
 use a3_types::{
     Accepted, FoundResults, Hlc, IdempotencyHistory, IdempotencyRecord, IdempotentResult, Promise,
 };
@@ -63,15 +63,16 @@ impl<'s, 'a> NextResults<'s, 'a> {
     /// Returns the latest result under this `Idempotency-Key`.
     pub(super) fn find(&self, key: u128) -> Option<IdempotencyRecord> {
         let stored = self.promises().flat_map(|promise| &promise.results.matches);
-        let all = stored.chain(self.state.recent().entries()).chain(&self.new_results);
+        let all = stored.chain(self.state.recent_results().entries()).chain(&self.new_results);
         all.filter(|result| result.request.key == key).max_by_key(|result| result.until_ms).copied()
     }
 
     /// Returns how many more results the state can take.
     pub(super) fn capacity_left(&self) -> usize {
         let is_full = self.promises().any(|promise| promise.results.is_full);
-        let limit = if is_full { LAST_RESULTS } else { REGISTER_RESULTS_MAX - LAST_RESULTS };
-        let entries = self.state.recent().entries().iter();
+        let limit =
+            if is_full { RECENT_RESULTS_MAX } else { REGISTER_RESULTS_MAX - RECENT_RESULTS_MAX };
+        let entries = self.state.recent_results().entries().iter();
         limit.saturating_sub(entries.filter(|result| !self.can_evict(result)).count())
     }
 
@@ -80,8 +81,9 @@ impl<'s, 'a> NextResults<'s, 'a> {
     }
 
     pub(super) fn finish(self) -> IdempotencyHistory {
-        let mut entries = self.state.recent().entries().to_vec();
-        let mut surplus = (entries.len() + self.new_results.len()).saturating_sub(LAST_RESULTS);
+        let mut entries = self.state.recent_results().entries().to_vec();
+        let mut surplus =
+            (entries.len() + self.new_results.len()).saturating_sub(RECENT_RESULTS_MAX);
 
         // Failed conditions without an expiry time are the safest to forget, so evict them first.
         entries.retain(|result| {
@@ -128,7 +130,8 @@ mod tests {
             version: Version::default(),
             until_ms: 1000,
         };
-        let recent = IdempotencyHistory::new((0..=LAST_RESULTS as u128).map(result).collect());
+        let recent =
+            IdempotencyHistory::new((0..=RECENT_RESULTS_MAX as u128).map(result).collect());
         let op = OpId(uuid::Uuid::nil());
         let accepted = Some(Accepted { ballot: Ballot::default(), op, record: None, recent });
 
@@ -142,12 +145,15 @@ mod tests {
                 let promise = Promise { accepted, record: None, floor, results };
                 replies.on_reply(NodeNum(node), Reply::Given(Box::new(promise)));
             }
-            NextResults::new(&PromisedState::of(&replies, Hlc::ZERO), Hlc::ZERO)
+            NextResults::new(&PromisedState::from_replies(&replies, Hlc::ZERO), Hlc::ZERO)
                 .finish()
                 .entries()
                 .len()
         };
 
-        assert_eq!([[true, false], [true, true]].map(kept), [LAST_RESULTS + 1, LAST_RESULTS]);
+        assert_eq!(
+            [[true, false], [true, true]].map(kept),
+            [RECENT_RESULTS_MAX + 1, RECENT_RESULTS_MAX]
+        );
     }
 }

@@ -36,7 +36,7 @@ pub fn replace_if_redundant(
         || is_stub(record)
         || version < record.version
         || (is_small && checksum == record.checksum);
-    (!keeps_value).then(|| Accepted { record: Some(stub_of(key, record)), ..accepted.clone() })
+    (!keeps_value).then(|| Accepted { record: Some(to_stub(key, record)), ..accepted.clone() })
 }
 
 /// Restores a stub's value from the stored row, if the row holds the original record. Matching
@@ -45,7 +45,7 @@ pub fn fill(key: &Key, accepted: &mut Accepted, row: Option<&Record>) {
     if let Some(record) = &mut accepted.record
         && let Some(row) = row
         && is_stub(record)
-        && *record == stub_of(key, row)
+        && *record == to_stub(key, row)
     {
         record.clone_from(row);
     }
@@ -58,7 +58,7 @@ pub fn lacks_value(accepted: &Accepted, row: Option<&Record>, floor: &Floor) -> 
         && accepted.record.as_ref().is_some_and(|record| is_stub(record) && is_ahead(record))
 }
 
-fn stub_of(key: &Key, record: &Record) -> Record {
+fn to_stub(key: &Key, record: &Record) -> Record {
     let bytes = record.checksum.to_le_bytes().to_vec().into();
     let content =
         Content::Value { bytes, content_type: None, expires_at_ms: Some(STUB_EXPIRES_AT_MS) };
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn stub_is_filled_only_from_its_own_record() {
         let own = record(v(5, 2), "value");
-        let mut accepted = state(stub_of(&key(), &own));
+        let mut accepted = state(to_stub(&key(), &own));
 
         fill(&key(), &mut accepted, Some(&record(v(5, 2), "rival")));
         assert!(accepted.record.as_ref().is_some_and(is_stub));

@@ -17,7 +17,7 @@ use a3_types::{
     ReplicaReply, ReplicaRequest, ReplicaResult, Verdict, Version, Writer, majority,
 };
 
-use crate::replica::{WriteRule, write};
+use crate::replica::{WriteRule, decide_write};
 use crate::topology::ring::Placement;
 
 pub(super) const ALL: &[u16] = &[1, 2, 3];
@@ -127,7 +127,7 @@ impl Replicas {
 
     pub(super) fn write(&mut self, to: u16, record: &Record) {
         let cell = &mut self.cells[usize::from(to) - 1];
-        if write(cell.row.as_ref(), &cell.floor, record) == WriteRule::Store {
+        if decide_write(cell.row.as_ref(), &cell.floor, record) == WriteRule::Store {
             cell.row = Some(record.clone());
         }
     }

@@ -119,14 +119,14 @@ fn slots_in_span(part: Span) -> impl Iterator<Item = Slot> {
 }
 
 /// Returns the parts of these spans whose digests differ, in order.
-pub fn differing(spans: &[Span], ours: &[Digest], theirs: &[Digest]) -> Vec<Span> {
+pub fn differing_spans(spans: &[Span], ours: &[Digest], theirs: &[Digest]) -> Vec<Span> {
     let parts = spans.iter().flat_map(|span| span.children());
     let pairs = ours.iter().zip(theirs);
     parts.zip(pairs).filter(|(_, (ours, theirs))| ours != theirs).map(|(part, _)| part).collect()
 }
 
 /// Groups differing leaves by slot.
-pub fn by_slot(leaves: &[Span]) -> Vec<(Slot, Vec<Leaf>)> {
+pub fn group_by_slot(leaves: &[Span]) -> Vec<(Slot, Vec<Leaf>)> {
     let mut slots: Vec<(Slot, Vec<Leaf>)> = Vec::new();
     for leaf in leaves.iter().flat_map(|span| span.leaves()) {
         match slots.last_mut() {
@@ -221,8 +221,8 @@ pub fn split_into_batches<'a>(
     let mut entries_end = 0;
 
     for (index, leaf) in leaves.iter().enumerate() {
-        let leaf_entries =
-            entries[entries_end..].partition_point(|(entry, _)| Leaf::of(entry.token) <= *leaf);
+        let leaf_entries = entries[entries_end..]
+            .partition_point(|(entry, _)| Leaf::from_token(entry.token) <= *leaf);
         if entries_end + leaf_entries - entries_start > entries_max && index > leaves_start {
             batches.push((&leaves[leaves_start..index], &entries[entries_start..entries_end]));
             leaves_start = index;
@@ -239,7 +239,10 @@ pub fn split_into_batches<'a>(
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {shared_slots as shared, split_into_batches as lots};
+pub use {
+    differing_spans as differing, group_by_slot as by_slot, shared_slots as shared,
+    split_into_batches as lots,
+};
 
 #[cfg(test)]
 mod tests {
@@ -267,7 +270,7 @@ mod tests {
         fn sum(&self, of: impl Fn(Token) -> bool) -> HashSum {
             let entries =
                 self.entries().into_iter().map(|(entry, _)| entry).filter(|e| of(e.token));
-            entries.map(|e| HashSum::of(e.token, &e.version, e.checksum.into())).sum()
+            entries.map(|e| HashSum::for_record(e.token, &e.version, e.checksum.into())).sum()
         }
     }
 
@@ -278,9 +281,9 @@ mod tests {
 
         fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>> {
             Some(
-                Span::of_slot(slot)
+                Span::from_slot(slot)
                     .leaves()
-                    .map(|leaf| self.sum(|t| Leaf::of(t) == leaf))
+                    .map(|leaf| self.sum(|t| Leaf::from_token(t) == leaf))
                     .collect(),
             )
         }
@@ -298,9 +301,9 @@ mod tests {
             requests += 1;
             let ours = digests(one, &all_slots(), &spans);
             let theirs = digests(other, &all_slots(), &spans);
-            spans = differing(&spans, &ours, &theirs);
+            spans = differing_spans(&spans, &ours, &theirs);
         }
-        (by_slot(&spans).into_iter().flat_map(|(_, leaves)| leaves).collect(), requests)
+        (group_by_slot(&spans).into_iter().flat_map(|(_, leaves)| leaves).collect(), requests)
     }
 
     #[test]
@@ -321,7 +324,7 @@ mod tests {
         let empty = digests(&Side::default(), &all_slots(), &[Span::ALL]);
 
         assert_eq!(digests(&side, &elsewhere, &[Span::ALL]), empty);
-        for span in [Span::chunk(1), Span::of_slot(Slot(0x12)), Span::new(3, 0x123).unwrap()] {
+        for span in [Span::chunk(1), Span::from_slot(Slot(0x12)), Span::new(3, 0x123).unwrap()] {
             assert_eq!(digests(&side, &elsewhere, &[span]), empty);
             assert_ne!(digests(&side, &all_slots(), &[span]), empty);
         }
@@ -393,7 +396,7 @@ mod tests {
             let in_leaves = |side: &Side| -> Vec<(LeafEntry, Key)> {
                 side.entries()
                     .into_iter()
-                    .filter(|(e, _)| leaves.contains(&Leaf::of(e.token)))
+                    .filter(|(e, _)| leaves.contains(&Leaf::from_token(e.token)))
                     .collect()
             };
             let ours = in_leaves(&one);
@@ -405,7 +408,7 @@ mod tests {
                 let theirs: Vec<LeafEntry> = theirs
                     .iter()
                     .map(|(e, _)| *e)
-                    .filter(|e| batch.contains(&Leaf::of(e.token)))
+                    .filter(|e| batch.contains(&Leaf::from_token(e.token)))
                     .collect();
                 listed += entries.len();
                 let part = differences(&theirs, entries, u64::MAX);

@@ -63,7 +63,7 @@ impl ReportedFloors {
     }
 
     /// Compares this node's `own` floors with the reported ones, and returns the slots that lag.
-    pub fn missed(
+    pub fn missed_floors(
         &self,
         topology: &Topology,
         me: NodeNum,
@@ -126,7 +126,7 @@ mod tests {
         for report in reports {
             reported.insert(report);
         }
-        reported.missed(topology, NodeNum(me), |_| SlotFloor::default())
+        reported.missed_floors(topology, NodeNum(me), |_| SlotFloor::default())
     }
 
     #[test]

@@ -143,7 +143,7 @@ impl Marks {
     }
 
     /// Returns the highest mark received directly from an instance, or 0 if there was none.
-    pub fn remembered(&self, instance: InstanceId) -> u64 {
+    pub fn remembered_mark(&self, instance: InstanceId) -> u64 {
         self.peers.get(&instance).map_or(0, |peer| peer.mark)
     }
 }
@@ -240,13 +240,13 @@ mod tests {
         let mut marks = Marks::new(0);
         assert_eq!(marks.receive(&received(ONE, 5, None), 0), Ok(()));
         assert_eq!(
-            (marks.is_compared(ONE), marks.is_any_compared(), marks.remembered(ONE)),
+            (marks.is_compared(ONE), marks.is_any_compared(), marks.remembered_mark(ONE)),
             (false, false, 5)
         );
 
         marks.receive(&received(ONE, 3, Some(0)), 0).unwrap();
         assert_eq!(
-            (marks.is_compared(ONE), marks.remembered(ONE)),
+            (marks.is_compared(ONE), marks.remembered_mark(ONE)),
             (true, 5),
             "late messages change nothing"
         );
@@ -268,7 +268,11 @@ mod tests {
         let mut restarted = Marks::new(0);
         running.receive(&received(older, 105, Some(0)), 0).unwrap();
         restarted.receive_relayed(&report(&running, third), first, None).unwrap();
-        assert_eq!(restarted.remembered(older), 0, "the mark may be from the node's current run");
+        assert_eq!(
+            restarted.remembered_mark(older),
+            0,
+            "the mark may be from the node's current run"
+        );
 
         let relayed = report(&restarted, first);
         assert_eq!(

@@ -255,7 +255,7 @@ fn requested_change(proposal: &Topology) -> Option<TopologyRequest> {
     let moving = proposal.moving.as_ref()?;
     Some(match &moving.change {
         TopologyChange::Join { node } => {
-            TopologyRequest::Join(announcement_of(proposal.member(*node)?, proposal.rf))
+            TopologyRequest::Join(to_announcement(proposal.member(*node)?, proposal.rf))
         }
         TopologyChange::Leave { node } => TopologyRequest::Leave(*node),
         TopologyChange::Weight { node, .. } => {
@@ -268,7 +268,7 @@ fn requested_change(proposal: &Topology) -> Option<TopologyRequest> {
     })
 }
 
-pub(super) fn announcement_of(member: &Member, rf: u8) -> Announcement {
+pub(super) fn to_announcement(member: &Member, rf: u8) -> Announcement {
     Announcement {
         node: member.node,
         instance: member.instance,

@@ -104,7 +104,7 @@ fn is_replacement_step(topology: &Topology, proposal: &Topology) -> bool {
     let [node] = replaced_members(topology, proposal)[..] else { return false };
     let Some(member) = proposal.member(node) else { return false };
 
-    let newcomer = super::change::announcement_of(member, topology.rf);
+    let newcomer = super::change::to_announcement(member, topology.rf);
     with_replacement(topology, &newcomer).as_ref() == Some(proposal)
 }
 

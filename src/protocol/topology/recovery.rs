@@ -89,7 +89,7 @@ pub fn slots_with_losses(topology: &Topology, conditions: &Conditions) -> BTreeS
 }
 
 /// Classifies the slots by how many intact copies they have left.
-pub fn losses(topology: &Topology, conditions: &Conditions) -> Losses {
+pub fn assess_losses(topology: &Topology, conditions: &Conditions) -> Losses {
     let intact = members_in_condition(conditions, MemberCondition::Intact);
     let mut losses = Losses::default();
     for slot in Slot::all() {
@@ -213,7 +213,9 @@ pub fn recovered_topology(topology: &Topology, conditions: &Conditions, now_ms: 
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {happened_between as is_between, recovered_topology as recovered};
+pub use {
+    assess_losses as losses, happened_between as is_between, recovered_topology as recovered,
+};
 
 #[cfg(test)]
 mod tests {
@@ -245,7 +247,7 @@ mod tests {
             let conditions: Conditions =
                 (1..=size).map(|n| (NodeNum(n), if n == 1 { Intact } else { Lost })).collect();
             assert!(is_needed(&old, &conditions), "{size} members");
-            assert_eq!(losses(&old, &conditions), expected_losses, "{size} members");
+            assert_eq!(assess_losses(&old, &conditions), expected_losses, "{size} members");
 
             let next = recovered_topology(&old, &conditions, NOW_MS);
             next.check().unwrap();
@@ -266,7 +268,7 @@ mod tests {
         let next = recovered_topology(&old, &conditions, NOW_MS);
         next.check().unwrap();
 
-        let tally = losses(&old, &conditions);
+        let tally = assess_losses(&old, &conditions);
         assert!(tally.lost > 0, "{tally:?}");
         assert!(tally.at_risk > 0, "{tally:?}");
         assert!(tally.safe > 0, "{tally:?}");
@@ -348,7 +350,7 @@ mod tests {
                 "{homes:?}"
             );
         }
-        assert!(losses(&old, &conditions).lost > 0, "some slots have no whole replica left");
+        assert!(assess_losses(&old, &conditions).lost > 0, "some slots have no whole replica left");
 
         let none_whole = recovered_topology(
             &initial_topology(3, 3),

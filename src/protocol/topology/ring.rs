@@ -73,12 +73,12 @@ impl Ring {
         // The second lap records the order at each slot.
         let mut placements = Vec::with_capacity(Slot::COUNT);
         for slot in Slot::all().rev() {
-            placements.push(Arc::new(place(&topology, slot, &nearest)));
+            placements.push(Arc::new(compute_placement(&topology, slot, &nearest)));
             put_first(&mut nearest, topology.home_replicas(slot));
         }
         placements.reverse();
 
-        Self { seed: TokenSeed::of(topology.cluster_id), placements, topology }
+        Self { seed: TokenSeed::for_cluster(topology.cluster_id), placements, topology }
     }
 
     pub fn topology(&self) -> &Arc<Topology> {
@@ -106,7 +106,7 @@ fn put_first(members: &mut [NodeNum], homes: &[NodeNum]) {
 }
 
 /// Builds the preference list of a slot. `nearest` lists the members in ring order from that slot.
-fn place(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
+fn compute_placement(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
     let set = |nodes: &[NodeNum]| nodes.iter().copied().collect::<WriteSet>();
     // List the previous replicas first, because they already have all of the slot's data.
     let before = topology.previous_replicas(slot).map(set);

@@ -66,7 +66,11 @@ impl SlotSources {
             let own_copies = usize::from(set.contains(&me));
             let replies_needed = majority(set.len()) - own_copies;
             let replies_needed_if_one_dead = required_if_one_dead(set.len()) - own_copies;
-            SourceQuorum { replicas: others(set, me), replies_needed, replies_needed_if_one_dead }
+            SourceQuorum {
+                replicas: other_replicas(set, me),
+                replies_needed,
+                replies_needed_if_one_dead,
+            }
         });
         Self::new(before.collect(), placement)
     }
@@ -75,7 +79,7 @@ impl SlotSources {
     pub fn to_rebuild(placement: &Placement, me: NodeNum) -> Self {
         let mut sets: SmallVec<[SourceQuorum; 2]> = SmallVec::new();
         for (index, set) in placement.write_sets.iter().enumerate() {
-            let others = others(set, me);
+            let others = other_replicas(set, me);
             match (set.contains(&me), others.len()) {
                 (true, 0) => {}
                 (true, _) => sets.push(SourceQuorum::majority_of(others)),
@@ -127,7 +131,7 @@ impl SlotSources {
     }
 }
 
-fn others(set: &WriteSet, me: NodeNum) -> WriteSet {
+fn other_replicas(set: &WriteSet, me: NodeNum) -> WriteSet {
     set.iter().copied().filter(|node| *node != me).collect()
 }
 

@@ -45,16 +45,17 @@ enum ZoneKey<'a> {
 }
 
 impl<'a> ZoneKey<'a> {
-    fn of(member: &'a Member) -> Self {
+    fn for_member(member: &'a Member) -> Self {
         member.zone.as_deref().map_or(ZoneKey::Own(member.node), ZoneKey::Named)
     }
 }
 
 impl Spread {
     /// Evaluates the topology's ring, which during a change is the ring that the change leads to.
-    pub fn of(topology: &Topology) -> Self {
+    pub fn from_topology(topology: &Topology) -> Self {
         let eligible: Vec<&Member> = topology.slot_owners().collect();
-        let zones: BTreeSet<ZoneKey<'_>> = eligible.iter().map(|m| ZoneKey::of(m)).collect();
+        let zones: BTreeSet<ZoneKey<'_>> =
+            eligible.iter().map(|m| ZoneKey::for_member(m)).collect();
         let copies = topology.ring.iter().map(Vec::len).max().unwrap_or(0);
         let mut warnings = zone_warnings(topology, &eligible, &zones, copies);
 
@@ -124,7 +125,7 @@ fn shares(topology: &Topology) -> Vec<MemberShare> {
 fn spans_too_few_zones(topology: &Topology, slot: Slot, zones: usize) -> bool {
     let homes = topology.home_replicas(slot);
     let occupied: BTreeSet<ZoneKey<'_>> =
-        homes.iter().filter_map(|n| topology.member(*n)).map(ZoneKey::of).collect();
+        homes.iter().filter_map(|n| topology.member(*n)).map(ZoneKey::for_member).collect();
     occupied.len() < homes.len().min(zones)
 }
 
@@ -180,7 +181,7 @@ fn has_colocated_copies(topology: &Topology, slot: Slot) -> bool {
         .home_replicas(slot)
         .iter()
         .filter_map(|n| topology.member(*n))
-        .any(|m| !seen.insert(ZoneKey::of(m)))
+        .any(|m| !seen.insert(ZoneKey::for_member(m)))
 }
 
 #[cfg(test)]
@@ -204,12 +205,12 @@ mod tests {
     }
 
     fn warnings(zones: &str, rf: u8) -> Vec<String> {
-        Spread::of(&in_zones(zones, rf)).warnings
+        Spread::from_topology(&in_zones(zones, rf)).warnings
     }
 
     #[test]
     fn spread_reports_actual_and_expected_shares() {
-        let spread = Spread::of(&in_zones("- - -", 2));
+        let spread = Spread::from_topology(&in_zones("- - -", 2));
         assert_eq!((spread.even, spread.narrow, spread.warnings.len()), (true, 0, 0));
         let slots: usize = spread.shares.iter().map(|s| s.slots).sum();
         assert_eq!((slots, spread.shares.iter().map(|s| s.part).sum::<f64>().round()), (512, 1.0));
@@ -222,20 +223,21 @@ mod tests {
 
         let heavier =
             change::begin(&in_zones("- - -", 2), &TopologyRequest::Weight(NodeNum(1), 2)).unwrap();
-        let spread = Spread::of(&heavier);
+        let spread = Spread::from_topology(&heavier);
         assert_eq!((spread.even, spread.shares[0].slots, spread.shares[0].weight), (true, 256, 2));
     }
 
     #[test]
     fn one_copy_is_spread_evenly_if_all_weights_are_zero() {
         let founders: Vec<_> = (1..=3).map(|n| founder(n, None, 0, 1)).collect();
-        let spread = Spread::of(&first_topology(&founders, ClusterId(Uuid::from_u128(9))));
+        let spread =
+            Spread::from_topology(&first_topology(&founders, ClusterId(Uuid::from_u128(9))));
         assert_eq!((spread.even, spread.warnings), (true, Vec::new()));
     }
 
     #[test]
     fn zone_with_more_copies_than_its_weight_causes_a_warning() {
-        let spread = Spread::of(&in_zones("a a b", 2));
+        let spread = Spread::from_topology(&in_zones("a a b", 2));
         assert_eq!((spread.even, spread.narrow), (false, 0));
         let warnings = spread.warnings.join("\n");
         assert!(warnings.contains("n3 has 256 slots instead of 17"), "{warnings}");
@@ -269,10 +271,10 @@ mod tests {
     #[test]
     fn slots_in_fewer_zones_than_possible_are_counted() {
         let mut topology = in_zones("a a b b", 2);
-        assert_eq!(Spread::of(&topology).narrow, 0);
+        assert_eq!(Spread::from_topology(&topology).narrow, 0);
 
         topology.ring[7] = vec![NodeNum(1), NodeNum(2)];
-        let spread = Spread::of(&topology);
+        let spread = Spread::from_topology(&topology);
         assert_eq!(spread.narrow, 1);
         assert!(
             spread.warnings[0].starts_with("1 of 256 slots have their copies in fewer zones"),
@@ -284,7 +286,7 @@ mod tests {
     fn leaving_member_has_no_share_and_its_zone_does_not_count() {
         let leaving =
             change::begin(&in_zones("a a b", 2), &TopologyRequest::Leave(NodeNum(3))).unwrap();
-        let spread = Spread::of(&leaving);
+        let spread = Spread::from_topology(&leaving);
         assert_eq!((spread.shares[2].slots, spread.shares[2].by_weight, spread.even), (0, 0, true));
         assert_eq!(spread.narrow, 0, "no other zone is left");
         assert_eq!(

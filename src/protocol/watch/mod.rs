@@ -226,7 +226,7 @@ impl WatchMachine {
 
     /// Whether the members that have replied cover every slot, so that the watch can be activated.
     pub fn is_covered(&self) -> bool {
-        self.uncovered().is_empty()
+        self.uncovered_slots().is_empty()
     }
 
     /// Whether some member has not replied yet.
@@ -240,7 +240,7 @@ impl WatchMachine {
     }
 
     /// Returns the slots for which too few members have replied.
-    pub fn uncovered(&self) -> SlotSet {
+    pub fn uncovered_slots(&self) -> SlotSet {
         self.slots
             .iter()
             .filter(|slot| !self.covers(*slot, |_, member| member.has_replied))

@@ -2,7 +2,7 @@
 //!
 //! A pooled connection copies the database (`VACUUM INTO`). The backup's own thread then verifies
 //! and hashes the copy, and sends it in chunks. If there is no space for a copy, the thread reads
-//! the live database file instead (`in_place`).
+//! the live database file instead (`prepare_in_place`).
 //!
 //! Invariants:
 //! - The copy is unlinked before its first byte is sent, so nothing remains if this process or the
@@ -188,7 +188,7 @@ struct Metrics {
     successes: Counter,
     failures: Counter,
     last_success: Gauge,
-    seconds: Gauge,
+    duration_seconds: Gauge,
     bytes: Gauge,
 }
 
@@ -196,7 +196,7 @@ impl Metrics {
     fn new() -> Self {
         Self {
             last_success: metrics::gauge(BACKUP_LAST, &[]),
-            seconds: metrics::gauge(BACKUP_SECONDS, &[]),
+            duration_seconds: metrics::gauge(BACKUP_SECONDS, &[]),
             bytes: metrics::gauge(BACKUP_BYTES, &[]),
             successes: metrics::counter(BACKUPS, &[("result", "done")]),
             failures: metrics::counter(BACKUPS, &[("result", "failed")]),
@@ -263,7 +263,7 @@ impl BackupJob {
             Err(BackupError::DiskFull(reason)) => {
                 log::info!("{reason}; backing up directly from the database file");
                 remove_temp_copy(&self.source.copy);
-                self.in_place()
+                self.prepare_in_place()
             }
             result => result,
         };
@@ -276,7 +276,7 @@ impl BackupJob {
     fn report_success(&self, bytes: u64) {
         self.metrics.successes.increment(1);
         self.metrics.last_success.set(self.now_ms as f64 / 1e3);
-        self.metrics.seconds.set(self.started_at.elapsed().as_secs_f64());
+        self.metrics.duration_seconds.set(self.started_at.elapsed().as_secs_f64());
         self.metrics.bytes.set(bytes as f64);
         log::info!(bytes, took = ?self.started_at.elapsed(), "created and verified a backup");
     }
@@ -303,7 +303,7 @@ impl BackupJob {
         Ok(VerifiedBackup { about, digest, contents: Contents::Copy(file) })
     }
 
-    fn in_place(&self) -> Result<VerifiedBackup, BackupError> {
+    fn prepare_in_place(&self) -> Result<VerifiedBackup, BackupError> {
         let conn = connection::open(self.database(), Role::Checkpointer).map_err(backup_error)?;
         let Some(snapshot) = self.source.checkpointer.freeze_file(&conn) else {
             let reason = "there is not enough disk space for a copy, and the write-ahead log \
@@ -328,7 +328,7 @@ impl BackupJob {
 
     /// Returns how much disk space must remain free after the copy is made.
     fn free_bytes_min(&self) -> u64 {
-        self.source.checkpointer.disk.files().reserve() + RESERVE_BYTES
+        self.source.checkpointer.disk.measure_files().reserve() + RESERVE_BYTES
     }
 
     fn check_capacity(&self) -> Result<(), BackupError> {
@@ -338,7 +338,7 @@ impl BackupJob {
 
         let live = self.source.pool.read_detached(disk_space::live_bytes).map_err(store_error)?;
         let required_bytes = live.map_err(sqlite_error)? + self.free_bytes_min();
-        let (_, free) = disk_space::space(self.database()).map_err(backup_error)?;
+        let (_, free) = disk_space::filesystem_space(self.database()).map_err(backup_error)?;
         if free < required_bytes {
             let reason =
                 format!("a copy needs {required_bytes} free bytes, but only {free} are free");
@@ -355,7 +355,8 @@ impl BackupJob {
         let is_out_of_space = Arc::new(AtomicBool::new(false));
         let out_of_space_flag = Arc::clone(&is_out_of_space);
         let should_stop = move || {
-            let lacks_space = disk_space::space(&database).is_ok_and(|(_, free)| free < free_min);
+            let lacks_space =
+                disk_space::filesystem_space(&database).is_ok_and(|(_, free)| free < free_min);
             out_of_space_flag.fetch_or(lacks_space, Ordering::Relaxed);
             lacks_space || cancellation.is_cancelled()
         };
@@ -395,11 +396,14 @@ impl BackupJob {
             return Err(BackupError::Damaged(reason));
         }
         let topology =
-            singletons::topology(conn).map_err(|e| BackupError::Damaged(e.to_string()))?;
-        let rows = verify::rows(conn, TokenSeed::of(cluster)).map_err(|error| match error {
-            InvalidBackup::Damaged(reason) => BackupError::Damaged(reason),
-            InvalidBackup::Sqlite(error) => sqlite_error(error),
-        })?;
+            singletons::load_topology(conn).map_err(|e| BackupError::Damaged(e.to_string()))?;
+        let rows =
+            verify::verify_rows(conn, TokenSeed::for_cluster(cluster)).map_err(
+                |error| match error {
+                    InvalidBackup::Damaged(reason) => BackupError::Damaged(reason),
+                    InvalidBackup::Sqlite(error) => sqlite_error(error),
+                },
+            )?;
 
         Ok(BackupMetadata {
             node,

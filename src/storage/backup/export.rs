@@ -173,16 +173,16 @@ fn export_database(file: &Path, out: &mut dyn Write) -> Result<BackupRows, Expor
 fn print_database(database: &mut StoppedDatabase, out: &mut dyn Write) -> io::Result<BackupRows> {
     let mut records = 0;
     let mut tombstones = 0;
-    database.each_record(&mut |key, record| {
+    database.for_each_record(&mut |key, record| {
         records += 1;
         tombstones += u64::from(record.is_tombstone());
-        print(out, &line(key, record))
+        print(out, &backup_line(key, record))
     })?;
 
     let mut hints = 0;
-    database.each_hint(&mut |key, record| {
+    database.for_each_hint(&mut |key, record| {
         hints += 1;
-        print(out, &line(key, record))
+        print(out, &backup_line(key, record))
     })?;
 
     if database.damage.is_none() {
@@ -194,19 +194,20 @@ fn print_database(database: &mut StoppedDatabase, out: &mut dyn Write) -> io::Re
 
 fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupMetadata, ExportError> {
     let (conn, about) = open_backup(file)?;
-    let seed = TokenSeed::of(about.cluster);
+    let seed = TokenSeed::for_cluster(about.cluster);
     let export_error = |abort| ExportError::aborted(file, abort);
 
     let mut tombstones = 0;
     let print_record = |key: &Key, record: Record| {
         tombstones += u64::from(record.is_tombstone());
-        print(out, &line(key, &record)).map_err(ExportAbort::Out)
+        print(out, &backup_line(key, &record)).map_err(ExportAbort::Out)
     };
-    let records = verify::each_record(&conn, seed, print_record).map_err(export_error)?;
+    let records = verify::for_each_record(&conn, seed, print_record).map_err(export_error)?;
 
-    let print_hint =
-        |key: &Key, record: Record| print(out, &line(key, &record)).map_err(ExportAbort::Out);
-    let hints = verify::each_hint(&conn, seed, print_hint).map_err(export_error)?;
+    let print_hint = |key: &Key, record: Record| {
+        print(out, &backup_line(key, &record)).map_err(ExportAbort::Out)
+    };
+    let hints = verify::for_each_hint(&conn, seed, print_hint).map_err(export_error)?;
 
     if records != about.rows.records || hints != about.rows.hints {
         let reason = format!(
@@ -259,7 +260,7 @@ fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
     }
 }
 
-fn line<'a>(key: &'a Key, record: &'a Record) -> BackupLine<'a> {
+fn backup_line<'a>(key: &'a Key, record: &'a Record) -> BackupLine<'a> {
     let (key_text, key_base64) = text_or_base64(key.as_bytes());
     let without_value = BackupLine {
         key: key_text,
@@ -306,7 +307,7 @@ mod tests {
             let version = Version::plain(Hlc(5), Writer(1));
             let record = Record::new(&key, version, version.hlc, Content::value(value.clone()));
             let mut out = Vec::new();
-            print(&mut out, &line(&key, &record)).unwrap();
+            print(&mut out, &backup_line(&key, &record)).unwrap();
 
             // `POST /import` allows the value's base64 length plus 16 KiB.
             assert!(out.len() <= bytes.div_ceil(3) * 4 + 16 * 1024, "{} for {bytes}", out.len());

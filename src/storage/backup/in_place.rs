@@ -17,7 +17,7 @@ use crate::disk_space::free_pages::FreePages;
 /// The header bytes that say whether a database uses a write-ahead log.
 pub(super) const JOURNAL_MODE: std::ops::Range<usize> = 18..20;
 /// Backups are marked as having no log, so that reading one creates no files next to it.
-const WITHOUT_LOG: u8 = 1;
+const ROLLBACK_JOURNAL_MODE: u8 = 1;
 
 /// Reads the pages of a snapshot, and then the description.
 pub(super) struct SnapshotPages {
@@ -53,7 +53,7 @@ impl Read for SnapshotPages {
             self.file.read_exact_at(&mut page, page_index * PAGE_BYTES)?;
         }
         if page_index == 0 {
-            page[JOURNAL_MODE].fill(WITHOUT_LOG);
+            page[JOURNAL_MODE].fill(ROLLBACK_JOURNAL_MODE);
         }
 
         let read = (&page[offset..]).read(buffer)?;

@@ -6,7 +6,7 @@
 //! A backup is the whole database, as written by `VACUUM INTO`, plus a `backup` table. That table's
 //! only row contains a description of the backup ([`BackupMetadata`], as JSON) and a checksum. A
 //! live database can never have this table, because its schema must match exactly. If the disk has
-//! no space for a copy, the description follows the last page instead ([`in_place`]).
+//! no space for a copy, the description follows the last page instead ([`prepare_in_place`]).
 //!
 //! Invariants:
 //! - A node sends a backup only after the copy was verified: SQLite checked all pages, and every

@@ -58,7 +58,7 @@ use crate::database::batch_error::is_damage_or_bad_schema;
 use crate::database::files::sync_directory;
 use crate::database::migrations::{self, MigrationError, SCHEMA_VERSION};
 use crate::engine::expiry;
-use crate::startup::data_dir::{DATABASE, DataDir, LOCK, RESTORING};
+use crate::startup::data_dir::{DATABASE_FILE, DataDir, LOCK_FILE, RESTORING_FILE};
 use crate::startup::page_check;
 use crate::startup::renewal::{Retention, delete_promises};
 use crate::tables::singletons;
@@ -147,8 +147,8 @@ pub fn restore(
     let dir = DataDir::open(data_dir)?;
     check_empty(data_dir)?;
 
-    let database = dir.database();
-    let marker = data_dir.join(RESTORING);
+    let database = dir.database_path();
+    let marker = data_dir.join(RESTORING_FILE);
     File::create(&marker).and_then(|marker| marker.sync_all()).map_err(io_error(&marker))?;
     sync_directory(data_dir).map_err(io_error(data_dir))?;
 
@@ -206,7 +206,7 @@ struct Owner {
 }
 
 impl Owner {
-    fn of(path: &Path) -> Result<Self, RestoreError> {
+    fn from_path(path: &Path) -> Result<Self, RestoreError> {
         let metadata = fs::metadata(path).map_err(io_error(path))?;
         Ok(Self { uid: metadata.uid(), gid: metadata.gid() })
     }
@@ -214,16 +214,16 @@ impl Owner {
 
 /// Transfers the new files to the directory's owner, and syncs the change.
 fn change_owner(dir: &Path) -> Result<(), RestoreError> {
-    let dir_owner = Owner::of(dir)?;
+    let dir_owner = Owner::from_path(dir)?;
     for entry in fs::read_dir(dir).map_err(io_error(dir))? {
         let entry = entry.map_err(io_error(dir))?;
         let name = entry.file_name();
-        if !is_restored_file(&name.to_string_lossy()) && name != LOCK {
+        if !is_restored_file(&name.to_string_lossy()) && name != LOCK_FILE {
             continue;
         }
 
         let path = entry.path();
-        if let Some(Owner { uid, gid }) = new_owner(dir_owner, Owner::of(&path)?) {
+        if let Some(Owner { uid, gid }) = new_owner(dir_owner, Owner::from_path(&path)?) {
             chown(&path, Some(uid), Some(gid)).map_err(io_error(&path))?;
             File::open(&path).and_then(|file| file.sync_all()).map_err(io_error(&path))?;
         }
@@ -239,19 +239,19 @@ fn new_owner(dir: Owner, file: Owner) -> Option<Owner> {
 
 /// Whether a restore creates a file with this name, not counting the marker and the lock.
 fn is_restored_file(name: &str) -> bool {
-    name.starts_with(DATABASE) || name.starts_with("identity")
+    name.starts_with(DATABASE_FILE) || name.starts_with("identity")
 }
 
 /// Checks that the directory is empty, or else clears out the remains of an unfinished restore.
 fn check_empty(dir: &Path) -> Result<(), RestoreError> {
-    if dir.join(RESTORING).try_exists().map_err(io_error(dir))? {
+    if dir.join(RESTORING_FILE).try_exists().map_err(io_error(dir))? {
         return remove_restored_files(dir).map_err(io_error(dir));
     }
 
     for entry in fs::read_dir(dir).map_err(io_error(dir))? {
         let name = entry.map_err(io_error(dir))?.file_name();
         // We just created the lock file, and a mount point contains `lost+found`.
-        if name != LOCK && name != "lost+found" {
+        if name != LOCK_FILE && name != "lost+found" {
             let found = name.to_string_lossy().into_owned();
             return Err(RestoreError::NotEmpty { path: dir.to_owned(), found });
         }
@@ -293,7 +293,7 @@ impl Restore<'_> {
         self.require_intact(page_check::check_contents(&conn, false))?;
         self.verify_rows(&conn, &about)?;
 
-        let topology = singletons::topology(&conn)
+        let topology = singletons::load_topology(&conn)
             .map_err(|e| self.invalid(e))?
             .filter(|t| t.cluster_id == about.cluster && t.epoch == about.epoch)
             .ok_or_else(|| self.invalid("it has no valid topology for its cluster"))?;
@@ -357,8 +357,8 @@ impl Restore<'_> {
     }
 
     fn verify_rows(&self, conn: &Connection, about: &BackupMetadata) -> Result<(), RestoreError> {
-        let rows =
-            verify::rows(conn, TokenSeed::of(about.cluster)).map_err(|e| self.classify(e))?;
+        let rows = verify::verify_rows(conn, TokenSeed::for_cluster(about.cluster))
+            .map_err(|e| self.classify(e))?;
         if rows == about.rows {
             return Ok(());
         }
@@ -394,7 +394,8 @@ impl Restore<'_> {
         let retention =
             Retention { hints: false, only_copies: &only_copies, topology: next_topology.as_ref() };
         delete_promises(&conn, &retention).map_err(|e| self.sqlite_error(&e))?;
-        rebuild_lists(&conn, TokenSeed::of(about.cluster)).map_err(|e| self.sqlite_error(&e))?;
+        rebuild_lists(&conn, TokenSeed::for_cluster(about.cluster))
+            .map_err(|e| self.sqlite_error(&e))?;
         conn.close().map_err(|(_, e)| self.sqlite_error(&e))?;
 
         let identity = Identity {

@@ -15,12 +15,12 @@ use rusqlite::{Connection, OpenFlags, Params, Row};
 use super::in_place::JOURNAL_MODE;
 use crate::database::connection;
 use crate::database::migrations::{MigrationError, SCHEMA_VERSION};
-use crate::startup::data_dir::{DATABASE, LOCK};
+use crate::startup::data_dir::{DATABASE_FILE, LOCK_FILE};
 use crate::startup::page_check;
-use crate::tables::row::{self, AFTER_RECORD, LoadedRow};
+use crate::tables::row::{self, LoadedRow, RECORD_COLUMN_COUNT};
 
 /// The journal mode in the header of a node's database. Backups never use this mode.
-const WITH_LOG: [u8; 2] = [2, 2];
+const WAL_MODE: [u8; 2] = [2, 2];
 
 type Visitor<'a> = &'a mut dyn FnMut(&Key, &Record) -> io::Result<()>;
 
@@ -28,7 +28,7 @@ type Visitor<'a> = &'a mut dyn FnMut(&Key, &Record) -> io::Result<()>;
 pub(super) fn is_database(path: &Path) -> bool {
     let Ok(file) = File::open(path) else { return false };
     let mut mode = [0; 2];
-    file.read_exact_at(&mut mode, JOURNAL_MODE.start as u64).is_ok() && mode == WITH_LOG
+    file.read_exact_at(&mut mode, JOURNAL_MODE.start as u64).is_ok() && mode == WAL_MODE
 }
 
 pub(super) struct StoppedDatabase {
@@ -44,8 +44,8 @@ impl StoppedDatabase {
         let path = path.canonicalize()?;
 
         // A database that was set aside has a different name, and needs no lock.
-        let lock = if path.ends_with(DATABASE) {
-            File::open(path.with_file_name(LOCK)).ok()
+        let lock = if path.ends_with(DATABASE_FILE) {
+            File::open(path.with_file_name(LOCK_FILE)).ok()
         } else {
             None
         };
@@ -62,23 +62,28 @@ impl StoppedDatabase {
     }
 
     /// Visits the intact records. A slot with a damaged page is read from both ends.
-    pub(super) fn each_record(&mut self, visit: Visitor<'_>) -> io::Result<()> {
+    pub(super) fn for_each_record(&mut self, visit: Visitor<'_>) -> io::Result<()> {
         let [ascending, descending] = row::SLOT_FROM_BOTH_ENDS;
         for slot in Slot::all() {
-            if !self.each_row(ascending, [slot.0], visit)? {
-                self.each_row(descending, [slot.0], visit)?;
+            if !self.for_each_row(ascending, [slot.0], visit)? {
+                self.for_each_row(descending, [slot.0], visit)?;
             }
         }
         Ok(())
     }
 
-    pub(super) fn each_hint(&mut self, visit: Visitor<'_>) -> io::Result<()> {
-        self.each_row(row::ALL_HINTS, [], visit).map(drop)
+    pub(super) fn for_each_hint(&mut self, visit: Visitor<'_>) -> io::Result<()> {
+        self.for_each_row(row::SELECT_ALL_HINTS, [], visit).map(drop)
     }
 
     /// Visits the intact rows of a query, and returns whether it ran to completion. Damage is
     /// recorded in `self.damage`, so any error comes from the visitor.
-    fn each_row(&mut self, sql: &str, params: impl Params, visit: Visitor<'_>) -> io::Result<bool> {
+    fn for_each_row(
+        &mut self,
+        sql: &str,
+        params: impl Params,
+        visit: Visitor<'_>,
+    ) -> io::Result<bool> {
         let result = self.conn.prepare_cached(sql).and_then(|mut select| {
             let mut rows = select.query(params)?;
             while let Some(row) = rows.next()? {
@@ -101,8 +106,8 @@ impl StoppedDatabase {
 }
 
 fn read_verified(row: &Row<'_>) -> Option<(Key, Record)> {
-    let key = Key::new(row::bytes_of(row.get_ref(AFTER_RECORD).ok()?)?.to_vec()).ok()?;
-    let record = LoadedRow::of(row, &key).ok()?.intact?.record;
+    let key = Key::new(row::bytes_of(row.get_ref(RECORD_COLUMN_COUNT).ok()?)?.to_vec()).ok()?;
+    let record = LoadedRow::from_row(row, &key).ok()?.intact?.record;
     Some((key, record))
 }
 

@@ -4,7 +4,7 @@ use a3_types::{BackupRows, Key, Record, Slot, TokenSeed};
 use rusqlite::Connection;
 
 use crate::tables::register;
-use crate::tables::row::{self, AFTER_RECORD, LoadedRow};
+use crate::tables::row::{self, LoadedRow, RECORD_COLUMN_COUNT};
 
 /// Why a copy is not a valid backup.
 #[derive(Debug)]
@@ -21,30 +21,31 @@ impl From<rusqlite::Error> for InvalidBackup {
 }
 
 /// Verifies and visits all records, ordered by slot and key. Returns how many there are.
-pub(super) fn each_record<E: From<InvalidBackup>>(
+pub(super) fn for_each_record<E: From<InvalidBackup>>(
     conn: &Connection,
     seed: TokenSeed,
     mut visit: impl FnMut(&Key, Record) -> Result<(), E>,
 ) -> Result<u64, E> {
     let mut last: Option<(Slot, Key)> = None;
     let mut count = 0;
-    let mut select = conn.prepare(row::ALL_RECORDS).map_err(InvalidBackup::from)?;
+    let mut select = conn.prepare(row::SELECT_ALL_RECORDS).map_err(InvalidBackup::from)?;
     let mut rows = select.query([]).map_err(InvalidBackup::from)?;
 
     while let Some(row) = rows.next().map_err(InvalidBackup::from)? {
-        let raw_key = row.get_ref(AFTER_RECORD).ok().and_then(row::bytes_of).unwrap_or_default();
+        let raw_key =
+            row.get_ref(RECORD_COLUMN_COUNT).ok().and_then(row::bytes_of).unwrap_or_default();
         let damaged = |reason: &str| {
             InvalidBackup::Damaged(format!("the record for {}: {reason}", raw_key.escape_ascii()))
         };
 
-        let stored_slot: i64 = row.get(AFTER_RECORD + 1).map_err(InvalidBackup::from)?;
+        let stored_slot: i64 = row.get(RECORD_COLUMN_COUNT + 1).map_err(InvalidBackup::from)?;
         let key = Key::new(raw_key.to_vec()).map_err(|_| damaged("the key is invalid"))?;
         let slot = key.token(seed).slot();
         if i64::from(slot.0) != stored_slot {
             return Err(damaged("it is stored in the wrong slot").into());
         }
 
-        let loaded = LoadedRow::of(row, &key).map_err(InvalidBackup::from)?;
+        let loaded = LoadedRow::from_row(row, &key).map_err(InvalidBackup::from)?;
         let intact = loaded.intact.ok_or_else(|| damaged("checksum mismatch"))?;
         let position = (slot, key);
         if last.as_ref().is_some_and(|last| *last >= position) {
@@ -59,13 +60,13 @@ pub(super) fn each_record<E: From<InvalidBackup>>(
 }
 
 /// Verifies and counts every row of a copy with the current schema.
-pub(super) fn rows(conn: &Connection, seed: TokenSeed) -> Result<BackupRows, InvalidBackup> {
-    let records = each_record::<InvalidBackup>(conn, seed, |_, _| Ok(()))?;
-    let hints = each_hint::<InvalidBackup>(conn, seed, |_, _| Ok(()))?;
-    Ok(BackupRows { records, registers: registers(conn, seed)?, hints })
+pub(super) fn verify_rows(conn: &Connection, seed: TokenSeed) -> Result<BackupRows, InvalidBackup> {
+    let records = for_each_record::<InvalidBackup>(conn, seed, |_, _| Ok(()))?;
+    let hints = for_each_hint::<InvalidBackup>(conn, seed, |_, _| Ok(()))?;
+    Ok(BackupRows { records, registers: verify_registers(conn, seed)?, hints })
 }
 
-fn registers(conn: &Connection, seed: TokenSeed) -> Result<u64, InvalidBackup> {
+fn verify_registers(conn: &Connection, seed: TokenSeed) -> Result<u64, InvalidBackup> {
     let mut count = 0;
     let mut select = conn.prepare("SELECT slot, key FROM registers")?;
     let mut rows = select.query([])?;
@@ -92,24 +93,25 @@ fn registers(conn: &Connection, seed: TokenSeed) -> Result<u64, InvalidBackup> {
 
 /// Verifies and visits all hints, and returns how many there are. A key may have several hints, for
 /// different replicas.
-pub(super) fn each_hint<E: From<InvalidBackup>>(
+pub(super) fn for_each_hint<E: From<InvalidBackup>>(
     conn: &Connection,
     seed: TokenSeed,
     mut visit: impl FnMut(&Key, Record) -> Result<(), E>,
 ) -> Result<u64, E> {
     let mut count = 0;
-    let mut select = conn.prepare(row::ALL_HINTS).map_err(InvalidBackup::from)?;
+    let mut select = conn.prepare(row::SELECT_ALL_HINTS).map_err(InvalidBackup::from)?;
     let mut rows = select.query([]).map_err(InvalidBackup::from)?;
 
     while let Some(row) = rows.next().map_err(InvalidBackup::from)? {
-        let raw_key = row.get_ref(AFTER_RECORD).ok().and_then(row::bytes_of).unwrap_or_default();
+        let raw_key =
+            row.get_ref(RECORD_COLUMN_COUNT).ok().and_then(row::bytes_of).unwrap_or_default();
         let damaged = |reason: &str| {
             InvalidBackup::Damaged(format!("a hint for {}: {reason}", raw_key.escape_ascii()))
         };
 
-        let slot: i64 = row.get(AFTER_RECORD + 1).map_err(InvalidBackup::from)?;
+        let slot: i64 = row.get(RECORD_COLUMN_COUNT + 1).map_err(InvalidBackup::from)?;
         let key = Key::new(raw_key.to_vec()).map_err(|_| damaged("the key is invalid"))?;
-        let loaded = LoadedRow::of(row, &key).map_err(InvalidBackup::from)?;
+        let loaded = LoadedRow::from_row(row, &key).map_err(InvalidBackup::from)?;
         let intact = loaded.intact.ok_or_else(|| damaged("checksum mismatch"))?;
         if i64::from(key.token(seed).slot().0) != slot {
             return Err(damaged("it is stored in the wrong slot").into());

@@ -23,7 +23,7 @@ pub enum BatchError {
 }
 
 impl BatchError {
-    pub(crate) fn of(error: &rusqlite::Error) -> Self {
+    pub(crate) fn from_sqlite(error: &rusqlite::Error) -> Self {
         match error.sqlite_error_code() {
             Some(ErrorCode::DiskFull) => BatchError::Full,
             _ if lacks_space_for_index(error) => BatchError::Full,
@@ -32,8 +32,12 @@ impl BatchError {
         }
     }
 
-    pub(crate) fn of_commit(error: &rusqlite::Error) -> Self {
-        if lacks_space_for_index(error) { BatchError::FullInCommit } else { BatchError::of(error) }
+    pub(crate) fn from_commit_error(error: &rusqlite::Error) -> Self {
+        if lacks_space_for_index(error) {
+            BatchError::FullInCommit
+        } else {
+            BatchError::from_sqlite(error)
+        }
     }
 }
 

@@ -62,13 +62,13 @@ pub(crate) fn has_expected_schema(conn: &Connection) -> rusqlite::Result<bool> {
     }
 
     let version: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
-    Ok(version == SCHEMA_VERSION && schema(conn)? == schema(&reference)?)
+    Ok(version == SCHEMA_VERSION && read_schema(conn)? == read_schema(&reference)?)
 }
 
 /// Type, name, table and SQL text of everything in the schema.
 type Schema = Vec<(String, String, String, Option<String>)>;
 
-fn schema(conn: &Connection) -> rusqlite::Result<Schema> {
+fn read_schema(conn: &Connection) -> rusqlite::Result<Schema> {
     let mut select = conn.prepare(
         "SELECT type, name, tbl_name, replace(sql, char(13), '') FROM sqlite_schema \
          ORDER BY type, name",

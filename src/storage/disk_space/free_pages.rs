@@ -45,9 +45,9 @@ impl FreePages {
 
         // The database header gives the file's size, and the freelist's start and length.
         file.read_exact_at(&mut page, 0)?;
-        let pages = word(&page, 7);
-        let mut trunk = word(&page, 8);
-        let mut remaining = word(&page, 9);
+        let pages = read_word(&page, 7);
+        let mut trunk = read_word(&page, 8);
+        let mut remaining = read_word(&page, 9);
         if pages * PAGE_BYTES > file.metadata()?.len() {
             return Err(damaged());
         }
@@ -57,17 +57,17 @@ impl FreePages {
         let mut bits = vec![0; pages.div_ceil(64) as usize];
         while trunk != 0 {
             file.read_exact_at(&mut page, index(trunk).ok_or_else(damaged)? * PAGE_BYTES)?;
-            let leaves = word(&page, 1);
+            let leaves = read_word(&page, 1);
             if leaves + 2 > PAGE_BYTES / 4 {
                 return Err(damaged());
             }
 
             remaining = remaining.checked_sub(leaves + 1).ok_or_else(damaged)?;
             for offset in 0..leaves as usize {
-                let leaf = index(word(&page, 2 + offset)).ok_or_else(damaged)?;
+                let leaf = index(read_word(&page, 2 + offset)).ok_or_else(damaged)?;
                 bits[leaf as usize / 64] |= 1 << (leaf % 64);
             }
-            trunk = word(&page, 0);
+            trunk = read_word(&page, 0);
         }
 
         if remaining == 0 { Ok(Self { bits, pages }) } else { Err(damaged()) }
@@ -87,7 +87,7 @@ impl FreePages {
 }
 
 /// Returns the big-endian 32-bit word at this index in the page.
-fn word(page: &[u8], index: usize) -> u64 {
+fn read_word(page: &[u8], index: usize) -> u64 {
     page[4 * index..][..4].iter().fold(0, |word, byte| word << 8 | u64::from(*byte))
 }
 

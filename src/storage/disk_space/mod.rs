@@ -117,8 +117,8 @@ impl Disk {
     }
 
     /// Returns the sizes that the file system reports, using 0 for any that cannot be read.
-    pub(crate) fn files(&self) -> DiskUsage {
-        let (total, free) = space(&self.database).unwrap_or_default();
+    pub(crate) fn measure_files(&self) -> DiskUsage {
+        let (total, free) = filesystem_space(&self.database).unwrap_or_default();
         let database = fs::metadata(&self.database);
         let (length, allocated) = database.map_or((0, 0), |file| (file.len(), file.blocks() * 512));
         let log = fs::metadata(&self.wal).map_or(0, |file| file.len());
@@ -154,7 +154,7 @@ impl Disk {
     pub(crate) fn measure(&self, conn: &Connection, status: &StoreStatus) -> DiskUsage {
         self.check_files(status);
 
-        let mut usage = self.files();
+        let mut usage = self.measure_files();
         usage.live = live_bytes(conn).unwrap_or(usage.live);
         usage.uncopied_log =
             checkpoint(conn, &CheckpointMode::Noop).map_or(0, |(_, log)| log.uncopied_bytes());
@@ -190,14 +190,14 @@ impl Disk {
 /// Deletes the spare file beside a database if the disk has almost no space.
 pub(crate) fn release_spare_file(database: &Path) {
     let spare = database.with_file_name(SPARE_FILE);
-    if space(&spare).is_ok_and(|(_, free)| free < SPARE_BYTES / 4) {
+    if filesystem_space(&spare).is_ok_and(|(_, free)| free < SPARE_BYTES / 4) {
         // If this fails, the next write will report the full disk.
         let _ = fs::remove_file(spare);
     }
 }
 
 /// Returns the size of the disk that holds `path`, and the free bytes available to this process.
-pub(crate) fn space(path: &Path) -> io::Result<(u64, u64)> {
+pub(crate) fn filesystem_space(path: &Path) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize).min(i64::MAX as u64 / 4);
     Ok((bytes(disk.f_blocks), bytes(disk.f_bavail)))
@@ -211,13 +211,13 @@ pub(crate) fn live_bytes(conn: &Connection) -> rusqlite::Result<u64> {
 
 /// How much space the writer may use before it has to measure the disk again.
 #[derive(Debug, Default)]
-pub(crate) struct Allowance {
+pub(crate) struct WriteBudget {
     usage: DiskUsage,
     spent_bytes: i64,
     measured_at: Option<Instant>,
 }
 
-impl Allowance {
+impl WriteBudget {
     pub(crate) fn new(usage: DiskUsage) -> Self {
         Self { usage, spent_bytes: 0, measured_at: Some(Instant::now()) }
     }
@@ -243,7 +243,7 @@ impl Allowance {
         else {
             return false;
         };
-        let Some(percent) = watermarks.of(key).filter(|percent| *percent < 100) else {
+        let Some(percent) = watermarks.lookup(key).filter(|percent| *percent < 100) else {
             return false;
         };
 
@@ -256,7 +256,7 @@ impl Allowance {
         let headroom = self.usage.headroom();
         mutation.has_value()
             && headroom > 0
-            && headroom - self.spent_bytes - cost_of(mutation) < for_others
+            && headroom - self.spent_bytes - disk_cost(mutation) < for_others
     }
 
     /// Whether there is space for a mutation. If so, charges its cost to the allowance. `is_stored`
@@ -271,7 +271,7 @@ impl Allowance {
             return false;
         }
 
-        let cost = cost_of(mutation);
+        let cost = disk_cost(mutation);
         let remaining = self.usage.headroom() - self.spent_bytes;
         // Let the last value cross the watermark, so that the store then reports itself as full.
         let fits = remaining + self.usage.reserve() as i64 / 2 >= cost;
@@ -290,7 +290,7 @@ impl Allowance {
 
 /// Estimates the space that a mutation needs. Its content is written to both the log and the
 /// database, and may split a page.
-fn cost_of(mutation: &Mutation) -> i64 {
+fn disk_cost(mutation: &Mutation) -> i64 {
     2 * mutation.content_bytes() as i64 + PAGE_BYTES as i64
 }
 
@@ -327,7 +327,7 @@ mod tests {
     }
 
     fn admits(usage: DiskUsage, mutation: &Mutation, kind: CallKind) -> bool {
-        Allowance::new(usage).admits(mutation, kind, || false)
+        WriteBudget::new(usage).admits(mutation, kind, || false)
     }
 
     #[test]
@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn value_that_is_stored_already_needs_the_space_of_a_delete() {
-        let admits = |free| Allowance::new(usage(free, 0)).admits(&value(30), Client, || true);
+        let admits = |free| WriteBudget::new(usage(free, 0)).admits(&value(30), Client, || true);
         assert_eq!([admits(4), admits(3)], [true, false]);
     }
 
@@ -367,7 +367,7 @@ mod tests {
 
     #[test]
     fn values_of_one_batch_add_up() {
-        let mut allowance = Allowance::new(usage(17, 0));
+        let mut allowance = WriteBudget::new(usage(17, 0));
         let admitted = (0..9).filter(|_| allowance.admits(&value(1), Client, || false));
         assert_eq!(admitted.count(), 3);
         assert!(allowance.is_outdated());
@@ -375,7 +375,7 @@ mod tests {
 
     fn is_prefix_full(usage: DiskUsage, mutation: &Mutation, kind: CallKind) -> bool {
         let watermarks = [("k".to_owned(), 80)].into_iter().collect();
-        Allowance::new(usage).is_prefix_full(mutation, kind, &watermarks)
+        WriteBudget::new(usage).is_prefix_full(mutation, kind, &watermarks)
     }
 
     #[test]

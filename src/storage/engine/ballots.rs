@@ -81,7 +81,7 @@ impl Batch<'_> {
     ) -> Result<ReplicaReply, RegisterReadError> {
         let slot_floor = self.slot_floor(slot);
         let conn = &self.engine.conn;
-        let RegisterHead { promised, accepted: state } = register::head(conn, slot, key)?;
+        let RegisterHead { promised, accepted: state } = register::load_head(conn, slot, key)?;
         let last_accepted = state.as_ref().map(|state| state.ballot);
         if let Err(promised) =
             rules::prepare(promised, last_accepted, slot_floor.refused_up_to(), ballot)
@@ -109,7 +109,8 @@ impl Batch<'_> {
             }
         }
 
-        let find = |idempotency_key| self.find_result(slot, ResultId::of(key, idempotency_key));
+        let find =
+            |idempotency_key| self.find_result(slot, ResultId::from_keys(key, idempotency_key));
         let results =
             rules::look_up_results(results_of, accepted.as_ref(), self.result_count(), find)?;
 
@@ -128,7 +129,7 @@ impl Batch<'_> {
     ) -> Result<ReplicaReply, RegisterReadError> {
         let refused_up_to = self.slot_floor(slot).refused_up_to();
         let conn = &self.engine.conn;
-        let RegisterHead { promised, accepted: previous } = register::head(conn, slot, key)?;
+        let RegisterHead { promised, accepted: previous } = register::load_head(conn, slot, key)?;
         if let Err(promised) = rules::accept(promised, refused_up_to, accepted.ballot) {
             return Ok(ReplicaReply::Preempted { promised });
         }
@@ -145,7 +146,7 @@ impl Batch<'_> {
         other: &Register,
     ) -> Result<(), RegisterReadError> {
         let conn = &self.engine.conn;
-        let RegisterHead { promised, accepted: state } = register::head(conn, slot, key)?;
+        let RegisterHead { promised, accepted: state } = register::load_head(conn, slot, key)?;
         let promised = promised.max(other.promised);
 
         let ballot = state.as_ref().map(|state| state.ballot);

@@ -122,7 +122,7 @@ fn next_records(
     let mut found = Vec::new();
     let mut bytes = 0;
     let mut walk = SlotWalk::new(seed, slot, &[]);
-    let mut select = conn.prepare_cached(row::WALK_OUTLINES)?;
+    let mut select = conn.prepare_cached(row::SCAN_METADATA_AFTER)?;
     let mut rows = select.query(params![slot.0, &[] as &[u8]])?;
 
     while let Some(row) = rows.next()? {
@@ -157,7 +157,7 @@ struct RegisterRow {
 fn next_registers(conn: &Connection, slot: Slot) -> rusqlite::Result<(Vec<RegisterRow>, bool)> {
     let mut found = Vec::new();
     let mut bytes = 0;
-    let mut select = conn.prepare_cached(register::WALK_HEADS)?;
+    let mut select = conn.prepare_cached(register::SCAN_HEADS_ACROSS_SLOTS)?;
     let mut rows = select.query(params![slot.0, &[] as &[u8]])?;
 
     while let Some(row) = rows.next()? {
@@ -169,9 +169,9 @@ fn next_registers(conn: &Connection, slot: Slot) -> rusqlite::Result<(Vec<Regist
         }
 
         let raw_key = row::bytes_of(row.get_ref(1)?).unwrap_or_default().to_vec();
-        let large_bytes = row.get_ref(register::AFTER_HEAD)?.as_i64_or_null().ok().flatten();
+        let large_bytes = row.get_ref(register::HEAD_COLUMN_COUNT)?.as_i64_or_null().ok().flatten();
         bytes += large_bytes.map_or(0, |bytes| bytes.max(0) as u64);
-        found.push(RegisterRow { raw_key, is_intact: RegisterHead::of(row).is_some() });
+        found.push(RegisterRow { raw_key, is_intact: RegisterHead::from_row(row).is_some() });
         if found.len() == STEP_ROWS_MAX || bytes >= STEP_BYTES_MAX {
             return Ok((found, true));
         }
@@ -207,7 +207,7 @@ impl Batch<'_> {
                 let is_in_own_slot = i64::from(seed.token(raw_key).slot().0) == *stored_slot;
                 if is_in_own_slot
                     && let Ok(key) = Key::new(raw_key.clone())
-                    && LoadedRow::of(row, &key)?.intact.is_some()
+                    && LoadedRow::from_row(row, &key)?.intact.is_some()
                 {
                     return Ok(None);
                 }

@@ -37,7 +37,7 @@ impl Batch<'_> {
         let existing =
             found.as_ref().zip(stored).map(|(hint, stored)| (stored.version, hint.counted));
 
-        match replica::hint(existing, record.version, counted, bytes, headroom) {
+        match replica::decide_hint(existing, record.version, counted, bytes, headroom) {
             HintRule::Full => {
                 let stored_bytes = self.hint_counters().bytes();
                 self.engine.counters.on_hint_rejected(stored_bytes);
@@ -52,7 +52,7 @@ impl Batch<'_> {
                 return Ok(ReplicaReply::Hinted);
             }
             HintRule::Keep { counted } => {
-                let large = found.as_ref().and_then(|hint| hint.row.large());
+                let large = found.as_ref().and_then(|hint| hint.row.large_value_id());
                 let columns = RecordColumns::store_value(conn, key, record, large)?;
                 let kept_at_ms = self.now.wall_ms as i64;
                 columns.put(
@@ -62,7 +62,7 @@ impl Batch<'_> {
 
                 self.hints_stored += 1;
                 self.observe(key, Some(target), Some(record));
-                self.changes.push(KeyChange::of(key, record));
+                self.changes.push(KeyChange::from_record(key, record));
             }
         }
 
@@ -137,7 +137,7 @@ impl Batch<'_> {
 
         conn.prepare_cached("DELETE FROM hints WHERE target = ?1 AND slot = ?2 AND key = ?3")?
             .execute(params![target.0, slot.0, key.as_bytes()])?;
-        if let Some(id) = hint.row.large() {
+        if let Some(id) = hint.row.large_value_id() {
             row::delete_large_value(conn, id)?;
         }
 

@@ -46,7 +46,7 @@ use super::tables::floors::FloorTable;
 use super::tables::row::{self, LoadedRow, RecordColumns};
 use super::tables::{record, singletons, tokens};
 use crate::OpenError;
-pub use mutation::{BatchTime, Mutation, MutationOutcome, mutation_of};
+pub use mutation::{BatchTime, Mutation, MutationOutcome, to_mutation};
 
 /// The write connection, and the in-memory state that is updated with each commit.
 pub struct Engine {
@@ -146,9 +146,11 @@ impl Engine {
             self.roll_back()?;
             match abort {
                 BatchAbort::Damaged(index) => damaged.push(index),
-                BatchAbort::Statement(error) => break Err(self.classify(&error, BatchError::of)),
+                BatchAbort::Statement(error) => {
+                    break Err(self.classify(&error, BatchError::from_sqlite));
+                }
                 BatchAbort::Commit(error) => {
-                    break Err(self.classify(&error, BatchError::of_commit));
+                    break Err(self.classify(&error, BatchError::from_commit_error));
                 }
             }
         };
@@ -160,7 +162,7 @@ impl Engine {
     }
 
     fn set_sync_mode(&self, mode: SyncMode) -> Result<(), BatchError> {
-        connection::set_synchronous(&self.conn, mode).map_err(|e| BatchError::of(&e))
+        connection::set_synchronous(&self.conn, mode).map_err(|e| BatchError::from_sqlite(&e))
     }
 
     /// Saves the counters and Merkle hashes, so that the next startup does not have to recount the
@@ -169,7 +171,7 @@ impl Engine {
     /// # Errors
     /// If the write fails, in which case the next startup recounts the slots.
     pub fn save_sums(self) -> Result<(), BatchError> {
-        saved_counters::save(&self.conn, &self.counters).map_err(|e| BatchError::of(&e))
+        saved_counters::save(&self.conn, &self.counters).map_err(|e| BatchError::from_sqlite(&e))
     }
 
     /// Runs one transaction, skipping the mutations whose indexes are in `damaged`.
@@ -204,7 +206,7 @@ impl Engine {
     }
 
     fn report_damage(&self, mutation: &Mutation, error: &rusqlite::Error) {
-        self.metrics.note_page_error(error);
+        self.metrics.record_page_error(error);
         match mutation {
             Mutation::Write { token, key, .. } => {
                 self.metrics.report_damaged_row(token.slot(), key, error)
@@ -361,7 +363,7 @@ impl<'e> Batch<'e> {
         record: &Record,
     ) -> rusqlite::Result<ReplicaReply> {
         let floor = self.slot_floor(token.slot()).floor;
-        self.write_over(token, key, record, Some(&floor))
+        self.overwrite(token, key, record, Some(&floor))
     }
 
     /// Writes a record if the replica rules allow it.
@@ -369,7 +371,7 @@ impl<'e> Batch<'e> {
     /// Slot transfers skip the purge floor check, because they carry the newest record that the
     /// other replicas have, which cannot have been purged. For the same reason, a transferred
     /// record always replaces a damaged row.
-    pub(crate) fn write_over(
+    pub(crate) fn overwrite(
         &mut self,
         token: Token,
         key: &Key,
@@ -391,11 +393,11 @@ impl<'e> Batch<'e> {
             }
             _ => {
                 let floor = floor.copied().unwrap_or_default();
-                replica::write(stored, &floor, record)
+                replica::decide_write(stored, &floor, record)
             }
         };
 
-        let existing = stored.map(|stored| RecordSummary::of(stored, self.now.hlc));
+        let existing = stored.map(|stored| RecordSummary::from_record(stored, self.now.hlc));
         if let WriteRule::Conflict { .. } = rule {
             self.metrics.report_conflict(slot, key, &record.version);
         }
@@ -418,7 +420,7 @@ impl<'e> Batch<'e> {
         old: Option<&LoadedRow>,
     ) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
-        let large = old.and_then(LoadedRow::large);
+        let large = old.and_then(LoadedRow::large_value_id);
         let columns = match self.release_copy(token.slot(), key, record)? {
             // The Paxos register has already stored this large value, so reuse it instead of
             // writing it again.
@@ -433,7 +435,7 @@ impl<'e> Batch<'e> {
         columns.put(&mut self.put, params![token.slot().0, key.as_bytes()])?;
 
         self.update_index(token, key, old, Some(record))?;
-        self.changes.push(KeyChange::of(key, record));
+        self.changes.push(KeyChange::from_record(key, record));
         Ok(())
     }
 
@@ -447,7 +449,7 @@ impl<'e> Batch<'e> {
         let conn = &self.engine.conn;
         conn.prepare_cached("DELETE FROM records WHERE slot = ?1 AND key = ?2")?
             .execute(params![token.slot().0, key.as_bytes()])?;
-        if let Some(id) = old.large() {
+        if let Some(id) = old.large_value_id() {
             row::delete_large_value(conn, id)?;
         }
 

@@ -218,7 +218,7 @@ pub struct BatchTime {
 }
 
 /// Returns the mutation for a request, or `None` for a read.
-pub fn mutation_of(token: Token, request: ReplicaRequest) -> Option<Mutation> {
+pub fn to_mutation(token: Token, request: ReplicaRequest) -> Option<Mutation> {
     let slot = token.slot();
     match request {
         ReplicaRequest::Write { key, record } => Some(Mutation::Write { token, key, record }),
@@ -230,7 +230,7 @@ pub fn mutation_of(token: Token, request: ReplicaRequest) -> Option<Mutation> {
         }
         ReplicaRequest::Remember { key, results } => {
             let with_id =
-                |result: IdempotencyRecord| (ResultId::of(&key, result.request.key), result);
+                |result: IdempotencyRecord| (ResultId::from_keys(&key, result.request.key), result);
             Some(Mutation::Remember { slot, results: results.into_iter().map(with_id).collect() })
         }
         ReplicaRequest::Accept { key, accepted, next } => {

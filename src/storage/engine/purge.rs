@@ -160,7 +160,7 @@ mod tests {
         let mut engine =
             Engine::open(&dir.path().join("db"), NodeNum(1), SyncMode::Normal, 0).unwrap();
         let batch = [Mutation::Purge {
-            seed: TokenSeed::of(ClusterId(uuid::Uuid::nil())),
+            seed: TokenSeed::for_cluster(ClusterId(uuid::Uuid::nil())),
             drop: DropRequest { slot: Slot(7), floor: Floor::default(), up_to: Hlc::ZERO },
             age: RegisterAge { now: Hlc::ZERO, promised_up_to: Hlc::ZERO },
             keys: vec![(b"key".to_vec(), None)],

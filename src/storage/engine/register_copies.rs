@@ -95,7 +95,7 @@ impl Batch<'_> {
         };
 
         let is_same = state.checksum == Some(row.checksum);
-        if is_same && state.large.is_none() {
+        if is_same && state.large_value_id.is_none() {
             return Ok(None);
         }
 
@@ -112,8 +112,10 @@ impl Batch<'_> {
         );
         let Some(stub) = stub else { return Ok(None) };
 
-        let released_id = match state.large {
-            Some(id) if is_same && record::is_value_of(conn, id, key, row)? => state.large.take(),
+        let released_id = match state.large_value_id {
+            Some(id) if is_same && record::is_value_of(conn, id, key, row)? => {
+                state.large_value_id.take()
+            }
             _ => None,
         };
         register::put_accepted(conn, slot, key, &stub, promised, Some(state))?;
@@ -124,7 +126,8 @@ impl Batch<'_> {
     /// holds the cursor, and is left empty once the cleanup is complete.
     pub(super) fn drop_old_copies(&self) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
-        let cursor = conn.query_row("DELETE FROM old_copies RETURNING slot, key", [], Cursor::of);
+        let cursor =
+            conn.query_row("DELETE FROM old_copies RETURNING slot, key", [], Cursor::from_row);
         let Some(mut cursor) = cursor.optional()? else { return Ok(()) };
 
         let mut rows = 0;
@@ -133,7 +136,7 @@ impl Batch<'_> {
             let after = params![cursor.slot, cursor.key];
             let next = conn.prepare_cached(SELECT_NEXT_REGISTER)?.query_row(after, |row| {
                 bytes += u64::from(row.get::<_, u32>(2).unwrap_or(0));
-                Cursor::of(row)
+                Cursor::from_row(row)
             });
             // A damaged key can move the cursor backward. In that case, give up and let the
             // remaining copies be dropped when their rows are next written.
@@ -171,7 +174,7 @@ struct Cursor {
 }
 
 impl Cursor {
-    fn of(row: &rusqlite::Row<'_>) -> rusqlite::Result<Self> {
+    fn from_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<Self> {
         let key = row::bytes_of(row.get_ref(1)?).unwrap_or_default().to_vec();
         Ok(Self { slot: row.get(0).unwrap_or(i64::MAX), key })
     }

@@ -6,7 +6,7 @@ use a3_types::{Hlc, IdempotencyRecord, ResultId, Slot, StoredResult};
 use rusqlite::params;
 
 use super::Batch;
-use crate::index::result_log::{self, LogEntries, entry_of, fingerprint, position_at};
+use crate::index::result_log::{self, LogEntries, entry_from_row, fingerprint, position_at};
 use crate::tables::register::RegisterReadError;
 use crate::tables::results::{self, DELETE_DUE, INSERT, UPDATE, checksum, encode};
 
@@ -120,7 +120,7 @@ impl Batch<'_> {
     pub(crate) fn expire_results(&mut self, now: Hlc, limit: usize) -> rusqlite::Result<u64> {
         let conn = &self.engine.conn;
         let mut select = conn.prepare_cached(SELECT_DUE)?;
-        let due = select.query_map([position_at(now.ms() + 1), limit as i64], entry_of)?;
+        let due = select.query_map([position_at(now.ms() + 1), limit as i64], entry_from_row)?;
         let due = due.collect::<Result<Vec<_>, _>>()?;
         if let Some((_, last)) = due.last() {
             conn.prepare_cached(DELETE_UP_TO)?.execute([last])?;

@@ -34,7 +34,7 @@ const SELECT_KEYS: &str = "SELECT key FROM records WHERE slot = ?1 AND key > ?2 
 ///
 /// # Errors
 /// [`StoreError::Damaged`] if any part of the page is damaged.
-pub(crate) fn page(
+pub(crate) fn read_page(
     conn: &Connection,
     metrics: &Metrics,
     seed: Option<TokenSeed>,
@@ -142,7 +142,7 @@ fn check_complete(
     let Some(seed) = seed else { return Ok(()) };
     let after = after.map_or(&[][..], Key::as_bytes);
     let mut walk = SlotWalk::new(seed, slot, after);
-    let mut select = conn.prepare_cached(row::WALK_OUTLINES)?;
+    let mut select = conn.prepare_cached(row::SCAN_METADATA_AFTER)?;
     let mut rows = select.query(params![slot.0, after])?;
 
     while let Some(row) = rows.next()? {
@@ -169,7 +169,7 @@ impl Batch<'_> {
         let mut outcome = MutationOutcome::Done;
         for (token, (key, record, register)) in entries {
             if let Some(record) = record {
-                self.write_over(*token, key, record, None)?;
+                self.overwrite(*token, key, record, None)?;
             }
             if let Some(register) = register
                 && self.merge(token.slot(), key, register)? == MutationOutcome::Damaged

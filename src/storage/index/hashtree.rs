@@ -28,13 +28,13 @@ impl HashTreeChange {
         old: Option<&LoadedRow>,
         new: Option<&Record>,
     ) -> Self {
-        let hash = |record: &Record| HashSum::of(token, &record.version, record.checksum);
+        let hash = |record: &Record| HashSum::for_record(token, &record.version, record.checksum);
         let mut sum = HashSum::default();
         let mut count = SlotCount::default();
 
         if let Some(new) = new {
             sum.add(hash(new));
-            count.add(RowSize::of(key, new), 1);
+            count.add(RowSize::from_record(key, new), 1);
         }
         if let Some(old) = old {
             if let Some(record) = old.record() {
@@ -44,7 +44,7 @@ impl HashTreeChange {
         }
 
         let needs_recount = old.is_some_and(|old| old.intact.is_none());
-        Self { leaf: Leaf::of(token), count, sum, needs_recount }
+        Self { leaf: Leaf::from_token(token), count, sum, needs_recount }
     }
 }
 

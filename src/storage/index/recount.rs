@@ -87,7 +87,7 @@ fn count_rows(
 ) -> rusqlite::Result<SlotRecount> {
     let mut count = SlotCount::default();
     let mut leaves = vec![HashSum::default(); Leaf::PER_SLOT];
-    let mut select = conn.prepare_cached(row::WALK_OUTLINES)?;
+    let mut select = conn.prepare_cached(row::SCAN_METADATA_AFTER)?;
     let mut rows = select.query(params![slot.0, &[] as &[u8]])?;
 
     while let Some(row) = rows.next()? {
@@ -106,9 +106,9 @@ fn count_rows(
 
         count.add(row::row_size(row, raw_key)?, 1);
         if let Some(token) = token
-            && let Some(sum) = sum_of(row, token, raw_key)?
+            && let Some(sum) = row_hash_sum(row, token, raw_key)?
         {
-            leaves[Leaf::of(token).index_in_slot()].add(sum);
+            leaves[Leaf::from_token(token).index_in_slot()].add(sum);
         }
     }
 
@@ -118,13 +118,13 @@ fn count_rows(
 
 /// Returns a row's contribution to the Merkle tree, or `None` if it is damaged. Damage that only
 /// reading the large value would reveal goes unnoticed.
-fn sum_of(row: &Row<'_>, token: Token, raw_key: &[u8]) -> rusqlite::Result<Option<HashSum>> {
+fn row_hash_sum(row: &Row<'_>, token: Token, raw_key: &[u8]) -> rusqlite::Result<Option<HashSum>> {
     let Ok(key) = Key::new(raw_key.to_vec()) else { return Ok(None) };
     if row.get_ref(COLUMN_LARGE)? == ValueRef::Null {
-        let loaded = LoadedRow::of(row, &key)?;
-        return Ok(loaded.record().map(|r| HashSum::of(token, &r.version, r.checksum)));
+        let loaded = LoadedRow::from_row(row, &key)?;
+        return Ok(loaded.record().map(|r| HashSum::for_record(token, &r.version, r.checksum)));
     }
 
     Ok(row::version_and_checksum(row)
-        .map(|(version, checksum)| HashSum::of(token, &version, checksum)))
+        .map(|(version, checksum)| HashSum::for_record(token, &version, checksum)))
 }

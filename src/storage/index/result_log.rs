@@ -33,7 +33,7 @@ pub(crate) struct ResultLog(RwLock<LogEntries>);
 impl ResultLog {
     pub(crate) fn load(conn: &Connection) -> rusqlite::Result<Self> {
         let mut select = conn.prepare("SELECT slot, id, position FROM result_log")?;
-        let entries = select.query_map([], entry_of)?.collect::<Result<_, _>>()?;
+        let entries = select.query_map([], entry_from_row)?.collect::<Result<_, _>>()?;
         Ok(Self(RwLock::new(entries)))
     }
 
@@ -57,7 +57,7 @@ impl ResultLog {
     }
 
     /// Returns at most `limit` intact results of a slot in order, from the log and the table.
-    pub(crate) fn page(
+    pub(crate) fn read_page(
         &self,
         conn: &Connection,
         slot: Slot,
@@ -81,7 +81,7 @@ impl ResultLog {
                 break;
             }
         }
-        found.extend(results::page(conn, slot, after, limit)?);
+        found.extend(results::read_page(conn, slot, after, limit)?);
 
         // An idempotency key can be reused after it expires, in which case the later result wins.
         found.sort_by_key(|(id, result)| (*id, std::cmp::Reverse(result.until_ms)));
@@ -100,7 +100,7 @@ fn entry_range(slot: Slot, first: ResultId, last: ResultId) -> RangeInclusive<(F
 }
 
 /// Reads the columns `slot, id, position`. A damaged row gets an entry that no lookup finds.
-pub(crate) fn entry_of(row: &Row<'_>) -> rusqlite::Result<(Fingerprint, i64)> {
+pub(crate) fn entry_from_row(row: &Row<'_>) -> rusqlite::Result<(Fingerprint, i64)> {
     let id = ResultId(u128::from_be_bytes(row.get(1).unwrap_or_default()));
     Ok((fingerprint(Slot(row.get(0).unwrap_or_default()), id), row.get(2)?))
 }

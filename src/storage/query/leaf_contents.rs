@@ -28,7 +28,7 @@ pub(crate) struct LeafScan {
     seed: TokenSeed,
     slot: Slot,
     leaves: [bool; Leaf::PER_SLOT],
-    found: LeafContents,
+    contents: LeafContents,
     /// The key after which to continue. It is empty at the start of the slot.
     after: Vec<u8>,
     /// Whether the scan has finished the records and moved on to the registers.
@@ -47,7 +47,7 @@ impl LeafScan {
             seed,
             slot,
             leaves: is_selected,
-            found: LeafContents::default(),
+            contents: LeafContents::default(),
             after: Vec::new(),
             at_registers: false,
         }
@@ -55,13 +55,13 @@ impl LeafScan {
 
     /// Returns the contents, sorted by token.
     pub(crate) fn finish(mut self, counters: &Counters) -> LeafContents {
-        if !self.found.strays.is_empty() {
+        if !self.contents.strays.is_empty() {
             // The Merkle tree still reflects these rows as they were before the damage, so it must
             // be recomputed.
             counters.mark_uncertain(self.slot);
         }
-        self.found.intact.sort_unstable();
-        self.found
+        self.contents.intact.sort_unstable();
+        self.contents
     }
 
     /// Reads the next records. Returns the key after which to continue; `None` at the end.
@@ -74,7 +74,7 @@ impl LeafScan {
         let mut rows_read = 0;
         let mut bytes = 0;
         let mut walk = SlotWalk::new(self.seed, slot, &self.after);
-        let mut select = conn.prepare_cached(row::WALK_OUTLINES)?;
+        let mut select = conn.prepare_cached(row::SCAN_METADATA_AFTER)?;
         let mut rows = select.query(params![slot.0, self.after])?;
 
         while let Some(row) = rows.next()? {
@@ -88,14 +88,14 @@ impl LeafScan {
                         &raw_key.escape_ascii(),
                         &"key is in the wrong slot",
                     );
-                    self.found.strays.push((stored_slot, raw_key.to_vec()));
+                    self.contents.strays.push((stored_slot, raw_key.to_vec()));
                     continue;
                 }
                 RowPlacement::Here(token) => token,
             };
 
             rows_read += 1;
-            if self.leaves[Leaf::of(token).index_in_slot()] {
+            if self.leaves[Leaf::from_token(token).index_in_slot()] {
                 bytes += self.add_row(conn, metrics, row, token, raw_key)?;
             }
             if rows_read >= CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_MAX {
@@ -117,16 +117,16 @@ impl LeafScan {
         let slot = self.slot;
         let Ok(key) = Key::new(raw_key.to_vec()) else {
             metrics.report_damaged_row(slot, &raw_key.escape_ascii(), &"invalid key");
-            self.found.strays.push((slot.0.into(), raw_key.to_vec()));
+            self.contents.strays.push((slot.0.into(), raw_key.to_vec()));
             return Ok(0);
         };
         let Some(loaded) = load(conn, row, slot, &key)? else { return Ok(0) };
 
         match loaded.record() {
-            Some(record) => self.found.add(token, key, record),
+            Some(record) => self.contents.add(token, key, record),
             None => {
                 metrics.report_damaged_row(slot, &key, &"checksum mismatch");
-                self.found.damaged.push(key);
+                self.contents.damaged.push(key);
             }
         }
         Ok(loaded.size.bytes)
@@ -138,9 +138,9 @@ impl LeafScan {
         conn: &Connection,
         metrics: &Metrics,
     ) -> rusqlite::Result<Option<Vec<u8>>> {
-        let len_before = self.found.lost.len();
-        let next = register::find_lost(conn, self.slot, &self.after, &mut self.found.lost)?;
-        for raw_key in &self.found.lost[len_before..] {
+        let len_before = self.contents.lost.len();
+        let next = register::find_lost(conn, self.slot, &self.after, &mut self.contents.lost)?;
+        for raw_key in &self.contents.lost[len_before..] {
             metrics.report_damaged_row(self.slot, &raw_key.escape_ascii(), &"unreadable register");
         }
         Ok(next)
@@ -171,14 +171,14 @@ fn load(
     key: &Key,
 ) -> rusqlite::Result<Option<LoadedRow>> {
     match row.get_ref(COLUMN_LARGE)? {
-        ValueRef::Null => LoadedRow::of(row, key).map(Some),
+        ValueRef::Null => LoadedRow::from_row(row, key).map(Some),
         _ => record::load(conn, slot, key),
     }
 }
 
 /// Returns the records of these keys up to the limits of a page, and how many keys were looked up.
 /// Damaged records are reported and skipped.
-pub(crate) fn records(
+pub(crate) fn load_records(
     conn: &Connection,
     metrics: &Metrics,
     keys: &[(Slot, Key)],

@@ -27,7 +27,7 @@ use rusqlite::{Connection, params};
 
 use crate::metrics::{Metrics, read_error};
 use crate::tables::record;
-use crate::tables::row::{self, AFTER_RECORD, LoadedRow, RowInfo, is_tombstone, key_of};
+use crate::tables::row::{self, LoadedRow, RECORD_COLUMN_COUNT, RowInfo, is_tombstone, read_key};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 const CHUNK_ROWS_MAX: usize = 64;
@@ -38,7 +38,7 @@ const OMITTED_TOMBSTONES_MAX: usize = 2_048;
 ///
 /// # Errors
 /// [`StoreError::Damaged`] if the page cannot be read.
-pub(crate) fn page(
+pub(crate) fn read_page(
     conn: &Connection,
     metrics: &Metrics,
     seed: Option<TokenSeed>,
@@ -103,7 +103,7 @@ struct ScanMerge<'a> {
     ranges: Vec<ScanRange>,
     /// A min-heap of each range's next key, paired with the range's index.
     heads: BinaryHeap<Reverse<(Key, usize)>>,
-    doubtful: SlotSet,
+    uncertain_slots: SlotSet,
 }
 
 impl<'a> ScanMerge<'a> {
@@ -146,7 +146,7 @@ impl<'a> ScanMerge<'a> {
             scan,
             ranges,
             heads: BinaryHeap::new(),
-            doubtful: SlotSet::NONE,
+            uncertain_slots: SlotSet::NONE,
         }
     }
 
@@ -176,7 +176,7 @@ impl<'a> ScanMerge<'a> {
         }
 
         let has_omitted = self.ranges.iter().any(|range| range.omitted > 0);
-        Ok(ScanPage { doubtful: self.doubtful, has_omitted, ..builder.finish() })
+        Ok(ScanPage { doubtful: self.uncertain_slots, has_omitted, ..builder.finish() })
     }
 
     fn next(&mut self) -> rusqlite::Result<Option<MergedKey>> {
@@ -196,7 +196,7 @@ impl<'a> ScanMerge<'a> {
             && self.scan.omitted_max > 0
             && let Some(row) = record::load(self.conn, slot, &key)?
         {
-            let info = row.record().map(|record| RecordInfo::of(record, true));
+            let info = row.record().map(|record| RecordInfo::from_record(record, true));
             newest = newer(newest, info.map(|info| Candidate { info, hint_target: None }));
         }
 
@@ -261,7 +261,7 @@ impl<'a> ScanMerge<'a> {
                 &position.escape_ascii(),
                 &"the preceding row is damaged",
             );
-            self.doubtful.insert(*slot);
+            self.uncertain_slots.insert(*slot);
         }
         self.push_head(index)
     }
@@ -278,7 +278,7 @@ impl<'a> ScanMerge<'a> {
                 range,
                 &from,
                 &self.scan.prefix,
-                &mut self.doubtful,
+                &mut self.uncertain_slots,
             )?,
             Some(target) => {
                 read_hints(self.conn, self.metrics, range, target, &from, &self.scan.prefix)?
@@ -325,7 +325,7 @@ impl<'a> ScanMerge<'a> {
         if intact.is_none() {
             self.metrics.report_damaged_row(slot, key, &"checksum mismatch");
         }
-        Ok(intact.map(|intact| RecordInfo::of(&intact.record, true)))
+        Ok(intact.map(|intact| RecordInfo::from_record(&intact.record, true)))
     }
 }
 
@@ -340,8 +340,8 @@ fn read_records(
     doubtful: &mut SlotSet,
 ) -> rusqlite::Result<()> {
     let slot = range.slot;
-    let mut walk = SlotWalk::at(seed, slot, from);
-    let mut select = conn.prepare_cached(row::SCAN_OUTLINES)?;
+    let mut walk = SlotWalk::starting_at(seed, slot, from);
+    let mut select = conn.prepare_cached(row::SCAN_METADATA_FROM)?;
     let mut rows = select.query(params![slot.0, &from[..]])?;
 
     while let Some(row) = rows.next()? {
@@ -366,7 +366,7 @@ fn read_records(
             continue;
         }
 
-        let Some(key) = key_of(row, AFTER_RECORD) else {
+        let Some(key) = read_key(row, RECORD_COLUMN_COUNT) else {
             metrics.report_damaged_row(slot, &"unreadable", &"invalid key");
             doubtful.insert(slot);
             continue;
@@ -403,14 +403,14 @@ fn read_hints(
     from: &Bytes,
     prefix: &[u8],
 ) -> rusqlite::Result<()> {
-    let mut select = conn.prepare_cached(row::SCAN_HINT_OUTLINES)?;
+    let mut select = conn.prepare_cached(row::SCAN_HINT_METADATA)?;
     let mut rows =
         select.query(params![target.0, range.slot.0, &from[..], range.chunk_rows as i64])?;
 
     let mut rows_read = 0;
     while let Some(row) = rows.next()? {
         rows_read += 1;
-        let Some(key) = key_of(row, AFTER_RECORD) else {
+        let Some(key) = read_key(row, RECORD_COLUMN_COUNT) else {
             // It is safe to skip this damaged hint, because it can never be delivered or returned
             // by a read.
             metrics.report_damaged_row(range.slot, &"unreadable", &"invalid hint key");
@@ -436,7 +436,7 @@ fn read_copy(
     damage_reason: &str,
 ) -> rusqlite::Result<ScannedCopy> {
     Ok(match row::read_info(row, key)? {
-        RowInfo::Whole(record) => Some(RecordInfo::of(&record, true)),
+        RowInfo::Whole(record) => Some(RecordInfo::from_record(&record, true)),
         RowInfo::Metadata(info) => Some(info),
         RowInfo::Damaged => {
             metrics.report_damaged_row(slot, key, &damage_reason);

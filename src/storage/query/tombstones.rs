@@ -43,17 +43,17 @@ const SCAN_REGISTERS: &str = "SELECT g.key, g.promised_hlc, r.slot IS NULL FROM 
 const SCAN_HINTS: &str = "SELECT target, slot, key, ifnull(written, hlc) FROM hints \
      WHERE (target, slot, key) > (?1, ?2, ?3) ORDER BY target, slot, key LIMIT ?4";
 
-fn raw_key_of(row: &Row<'_>, column: usize) -> rusqlite::Result<Vec<u8>> {
+fn read_raw_key(row: &Row<'_>, column: usize) -> rusqlite::Result<Vec<u8>> {
     Ok(row::bytes_of(row.get_ref(column)?).unwrap_or_default().to_vec())
 }
 
-fn hlc_of(row: &Row<'_>, column: usize) -> rusqlite::Result<Hlc> {
+fn read_hlc(row: &Row<'_>, column: usize) -> rusqlite::Result<Hlc> {
     row.get::<_, i64>(column).map(|n| Hlc(n as u64))
 }
 
 /// Summarizes a slot's tombstones and registers in a [`SlotSurvey`].
 pub(crate) struct SurveyScan {
-    pub(crate) found: SlotSurvey,
+    pub(crate) survey: SlotSurvey,
     has_tombstone_count: bool,
     after: Vec<u8>,
 }
@@ -65,19 +65,19 @@ impl SurveyScan {
             tombstones: tombstones.unwrap_or_default(),
             ..SlotSurvey::empty(slot, floor)
         };
-        Self { found, has_tombstone_count: tombstones.is_some(), after: Vec::new() }
+        Self { survey: found, has_tombstone_count: tombstones.is_some(), after: Vec::new() }
     }
 
     fn survey_tombstones(&mut self, conn: &Connection) -> rusqlite::Result<()> {
-        let slot = self.found.slot;
+        let slot = self.survey.slot;
         let oldest: Option<i64> =
             conn.prepare_cached(SELECT_OLDEST)?.query_row([slot.0], |row| row.get(0))?;
-        self.found.oldest = oldest.map(|n| Hlc(n as u64));
+        self.survey.oldest = oldest.map(|n| Hlc(n as u64));
 
         if !self.has_tombstone_count {
             let count: i64 =
                 conn.prepare_cached(COUNT_TOMBSTONES)?.query_row([slot.0], |row| row.get(0))?;
-            self.found.tombstones = count as u64;
+            self.survey.tombstones = count as u64;
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl SurveyScan {
 
 impl ChunkedScan for SurveyScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
-        let slot = self.found.slot;
+        let slot = self.survey.slot;
         if self.after.is_empty() {
             self.survey_tombstones(conn)?;
         }
@@ -95,18 +95,18 @@ impl ChunkedScan for SurveyScan {
         let mut rows_read = 0;
         while let Some(row) = rows.next()? {
             rows_read += 1;
-            let promised = hlc_of(row, 1)?;
-            self.found.promised = self.found.promised.max(promised);
+            let promised = read_hlc(row, 1)?;
+            self.survey.promised = self.survey.promised.max(promised);
 
             let is_orphan: bool = row.get(2)?;
             if is_orphan {
-                self.found.orphans += 1;
-                let oldest = self.found.oldest_orphan.unwrap_or(promised);
-                self.found.oldest_orphan = Some(oldest.min(promised));
+                self.survey.orphans += 1;
+                let oldest = self.survey.oldest_orphan.unwrap_or(promised);
+                self.survey.oldest_orphan = Some(oldest.min(promised));
             }
 
             if rows_read == CHUNK_ROWS_MAX {
-                self.after = raw_key_of(row, 0)?;
+                self.after = read_raw_key(row, 0)?;
             }
         }
         Ok(rows_read == CHUNK_ROWS_MAX)
@@ -115,7 +115,7 @@ impl ChunkedScan for SurveyScan {
 
 /// Finds the highest version among a slot's tombstones written at or before `up_to`.
 pub(crate) struct GreatestTombstoneScan {
-    pub(crate) found: Version,
+    pub(crate) greatest: Version,
     slot: Slot,
     up_to: Hlc,
     after: (i64, Vec<u8>),
@@ -123,13 +123,13 @@ pub(crate) struct GreatestTombstoneScan {
 
 impl GreatestTombstoneScan {
     pub(crate) fn new(slot: Slot, up_to: Hlc) -> Self {
-        Self { found: Version::default(), slot, up_to, after: (-1, Vec::new()) }
+        Self { greatest: Version::default(), slot, up_to, after: (-1, Vec::new()) }
     }
 }
 
 impl ChunkedScan for GreatestTombstoneScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
-        let mut select = conn.prepare_cached(row::LISTED_TOMBSTONES)?;
+        let mut select = conn.prepare_cached(row::SELECT_LISTED_TOMBSTONES)?;
         let (written, raw_key) = &self.after;
         let up_to = self.up_to.0 as i64;
         let mut rows =
@@ -138,16 +138,16 @@ impl ChunkedScan for GreatestTombstoneScan {
         let mut rows_read = 0;
         while let Some(row) = rows.next()? {
             rows_read += 1;
-            let raw_key = raw_key_of(row, row::AFTER_RECORD)?;
+            let raw_key = read_raw_key(row, row::RECORD_COLUMN_COUNT)?;
             if let Ok(key) = Key::new(raw_key.clone())
-                && let Some(record) = LoadedRow::of(row, &key)?.record()
+                && let Some(record) = LoadedRow::from_row(row, &key)?.record()
                 && record.written <= self.up_to
             {
-                self.found = self.found.max(record.version);
+                self.greatest = self.greatest.max(record.version);
             }
 
             if rows_read == CHUNK_ROWS_MAX {
-                self.after = (row.get(row::AFTER_RECORD + 1)?, raw_key);
+                self.after = (row.get(row::RECORD_COLUMN_COUNT + 1)?, raw_key);
             }
         }
         Ok(rows_read == CHUNK_ROWS_MAX)
@@ -156,14 +156,14 @@ impl ChunkedScan for GreatestTombstoneScan {
 
 /// Finds the slots that have hints written at or before `up_to`.
 pub(crate) struct HintedSlotsScan {
-    pub(crate) found: SlotSet,
+    pub(crate) hinted_slots: SlotSet,
     up_to: Hlc,
     after: (i64, i64, Vec<u8>),
 }
 
 impl HintedSlotsScan {
     pub(crate) fn new(up_to: Hlc) -> Self {
-        Self { found: SlotSet::NONE, up_to, after: (-1, -1, Vec::new()) }
+        Self { hinted_slots: SlotSet::NONE, up_to, after: (-1, -1, Vec::new()) }
     }
 }
 
@@ -177,11 +177,11 @@ impl ChunkedScan for HintedSlotsScan {
         let mut last = None;
         while let Some(row) = rows.next()? {
             rows_read += 1;
-            if hlc_of(row, 3)? <= self.up_to {
-                self.found.insert(row.get(1).map(Slot)?);
+            if read_hlc(row, 3)? <= self.up_to {
+                self.hinted_slots.insert(row.get(1).map(Slot)?);
             }
             if rows_read == CHUNK_ROWS_MAX {
-                last = Some((row.get(0)?, row.get(1)?, raw_key_of(row, 2)?));
+                last = Some((row.get(0)?, row.get(1)?, read_raw_key(row, 2)?));
             }
         }
         drop(rows);
@@ -195,14 +195,14 @@ impl ChunkedScan for HintedSlotsScan {
 /// Finds the Paxos registers with unfinished writes, which must be completed before the slot's
 /// tombstones can be purged.
 pub(crate) struct UnsettledScan {
-    pub(crate) found: SealResult,
+    pub(crate) result: SealResult,
     floor: SlotFloor,
     after: Vec<u8>,
 }
 
 impl UnsettledScan {
     pub(crate) fn new(slot: Slot, floor: SlotFloor) -> Self {
-        Self { found: SealResult::empty(slot), floor, after: Vec::new() }
+        Self { result: SealResult::empty(slot), floor, after: Vec::new() }
     }
 
     /// Adds the register to the results if it is unsettled. Returns the number of bytes read.
@@ -212,7 +212,7 @@ impl UnsettledScan {
         key: Key,
         head: RegisterHead,
     ) -> Result<u64, RegisterReadError> {
-        let slot = self.found.slot;
+        let slot = self.result.slot;
         let Some(state) = head.accepted else { return Ok(0) };
         if purge::is_below_floor(state.ballot, &self.floor) || state.checksum.is_none() {
             return Ok(0);
@@ -238,10 +238,10 @@ impl UnsettledScan {
         let version = stored.map(|row| row.record().map(|r| r.version).unwrap_or_default());
         let register = Register { promised: head.promised, accepted: Some(accepted) };
         if purge::is_unsettled(&register, version.as_ref(), &self.floor) {
-            if self.found.unsettled.len() < UNSETTLED_MAX {
-                self.found.unsettled.push(key);
+            if self.result.unsettled.len() < UNSETTLED_MAX {
+                self.result.unsettled.push(key);
             } else {
-                self.found.more = true;
+                self.result.more = true;
             }
         }
         Ok(bytes)
@@ -250,7 +250,7 @@ impl UnsettledScan {
 
 impl ChunkedScan for UnsettledScan {
     fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool> {
-        let slot = self.found.slot;
+        let slot = self.result.slot;
         let mut rows_read = 0;
         let mut bytes = 0;
         let mut select = conn.prepare_cached(register::SCAN_HEADS)?;
@@ -262,8 +262,8 @@ impl ChunkedScan for UnsettledScan {
 
         while let Some(row) = rows.next()? {
             rows_read += 1;
-            let raw_key = raw_key_of(row, 1)?;
-            let checked_bytes = match (RegisterHead::of(row), Key::new(raw_key.clone())) {
+            let raw_key = read_raw_key(row, 1)?;
+            let checked_bytes = match (RegisterHead::from_row(row), Key::new(raw_key.clone())) {
                 (Some(head), Ok(key)) => self.check_register(conn, key, head),
                 _ => Err(RegisterReadError::Damaged("unreadable register")),
             };
@@ -272,11 +272,11 @@ impl ChunkedScan for UnsettledScan {
                 Err(RegisterReadError::Sqlite(error)) => return Err(error),
                 Err(RegisterReadError::Damaged(reason)) => {
                     metrics.report_damaged_row(slot, &raw_key.escape_ascii(), &reason);
-                    self.found.damaged = true;
+                    self.result.damaged = true;
                 }
             }
 
-            if self.found.damaged || self.found.more {
+            if self.result.damaged || self.result.more {
                 return Ok(false);
             }
             if rows_read == CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_MAX {
@@ -293,7 +293,7 @@ pub(crate) type PurgeCandidate = (Vec<u8>, Option<Hlc>);
 
 /// Finds the keys that may be purged, at most [`PURGE_BATCH_KEYS_MAX`] per chunk.
 pub(crate) struct PurgeCandidateScan {
-    pub(crate) found: Vec<PurgeCandidate>,
+    pub(crate) candidates: Vec<PurgeCandidate>,
     request: DropRequest,
     position: PurgeScanPosition,
 }
@@ -305,7 +305,11 @@ enum PurgeScanPosition {
 
 impl PurgeCandidateScan {
     pub(crate) fn new(request: DropRequest) -> Self {
-        Self { found: Vec::new(), request, position: PurgeScanPosition::Tombstones(-1, Vec::new()) }
+        Self {
+            candidates: Vec::new(),
+            request,
+            position: PurgeScanPosition::Tombstones(-1, Vec::new()),
+        }
     }
 }
 
@@ -313,10 +317,10 @@ impl ChunkedScan for PurgeCandidateScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
         let next = match &self.position {
             PurgeScanPosition::Tombstones(written, raw_key) => {
-                find_tombstones(conn, &self.request, *written, raw_key, &mut self.found)?
+                find_tombstones(conn, &self.request, *written, raw_key, &mut self.candidates)?
             }
             PurgeScanPosition::Registers(after) => {
-                find_orphans(conn, &self.request, after, &mut self.found)?
+                find_orphans(conn, &self.request, after, &mut self.candidates)?
             }
         };
 
@@ -343,8 +347,8 @@ fn find_tombstones(
     let mut next = PurgeScanPosition::Registers(Vec::new());
     while let Some(row) = rows.next()? {
         rows_read += 1;
-        let raw_key = raw_key_of(row, 1)?;
-        let written = hlc_of(row, 0)?;
+        let raw_key = read_raw_key(row, 1)?;
+        let written = read_hlc(row, 0)?;
         if rows_read == PURGE_BATCH_KEYS_MAX {
             next = PurgeScanPosition::Tombstones(written.0 as i64, raw_key.clone());
         }
@@ -367,9 +371,9 @@ fn find_orphans(
     let mut candidates = 0;
     while let Some(row) = rows.next()? {
         rows_read += 1;
-        let raw_key = raw_key_of(row, 0)?;
+        let raw_key = read_raw_key(row, 0)?;
         let is_orphan: bool = row.get(2)?;
-        if is_orphan && hlc_of(row, 1)? <= request.up_to {
+        if is_orphan && read_hlc(row, 1)? <= request.up_to {
             candidates += 1;
             found.push((raw_key.clone(), None));
         }

@@ -78,8 +78,8 @@ pub(crate) fn open(
     };
 
     if identity.unconfirmed_mark.is_none() {
-        let mark =
-            singletons::mark(&engine.conn).map_err(|e| OpenError::damaged(&dir.database(), &e))?;
+        let mark = singletons::load_mark(&engine.conn)
+            .map_err(|e| OpenError::damaged(&dir.database_path(), &e))?;
         identity.unconfirmed_mark = Some(mark);
     }
     dir.record_open(&identity, SCHEMA_VERSION)
@@ -87,7 +87,7 @@ pub(crate) fn open(
 
     if checks.reader == Role::Reader {
         connection::enable_mmap(&engine.conn)
-            .map_err(|e| OpenError::sqlite(&dir.database(), &e))?;
+            .map_err(|e| OpenError::sqlite(&dir.database_path(), &e))?;
     }
     Ok((identity, engine, checks))
 }
@@ -98,7 +98,7 @@ fn apply_renewal(dir: &DataDir, options: &Options, identity: &Identity) -> Resul
         Some(Renewal::Forget { keeps_instance_above, only_copies }) => {
             let (engine, _) = open_checked(dir, options, identity.has_peers())?;
             renewal::forget_promises(
-                &dir.database(),
+                &dir.database_path(),
                 &engine.conn,
                 *keeps_instance_above,
                 only_copies,
@@ -118,7 +118,7 @@ fn open_checked(
     options: &Options,
     replaceable: bool,
 ) -> Result<(Engine, CheckOutcome), OpenError> {
-    let path = dir.database();
+    let path = dir.database_path();
     let damaged = |reason: String| OpenError::Damaged { path: path.clone(), reason };
     let io_error = |source| OpenError::Io { path: path.clone(), source };
     let last_run = dir.last_run();
@@ -149,7 +149,7 @@ fn open_checked(
         return Err(damaged(reason.to_owned()));
     }
 
-    rewrite_log(&dir.wal(), &path).map_err(io_error)?;
+    rewrite_log(&dir.wal_path(), &path).map_err(io_error)?;
     let engine = match Engine::open(&path, options.node, options.durability, options.hint_bytes_max)
     {
         Err(OpenError::NewerSchema { found, .. })

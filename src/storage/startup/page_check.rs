@@ -114,11 +114,11 @@ fn find_damage(conn: &Connection, check_pages: bool) -> rusqlite::Result<Option<
     }
 
     let errors = [
-        singletons::topology(conn).map(drop).err(),
-        singletons::proposal(conn).map(drop).err(),
-        singletons::vote(conn).map(drop).err(),
+        singletons::load_topology(conn).map(drop).err(),
+        singletons::load_proposal(conn).map(drop).err(),
+        singletons::load_vote(conn).map(drop).err(),
         singletons::clock_reservation(conn).map(drop).err(),
-        singletons::mark(conn).map(drop).err(),
+        singletons::load_mark(conn).map(drop).err(),
         tokens::load(conn).map(drop).err(),
         FloorTable::load(conn).map(drop).err(),
         singletons::check_names(conn).err(),

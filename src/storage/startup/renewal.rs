@@ -29,7 +29,7 @@ pub(crate) fn forget_promises(
 ) -> Result<(), OpenError> {
     let sqlite_error = |e: rusqlite::Error| OpenError::sqlite(database, &e);
     let topology = match keeps_instance_above {
-        Some(_) => singletons::topology(conn).map_err(|e| OpenError::damaged(database, &e))?,
+        Some(_) => singletons::load_topology(conn).map_err(|e| OpenError::damaged(database, &e))?,
         None => None,
     };
 

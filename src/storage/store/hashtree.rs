@@ -4,7 +4,7 @@ use a3_ports::{HashTreeStore, LeafContents, RecordPage, StoreFuture};
 use a3_types::{HashSum, Key, Leaf, Slot};
 use futures_util::FutureExt;
 
-use super::{SqliteStore, seed_of};
+use super::{SqliteStore, token_seed};
 use crate::engine::Mutation;
 use crate::query::leaf_contents::{self, LeafScan};
 use crate::writer::dropped_row_count;
@@ -23,7 +23,7 @@ impl HashTreeStore for SqliteStore {
     }
 
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents> {
-        let Some(seed) = seed_of(&self.identity.lock()) else {
+        let Some(seed) = token_seed(&self.identity.lock()) else {
             // A node has no records until it joins a cluster.
             return std::future::ready(Ok(LeafContents::default())).boxed();
         };
@@ -35,7 +35,7 @@ impl HashTreeStore for SqliteStore {
     }
 
     fn delete_damaged(&self, slot: Slot, rows: Vec<(i64, Vec<u8>)>) -> StoreFuture<u64> {
-        let Some(seed) = seed_of(&self.identity.lock()) else {
+        let Some(seed) = token_seed(&self.identity.lock()) else {
             return std::future::ready(Ok(0)).boxed();
         };
         dropped_row_count(self.mutate(Mutation::Discard { seed, slot, rows }))
@@ -46,6 +46,6 @@ impl HashTreeStore for SqliteStore {
     }
 
     fn records(&self, keys: Vec<(Slot, Key)>) -> StoreFuture<RecordPage> {
-        self.pool.read(move |conn, metrics| leaf_contents::records(conn, metrics, &keys))
+        self.pool.read(move |conn, metrics| leaf_contents::load_records(conn, metrics, &keys))
     }
 }

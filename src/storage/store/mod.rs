@@ -13,7 +13,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
-use a3_ports::{ChangeLog, Clock, CommitObserver, Entropy, ReadValues, StoreFuture, log};
+use a3_ports::{ChangeLog, Clock, CommitObserver, Entropy, StoreFuture, ValuePool, log};
 use a3_types::{DiskFault, Identity, PrefixRules, TokenSeed};
 use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
@@ -51,7 +51,7 @@ fn reader_count() -> usize {
 pub struct SqliteStore {
     pub(crate) writes: Arc<WriteQueue>,
     reads: Arc<ReadQueue>,
-    values: Arc<ReadValues>,
+    values: Arc<ValuePool>,
     pub(crate) pool: Arc<ReadPool>,
     status: Arc<StoreStatus>,
     pub(crate) counters: Arc<Counters>,
@@ -72,7 +72,7 @@ struct Threads {
     readers: Vec<JoinHandle<()>>,
     pool: JoinHandle<()>,
     counter: JoinHandle<()>,
-    walker: Option<(InterruptHandle, JoinHandle<()>)>,
+    page_checker: Option<(InterruptHandle, JoinHandle<()>)>,
     /// Returns the last open connection, and whether the whole log was checkpointed.
     checkpointer: JoinHandle<(Connection, bool)>,
     /// The database file, which must be closed after the last connection
@@ -93,7 +93,7 @@ impl SqliteStore {
         entropy: &dyn Entropy,
     ) -> Result<Arc<Self>, OpenError> {
         let dir = Arc::new(DataDir::open(&options.data_dir)?);
-        let database = dir.database();
+        let database = dir.database_path();
         let (identity, engine, pages) = startup::open(&dir, &options, clock.wall_ms(), entropy)?;
         let mut engine = engine
             .with_cache(options.cache_bytes_max)
@@ -108,10 +108,15 @@ impl SqliteStore {
                 .collect::<Result<_, _>>()?,
             counter: connect(Role::UnmappedReader)?,
             checkpointer: connect(Role::Checkpointer)?,
-            walker: if pages.are_checked { None } else { Some(connect(Role::UnmappedReader)?) },
+            page_checker: if pages.are_checked {
+                None
+            } else {
+                Some(connect(Role::UnmappedReader)?)
+            },
         };
 
-        let mark = singletons::mark(&engine.conn).map_err(|e| OpenError::damaged(&database, &e))?;
+        let mark =
+            singletons::load_mark(&engine.conn).map_err(|e| OpenError::damaged(&database, &e))?;
         let status = Arc::new(StoreStatus::new(clock, mark));
         status.set_replaceable(identity.has_peers());
 
@@ -119,7 +124,7 @@ impl SqliteStore {
         let changes = Arc::new(ChangeLog::new(entropy.u64()));
         engine.set_change_log(&changes);
 
-        let disk = Disk::new(database.clone(), dir.wal(), options.wal_bytes_max);
+        let disk = Disk::new(database.clone(), dir.wal_path(), options.wal_bytes_max);
         disk.measure(&engine.conn, &status);
         let checkpointer = Checkpointer::new(status.clone(), counters.clone(), disk);
 
@@ -130,7 +135,7 @@ impl SqliteStore {
 
         let store = Self {
             writes: Arc::new(WriteQueue::new(options.memory.write_queue_bytes)),
-            values: ReadValues::new(options.memory.read_bytes),
+            values: ValuePool::new(options.memory.read_bytes),
             reads: Arc::default(),
             pool: Arc::new(pool),
             status,
@@ -165,9 +170,9 @@ impl SqliteStore {
         let readers = readers.collect::<io::Result<_>>()?;
         let pool = spawn("a3-pool", &self.status, move || pool.run())?;
         let counter = self.spawn_counter(conns.counter)?;
-        let walker = conns.walker.map(|conn| self.spawn_walker(conn)).transpose()?;
+        let walker = conns.page_checker.map(|conn| self.spawn_page_checker(conn)).transpose()?;
 
-        let file = Arc::new(File::options().read(true).write(true).open(dir.database())?);
+        let file = Arc::new(File::options().read(true).write(true).open(dir.database_path())?);
         let checkpointer = self.spawn_checkpointer(conns.checkpointer, Arc::clone(&file))?;
 
         let writer = WriterThread {
@@ -180,7 +185,16 @@ impl SqliteStore {
         };
         let writer = spawn("a3-writer", &self.status, move || writer.run())?;
 
-        Ok(Threads { writer, readers, pool, counter, walker, checkpointer, file, dir })
+        Ok(Threads {
+            writer,
+            readers,
+            pool,
+            counter,
+            page_checker: walker,
+            checkpointer,
+            file,
+            dir,
+        })
     }
 
     fn spawn_reader(&self, conn: Connection) -> io::Result<JoinHandle<()>> {
@@ -204,14 +218,17 @@ impl SqliteStore {
 
         spawn("a3-counter", &self.status, move || {
             let on_error = |error: &rusqlite::Error| {
-                status.metrics.note_page_error(error);
+                status.metrics.record_page_error(error);
                 status.stop_if_damaged(&status.metrics);
             };
-            recount::run(&conn, &counters, || seed_of(&identity.lock()), on_error);
+            recount::run(&conn, &counters, || token_seed(&identity.lock()), on_error);
         })
     }
 
-    fn spawn_walker(&self, conn: Connection) -> io::Result<(InterruptHandle, JoinHandle<()>)> {
+    fn spawn_page_checker(
+        &self,
+        conn: Connection,
+    ) -> io::Result<(InterruptHandle, JoinHandle<()>)> {
         let interrupt = conn.get_interrupt_handle();
         let status = self.status.clone();
         let walker = spawn("a3-walker", &self.status, move || page_check::run(&conn, &status))?;
@@ -251,7 +268,7 @@ impl SqliteStore {
 
         self.counters.stop_recounts();
         join(threads.counter);
-        if let Some((interrupt, walker)) = threads.walker {
+        if let Some((interrupt, walker)) = threads.page_checker {
             interrupt.interrupt();
             join(walker);
         }
@@ -277,7 +294,7 @@ impl SqliteStore {
     }
 
     /// Returns the memory budget for large values being read, which is shared with the mesh.
-    pub fn read_values(&self) -> Arc<ReadValues> {
+    pub fn read_values(&self) -> Arc<ValuePool> {
         Arc::clone(&self.values)
     }
 
@@ -301,12 +318,12 @@ struct Connections {
     counter: Connection,
     checkpointer: Connection,
     /// `None` if all pages were already checked at startup.
-    walker: Option<Connection>,
+    page_checker: Option<Connection>,
 }
 
 /// Returns the seed for hashing keys to tokens, or `None` until the node belongs to a cluster.
-pub(crate) fn seed_of(identity: &Identity) -> Option<TokenSeed> {
-    identity.cluster.map(TokenSeed::of)
+pub(crate) fn token_seed(identity: &Identity) -> Option<TokenSeed> {
+    identity.cluster.map(TokenSeed::for_cluster)
 }
 
 impl Drop for SqliteStore {

@@ -39,7 +39,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn topology(&self) -> StoreFuture<Option<Topology>> {
-        self.pool.read(|conn, _| singletons::topology(conn))
+        self.pool.read(|conn, _| singletons::load_topology(conn))
     }
 
     fn save_topology(&self, topology: Arc<Topology>) -> StoreFuture<()> {
@@ -47,7 +47,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn proposal(&self) -> StoreFuture<Option<Topology>> {
-        self.pool.read(|conn, _| singletons::proposal(conn))
+        self.pool.read(|conn, _| singletons::load_proposal(conn))
     }
 
     fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
@@ -55,7 +55,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn vote(&self) -> StoreFuture<Option<Vote>> {
-        self.pool.read(|conn, _| singletons::vote(conn))
+        self.pool.read(|conn, _| singletons::load_vote(conn))
     }
 
     fn save_vote(&self, vote: Vote) -> StoreFuture<()> {

@@ -7,7 +7,7 @@ use a3_types::{
 };
 use futures_util::FutureExt;
 
-use super::{SqliteStore, seed_of};
+use super::{SqliteStore, token_seed};
 use crate::engine::{Mutation, MutationOutcome};
 use crate::query::tombstones::{
     GreatestTombstoneScan, HintedSlotsScan, PurgeCandidateScan, SurveyScan, UnsettledScan,
@@ -29,7 +29,7 @@ impl PurgeStore for SqliteStore {
             for slot in slots.iter() {
                 let survey =
                     SurveyScan::new(slot, floors.get(slot).floor, counters.tombstones(slot));
-                results.push(pool.run_in_chunks(survey).await?.found);
+                results.push(pool.run_in_chunks(survey).await?.survey);
             }
             Ok(results)
         }
@@ -39,7 +39,7 @@ impl PurgeStore for SqliteStore {
     fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
         let pool = self.pool.clone();
         let scan = GreatestTombstoneScan::new(slot, up_to);
-        async move { Ok(pool.run_in_chunks(scan).await?.found) }.boxed()
+        async move { Ok(pool.run_in_chunks(scan).await?.greatest) }.boxed()
     }
 
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet> {
@@ -49,7 +49,8 @@ impl PurgeStore for SqliteStore {
         }
 
         let pool = self.pool.clone();
-        async move { Ok(pool.run_in_chunks(HintedSlotsScan::new(up_to)).await?.found) }.boxed()
+        async move { Ok(pool.run_in_chunks(HintedSlotsScan::new(up_to)).await?.hinted_slots) }
+            .boxed()
     }
 
     fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>> {
@@ -64,7 +65,7 @@ impl PurgeStore for SqliteStore {
             let mut results = Vec::new();
             for slot in slots.iter() {
                 let scan = UnsettledScan::new(slot, floors.get(slot));
-                results.push(pool.run_in_chunks(scan).await?.found);
+                results.push(pool.run_in_chunks(scan).await?.result);
             }
             Ok(results)
         }
@@ -83,7 +84,7 @@ impl PurgeStore for SqliteStore {
     ) -> StoreFuture<DropResult> {
         let pool = self.pool.clone();
         let writes = self.writes.clone();
-        let seed = seed_of(&NodeStateStore::identity(self));
+        let seed = token_seed(&NodeStateStore::identity(self));
 
         async move {
             let mut dropped = DropResult::default();
@@ -94,7 +95,7 @@ impl PurgeStore for SqliteStore {
                 let mut has_more = true;
                 while has_more {
                     (scan, has_more) = pool.next_chunk(scan).await?;
-                    let keys = std::mem::take(&mut scan.found);
+                    let keys = std::mem::take(&mut scan.candidates);
                     if keys.is_empty() {
                         continue;
                     }

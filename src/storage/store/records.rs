@@ -11,11 +11,11 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 
-use super::{SqliteStore, Threads, seed_of};
+use super::{SqliteStore, Threads, token_seed};
 use crate::backup::BackupSource;
 use crate::database::files;
 use crate::engine::expiry::any_due;
-use crate::engine::{Mutation, MutationOutcome, mutation_of};
+use crate::engine::{Mutation, MutationOutcome, to_mutation};
 use crate::index::result_log;
 use crate::metrics::read_error;
 use crate::query::scan;
@@ -42,7 +42,7 @@ impl RecordStore for SqliteStore {
                     }
                     None => reads.push(PointRead { slot, key, part, hints, reply_to }),
                 }
-            } else if let Some(mutation) = mutation_of(token, request) {
+            } else if let Some(mutation) = to_mutation(token, request) {
                 let reply_to = MutationReplyTo::Replica(reply_to);
                 jobs.push(MutationJob { mutation, reply_to, kind });
             }
@@ -64,7 +64,7 @@ impl RecordStore for SqliteStore {
     }
 
     fn totals(&self) -> StoreTotals {
-        self.counters.totals(self.status.writable())
+        self.counters.totals(self.status.is_writable())
     }
 
     fn vitals(&self) -> Vitals {
@@ -80,7 +80,13 @@ impl RecordStore for SqliteStore {
         let counters = self.counters.clone();
         let identity = self.identity.clone();
         self.pool.read(move |conn, metrics| {
-            scan::page(conn, metrics, seed_of(&identity.lock()), &counters.hint_targets(), &scan)
+            scan::read_page(
+                conn,
+                metrics,
+                token_seed(&identity.lock()),
+                &counters.hint_targets(),
+                &scan,
+            )
         })
     }
 
@@ -133,7 +139,7 @@ impl RecordStore for SqliteStore {
             pool: self.pool.clone(),
             checkpointer: self.checkpointer.clone(),
             file: Arc::clone(file),
-            copy: dir.backup(),
+            copy: dir.backup_path(),
             identity: NodeStateStore::identity(self),
         };
         self.backups.start(source, &self.status)

@@ -8,7 +8,7 @@ use a3_types::{Floor, Key, ResultId, Slot, SlotSet, StoredResult, Token, TokenSe
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 
-use super::{SqliteStore, seed_of};
+use super::{SqliteStore, token_seed};
 use crate::engine::{Mutation, MutationOutcome, slot_transfer};
 use crate::metrics::read_error;
 use crate::writer::{WriteQueue, dropped_row_count, ignore_outcome, submit_mutation};
@@ -52,9 +52,9 @@ fn drop_slots(
 impl TransferStore for SqliteStore {
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {
         let floors = self.floors.clone();
-        let seed = seed_of(&self.identity.lock());
+        let seed = token_seed(&self.identity.lock());
         self.pool.read(move |conn, metrics| {
-            slot_transfer::page(conn, metrics, seed, &floors, slot, after.as_ref())
+            slot_transfer::read_page(conn, metrics, seed, &floors, slot, after.as_ref())
         })
     }
 
@@ -70,7 +70,7 @@ impl TransferStore for SqliteStore {
     ) -> StoreFuture<Vec<StoredResult>> {
         let log = self.result_log.clone();
         self.pool.read(move |conn, metrics| {
-            log.page(conn, slot, after, limit).map_err(|error| read_error(metrics, error))
+            log.read_page(conn, slot, after, limit).map_err(|error| read_error(metrics, error))
         })
     }
 
@@ -83,6 +83,6 @@ impl TransferStore for SqliteStore {
     }
 
     fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64> {
-        drop_slots(self.writes.clone(), seed_of(&self.identity.lock()), slots)
+        drop_slots(self.writes.clone(), token_seed(&self.identity.lock()), slots)
     }
 }

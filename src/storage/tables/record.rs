@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rusqlite::blob::Blob;
 use rusqlite::{Connection, MAIN_DB, OptionalExtension, params};
 
-use crate::tables::row::{self, AFTER_RECORD, IntactRow, LoadedRow, RowInfo};
+use crate::tables::row::{self, IntactRow, LoadedRow, RECORD_COLUMN_COUNT, RowInfo};
 
 /// Large values are verified in pieces of this size.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -46,7 +46,8 @@ pub(crate) fn is_value_of(
 ) -> rusqlite::Result<bool> {
     let Some(blob) = open_blob(conn, id)? else { return Ok(false) };
 
-    let mut hash = record_of(RecordInfo::of(record, false), Bytes::new()).partial_checksum(key);
+    let mut hash =
+        build_record(RecordInfo::from_record(record, false), Bytes::new()).partial_checksum(key);
     let mut buffer = vec![0; PIECE_BYTES.min(blob.len())];
     for offset in (0..blob.len()).step_by(PIECE_BYTES) {
         let length = blob.read_at(&mut buffer, offset)?;
@@ -76,11 +77,12 @@ fn find_by(
 ) -> rusqlite::Result<Option<FoundRow>> {
     let mut select = conn.prepare_cached(query)?;
     let found = select.query_row(params![slot.0, key.as_bytes()], |columns| {
-        let mut found = FoundRow { row: LoadedRow::of(columns, key)?, unread_value: None };
+        let mut found = FoundRow { row: LoadedRow::from_row(columns, key)?, unread_value: None };
         if found.row.intact.is_none()
             && let RowInfo::Metadata(info) = row::read_info(columns, key)?
         {
-            found.unread_value = columns.get::<_, i64>(AFTER_RECORD).ok().map(|id| (info, id));
+            found.unread_value =
+                columns.get::<_, i64>(RECORD_COLUMN_COUNT).ok().map(|id| (info, id));
         }
         Ok(found)
     });
@@ -100,17 +102,18 @@ impl FoundRow {
         let mut bytes = vec![0; blob.len().min(VALUE_BYTES_CEILING)];
         blob.read_at_exact(&mut bytes, 0)?;
 
-        let record = record_of(info, bytes.into());
-        let intact = record.is_intact(key).then_some(IntactRow { record, large: Some(id) });
+        let record = build_record(info, bytes.into());
+        let intact =
+            record.is_intact(key).then_some(IntactRow { record, large_value_id: Some(id) });
         Ok(LoadedRow { intact, ..self.row })
     }
 
     fn verify(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
         let Some((info, id)) = self.unread_value else { return Ok(self.row) };
-        let record = record_of(info, Bytes::new());
+        let record = build_record(info, Bytes::new());
         let is_intact = is_value_of(conn, id, key, &record)?;
         Ok(LoadedRow {
-            intact: is_intact.then_some(IntactRow { record, large: Some(id) }),
+            intact: is_intact.then_some(IntactRow { record, large_value_id: Some(id) }),
             ..self.row
         })
     }
@@ -124,7 +127,7 @@ fn open_blob(conn: &Connection, id: i64) -> rusqlite::Result<Option<Blob<'_>>> {
     }
 }
 
-fn record_of(info: RecordInfo, bytes: Bytes) -> Record {
+fn build_record(info: RecordInfo, bytes: Bytes) -> Record {
     let RecordInfo { version, written, checksum, content_type, expires_at_ms, .. } = info;
     let content = Content::Value { bytes, content_type, expires_at_ms };
     Record { version, written, content, checksum }

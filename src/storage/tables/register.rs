@@ -35,7 +35,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::row::{self, LoadedRow, RecordColumns};
 use super::{record, results};
 
-/// Builds a query that selects the columns for [`RegisterHead::of`], followed by `$rest`.
+/// Builds a query that selects the columns for [`RegisterHead::from_row`], followed by `$rest`.
 macro_rules! select_heads {
     ($rest:literal) => {
         concat!(
@@ -47,18 +47,18 @@ macro_rules! select_heads {
 }
 
 const SELECT_HEAD: &str = select_heads!(" FROM registers WHERE slot = ?1 AND key = ?2");
-const HEAD_BEFORE: &str = select_heads!(
+const SELECT_PREVIOUS_HEAD: &str = select_heads!(
     " FROM registers WHERE (slot, key) < (?1, ?2) ORDER BY slot DESC, key DESC LIMIT 1"
 );
-const HEAD_AFTER: &str =
+const SELECT_NEXT_HEAD: &str =
     select_heads!(" FROM registers WHERE (slot, key) > (?1, ?2) ORDER BY slot, key LIMIT 1");
 pub(crate) const SCAN_HEADS: &str =
     select_heads!(" FROM registers WHERE slot = ?1 AND key > ?2 ORDER BY key LIMIT ?3");
 /// Selects the rows after a position, across slots, along with the length of each large value.
-pub(crate) const WALK_HEADS: &str =
+pub(crate) const SCAN_HEADS_ACROSS_SLOTS: &str =
     select_heads!(", large_bytes FROM registers WHERE (slot, key) > (?1, ?2) ORDER BY slot, key");
-/// The index of the first extra column in [`WALK_HEADS`].
-pub(crate) const AFTER_HEAD: usize = 11;
+/// The index of the first extra column in [`SCAN_HEADS_ACROSS_SLOTS`].
+pub(crate) const HEAD_COLUMN_COUNT: usize = 11;
 /// The row limit for one [`SCAN_HEADS`] query, which then takes a few milliseconds.
 pub(crate) const SCAN_ROWS_MAX: usize = 2048;
 const PUT_PROMISE: &str = "INSERT INTO registers \
@@ -96,7 +96,7 @@ pub(crate) fn put_accepted(
     previous: Option<AcceptedRow>,
 ) -> rusqlite::Result<()> {
     let Accepted { ballot, op, record, recent } = accepted;
-    let old_large_id = previous.and_then(|state| state.large);
+    let old_large_id = previous.and_then(|state| state.large_value_id);
     let columns = record
         .as_ref()
         .map(|record| RecordColumns::store_value(conn, key, record, old_large_id))
@@ -111,7 +111,7 @@ pub(crate) fn put_accepted(
         ballot: *ballot,
         bytes: encode(*op, recent),
         checksum: record.as_ref().map(|record| record.checksum),
-        large: columns.as_ref().and_then(|columns| columns.large),
+        large_value_id: columns.as_ref().and_then(|columns| columns.large_value_id),
     };
     let promised = promised.max(*ballot);
     let head = params![
@@ -133,21 +133,22 @@ pub(crate) fn put_accepted(
 }
 
 /// Returns the metadata of the key's register. `None` may also mean that the row's key is damaged;
-/// use [`head`] to rule that out.
+/// use [`load_head`] to rule that out.
 pub(crate) fn find_head(
     conn: &Connection,
     slot: Slot,
     key: &Key,
 ) -> Result<Option<RegisterHead>, RegisterReadError> {
     let mut select = conn.prepare_cached(SELECT_HEAD)?;
-    let found = select.query_row(params![slot.0, key.as_bytes()], |row| Ok(RegisterHead::of(row)));
+    let found =
+        select.query_row(params![slot.0, key.as_bytes()], |row| Ok(RegisterHead::from_row(row)));
     let damaged = RegisterReadError::Damaged("register checksum mismatch");
     found.optional()?.map(|head| head.ok_or(damaged)).transpose()
 }
 
 /// Returns the metadata of the key's register, or the default if the key definitely has no
 /// register.
-pub(crate) fn head(
+pub(crate) fn load_head(
     conn: &Connection,
     slot: Slot,
     key: &Key,
@@ -157,7 +158,7 @@ pub(crate) fn head(
     }
 
     let primary_key = params![slot.0, key.as_bytes()];
-    for neighbor_query in [HEAD_BEFORE, HEAD_AFTER] {
+    for neighbor_query in [SELECT_PREVIOUS_HEAD, SELECT_NEXT_HEAD] {
         let mut select = conn.prepare_cached(neighbor_query)?;
         if select.query_row(primary_key, |row| Ok(has_intact_key(row))).optional()? == Some(false) {
             return Err(RegisterReadError::Damaged(
@@ -192,7 +193,7 @@ pub(crate) fn promise_and_results(
     slot: Slot,
     key: &Key,
 ) -> Result<Option<(Ballot, Option<IdempotencyHistory>)>, RegisterReadError> {
-    let RegisterHead { promised, accepted } = head(conn, slot, key)?;
+    let RegisterHead { promised, accepted } = load_head(conn, slot, key)?;
     let results = match accepted {
         Some(state) => {
             let (_, results) =
@@ -224,7 +225,7 @@ pub(crate) fn read(
     slot: Slot,
     key: &Key,
 ) -> Result<Option<Register>, RegisterReadError> {
-    let RegisterHead { promised, accepted: state } = head(conn, slot, key)?;
+    let RegisterHead { promised, accepted: state } = load_head(conn, slot, key)?;
     let accepted = state.map(|state| load_accepted(conn, slot, key, &state)).transpose()?;
     let register = Register { promised, accepted };
     Ok((register != Register::default()).then_some(register))
@@ -247,7 +248,7 @@ pub(crate) fn find_lost(
     while let Some(row) = rows.next()? {
         rows_read += 1;
         last_key = row::bytes_of(row.get_ref(1)?).unwrap_or_default().to_vec();
-        let intact = match (RegisterHead::of(row), Key::new(last_key.clone())) {
+        let intact = match (RegisterHead::from_row(row), Key::new(last_key.clone())) {
             (Some(RegisterHead { accepted: Some(state), .. }), Ok(key)) => {
                 match load_accepted(conn, slot, &key, &state) {
                     Ok(_) => true,
@@ -307,7 +308,7 @@ pub(crate) struct AcceptedRow {
     bytes: Vec<u8>,
     /// The checksum of the record, if the state has one.
     pub(crate) checksum: Option<u64>,
-    pub(crate) large: Option<i64>,
+    pub(crate) large_value_id: Option<i64>,
 }
 
 impl AcceptedRow {
@@ -322,7 +323,7 @@ impl AcceptedRow {
 
 impl RegisterHead {
     /// Returns `None` if the head checksum does not match.
-    pub(crate) fn of(row: &Row<'_>) -> Option<Self> {
+    pub(crate) fn from_row(row: &Row<'_>) -> Option<Self> {
         let int = |column| row.get_ref(column).ok()?.as_i64_or_null().ok()?;
         let blob = |column| row.get_ref(column).ok()?.as_blob_or_null().ok()?;
         let ballot = |hlc, writer| {
@@ -337,7 +338,7 @@ impl RegisterHead {
                 ballot: ballot(4, 5)?,
                 bytes: bytes.to_vec(),
                 checksum: int(8).map(|sum| sum as u64),
-                large: int(9),
+                large_value_id: int(9),
             }),
             None => None,
         };
@@ -350,7 +351,7 @@ impl RegisterHead {
 
 /// Whether either checksum proves that the row's slot and key are undamaged.
 pub(crate) fn has_intact_key(row: &Row<'_>) -> bool {
-    key_checksum_matches(row) == Some(true) || RegisterHead::of(row).is_some()
+    key_checksum_matches(row) == Some(true) || RegisterHead::from_row(row).is_some()
 }
 
 /// Returns `None` if a column has the wrong type.
@@ -380,10 +381,12 @@ fn head_checksum(slot: i64, key: &[u8], promised: Ballot, accepted: Option<&Acce
     if let Some(state) = accepted {
         // The first byte says which parts exist. All parts but the last have fixed lengths, so two
         // different rows never give the same bytes.
-        bytes.put_u8(u8::from(state.checksum.is_some()) | u8::from(state.large.is_some()) << 1);
+        bytes.put_u8(
+            u8::from(state.checksum.is_some()) | u8::from(state.large_value_id.is_some()) << 1,
+        );
         put_ballot(&mut bytes, state.ballot);
         bytes.put_u64_le(state.checksum.unwrap_or_default());
-        bytes.put_i64_le(state.large.unwrap_or_default());
+        bytes.put_i64_le(state.large_value_id.unwrap_or_default());
         bytes.put_slice(&state.bytes);
     }
     xxh3_64(&bytes)

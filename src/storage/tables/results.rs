@@ -41,7 +41,7 @@ pub(crate) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
 }
 
 /// Returns at most `limit` intact results of a slot, in order.
-pub(crate) fn page(
+pub(crate) fn read_page(
     conn: &Connection,
     slot: Slot,
     after: Option<ResultId>,

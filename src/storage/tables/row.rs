@@ -5,7 +5,7 @@
 //!   *damaged* and none of its columns is trusted, least of all its pointer to a large value.
 //! - A row's contribution to the totals depends only on its raw columns, damaged or not.
 //!
-//! An *outline* is a row that was selected without its large value.
+//! The metadata queries select a row without its large value.
 
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use a3_types::{
@@ -37,10 +37,10 @@ pub(crate) const COLUMN_LARGE: usize = 8;
 const COLUMN_LARGE_BYTES: usize = 9;
 const COLUMN_LARGE_VALUE: usize = 10;
 /// The index of the first column that a query selects in addition to the record.
-pub(crate) const AFTER_RECORD: usize = 11;
+pub(crate) const RECORD_COLUMN_COUNT: usize = 11;
 
-/// Builds a query that selects the columns for [`LoadedRow::of`], followed by `$rest`. `$large` is
-/// the expression for the large value, and the record's table must be aliased as `r`.
+/// Builds a query that selects the columns for [`LoadedRow::from_row`], followed by `$rest`.
+/// `$large` is the expression for the large value, and the record's table must be aliased as `r`.
 macro_rules! select_columns {
     ($large:literal, $rest:literal) => {
         concat!(
@@ -64,7 +64,7 @@ macro_rules! select_unless_large {
     };
 }
 /// Selects records without their large values.
-macro_rules! select_outlines {
+macro_rules! select_metadata {
     ($rest:literal) => {
         select_columns!("NULL", $rest)
     };
@@ -78,36 +78,36 @@ pub(crate) const SELECT_UNLESS_LARGE: &str = select_unless_large!(
     ", l.id FROM records r LEFT JOIN large_values l ON l.id = r.large \
      WHERE r.slot = ?1 AND r.key = ?2"
 );
-const SELECT_OUTLINE: &str = select_outlines!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
+const SELECT_METADATA: &str = select_metadata!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
 
 /// Selects the rows after a position, across slots, without their large values. A row holds the
 /// complete record if [`COLUMN_LARGE`] is NULL.
-pub(crate) const WALK_OUTLINES: &str = select_outlines!(
+pub(crate) const SCAN_METADATA_AFTER: &str = select_metadata!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key"
 );
-/// Like [`WALK_OUTLINES`], but includes the row at the starting position.
-pub(crate) const SCAN_OUTLINES: &str = select_outlines!(
+/// Like [`SCAN_METADATA_AFTER`], but includes the row at the starting position.
+pub(crate) const SCAN_METADATA_FROM: &str = select_metadata!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) >= (?1, ?2) ORDER BY r.slot, r.key"
 );
 /// Selects a slot's tombstones, starting after a position in the tombstone list and stopping at a
 /// cutoff time. `CROSS JOIN` makes SQLite walk the list instead of the records.
-pub(crate) const LISTED_TOMBSTONES: &str = select_outlines!(
+pub(crate) const SELECT_LISTED_TOMBSTONES: &str = select_metadata!(
     ", t.key, t.written FROM tombstones t \
      CROSS JOIN records r ON r.slot = t.slot AND r.key = t.key \
      WHERE t.slot = ?1 AND (t.written, t.key) > (?2, ?3) AND t.written <= ?4 \
      AND r.value IS NULL AND r.large IS NULL ORDER BY t.written, t.key LIMIT ?5"
 );
 /// Selects the last row before a position.
-pub(crate) const OUTLINE_BEFORE: &str = select_outlines!(
+pub(crate) const SELECT_PREVIOUS_METADATA: &str = select_metadata!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) < (?1, ?2) \
      ORDER BY r.slot DESC, r.key DESC LIMIT 1"
 );
 /// Selects the first row after a position.
-pub(crate) const OUTLINE_AFTER: &str = select_outlines!(
+pub(crate) const SELECT_NEXT_METADATA: &str = select_metadata!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key LIMIT 1"
 );
 /// Selects every record with its large value, ordered by slot and key.
-pub(crate) const ALL_RECORDS: &str = select_records!(
+pub(crate) const SELECT_ALL_RECORDS: &str = select_records!(
     ", r.key, r.slot FROM records r LEFT JOIN large_values l ON l.id = r.large \
      ORDER BY r.slot, r.key"
 );
@@ -123,7 +123,7 @@ pub(crate) const SLOT_FROM_BOTH_ENDS: [&str; 2] = [
     ),
 ];
 
-pub(crate) const ALL_HINTS: &str =
+pub(crate) const SELECT_ALL_HINTS: &str =
     select_records!(", r.key, r.slot FROM hints r LEFT JOIN large_values l ON l.id = r.large");
 pub(crate) const SELECT_HINT: &str = select_records!(
     ", r.counted, r.kept_at_ms FROM hints r LEFT JOIN large_values l ON l.id = r.large \
@@ -135,7 +135,7 @@ pub(crate) const SCAN_HINTS: &str = select_records!(
      WHERE r.target = ?1 AND (r.slot, r.key) > (?2, ?3) ORDER BY r.slot, r.key"
 );
 /// Selects the hints for one target and slot, starting at a key, without their large values.
-pub(crate) const SCAN_HINT_OUTLINES: &str = select_outlines!(
+pub(crate) const SCAN_HINT_METADATA: &str = select_metadata!(
     ", r.key FROM hints r WHERE r.target = ?1 AND r.slot = ?2 AND r.key >= ?3 \
      ORDER BY r.key LIMIT ?4"
 );
@@ -186,12 +186,12 @@ pub(crate) struct LoadedRow {
 pub(crate) struct IntactRow {
     pub(crate) record: Record,
     /// The ID of the value's row in `large_values`.
-    pub(crate) large: Option<i64>,
+    pub(crate) large_value_id: Option<i64>,
 }
 
 impl LoadedRow {
     /// Reads the columns of `select_columns`, which come first in the row.
-    pub(crate) fn of(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
+    pub(crate) fn from_row(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         let size = row_size(row, key.as_bytes())?;
         let intact = parse_unverified(row).filter(|intact| intact.record.is_intact(key));
         Ok(Self {
@@ -207,8 +207,8 @@ impl LoadedRow {
     }
 
     /// Returns the ID of the large value, unless the row is damaged.
-    pub(crate) fn large(&self) -> Option<i64> {
-        self.intact.as_ref().and_then(|intact| intact.large)
+    pub(crate) fn large_value_id(&self) -> Option<i64> {
+        self.intact.as_ref().and_then(|intact| intact.large_value_id)
     }
 }
 
@@ -251,7 +251,7 @@ pub(crate) enum RowInfo {
 /// Reads a row whose large value was not selected.
 pub(crate) fn read_info(row: &Row<'_>, key: &Key) -> rusqlite::Result<RowInfo> {
     let info = if row.get_ref(COLUMN_LARGE)? == ValueRef::Null {
-        LoadedRow::of(row, key)?.intact.map(|intact| RowInfo::Whole(intact.record))
+        LoadedRow::from_row(row, key)?.intact.map(|intact| RowInfo::Whole(intact.record))
     } else {
         parse_metadata(row).map(RowInfo::Metadata)
     };
@@ -308,7 +308,10 @@ fn parse_unverified(row: &Row<'_>) -> Option<IntactRow> {
             expires_at_ms: int(COLUMN_EXPIRES_AT).map(|ms| ms as u64),
         },
     };
-    Some(IntactRow { record: Record { version, written, content, checksum }, large })
+    Some(IntactRow {
+        record: Record { version, written, content, checksum },
+        large_value_id: large,
+    })
 }
 
 /// Returns a key's stored version and checksum without reading its large value.
@@ -317,7 +320,7 @@ pub(crate) fn unverified_version(
     slot: Slot,
     key: &Key,
 ) -> rusqlite::Result<Option<(Version, u64)>> {
-    let mut select = conn.prepare_cached(SELECT_OUTLINE)?;
+    let mut select = conn.prepare_cached(SELECT_METADATA)?;
     let found =
         select.query_row(params![slot.0, key.as_bytes()], |row| Ok(version_and_checksum(row)));
     Ok(found.optional()?.flatten())
@@ -339,7 +342,7 @@ pub(crate) fn summary_if_large(
     key: &Key,
     now: Hlc,
 ) -> Option<RecordSummary> {
-    let mut select = conn.prepare_cached(SELECT_OUTLINE).ok()?;
+    let mut select = conn.prepare_cached(SELECT_METADATA).ok()?;
     let info = select.query_row(params![slot.0, key.as_bytes()], |row| read_info(row, key));
     let Ok(RowInfo::Metadata(info)) = info else { return None };
 
@@ -356,11 +359,11 @@ pub(crate) struct LoadedHint {
 }
 
 impl LoadedHint {
-    pub(crate) fn of(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
+    pub(crate) fn from_row(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         Ok(Self {
-            row: LoadedRow::of(row, key)?,
-            counted: row.get_ref(AFTER_RECORD)?.as_i64().is_ok_and(|n| n != 0),
-            kept_at_ms: row.get_ref(AFTER_RECORD + 1)?.as_i64().map_or(0, |ms| ms as u64),
+            row: LoadedRow::from_row(row, key)?,
+            counted: row.get_ref(RECORD_COLUMN_COUNT)?.as_i64().is_ok_and(|n| n != 0),
+            kept_at_ms: row.get_ref(RECORD_COLUMN_COUNT + 1)?.as_i64().map_or(0, |ms| ms as u64),
         })
     }
 }
@@ -372,7 +375,7 @@ pub(crate) fn load_hint(
     key: &Key,
 ) -> rusqlite::Result<Option<LoadedHint>> {
     select
-        .query_row(params![target.0, slot.0, key.as_bytes()], |row| LoadedHint::of(row, key))
+        .query_row(params![target.0, slot.0, key.as_bytes()], |row| LoadedHint::from_row(row, key))
         .optional()
 }
 
@@ -383,19 +386,19 @@ pub(crate) struct RecordColumns<'a> {
     expires_at_ms: Option<i64>,
     inline: Option<&'a [u8]>,
     /// The ID of the value's row in `large_values`.
-    pub(crate) large: Option<i64>,
+    pub(crate) large_value_id: Option<i64>,
     large_bytes: Option<i64>,
 }
 
 impl<'a> RecordColumns<'a> {
-    /// Splits a record into its columns and its large value, if any. The `large` ID is left unset.
-    fn of(key: &Key, record: &'a Record) -> (Self, Option<&'a [u8]>) {
+    /// Splits a record into its columns and its large value, if any. The value's ID is left unset.
+    fn from_record(key: &Key, record: &'a Record) -> (Self, Option<&'a [u8]>) {
         let mut columns = Self {
             record,
             content_type: None,
             expires_at_ms: None,
             inline: None,
-            large: None,
+            large_value_id: None,
             large_bytes: None,
         };
 
@@ -417,7 +420,7 @@ impl<'a> RecordColumns<'a> {
 
     /// Returns the columns for a record whose large value is already stored under this ID.
     pub(crate) fn with_large(key: &Key, record: &'a Record, id: i64) -> Self {
-        Self { large: Some(id), ..Self::of(key, record).0 }
+        Self { large_value_id: Some(id), ..Self::from_record(key, record).0 }
     }
 
     /// Stores the record's large value, if it has one, and returns the columns for its row. The
@@ -428,8 +431,8 @@ impl<'a> RecordColumns<'a> {
         record: &'a Record,
         old: Option<i64>,
     ) -> rusqlite::Result<Self> {
-        let (mut columns, large_value) = Self::of(key, record);
-        columns.large = match (large_value, old) {
+        let (mut columns, large_value) = Self::from_record(key, record);
+        columns.large_value_id = match (large_value, old) {
             (None, None) => None,
             (None, Some(id)) => {
                 delete_large_value(conn, id)?;
@@ -467,7 +470,7 @@ impl<'a> RecordColumns<'a> {
             *checksum as i64,
             self.content_type,
             self.inline,
-            self.large,
+            self.large_value_id,
             self.large_bytes,
         ];
         put.execute(params_from_iter(leading_params.iter().chain(record))).map(drop)
@@ -490,7 +493,7 @@ pub(crate) fn delete_large_value(conn: &Connection, id: i64) -> rusqlite::Result
     Ok(())
 }
 
-pub(crate) fn key_of(row: &Row<'_>, column: usize) -> Option<Key> {
+pub(crate) fn read_key(row: &Row<'_>, column: usize) -> Option<Key> {
     let bytes = row.get_ref(column).ok()?.as_blob().ok()?;
     Key::new(bytes.to_vec()).ok()
 }

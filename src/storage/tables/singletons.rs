@@ -7,20 +7,20 @@ use a3_types::{Hlc, Topology, Vote};
 use rusqlite::{Connection, OptionalExtension, params};
 use xxhash_rust::xxh3::xxh3_64;
 
-const TOPOLOGY: &str = "topology";
-const PROPOSAL: &str = "proposal";
-const CLOCK: &str = "clock";
-const VOTE: &str = "vote";
-const SUMS: &str = "sums";
-const MARK: &str = "mark";
-const ACCESS: &str = "access";
+const TOPOLOGY_KEY: &str = "topology";
+const PROPOSAL_KEY: &str = "proposal";
+const CLOCK_KEY: &str = "clock";
+const VOTE_KEY: &str = "vote";
+const SUMS_KEY: &str = "sums";
+const MARK_KEY: &str = "mark";
+const ACCESS_KEY: &str = "access";
 
-enum Fact {
+enum StoredValue {
     Intact(Vec<u8>),
     Damaged,
 }
 
-impl Fact {
+impl StoredValue {
     /// Returns `None` if the value is damaged or has the wrong length.
     fn into_u64(self) -> Option<u64> {
         let Self::Intact(body) = self else { return None };
@@ -28,46 +28,46 @@ impl Fact {
     }
 }
 
-pub(crate) fn topology(conn: &Connection) -> Result<Option<Topology>, StoreError> {
-    Ok(load(conn, TOPOLOGY)?.map(|body| Topology::decode(&body)).transpose()?)
+pub(crate) fn load_topology(conn: &Connection) -> Result<Option<Topology>, StoreError> {
+    Ok(load(conn, TOPOLOGY_KEY)?.map(|body| Topology::decode(&body)).transpose()?)
 }
 
 /// Saves the topology and deletes the proposal, unless the stored topology is at least as new.
 pub(crate) fn save_topology(conn: &Connection, topology: &Topology) -> rusqlite::Result<()> {
-    if let Some(Fact::Intact(body)) = read(conn, TOPOLOGY)?
+    if let Some(StoredValue::Intact(body)) = read(conn, TOPOLOGY_KEY)?
         && Topology::decode(&body).is_ok_and(|stored| stored.epoch >= topology.epoch)
     {
         return Ok(());
     }
 
-    save(conn, TOPOLOGY, &topology.encode())?;
-    conn.execute("DELETE FROM facts WHERE name = ?1", [PROPOSAL])?;
+    save(conn, TOPOLOGY_KEY, &topology.encode())?;
+    conn.execute("DELETE FROM facts WHERE name = ?1", [PROPOSAL_KEY])?;
     Ok(())
 }
 
-pub(crate) fn proposal(conn: &Connection) -> Result<Option<Topology>, StoreError> {
-    Ok(load(conn, PROPOSAL)?.map(|body| Topology::decode(&body)).transpose()?)
+pub(crate) fn load_proposal(conn: &Connection) -> Result<Option<Topology>, StoreError> {
+    Ok(load(conn, PROPOSAL_KEY)?.map(|body| Topology::decode(&body)).transpose()?)
 }
 
 pub(crate) fn save_proposal(conn: &Connection, topology: &Topology) -> rusqlite::Result<()> {
-    save(conn, PROPOSAL, &topology.encode())
+    save(conn, PROPOSAL_KEY, &topology.encode())
 }
 
 /// Returns the list of access tokens that release 0.2.0 stored. It is empty if there is none.
 pub(crate) fn legacy_tokens(conn: &Connection) -> Result<Vec<u8>, StoreError> {
-    Ok(load(conn, ACCESS)?.unwrap_or_default())
+    Ok(load(conn, ACCESS_KEY)?.unwrap_or_default())
 }
 
-pub(crate) fn vote(conn: &Connection) -> Result<Option<Vote>, StoreError> {
-    Ok(load(conn, VOTE)?.map(|body| Vote::decode(&body)).transpose()?)
+pub(crate) fn load_vote(conn: &Connection) -> Result<Option<Vote>, StoreError> {
+    Ok(load(conn, VOTE_KEY)?.map(|body| Vote::decode(&body)).transpose()?)
 }
 
 pub(crate) fn save_vote(conn: &Connection, vote: &Vote) -> rusqlite::Result<()> {
-    save(conn, VOTE, &vote.encode())
+    save(conn, VOTE_KEY, &vote.encode())
 }
 
 pub(crate) fn clock_reservation(conn: &Connection) -> Result<Hlc, StoreError> {
-    let Some(body) = load(conn, CLOCK)? else { return Ok(Hlc::ZERO) };
+    let Some(body) = load(conn, CLOCK_KEY)? else { return Ok(Hlc::ZERO) };
     let bytes = body.try_into().map_err(|_| StoreError::Damaged("the clock reservation".into()))?;
     Ok(Hlc(u64::from_be_bytes(bytes)))
 }
@@ -75,47 +75,47 @@ pub(crate) fn clock_reservation(conn: &Connection) -> Result<Hlc, StoreError> {
 /// Records that the node may issue timestamps up to `until`. This never lowers an existing
 /// reservation.
 pub(crate) fn reserve_clock(conn: &Connection, until: Hlc) -> rusqlite::Result<()> {
-    let stored = read(conn, CLOCK)?.and_then(Fact::into_u64);
+    let stored = read(conn, CLOCK_KEY)?.and_then(StoredValue::into_u64);
     if stored.is_some_and(|stored| stored >= until.0) {
         return Ok(());
     }
-    save(conn, CLOCK, &until.0.to_be_bytes())
+    save(conn, CLOCK_KEY, &until.0.to_be_bytes())
 }
 
 /// Sets the clock reservation to `last`, even if that lowers it.
 pub(crate) fn release_clock(conn: &Connection, last: Hlc) -> rusqlite::Result<()> {
-    save(conn, CLOCK, &last.0.to_be_bytes())
+    save(conn, CLOCK_KEY, &last.0.to_be_bytes())
 }
 
 /// Returns the counter that lets peers detect a disk rollback (`protocol::repair::rollback`).
-pub(crate) fn mark(conn: &Connection) -> Result<u64, StoreError> {
-    let Some(body) = load(conn, MARK)? else { return Ok(0) };
+pub(crate) fn load_mark(conn: &Connection) -> Result<u64, StoreError> {
+    let Some(body) = load(conn, MARK_KEY)? else { return Ok(0) };
     body.try_into().map(u64::from_be_bytes).map_err(|_| StoreError::Damaged("the mark".into()))
 }
 
 pub(crate) fn save_mark(conn: &Connection, mark: u64) -> rusqlite::Result<()> {
-    save(conn, MARK, &mark.to_be_bytes())
+    save(conn, MARK_KEY, &mark.to_be_bytes())
 }
 
 /// Deletes the values that are specific to one instance, so that another instance can take over the
 /// database. The clock reservation and the access tokens are kept.
 pub(crate) fn forget_instance(conn: &Connection) -> rusqlite::Result<()> {
-    conn.execute("DELETE FROM facts WHERE name NOT IN (?1, ?2)", [CLOCK, ACCESS])?;
+    conn.execute("DELETE FROM facts WHERE name NOT IN (?1, ?2)", [CLOCK_KEY, ACCESS_KEY])?;
     Ok(())
 }
 
 /// Stores the checksum of the saved counters, which marks them as up to date.
 pub(crate) fn save_sums_checksum(conn: &Connection, checksum: u64) -> rusqlite::Result<()> {
-    save(conn, SUMS, &checksum.to_be_bytes())
+    save(conn, SUMS_KEY, &checksum.to_be_bytes())
 }
 
 /// Returns the checksum of the saved counters, or `Some(None)` if it is damaged.
 pub(crate) fn sums_checksum(conn: &Connection) -> rusqlite::Result<Option<Option<u64>>> {
-    Ok(read(conn, SUMS)?.map(Fact::into_u64))
+    Ok(read(conn, SUMS_KEY)?.map(StoredValue::into_u64))
 }
 
 pub(crate) fn delete_sums_checksum(conn: &Connection) -> rusqlite::Result<()> {
-    conn.execute("DELETE FROM facts WHERE name = ?1", [SUMS])?;
+    conn.execute("DELETE FROM facts WHERE name = ?1", [SUMS_KEY])?;
     Ok(())
 }
 
@@ -128,7 +128,7 @@ pub(crate) fn check_names(conn: &Connection) -> Result<(), StoreError> {
     let damaged = |reason: String| StoreError::Damaged(format!("the facts table: {reason}"));
     let names = read_names(conn).map_err(|e| damaged(e.to_string()))?;
 
-    let known = [TOPOLOGY, PROPOSAL, CLOCK, VOTE, SUMS, MARK, ACCESS];
+    let known = [TOPOLOGY_KEY, PROPOSAL_KEY, CLOCK_KEY, VOTE_KEY, SUMS_KEY, MARK_KEY, ACCESS_KEY];
     match names.iter().find(|name| !known.contains(&name.as_str())) {
         Some(name) => Err(damaged(format!("unknown entry {name:?}"))),
         None => Ok(()),
@@ -150,19 +150,19 @@ fn save(conn: &Connection, name: &str, body: &[u8]) -> rusqlite::Result<()> {
 
 fn load(conn: &Connection, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
     match read(conn, name) {
-        Ok(Some(Fact::Intact(body))) => Ok(Some(body)),
+        Ok(Some(StoredValue::Intact(body))) => Ok(Some(body)),
         Ok(None) => Ok(None),
-        Ok(Some(Fact::Damaged)) => Err(StoreError::Damaged(format!("the stored {name}"))),
+        Ok(Some(StoredValue::Damaged)) => Err(StoreError::Damaged(format!("the stored {name}"))),
         Err(e) => Err(StoreError::Damaged(format!("the stored {name}: {e}"))),
     }
 }
 
-fn read(conn: &Connection, name: &str) -> rusqlite::Result<Option<Fact>> {
+fn read(conn: &Connection, name: &str) -> rusqlite::Result<Option<StoredValue>> {
     conn.prepare_cached("SELECT body, checksum FROM facts WHERE name = ?1")?
         .query_row([name], |row| {
             let body: Vec<u8> = row.get(0)?;
             let is_intact = row.get::<_, i64>(1)? as u64 == xxh3_64(&body);
-            Ok(if is_intact { Fact::Intact(body) } else { Fact::Damaged })
+            Ok(if is_intact { StoredValue::Intact(body) } else { StoredValue::Damaged })
         })
         .optional()
 }

@@ -11,7 +11,7 @@ pub(crate) struct RowSize {
 }
 
 impl RowSize {
-    pub(crate) fn of(key: &Key, record: &Record) -> Self {
+    pub(crate) fn from_record(key: &Key, record: &Record) -> Self {
         let bytes = key.as_bytes().len() as u64 + record.content_bytes() as u64;
         Self { tombstone: record.is_tombstone(), bytes }
     }

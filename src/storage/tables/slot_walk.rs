@@ -13,7 +13,7 @@
 use a3_types::{Key, Slot, Token, TokenSeed};
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 
-use crate::tables::row::{self, AFTER_RECORD, COLUMN_LARGE, LoadedRow};
+use crate::tables::row::{self, COLUMN_LARGE, LoadedRow, RECORD_COLUMN_COUNT};
 
 /// Where a row belongs, relative to the slot that is being walked.
 pub(crate) enum RowPlacement {
@@ -25,7 +25,7 @@ pub(crate) enum RowPlacement {
     End,
 }
 
-/// A walk through one slot. Pass each row of [`row::WALK_OUTLINES`] to [`SlotWalk::advance`].
+/// A walk through one slot. Pass each row of [`row::SCAN_METADATA_AFTER`] to [`SlotWalk::advance`].
 pub(crate) struct SlotWalk {
     seed: TokenSeed,
     slot: Slot,
@@ -42,7 +42,7 @@ impl SlotWalk {
     }
 
     /// Starts at this key, and includes it.
-    pub(crate) fn at(seed: TokenSeed, slot: Slot, from: &[u8]) -> Self {
+    pub(crate) fn starting_at(seed: TokenSeed, slot: Slot, from: &[u8]) -> Self {
         Self { is_inclusive: true, ..Self::new(seed, slot, from) }
     }
 
@@ -79,8 +79,8 @@ impl SlotWalk {
 
 /// Returns the row's unverified slot and key.
 pub(crate) fn slot_and_key<'a>(row: &'a Row<'_>) -> rusqlite::Result<(i64, &'a [u8])> {
-    let raw_key = row.get_ref(AFTER_RECORD)?.as_blob();
-    let slot = row.get_ref(AFTER_RECORD + 1)?.as_i64();
+    let raw_key = row.get_ref(RECORD_COLUMN_COUNT)?.as_blob();
+    let slot = row.get_ref(RECORD_COLUMN_COUNT + 1)?.as_i64();
     slot.ok().zip(raw_key.ok()).ok_or_else(|| corruption_error("a record has an invalid key"))
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn is_absent(
     slot: Slot,
     key: &Key,
 ) -> rusqlite::Result<bool> {
-    for neighbor_query in [row::OUTLINE_BEFORE, row::OUTLINE_AFTER] {
+    for neighbor_query in [row::SELECT_PREVIOUS_METADATA, row::SELECT_NEXT_METADATA] {
         let mut select = conn.prepare_cached(neighbor_query)?;
         let intact = select.query_row(params![slot.0, key.as_bytes()], |row| is_intact(row, seed));
         if intact.optional()? == Some(false) {
@@ -114,7 +114,7 @@ pub(crate) fn is_intact_before(
     slot: Slot,
     position: &[u8],
 ) -> rusqlite::Result<bool> {
-    let mut select = conn.prepare_cached(row::OUTLINE_BEFORE)?;
+    let mut select = conn.prepare_cached(row::SELECT_PREVIOUS_METADATA)?;
     let intact =
         select.query_row(params![slot.0, position], |row| is_intact(row, seed)).optional()?;
     Ok(intact != Some(false))
@@ -129,5 +129,5 @@ pub(crate) fn is_intact(row: &Row<'_>, seed: TokenSeed) -> rusqlite::Result<bool
     }
 
     let has_large_value = row.get_ref(COLUMN_LARGE)? != rusqlite::types::ValueRef::Null;
-    Ok(has_large_value || LoadedRow::of(row, &key)?.intact.is_some())
+    Ok(has_large_value || LoadedRow::from_row(row, &key)?.intact.is_some())
 }

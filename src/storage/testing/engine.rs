@@ -27,7 +27,7 @@ impl Engine {
         }
 
         let targets = if hints { self.counters.hint_targets() } else { Default::default() };
-        let values = &a3_ports::ReadValues::new(usize::MAX);
+        let values = &a3_ports::ValuePool::new(usize::MAX);
         let source = ReadSource {
             conn,
             metrics,
@@ -74,7 +74,7 @@ impl Engine {
     /// # Errors
     /// [`StoreError::Damaged`] if a page of the database cannot be read.
     pub fn records(&self, keys: &[(Slot, Key)]) -> Result<RecordPage, StoreError> {
-        leaf_contents::records(&self.conn, &self.metrics, keys)
+        leaf_contents::load_records(&self.conn, &self.metrics, keys)
     }
 
     /// Runs a scan to completion.

@@ -19,7 +19,7 @@ use crate::query::scan;
 use crate::query::tombstones::{
     GreatestTombstoneScan, HintedSlotsScan, PurgeCandidateScan, SurveyScan, UnsettledScan,
 };
-use crate::{BatchTime, Engine, Mutation, MutationOutcome, mutation_of, reader};
+use crate::{BatchTime, Engine, Mutation, MutationOutcome, reader, to_mutation};
 use a3_ports::testing::Rows;
 
 const INTACT: &str = "the disk is not damaged";
@@ -44,7 +44,7 @@ impl SqlRows {
 impl Rows for SqlRows {
     fn apply(&mut self, wall_ms: u64, batch: &[(Token, ReplicaRequest)]) -> Vec<ReplicaReply> {
         let change =
-            |(token, request): &(Token, ReplicaRequest)| mutation_of(*token, request.clone());
+            |(token, request): &(Token, ReplicaRequest)| to_mutation(*token, request.clone());
         let changes: Vec<Mutation> =
             batch.iter().map(change).collect::<Option<_>>().expect("only writes");
 
@@ -92,7 +92,7 @@ impl Rows for SqlRows {
     fn slot(&self, seed: TokenSeed, slot: Slot) -> Vec<SlotEntry> {
         let Engine { conn, metrics, floors, .. } = &self.0;
         let page =
-            slot_transfer::page(conn, metrics, Some(seed), floors, slot, None).expect(INTACT);
+            slot_transfer::read_page(conn, metrics, Some(seed), floors, slot, None).expect(INTACT);
         assert!(page.next.is_none(), "the slot should fit in one page");
         page.entries
     }
@@ -133,7 +133,7 @@ impl Rows for SqlRows {
 
     fn scan(&self, seed: TokenSeed, scan: &ScanRequest) -> ScanPage {
         let Engine { conn, metrics, counters, .. } = &self.0;
-        scan::page(conn, metrics, Some(seed), &counters.hint_targets(), scan).expect(INTACT)
+        scan::read_page(conn, metrics, Some(seed), &counters.hint_targets(), scan).expect(INTACT)
     }
 
     fn records(&self, keys: &[(Slot, Key)]) -> RecordPage {
@@ -141,7 +141,7 @@ impl Rows for SqlRows {
     }
 
     fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult> {
-        self.0.result_log.page(&self.0.conn, slot, after, limit).expect(INTACT)
+        self.0.result_log.read_page(&self.0.conn, slot, after, limit).expect(INTACT)
     }
 
     fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>) {
@@ -168,23 +168,23 @@ impl Rows for SqlRows {
         self.0
             .run_scan(SurveyScan::new(slot, self.slot_floor(slot).floor, None))
             .expect(INTACT)
-            .found
+            .survey
     }
 
     fn greatest_tombstone(&self, _: TokenSeed, slot: Slot, up_to: Hlc) -> Version {
-        self.0.run_scan(GreatestTombstoneScan::new(slot, up_to)).expect(INTACT).found
+        self.0.run_scan(GreatestTombstoneScan::new(slot, up_to)).expect(INTACT).greatest
     }
 
     fn slots_with_hints(&self, up_to: Hlc) -> SlotSet {
-        self.0.run_scan(HintedSlotsScan::new(up_to)).expect(INTACT).found
+        self.0.run_scan(HintedSlotsScan::new(up_to)).expect(INTACT).hinted_slots
     }
 
     fn unsettled(&self, _: TokenSeed, slot: Slot) -> SealResult {
-        self.0.run_scan(UnsettledScan::new(slot, self.slot_floor(slot))).expect(INTACT).found
+        self.0.run_scan(UnsettledScan::new(slot, self.slot_floor(slot))).expect(INTACT).result
     }
 
     fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult {
-        let keys = self.0.run_scan(PurgeCandidateScan::new(*drop)).expect(INTACT).found;
+        let keys = self.0.run_scan(PurgeCandidateScan::new(*drop)).expect(INTACT).candidates;
         match self.change(0, &[Mutation::Purge { seed, drop: *drop, age, keys }]).as_slice() {
             [MutationOutcome::Purged(dropped)] => *dropped,
             other => panic!("expected a purge result, got {other:?}"),

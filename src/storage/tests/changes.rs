@@ -6,7 +6,7 @@ use a3_types::{ChangeKind, KeyChange, LogPosition};
 use super::*;
 
 fn changes_in(log: &ChangeLog) -> Vec<(String, u64, ChangeKind)> {
-    let page = log.all(LogPosition { boot: log.head().boot, seq: 0 });
+    let page = log.unfiltered_page(LogPosition { boot: log.head().boot, seq: 0 });
     assert!(page.reaches);
     assert!(!page.more);
 

@@ -213,7 +213,7 @@ fn full_disk_during_a_commit_leaves_the_outcome_unknown() {
         None,
     );
     assert_eq!(
-        (BatchError::of(&no_space), BatchError::of_commit(&no_space)),
+        (BatchError::from_sqlite(&no_space), BatchError::from_commit_error(&no_space)),
         (BatchError::Full, BatchError::FullInCommit)
     );
 }
@@ -337,7 +337,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     // A batch ends at its limit of bytes or mutations. Here each run of the writer is one batch.
     let writer = |engine| WriterThread {
         watermarks: a3_types::PrefixRules::default(),
-        values: a3_ports::ReadValues::new(0),
+        values: a3_ports::ValuePool::new(0),
         engine,
         queue: queue.clone(),
         status: status.clone(),
@@ -349,7 +349,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     writer(engine).run();
 
     assert_eq!(replies.try_recv().unwrap(), (1, Err(PeerError::Lost)), "it may be on disk");
-    assert!(!status.writable());
+    assert!(!status.is_writable());
     assert!(matches!(status.failure(), Some(StoreError::Failed(_))));
 
     let reopened_engine =
@@ -370,7 +370,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
 
     WriterThread {
         watermarks: a3_types::PrefixRules::default(),
-        values: a3_ports::ReadValues::new(0),
+        values: a3_ports::ValuePool::new(0),
         engine: reopened_engine,
         queue,
         status,

@@ -85,7 +85,7 @@ fn key(text: &str) -> Key {
 }
 
 fn seed() -> TokenSeed {
-    TokenSeed::of(cluster())
+    TokenSeed::for_cluster(cluster())
 }
 
 fn version(hlc: u64) -> Version {

@@ -230,7 +230,7 @@ fn observable_state(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<>
 
     let slots: BTreeSet<Slot> = keys.iter().map(|(slot, _)| *slot).collect();
     let of_slot = |slot: Slot| {
-        let leaves: Vec<Leaf> = Span::of_slot(slot).leaves().collect();
+        let leaves: Vec<Leaf> = Span::from_slot(slot).leaves().collect();
         let purge_mutation =
             (rows.slot_floor(slot), rows.survey(seed(), slot), rows.unsettled(seed(), slot));
         let tombstones = rows.greatest_tombstone(seed(), slot, Hlc(2));
@@ -313,7 +313,7 @@ proptest! {
                     let expected: Vec<_> =
                         changes.iter().map(|change| expected(&mut map, wall_ms, change)).collect();
                     let mutation = |change| match change {
-                        Change::Request(token, request) => mutation_of(token, request).unwrap(),
+                        Change::Request(token, request) => to_mutation(token, request).unwrap(),
                         Change::Maintenance(mutation) => mutation,
                     };
                     let mutations: Vec<_> = changes.into_iter().map(mutation).collect();

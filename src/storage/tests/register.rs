@@ -9,7 +9,7 @@ use a3_types::{
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::*;
-use crate::engine::mutation_of;
+use crate::engine::to_mutation;
 use crate::metrics::STORE_DAMAGED;
 use crate::tables::register::put_accepted;
 
@@ -63,7 +63,7 @@ fn apply(engine: &mut Engine, requests: Vec<ReplicaRequest>) -> Vec<MutationOutc
 fn changes(requests: Vec<ReplicaRequest>) -> Vec<Mutation> {
     let change = |request: ReplicaRequest| {
         let token = request.key().token(seed());
-        mutation_of(token, request).unwrap()
+        to_mutation(token, request).unwrap()
     };
     requests.into_iter().map(change).collect()
 }

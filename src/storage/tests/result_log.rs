@@ -28,7 +28,7 @@ fn transferred(engine: &Engine) -> BTreeMap<ResultId, IdempotencyRecord> {
     let mut all = BTreeMap::new();
     loop {
         let page =
-            engine.result_log.page(&engine.conn, SLOT, all.keys().last().copied(), 2).unwrap();
+            engine.result_log.read_page(&engine.conn, SLOT, all.keys().last().copied(), 2).unwrap();
         if page.is_empty() {
             return all;
         }
@@ -81,7 +81,7 @@ proptest! {
                 version: Version::default(),
                 until_ms: now.ms() + steps * STEP_MS,
             };
-            let with_id = |one: IdempotencyRecord| (ResultId::of(&key, one.request.key), one);
+            let with_id = |one: IdempotencyRecord| (ResultId::from_keys(&key, one.request.key), one);
             let results: Vec<_> = new.into_iter().map(result).map(with_id).collect();
             for (id, result) in &results {
                 let kept = expected.entry(*id).or_insert(*result);

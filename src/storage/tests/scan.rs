@@ -31,7 +31,7 @@ pub(super) fn every_slot() -> ScanRequest {
 fn model(records: &BTreeMap<Key, Record>, scan: &ScanRequest) -> ScanPage {
     let here = records.iter().filter(|(key, _)| scan.slots.contains(key.token(seed()).slot()));
     scan_rows(
-        here.map(|(key, record)| (key.clone(), Some(RecordInfo::of(record, scan.values)))),
+        here.map(|(key, record)| (key.clone(), Some(RecordInfo::from_record(record, scan.values)))),
         scan,
     )
 }

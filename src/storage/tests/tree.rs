@@ -21,18 +21,18 @@ fn put(engine: &mut Engine, key: &Key, record: &Record) {
 }
 
 fn sum_of(key: &Key, record: &Record) -> HashSum {
-    HashSum::of(key.token(seed()), &record.version, record.checksum)
+    HashSum::for_record(key.token(seed()), &record.version, record.checksum)
 }
 
 fn leaves_of(slot: Slot) -> Vec<Leaf> {
-    Span::of_slot(slot).leaves().collect()
+    Span::from_slot(slot).leaves().collect()
 }
 
 /// Compares the engine's sums and lists with these records.
 fn check(engine: &Engine, records: &BTreeMap<Key, Record>) {
     let mut leaves = vec![HashSum::default(); Leaf::COUNT];
     for (key, record) in records {
-        leaves[Leaf::of(key.token(seed())).index()].add(sum_of(key, record));
+        leaves[Leaf::from_token(key.token(seed())).index()].add(sum_of(key, record));
     }
     let slots: Vec<Option<HashSum>> =
         leaves.chunks(Leaf::PER_SLOT).map(|slot| Some(slot.iter().copied().sum())).collect();
@@ -46,7 +46,7 @@ fn check(engine: &Engine, records: &BTreeMap<Key, Record>) {
 
         let of_slot = records
             .iter()
-            .map(|(key, record)| (LeafEntry::of(key.token(seed()), record), key.clone()));
+            .map(|(key, record)| (LeafEntry::from_record(key.token(seed()), record), key.clone()));
         let mut intact: Vec<_> = of_slot.filter(|(entry, _)| entry.token.slot() == slot).collect();
         intact.sort();
 
@@ -232,7 +232,7 @@ fn slot_stays_uncertain_if_damage_appears_during_a_recount() {
 
     // The recount reads the intact row. Then the row is damaged and overwritten.
     let mut leaves = vec![HashSum::default(); Leaf::PER_SLOT];
-    leaves[Leaf::of(damaged_key.token(seed())).index_in_slot()] =
+    leaves[Leaf::from_token(damaged_key.token(seed())).index_in_slot()] =
         sum_of(&damaged_key, &records[&damaged_key]);
     engine.conn.execute("UPDATE records SET hlc = hlc + 64 WHERE key = x'6b33'", []).unwrap();
     let newer = record(&damaged_key, 100, Content::value("new"));
@@ -331,9 +331,9 @@ fn sums_are_counted_during_writes_and_saved_at_a_clean_stop() {
             sums[slot.index()]
         );
 
-        let leaf = contents.intact.first().map(|(entry, _)| Leaf::of(entry.token));
+        let leaf = contents.intact.first().map(|(entry, _)| Leaf::from_token(entry.token));
         let some = wait(store.leaf_contents(slot, leaf.into_iter().collect()));
-        assert!(some.intact.iter().all(|(entry, _)| Some(Leaf::of(entry.token)) == leaf));
+        assert!(some.intact.iter().all(|(entry, _)| Some(Leaf::from_token(entry.token)) == leaf));
         listed += contents.intact.len();
     }
     assert_eq!(listed, 6000);
@@ -363,7 +363,7 @@ fn large_slot_is_listed_whole_and_its_records_in_pages() {
     assert!(records.iter().zip(&keys).all(|((found, _), (_, wanted))| found == wanted));
 
     assert_eq!(
-        wait(store.leaf_contents(Slot(5), vec![Leaf::of(Token(0))])),
+        wait(store.leaf_contents(Slot(5), vec![Leaf::from_token(Token(0))])),
         LeafContents::default(),
         "a leaf of another slot"
     );

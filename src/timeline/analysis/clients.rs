@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use a3_types::NodeNum;
-use a3_types::units::show_duration;
+use a3_types::units::format_duration;
 
 use super::{Narrator, names};
 use crate::observation::{
@@ -29,7 +29,11 @@ pub(super) fn dropped_responses(observations: &[TimedObservation<'_>]) -> BTreeS
 }
 
 impl Narrator<'_> {
-    pub(super) fn request(&self, node: NodeNum, request: &ClientRequest<'_>) -> TimelineEvent {
+    pub(super) fn request_event(
+        &self,
+        node: NodeNum,
+        request: &ClientRequest<'_>,
+    ) -> TimelineEvent {
         let (method, value) = match request.action {
             RequestAction::Get => ("GET".to_owned(), None),
             RequestAction::Put(value) => ("PUT".to_owned(), Some(names::value(value))),
@@ -45,7 +49,7 @@ impl Narrator<'_> {
             Precondition::Other => "with a condition".to_owned(),
         });
         let ttl =
-            request.ttl_ms.map(|ms| format!("ttl={}", show_duration(Duration::from_millis(ms))));
+            request.ttl_ms.map(|ms| format!("ttl={}", format_duration(Duration::from_millis(ms))));
 
         let words: Vec<_> =
             [Some(method), value.clone(), condition, ttl].into_iter().flatten().collect();
@@ -62,7 +66,7 @@ impl Narrator<'_> {
         }
     }
 
-    pub(super) fn response(
+    pub(super) fn response_event(
         &self,
         index: usize,
         response: &ClientResponse<'_>,

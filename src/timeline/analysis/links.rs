@@ -19,7 +19,7 @@ pub(super) struct CausalLinks {
 }
 
 impl CausalLinks {
-    pub(super) fn of(observations: &[TimedObservation<'_>]) -> Self {
+    pub(super) fn from_observations(observations: &[TimedObservation<'_>]) -> Self {
         let mut links = Self::default();
         links.link_within_nodes(observations);
         links.link_across_nodes(observations);

@@ -21,10 +21,14 @@ pub(crate) fn explain(
     observations: &[TimedObservation<'_>],
     unix_ms: impl Fn(Moment) -> u64,
 ) -> Timeline {
-    let links = CausalLinks::of(observations);
+    let links = CausalLinks::from_observations(observations);
     let dropped_responses = clients::dropped_responses(observations);
-    let narrator =
-        Narrator { observations, links, names: ShortNames::of(observations), dropped_responses };
+    let narrator = Narrator {
+        observations,
+        links,
+        names: ShortNames::from_entries(observations),
+        dropped_responses,
+    };
     let mut remarks = narrator.remarks();
 
     let mut events = Vec::new();
@@ -73,8 +77,8 @@ impl Narrator<'_> {
         };
 
         match observation {
-            Observation::Request(request) => Some(self.request(node, &request)),
-            Observation::Response { response, .. } => self.response(index, &response),
+            Observation::Request(request) => Some(self.request_event(node, &request)),
+            Observation::Response { response, .. } => self.response_event(index, &response),
             Observation::Sent { .. } => self.sent_event(index),
             Observation::Handled { reply, .. } => self.received_event(index, reply),
             Observation::Replied { result, .. } => self.reply_event(index, result),

@@ -17,7 +17,7 @@ pub(super) struct ShortNames<'a> {
 }
 
 impl<'a> ShortNames<'a> {
-    pub(super) fn of(entries: &[TimedObservation<'a>]) -> Self {
+    pub(super) fn from_entries(entries: &[TimedObservation<'a>]) -> Self {
         let observations = || entries.iter().map(|entry| entry.observation);
         let records = observations().filter_map(record_in).map(|record| (record.version, record));
         let versions: BTreeSet<_> = observations().filter_map(version_in).collect();
@@ -42,7 +42,7 @@ impl<'a> ShortNames<'a> {
     pub(super) fn record(&self, version: Version) -> String {
         let rank = self.rank(version);
         match self.records.get(&version) {
-            Some(record) => format!("{} (v{rank})", content(record)),
+            Some(record) => format!("{} (v{rank})", describe_content(record)),
             None if version.is_expiry() => format!("a tombstone (v{rank})"),
             None => format!("v{rank}"),
         }
@@ -107,7 +107,7 @@ fn ballot_in(observation: Observation<'_>) -> Option<Ballot> {
     }
 }
 
-pub(super) fn content(record: &RecordExcerpt<'_>) -> String {
+pub(super) fn describe_content(record: &RecordExcerpt<'_>) -> String {
     record.value.map_or_else(|| "a tombstone".to_owned(), value)
 }
 

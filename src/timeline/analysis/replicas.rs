@@ -51,8 +51,11 @@ impl<'a> Narrator<'a> {
             }
             SubjectId::Accept(ballot) => {
                 let ballot = self.names.ballot(ballot);
-                let value =
-                    message.subject.proposed.as_ref().map_or("no value".into(), names::content);
+                let value = message
+                    .subject
+                    .proposed
+                    .as_ref()
+                    .map_or("no value".into(), names::describe_content);
                 (format!("accept {ballot}"), format!("accept (ballot {ballot}, {value})"))
             }
             SubjectId::Forward(_) => ("forward".into(), "the conditional write".into()),

@@ -15,8 +15,8 @@ pub(super) struct Paint {
 }
 
 impl Paint {
-    pub(super) const PAPER: Self = Self { color: "#ffffff", class: "paper" };
-    pub(super) const INK: Self = Self { color: "#1c2430", class: "ink" };
+    pub(super) const BACKGROUND: Self = Self { color: "#ffffff", class: "paper" };
+    pub(super) const FOREGROUND: Self = Self { color: "#1c2430", class: "ink" };
     pub(super) const MUTED: Self = Self { color: "#566173", class: "muted" };
     pub(super) const FAINT: Self = Self { color: "#d3d9e1", class: "faint" };
     pub(super) const REPAIR: Self = Self { color: "#6b35c4", class: "repair" };

@@ -1,7 +1,7 @@
 //! Draws the state of each node over time: its record, its hints and its faults.
 
 use super::canvas::{Area, Font, Layer, Paint, Stroke};
-use super::layout::{BAND_HEIGHT, HINT_HEIGHT, LEFT};
+use super::layout::{BAND_HEIGHT, HINT_HEIGHT, LEFT_MARGIN};
 use super::{Figure, labels};
 use crate::{EventKind, TimelineEvent};
 
@@ -28,10 +28,10 @@ impl<'a> Figure<'a> {
         segments
     }
 
-    pub(super) fn bands(&mut self) {
+    pub(super) fn draw_bands(&mut self) {
         for (&node, &y) in &self.geometry.band_y {
             let baseline = Stroke::solid(Paint::FAINT, 2.0);
-            self.canvas.line(Layer::Shading, (LEFT, y), (self.geometry.right, y), baseline);
+            self.canvas.line(Layer::Shading, (LEFT_MARGIN, y), (self.geometry.right, y), baseline);
 
             let affects_node =
                 |event: &TimelineEvent| event.node.as_deref().is_none_or(|name| name == node);
@@ -41,16 +41,16 @@ impl<'a> Figure<'a> {
             let has_votes =
                 self.events.iter().any(|event| affects_node(event) && labels::is_vote(event));
             for (event, area) in self.segments(y, BAND_HEIGHT, is_change) {
-                self.band(event, area, !has_votes);
+                self.draw_band(event, area, !has_votes);
             }
         }
     }
 
-    fn band(&mut self, event: &TimelineEvent, area: Area, repeats_label: bool) {
+    fn draw_band(&mut self, event: &TimelineEvent, area: Area, repeats_label: bool) {
         let (background, paint, font) = match event.kind {
-            EventKind::Gap => (Paint::PAPER, Paint::MUTED, Font::PLAIN),
+            EventKind::Gap => (Paint::BACKGROUND, Paint::MUTED, Font::PLAIN),
             _ if event.version.is_none() => return,
-            _ if event.tombstone => (Paint::FAINT, Paint::INK, Font::PLAIN),
+            _ if event.tombstone => (Paint::FAINT, Paint::FOREGROUND, Font::PLAIN),
             _ => (self.palette.paint(event), Paint::VALUE_TEXT, Font::STRONG),
         };
 
@@ -59,8 +59,8 @@ impl<'a> Figure<'a> {
             self.canvas.outline(Layer::Bands, area, Stroke::dashed(Paint::MUTED));
         }
 
-        let text = labels::contents(event);
-        let rank = labels::rank(event);
+        let text = labels::contents_label(event);
+        let rank = labels::rank_label(event);
         let mut x = area.left + 7.0;
         while x + font.width(&text) + Font::SMALL.width(&rank) + 6.0 < area.right {
             let rank_position = (x + font.width(&text) + 4.0, area.y + 0.7);
@@ -73,7 +73,7 @@ impl<'a> Figure<'a> {
         }
     }
 
-    pub(super) fn hints(&mut self) {
+    pub(super) fn draw_hints(&mut self) {
         for (&(node, target), &y) in &self.geometry.hint_y {
             let is_change = |event: &TimelineEvent| {
                 let is_hint = matches!(event.kind, EventKind::Hinted | EventKind::HintRemoved)
@@ -83,23 +83,23 @@ impl<'a> Figure<'a> {
 
             for (event, area) in self.segments(y, HINT_HEIGHT, is_change) {
                 if event.kind == EventKind::Hinted {
-                    self.hint(event, area);
+                    self.draw_hint(event, area);
                 }
             }
         }
     }
 
-    fn hint(&mut self, event: &TimelineEvent, area: Area) {
+    fn draw_hint(&mut self, event: &TimelineEvent, area: Area) {
         let paint = self.palette.paint(event);
         self.canvas.fill(Layer::Bands, area, paint);
         self.canvas.outline(Layer::Bands, area, Stroke::solid(Paint::REPAIR, 1.0));
 
-        let text = labels::contents(event);
+        let text = labels::contents_label(event);
         self.canvas.label((area.left + 6.0, area.y), &text, Font::SMALL, Paint::VALUE_TEXT, paint);
     }
 
     /// Shades the duration of a fault, and outlines the affected node.
-    pub(super) fn fault(&mut self, index: usize) {
+    pub(super) fn draw_fault(&mut self, index: usize) {
         let event = &self.events[index];
         let Some(&y) = self.geometry.lane_y.get(&index) else { return };
         let bar = Area {

@@ -25,7 +25,7 @@ pub(super) fn label(event: &TimelineEvent) -> String {
 }
 
 /// Returns the text to show inside a record's band or a hint's stripe.
-pub(super) fn contents(event: &TimelineEvent) -> String {
+pub(super) fn contents_label(event: &TimelineEvent) -> String {
     let value =
         event.value.as_ref().map_or("tombstone".into(), |value| shorten(value, VALUE_CHARS_MAX));
     match (event.kind, event.rank, &event.peer) {
@@ -36,11 +36,14 @@ pub(super) fn contents(event: &TimelineEvent) -> String {
     }
 }
 
-pub(super) fn rank(event: &TimelineEvent) -> String {
+pub(super) fn rank_label(event: &TimelineEvent) -> String {
     event.rank.map(|rank| format!("v{rank}")).unwrap_or_default()
 }
 
-pub(super) fn level<'a>(request: &'a TimelineEvent, response: Option<&TimelineEvent>) -> &'a str {
+pub(super) fn level_label<'a>(
+    request: &'a TimelineEvent,
+    response: Option<&TimelineEvent>,
+) -> &'a str {
     match request.level.as_deref().unwrap_or_default() {
         "quorum" if response.is_some_and(|response| response.strict == Some(false)) => {
             "sloppy quorum"
@@ -49,14 +52,15 @@ pub(super) fn level<'a>(request: &'a TimelineEvent, response: Option<&TimelineEv
     }
 }
 
-pub(super) fn result(response: Option<&TimelineEvent>) -> String {
+pub(super) fn result_label(response: Option<&TimelineEvent>) -> String {
     response.map_or("no response".to_owned(), |response| format!("→ {}", label(response)))
 }
 
 /// Returns the minimum width of the box for a client operation.
 pub(super) fn operation_width(request: &TimelineEvent, response: Option<&TimelineEvent>) -> f32 {
-    let second_line =
-        Font::SMALL.width(level(request, response)) + 4.0 + Font::TAG.width(&result(response));
+    let second_line = Font::SMALL.width(level_label(request, response))
+        + 4.0
+        + Font::TAG.width(&result_label(response));
     Font::STRONG.width(&label(request)).max(second_line).max(76.0)
 }
 

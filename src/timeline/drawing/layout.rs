@@ -10,8 +10,8 @@ use super::canvas::Font;
 use super::labels;
 use crate::{EventKind, Timeline, TimelineEvent};
 
-pub(super) const LEFT: f32 = 64.0;
-pub(super) const TOP: f32 = 42.0;
+pub(super) const LEFT_MARGIN: f32 = 64.0;
+pub(super) const TOP_MARGIN: f32 = 42.0;
 pub(super) const BAND_HEIGHT: f32 = 26.0;
 pub(super) const HINT_HEIGHT: f32 = 16.0;
 pub(super) const OPERATION_HEIGHT: f32 = 36.0;
@@ -57,7 +57,7 @@ pub(super) struct Geometry<'a> {
 }
 
 impl<'a> Geometry<'a> {
-    pub(super) fn of(timeline: &'a Timeline) -> Self {
+    pub(super) fn from_timeline(timeline: &'a Timeline) -> Self {
         let events = &timeline.events;
         let mut geometry = Self { is_drawn: choose_events(events), ..Self::default() };
         for (index, event) in events.iter().enumerate() {
@@ -69,8 +69,8 @@ impl<'a> Geometry<'a> {
         }
 
         geometry.place_columns(events);
-        let clients_bottom = geometry.place_lanes(events, EventKind::Request, TOP);
-        geometry.nodes_top = clients_bottom.max(TOP + 44.0) + 8.0;
+        let clients_bottom = geometry.place_lanes(events, EventKind::Request, TOP_MARGIN);
+        geometry.nodes_top = clients_bottom.max(TOP_MARGIN + 44.0) + 8.0;
         let nodes_bottom = geometry.place_bands(timeline);
         geometry.bottom = geometry.place_lanes(events, EventKind::Fault, nodes_bottom);
         geometry
@@ -78,7 +78,7 @@ impl<'a> Geometry<'a> {
 
     /// Assigns a horizontal position to each event, and determines the width of the diagram.
     fn place_columns(&mut self, events: &'a [TimelineEvent]) {
-        let mut x = LEFT;
+        let mut x = LEFT_MARGIN;
         let mut free_from: BTreeMap<(Option<&str>, Track), f32> = BTreeMap::new();
         let mut last_sent = BTreeMap::new();
 
@@ -99,7 +99,7 @@ impl<'a> Geometry<'a> {
 
             // Move right until the event is clear of its predecessor, its cause and earlier labels.
             if !is_simultaneous_fault(events[..index].last(), event) {
-                x += step(event);
+                x += step_width(event);
             }
             if let Some(cause) = event.follows.filter(|cause| *cause < index) {
                 x = x.max(self.x[cause] + min_width(&events[cause], Some(event)));
@@ -144,7 +144,7 @@ impl<'a> Geometry<'a> {
         for (index, event) in events.iter().enumerate().filter(|(_, event)| event.kind == kind) {
             let right = self.end_x(index, event);
             let is_hidden_request = kind == EventKind::Request && !self.is_drawn[index];
-            if right <= LEFT || is_hidden_request {
+            if right <= LEFT_MARGIN || is_hidden_request {
                 continue;
             }
 
@@ -229,7 +229,7 @@ fn is_simultaneous_fault(previous: Option<&TimelineEvent>, event: &TimelineEvent
 }
 
 /// Returns the distance from the previous event.
-fn step(event: &TimelineEvent) -> f32 {
+fn step_width(event: &TimelineEvent) -> f32 {
     match event.kind {
         EventKind::Request => 26.0,
         EventKind::Fault | EventKind::Healed => 14.0,
@@ -251,10 +251,11 @@ fn min_width(event: &TimelineEvent, end: Option<&TimelineEvent>) -> f32 {
 
 /// Returns the width that an event's labels occupy on each track.
 fn label_widths(event: &TimelineEvent) -> Vec<(Track<'_>, f32)> {
-    let contents = labels::contents(event);
+    let contents = labels::contents_label(event);
     let label_width = Font::TAG.width(&event.label);
     let caption = (!event.label.is_empty()).then_some((Track::Caption, label_width + 12.0));
-    let band_width = Font::STRONG.width(&contents) + Font::SMALL.width(&labels::rank(event)) + 26.0;
+    let band_width =
+        Font::STRONG.width(&contents) + Font::SMALL.width(&labels::rank_label(event)) + 26.0;
     let band = (Track::Band, band_width);
 
     match event.kind {

@@ -5,14 +5,14 @@ use super::layout::{BAND_HEIGHT, OPERATION_HEIGHT};
 use super::{Figure, labels};
 use crate::{Anomaly, Cause, EventKind, MessageKind, TimelineEvent};
 
-const CLIENT: Stroke = Stroke::solid(Paint::INK, 1.3);
-pub(super) const MESSAGE: Stroke = Stroke::solid(Paint::MUTED, 1.1);
-pub(super) const REPLY: Stroke = Stroke::dashed(Paint::MUTED);
-pub(super) const REPAIR: Stroke = Stroke::solid(Paint::REPAIR, 2.0);
+const CLIENT_STROKE: Stroke = Stroke::solid(Paint::FOREGROUND, 1.3);
+pub(super) const MESSAGE_STROKE: Stroke = Stroke::solid(Paint::MUTED, 1.1);
+pub(super) const REPLY_STROKE: Stroke = Stroke::dashed(Paint::MUTED);
+pub(super) const REPAIR_STROKE: Stroke = Stroke::solid(Paint::REPAIR, 2.0);
 
 impl Figure<'_> {
     /// Draws a box that spans from a request to its response, with arrows to and from the node.
-    pub(super) fn operation(&mut self, index: usize) {
+    pub(super) fn draw_operation(&mut self, index: usize) {
         let Some(&y) = self.geometry.lane_y.get(&index) else { return };
         let request = &self.events[index];
         let response = self.geometry.end.get(&index).map(|end| &self.events[*end]);
@@ -21,30 +21,30 @@ impl Figure<'_> {
 
         let box_bottom = y + OPERATION_HEIGHT / 2.0;
         let (_, band_top) = self.anchor(index, y);
-        self.canvas.arrow((start, box_bottom), (start, band_top), CLIENT);
+        self.canvas.arrow((start, box_bottom), (start, band_top), CLIENT_STROKE);
         let (_, band_top) = self.anchor(*self.geometry.end.get(&index).unwrap_or(&index), y);
         match response {
             Some(response) if response.failed => {
                 self.canvas.dead_end((end, band_top), (end, box_bottom + 12.0))
             }
-            Some(_) => self.canvas.arrow((end, band_top), (end, box_bottom), CLIENT),
+            Some(_) => self.canvas.arrow((end, band_top), (end, box_bottom), CLIENT_STROKE),
             None => {}
         }
 
         // A successful operation takes the color of its value. Any other is only outlined.
         let area = Area { left: start - 7.0, right: end + 7.0, y, height: OPERATION_HEIGHT };
         let success = response.filter(|response| matches!(response.status, Some(..400 | 404)));
-        let paint = if success.is_some() { Paint::VALUE_TEXT } else { Paint::INK };
-        let background = success.map_or(Paint::PAPER, |response| self.palette.paint(response));
+        let paint = if success.is_some() { Paint::VALUE_TEXT } else { Paint::FOREGROUND };
+        let background = success.map_or(Paint::BACKGROUND, |response| self.palette.paint(response));
         self.canvas.fill(Layer::Labels, area, background);
         if success.is_none() {
-            let stroke = if response.is_some() { MESSAGE } else { REPLY };
+            let stroke = if response.is_some() { MESSAGE_STROKE } else { REPLY_STROKE };
             self.canvas.outline(Layer::Labels, area, stroke);
         }
 
         let title = labels::label(request);
-        let level = labels::level(request, response);
-        let result = labels::result(response);
+        let level = labels::level_label(request, response);
+        let result = labels::result_label(response);
         let result_x = end - Font::TAG.width(&result);
         self.canvas.text(Layer::Labels, (start, y - 7.0), &title, Font::STRONG, paint);
         self.canvas.text(Layer::Labels, (start, y + 8.5), level, Font::SMALL, paint);
@@ -58,7 +58,7 @@ impl Figure<'_> {
     /// If the response has a note, highlights its box and adds a reference to the footnote.
     fn highlight_remark(&mut self, response: &TimelineEvent, area: Area) {
         let Some(remark) = response.remark() else { return };
-        let paint = if response.anomaly.is_some() { Paint::ALERT } else { Paint::INK };
+        let paint = if response.anomaly.is_some() { Paint::ALERT } else { Paint::FOREGROUND };
 
         let number = match self.notes.iter().position(|(note, _)| *note == remark) {
             Some(index) => index + 1,
@@ -71,7 +71,7 @@ impl Figure<'_> {
         let tag = format!("{} ({number})", response.anomaly.map_or("lost update?", Anomaly::name));
         self.canvas.outline(Layer::Labels, area, Stroke::solid(paint, 2.2));
         let above = (area.left + 2.0, area.y - OPERATION_HEIGHT / 2.0 - 9.0);
-        self.canvas.label(above, &tag, Font::TAG, paint, Paint::PAPER);
+        self.canvas.label(above, &tag, Font::TAG, paint, Paint::BACKGROUND);
     }
 
     /// Returns the point on the edge of an event's band that faces `toward_y`.
@@ -93,12 +93,12 @@ impl Figure<'_> {
     }
 
     /// Draws the arrow that ends at an event, and the event's label.
-    pub(super) fn message(&mut self, index: usize) {
-        self.incoming_arrow(index);
-        self.event_label(index);
+    pub(super) fn draw_message(&mut self, index: usize) {
+        self.draw_incoming_arrow(index);
+        self.draw_event_label(index);
     }
 
-    fn incoming_arrow(&mut self, index: usize) {
+    fn draw_incoming_arrow(&mut self, index: usize) {
         let event = &self.events[index];
         let x = self.geometry.x[index];
         let y = self.band_y(&event.node);
@@ -106,13 +106,13 @@ impl Figure<'_> {
         match (event.kind, event.follows) {
             (EventKind::Response | EventKind::Healed, _) => {}
             (_, Some(cause)) if !self.geometry.is_drawn[cause] => {}
-            (EventKind::Lost, cause) => self.lost_message(event, cause.unwrap_or(index)),
+            (EventKind::Lost, cause) => self.draw_lost_message(event, cause.unwrap_or(index)),
             (_, Some(cause)) if self.events[cause].node != event.node => {
                 let stroke = match event.kind {
-                    EventKind::Reply => REPLY,
-                    _ if event.message == Some(MessageKind::Verdict) => REPLY,
-                    _ if labels::is_repair(&self.events[cause]) => REPAIR,
-                    _ => MESSAGE,
+                    EventKind::Reply => REPLY_STROKE,
+                    _ if event.message == Some(MessageKind::Verdict) => REPLY_STROKE,
+                    _ if labels::is_repair(&self.events[cause]) => REPAIR_STROKE,
+                    _ => MESSAGE_STROKE,
                 };
                 let from = self.anchor(cause, y);
                 self.canvas.arrow(from, self.anchor(index, from.1), stroke);
@@ -121,33 +121,33 @@ impl Figure<'_> {
             (_, None) if event.cause == Some(Cause::AntiEntropy) && event.peer.is_some() => {
                 let peer_y = self.band_y(&event.peer);
                 let from = (x - 8.0, peer_y + (BAND_HEIGHT / 2.0).copysign(y - peer_y));
-                self.canvas.arrow(from, self.anchor(index, peer_y), REPAIR);
+                self.canvas.arrow(from, self.anchor(index, peer_y), REPAIR_STROKE);
             }
             _ => {}
         }
     }
 
-    fn event_label(&mut self, index: usize) {
+    fn draw_event_label(&mut self, index: usize) {
         let event = &self.events[index];
         let x = self.geometry.x[index];
         let y = self.band_y(&event.node);
 
         if labels::is_vote(event) {
             let is_accepted = event.message == Some(MessageKind::Accept) && !event.failed;
-            self.badge((x, y), &event.label, is_accepted, event.failed);
+            self.draw_badge((x, y), &event.label, is_accepted, event.failed);
         } else if self.geometry.captions.contains(&index) {
             let (font, paint) = match event.kind {
                 EventKind::Stored => (Font::TAG, Paint::REPAIR),
                 EventKind::Received => (Font::TAG, Paint::ALERT),
-                _ => (Font::SMALL, Paint::INK),
+                _ => (Font::SMALL, Paint::FOREGROUND),
             };
             let position = (x + 7.0, y - BAND_HEIGHT / 2.0 - 9.0);
-            self.canvas.label(position, &event.label, font, paint, Paint::PAPER);
+            self.canvas.label(position, &event.label, font, paint, Paint::BACKGROUND);
         }
     }
 
     /// Draws a lost message or reply at the last point that it is known to have reached.
-    fn lost_message(&mut self, event: &TimelineEvent, last_seen: usize) {
+    fn draw_lost_message(&mut self, event: &TimelineEvent, last_seen: usize) {
         if self.geometry.end.contains_key(&last_seen) {
             // The message was merely late, and its arrival is drawn as a normal arrow.
             return;
@@ -160,12 +160,18 @@ impl Figure<'_> {
         self.canvas.dead_end(from, (from.0 + 7.0, short_of_target));
     }
 
-    pub(super) fn badge(&mut self, (x, y): Point, text: &str, is_filled: bool, is_rejection: bool) {
+    pub(super) fn draw_badge(
+        &mut self,
+        (x, y): Point,
+        text: &str,
+        is_filled: bool,
+        is_rejection: bool,
+    ) {
         let half = Font::TAG.width(text) / 2.0;
         let area = Area { left: x - half - 3.5, right: x + half + 3.5, y, height: 17.0 };
-        let paint = if is_rejection { Paint::ALERT } else { Paint::INK };
+        let paint = if is_rejection { Paint::ALERT } else { Paint::FOREGROUND };
         let (background, ink) =
-            if is_filled { (paint, Paint::PAPER) } else { (Paint::PAPER, paint) };
+            if is_filled { (paint, Paint::BACKGROUND) } else { (Paint::BACKGROUND, paint) };
 
         self.canvas.fill(Layer::Labels, area, background);
         self.canvas.outline(Layer::Labels, area, Stroke::solid(paint, 1.0));

@@ -11,28 +11,28 @@ mod palette;
 
 use crate::{EventKind, Timeline, TimelineEvent};
 use canvas::{Canvas, Layer, Paint, escape};
-use layout::{Geometry, TOP};
+use layout::{Geometry, TOP_MARGIN};
 use palette::Palette;
 
 pub fn draw(timeline: &Timeline) -> String {
     let events = &timeline.events;
-    let geometry = &Geometry::of(timeline);
+    let geometry = &Geometry::from_timeline(timeline);
     let mut figure = Figure {
         events,
         geometry,
-        palette: Palette::of(events),
+        palette: Palette::from_events(events),
         canvas: Canvas::default(),
         shaded_to: 0.0,
         notes: Vec::new(),
     };
 
-    figure.bands();
-    figure.hints();
+    figure.draw_bands();
+    figure.draw_hints();
     for (index, event) in events.iter().enumerate() {
         match event.kind {
-            EventKind::Fault => figure.fault(index),
-            EventKind::Request => figure.operation(index),
-            _ if geometry.is_drawn[index] => figure.message(index),
+            EventKind::Fault => figure.draw_fault(index),
+            EventKind::Request => figure.draw_operation(index),
+            _ if geometry.is_drawn[index] => figure.draw_message(index),
             _ => {}
         }
         if geometry.is_drawn[index] {
@@ -41,8 +41,8 @@ pub fn draw(timeline: &Timeline) -> String {
     }
 
     let title = format!("Timeline of {}", labels::shorten(&timeline.key, 36));
-    let height = figure.margins(&title);
-    let lanes = format!(r#"data-top="{TOP}" data-bottom="{}""#, geometry.bottom);
+    let height = figure.draw_margins(&title);
+    let lanes = format!(r#"data-top="{TOP_MARGIN}" data-bottom="{}""#, geometry.bottom);
     figure.canvas.finish(geometry.right + 16.0, height, &title, &lanes)
 }
 

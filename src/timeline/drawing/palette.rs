@@ -32,7 +32,7 @@ const NEUTRAL: Paint = Paint::fixed("#dfe3e9");
 pub(super) struct Palette<'a>(BTreeMap<&'a str, Paint>);
 
 impl<'a> Palette<'a> {
-    pub(super) fn of(events: &'a [TimelineEvent]) -> Self {
+    pub(super) fn from_events(events: &'a [TimelineEvent]) -> Self {
         let values = || events.iter().filter_map(color_key);
         let mut paints: BTreeMap<_, _> =
             values().filter_map(|value| Some((value, color_by_name(value)?))).collect();

@@ -108,7 +108,7 @@ impl KeyLog {
         self.complete_from = from;
     }
 
-    fn memory(&self, key: &[u8]) -> usize {
+    fn memory_bytes(&self, key: &[u8]) -> usize {
         KEY_OVERHEAD_BYTES + key.len() + self.bytes.capacity()
     }
 }
@@ -141,14 +141,14 @@ impl KeyHistories {
                 let was_evicted =
                     self.evicted_keys.get(word).is_some_and(|word| word & bits == bits);
                 let log = KeyLog { complete_from: was_evicted.into(), ..KeyLog::default() };
-                self.memory += log.memory(key);
+                self.memory += log.memory_bytes(key);
                 self.logs.entry(key.into()).or_insert(log)
             }
         };
 
-        self.memory -= log.memory(key);
+        self.memory -= log.memory_bytes(key);
         log.append(entry);
-        self.memory += log.memory(key);
+        self.memory += log.memory_bytes(key);
 
         if self.memory > HISTORY_BYTES_MAX {
             self.free_memory();
@@ -191,7 +191,7 @@ impl KeyHistories {
     /// Evicts the least recently used keys, until memory use drops to `goal`.
     fn evict_oldest_keys(&mut self, goal: usize) {
         let mut by_age: Vec<_> =
-            self.logs.iter().map(|(key, log)| (log.last_entry_at, log.memory(key))).collect();
+            self.logs.iter().map(|(key, log)| (log.last_entry_at, log.memory_bytes(key))).collect();
         by_age.sort_unstable_by_key(|(last_entry_at, _)| Reverse(*last_entry_at));
 
         let mut retained_bytes = 0;
@@ -205,7 +205,7 @@ impl KeyHistories {
         for (key, log) in self.logs.extract_if(|_, log| log.last_entry_at <= cutoff) {
             let (word, bits) = filter_bits(&key);
             self.evicted_keys[word] |= bits;
-            self.memory -= log.memory(&key);
+            self.memory -= log.memory_bytes(&key);
         }
     }
 

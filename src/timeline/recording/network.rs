@@ -52,11 +52,12 @@ impl Peers for RecordingPeers {
             return Box::pin(reply.inspect(move |result| record_fetches(&recorder, peer, result)));
         };
 
-        let sent = recorder.record(&key, &sent(peer, MessageKind::Forward, SubjectId::Forward(op)));
+        let sent = recorder
+            .record(&key, &sent_observation(peer, MessageKind::Forward, SubjectId::Forward(op)));
         Box::pin(self.inner.call(to, request, deadline).inspect(move |result| {
             let observation = match result {
-                Ok(_) => received(peer, SubjectId::Verdict(op)),
-                Err(error) => Observation::Replied { sent, result: Err(loss(error)) },
+                Ok(_) => received_observation(peer, SubjectId::Verdict(op)),
+                Err(error) => Observation::Replied { sent, result: Err(classify_loss(error)) },
             };
             recorder.record(&key, &observation);
         }))
@@ -113,10 +114,11 @@ impl PeerHandler for RecordingHandler {
         let inner = Arc::clone(&self.inner);
         let Some((key, op)) = proposal_of(&request) else { return inner.handle(from, request) };
 
-        self.recorder.record(&key, &received(from.node, SubjectId::Forward(op)));
+        self.recorder.record(&key, &received_observation(from.node, SubjectId::Forward(op)));
         Box::pin(inner.handle(from, request).inspect(move |result| {
             if result.is_ok() {
-                let verdict = sent(from.node, MessageKind::Verdict, SubjectId::Verdict(op));
+                let verdict =
+                    sent_observation(from.node, MessageKind::Verdict, SubjectId::Verdict(op));
                 self.recorder.record(&key, &verdict);
             }
         }))
@@ -159,7 +161,7 @@ fn describe(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Subject<
             (MessageKind::Prepare, SubjectId::Prepare(*ballot))
         }
         ReplicaRequest::Accept { accepted, .. } => {
-            proposed = accepted.record.as_ref().map(RecordExcerpt::of);
+            proposed = accepted.record.as_ref().map(RecordExcerpt::from_record);
             (MessageKind::Accept, SubjectId::Accept(accepted.ballot))
         }
     };
@@ -172,15 +174,15 @@ fn proposal_of(request: &PeerRequest) -> Option<(Key, u64)> {
     Some((proposal.key.clone(), proposal.op.0.as_u64_pair().1))
 }
 
-fn sent(to: NodeNum, kind: MessageKind, id: SubjectId) -> Observation<'static> {
+fn sent_observation(to: NodeNum, kind: MessageKind, id: SubjectId) -> Observation<'static> {
     Observation::Sent { to, kind, subject: Subject { id, proposed: None } }
 }
 
-fn received(from: NodeNum, subject: SubjectId) -> Observation<'static> {
+fn received_observation(from: NodeNum, subject: SubjectId) -> Observation<'static> {
     Observation::Handled { from, subject, reply: Reaction::Done }
 }
 
-fn loss(error: &PeerError) -> MessageLoss {
+fn classify_loss(error: &PeerError) -> MessageLoss {
     if error.may_have_executed() { MessageLoss::NoReply } else { MessageLoss::NotSent }
 }
 
@@ -211,10 +213,10 @@ impl<F: FnOnce(Result<Reaction<'_>, MessageLoss>) + Send> Inbox for ReplyTap<F> 
             Ok(Reply::Superseded { by }) => Ok(Reaction::Kept(by.version)),
             Ok(Reply::Preempted { promised }) => Ok(Reaction::Preempted(*promised)),
             Ok(Reply::BelowFloor { .. } | Reply::WrongEpoch { .. } | Reply::Refused(_)) => {
-                reason = ReplyError::of(&result).to_string();
+                reason = ReplyError::from_result(&result).to_string();
                 Ok(Reaction::Refused(&reason))
             }
-            Err(error) => Err(loss(error)),
+            Err(error) => Err(classify_loss(error)),
         });
 
         reply_to.send(result);

@@ -67,16 +67,16 @@ impl Recorder {
         Ok(recorder)
     }
 
-    /// Records a client request, and returns an ID to pass to [`Self::response`].
-    pub fn request(&self, key: &Key, request: ClientRequest<'_>) -> Moment {
+    /// Records a client request, and returns an ID to pass to [`Self::record_response`].
+    pub fn record_request(&self, key: &Key, request: ClientRequest<'_>) -> Moment {
         self.record(key, &Observation::Request(request))
     }
 
-    pub fn response(&self, key: &Key, request: Moment, response: ClientResponse<'_>) {
+    pub fn record_response(&self, key: &Key, request: Moment, response: ClientResponse<'_>) {
         self.record(key, &Observation::Response { request, response });
     }
 
-    pub fn response_dropped(&self, key: &Key, version: Version) {
+    pub fn record_dropped_response(&self, key: &Key, version: Version) {
         self.record(key, &Observation::ResponseDropped(version));
     }
 
@@ -142,7 +142,7 @@ impl CommitObserver for Recorder {
     fn before_commit(&self, changes: &[DiskChange]) {
         self.buffer.lock().push(&FrameHead::Committing);
         for change in changes {
-            let copy = change.record.as_ref().map(RecordExcerpt::of);
+            let copy = change.record.as_ref().map(RecordExcerpt::from_record);
             let cause = match change.reason {
                 DiskChangeReason::Request => Cause::Unknown,
                 DiskChangeReason::Expiry => Cause::Expiry,

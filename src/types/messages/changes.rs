@@ -31,7 +31,7 @@ pub enum ChangeKind {
 impl KeyChange {
     /// Creates the log entry for a stored record. The key is copied, because sharing its buffer
     /// would keep a network message of up to 1 MiB in memory.
-    pub fn of(key: &Key, record: &Record) -> Self {
+    pub fn from_record(key: &Key, record: &Record) -> Self {
         let kind = if !record.is_tombstone() {
             ChangeKind::Put { expires_at_ms: record.expires_at_ms() }
         } else if record.version.is_expiry() {

@@ -45,11 +45,11 @@ impl Span {
         Self { digits: 1, bits: u16::from(number & 0xf) }
     }
 
-    pub fn of_slot(slot: Slot) -> Self {
+    pub fn from_slot(slot: Slot) -> Self {
         Self { digits: 2, bits: slot.0.into() }
     }
 
-    pub fn of_leaf(leaf: Leaf) -> Self {
+    pub fn from_leaf(leaf: Leaf) -> Self {
         Self { digits: 4, bits: leaf.0 }
     }
 
@@ -104,7 +104,7 @@ impl Leaf {
     pub const PER_SLOT: usize = 256;
     pub const COUNT: usize = Slot::COUNT * Self::PER_SLOT;
 
-    pub fn of(token: Token) -> Self {
+    pub fn from_token(token: Token) -> Self {
         Self((token.0 >> 48) as u16)
     }
 
@@ -134,7 +134,7 @@ impl HashSum {
     /// The size of the encoded form, in bytes.
     pub const BYTES: usize = 24;
 
-    pub fn of(token: Token, version: &Version, checksum: u64) -> Self {
+    pub fn for_record(token: Token, version: &Version, checksum: u64) -> Self {
         // The checksum covers the key and all fields of the record.
         let mut bytes = [0u8; 32];
         bytes[..8].copy_from_slice(&token.0.to_le_bytes());
@@ -259,22 +259,22 @@ impl LeafSet {
     pub const ALL: LeafSet = LeafSet(SlotSet::ALL);
 
     /// Returns the set of leaves with these positions in the slot.
-    pub fn of(positions: impl IntoIterator<Item = u8>) -> Self {
+    pub fn from_positions(positions: impl IntoIterator<Item = u8>) -> Self {
         Self(positions.into_iter().map(Slot).collect())
     }
 
     /// Whether the set contains the token's leaf. The token must belong to this set's slot.
     pub fn contains(&self, token: Token) -> bool {
-        self.0.contains(Slot(Leaf::of(token).0 as u8))
+        self.0.contains(Slot(Leaf::from_token(token).0 as u8))
     }
 
     #[must_use]
-    pub fn and(&self, other: &LeafSet) -> LeafSet {
+    pub fn intersection(&self, other: &LeafSet) -> LeafSet {
         Self(SlotSet(std::array::from_fn(|word| self.0.0[word] & other.0.0[word])))
     }
 
     #[must_use]
-    pub fn or(&self, other: &LeafSet) -> LeafSet {
+    pub fn union(&self, other: &LeafSet) -> LeafSet {
         Self(SlotSet(std::array::from_fn(|word| self.0.0[word] | other.0.0[word])))
     }
 
@@ -287,7 +287,7 @@ impl LeafSet {
     }
 
     /// Returns the set's members as leaves of `slot`, in order.
-    pub fn of_slot(&self, slot: Slot) -> impl Iterator<Item = Leaf> + '_ {
+    pub fn leaves_in_slot(&self, slot: Slot) -> impl Iterator<Item = Leaf> + '_ {
         self.0.iter().map(move |position| Leaf(u16::from(slot.0) << 8 | u16::from(position.0)))
     }
 
@@ -326,7 +326,7 @@ impl LeafEntry {
     /// Size of an entry in a message, in bytes.
     pub const BYTES: usize = 28;
 
-    pub fn of(token: Token, record: &Record) -> Self {
+    pub fn from_record(token: Token, record: &Record) -> Self {
         Self { token, version: record.version, checksum: record.checksum as u32 }
     }
 }
@@ -345,16 +345,17 @@ mod tests {
             (0..16).map(Span::chunk).collect::<Vec<_>>()
         );
 
-        let slot = Span::of_slot(Slot(0x3f));
+        let slot = Span::from_slot(Slot(0x3f));
         assert_eq!(slot.to_string(), "3f*");
         let leaves: Vec<Leaf> = slot.children().flat_map(Span::leaves).collect();
         assert_eq!(leaves, slot.leaves().collect::<Vec<_>>());
         assert_eq!((leaves[0], leaves[255]), (Leaf(0x3f00), Leaf(0x3fff)));
-        assert!(leaves.iter().all(
-            |leaf| leaf.slot() == Slot(0x3f) && Span::of_leaf(*leaf).slot() == Some(Slot(0x3f))
-        ));
+        assert!(
+            leaves.iter().all(|leaf| leaf.slot() == Slot(0x3f)
+                && Span::from_leaf(*leaf).slot() == Some(Slot(0x3f)))
+        );
 
-        assert_eq!(Span::of_leaf(leaves[0]).children().count(), 0);
+        assert_eq!(Span::from_leaf(leaves[0]).children().count(), 0);
         assert_eq!((Span::ALL.slot(), Span::chunk(3).slot()), (None, None));
         assert_eq!((Span::new(5, 0), Span::new(1, 16)), (None, None));
     }
@@ -374,14 +375,17 @@ mod tests {
 
     #[test]
     fn leaf_is_the_prefix_of_its_tokens() {
-        let leaf = Leaf::of(Token(0x1234_5678_9abc_def0));
+        let leaf = Leaf::from_token(Token(0x1234_5678_9abc_def0));
         assert_eq!((leaf, leaf.slot(), leaf.index_in_slot()), (Leaf(0x1234), Slot(0x12), 0x34));
     }
 
     #[test]
     fn leaf_set_stores_positions_within_a_slot() {
-        let set = LeafSet::of([0x34, 0xff]);
-        assert_eq!(set.of_slot(Slot(0x12)).collect::<Vec<_>>(), [Leaf(0x1234), Leaf(0x12ff)]);
+        let set = LeafSet::from_positions([0x34, 0xff]);
+        assert_eq!(
+            set.leaves_in_slot(Slot(0x12)).collect::<Vec<_>>(),
+            [Leaf(0x1234), Leaf(0x12ff)]
+        );
 
         let token = |bits: u64| Token(bits << 48);
         assert!(set.contains(token(0x1234)));
@@ -389,12 +393,16 @@ mod tests {
         assert!(!set.contains(token(0x1235)));
 
         assert_eq!(
-            (LeafSet::ALL.count(), LeafSet::ALL.and(&set), LeafSet::NONE.and(&set)),
+            (
+                LeafSet::ALL.count(),
+                LeafSet::ALL.intersection(&set),
+                LeafSet::NONE.intersection(&set)
+            ),
             (256, set, LeafSet::NONE)
         );
         assert_eq!(
-            (set.or(&LeafSet::of([7])), set.or(&LeafSet::ALL)),
-            (LeafSet::of([7, 0x34, 0xff]), LeafSet::ALL)
+            (set.union(&LeafSet::from_positions([7])), set.union(&LeafSet::ALL)),
+            (LeafSet::from_positions([7, 0x34, 0xff]), LeafSet::ALL)
         );
         assert_eq!(LeafSet::from_bytes(set.to_bytes()), set);
     }
@@ -405,7 +413,7 @@ mod tests {
             hlcs in prop::collection::vec(any::<u64>(), 1..20),
             removed: u64,
         ) {
-            let of = |hlc: u64| HashSum::of(Token(hlc), &Version::plain(Hlc(hlc), Writer(1)), hlc);
+            let of = |hlc: u64| HashSum::for_record(Token(hlc), &Version::plain(Hlc(hlc), Writer(1)), hlc);
             let forward: HashSum = hlcs.iter().copied().map(of).sum();
             let backward = hlcs.iter().rev().copied().map(of);
             let mut backward: HashSum = backward.chain([of(removed)]).sum();

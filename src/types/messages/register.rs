@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::purge::Floor;
 use crate::id::OpId;
 use crate::key::Key;
-use crate::limits::LAST_RESULTS;
+use crate::limits::RECENT_RESULTS_MAX;
 use crate::record::Record;
 use crate::version::{Ballot, Hlc, Version};
 use crate::write::update::UpdateError;
@@ -68,7 +68,7 @@ pub struct FoundResults {
 pub struct ResultId(pub u128);
 
 impl ResultId {
-    pub fn of(key: &Key, idempotency_key: u128) -> Self {
+    pub fn from_keys(key: &Key, idempotency_key: u128) -> Self {
         let mut hash = Xxh3Default::new();
         hash.update(&idempotency_key.to_le_bytes());
         hash.update(key.as_bytes());
@@ -91,7 +91,7 @@ pub struct IdempotencyId {
 impl IdempotencyId {
     /// Hashes the `Idempotency-Key` and the parts of the request. Each part's length is included,
     /// so that the boundaries between parts are unambiguous.
-    pub fn of(key: &[u8], request: &[&[u8]]) -> Self {
+    pub fn from_request(key: &[u8], request: &[&[u8]]) -> Self {
         let mut hash = Xxh3Default::new();
         for part in request {
             hash.update(&(part.len() as u64).to_le_bytes());
@@ -172,10 +172,10 @@ impl IdempotencyHistory {
         &self.0
     }
 
-    /// Returns all but the newest [`LAST_RESULTS`] entries. These are waiting to be moved to the
-    /// results table.
+    /// Returns all but the newest [`RECENT_RESULTS_MAX`] entries. These are waiting to be moved to
+    /// the results table.
     pub fn overflow(&self) -> &[IdempotencyRecord] {
-        &self.0[..self.0.len().saturating_sub(LAST_RESULTS)]
+        &self.0[..self.0.len().saturating_sub(RECENT_RESULTS_MAX)]
     }
 
     /// Returns the results that have not expired by `now`.
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn idempotency_id_depends_on_the_key_and_each_part() {
-        let of = |key: &str, parts: &[&[u8]]| IdempotencyId::of(key.as_bytes(), parts);
+        let of = |key: &str, parts: &[&[u8]]| IdempotencyId::from_request(key.as_bytes(), parts);
         assert_eq!(of("k", &[b"a", b"b"]), of("k", &[b"a", b"b"]));
         assert_ne!(of("k", &[b"a", b"b"]).request, of("k", &[b"ab", b""]).request);
         assert_ne!(of("k", &[b"a"]).key, of("l", &[b"a"]).key);

@@ -97,7 +97,7 @@ pub struct RecordSummary {
 }
 
 impl RecordSummary {
-    pub fn of(record: &Record, now: Hlc) -> Self {
+    pub fn from_record(record: &Record, now: Hlc) -> Self {
         Self {
             version: record.version,
             written: record.written,
@@ -246,7 +246,7 @@ pub enum ReplyError {
 
 impl ReplyError {
     /// Converts a failed or unexpected reply into an error.
-    pub fn of(result: &ReplicaResult) -> Self {
+    pub fn from_result(result: &ReplicaResult) -> Self {
         match result {
             Ok(ReplicaReply::Refused(refusal)) => Self::Refused(*refusal),
             Ok(ReplicaReply::BelowFloor { .. }) => Self::BelowFloor,

@@ -49,7 +49,7 @@ pub struct RecordInfo {
 }
 
 impl RecordInfo {
-    pub fn of(record: &Record, with_value: bool) -> Self {
+    pub fn from_record(record: &Record, with_value: bool) -> Self {
         let (value, content_type) = match &record.content {
             Content::Tombstone => (None, None),
             Content::Value { bytes, content_type, .. } => (Some(bytes), content_type.clone()),

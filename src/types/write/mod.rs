@@ -46,7 +46,7 @@ impl NewContent {
     }
 
     /// Converts stored content, replacing its expiry time with `ttl`.
-    pub fn of(content: Content, ttl: Option<Ttl>) -> Self {
+    pub fn from_content(content: Content, ttl: Option<Ttl>) -> Self {
         match content {
             Content::Value { bytes, content_type, .. } => {
                 NewContent::Value { bytes, content_type, ttl }
@@ -98,7 +98,7 @@ impl Edit {
         let current = live.map_or(&Content::Tombstone, |record| &record.content);
         let content = match (self, current) {
             (Edit::Write(content), _) => content.clone(),
-            (Edit::Touch { ttl }, current) => NewContent::of(current.clone(), *ttl),
+            (Edit::Touch { ttl }, current) => NewContent::from_content(current.clone(), *ttl),
             (Edit::Update { update, ttl }, Content::Tombstone) => {
                 let (bytes, content_type) = update.apply(None)?;
                 NewContent::Value { bytes, content_type, ttl: *ttl }
@@ -125,7 +125,7 @@ impl Edit {
     }
 
     /// Applies a default TTL to a new value that does not specify one.
-    pub fn or_ttl(mut self, default: Option<Ttl>) -> Self {
+    pub fn with_default_ttl(mut self, default: Option<Ttl>) -> Self {
         if let Edit::Write(NewContent::Value { ttl, .. }) | Edit::Update { ttl, .. } = &mut self {
             *ttl = ttl.or(default);
         }
@@ -143,7 +143,7 @@ impl Edit {
         }
     }
 
-    pub fn deletes(&self) -> bool {
+    pub fn is_delete(&self) -> bool {
         matches!(self, Edit::Write(NewContent::Tombstone))
     }
 }
@@ -198,7 +198,7 @@ mod tests {
             let content_type = ContentType::new(content_type).ok();
             Content::Value { bytes: bytes.into(), content_type, expires_at_ms }
         };
-        let edit = Edit::Update { update: Update::Add(Addition::of(2)), ttl: Ttl::from_ms(90) };
+        let edit = Edit::Update { update: Update::Add(Addition::new(2)), ttl: Ttl::from_ms(90) };
         let add_to = |live: Option<Content>| {
             let record =
                 |content| Record::new(&Key::new("k").unwrap(), Version::default(), Hlc(1), content);

@@ -46,7 +46,7 @@ pub enum UpdateError {
 
 impl Addition {
     /// Creates an increment that is bounded only by the range of `i64`.
-    pub fn of(amount: i64) -> Self {
+    pub fn new(amount: i64) -> Self {
         Self { amount, min: i64::MIN, max: i64::MAX }
     }
 
@@ -120,7 +120,7 @@ mod tests {
         };
         let beyond = |counter| Err(UpdateError::OutOfRange { counter });
 
-        assert_eq!(Addition::of(-3).apply(None), Ok(-3));
+        assert_eq!(Addition::new(-3).apply(None), Ok(-3));
         assert_eq!([add("9\n", 1, 0, 10), add("10", 1, 0, 10)], [Ok(10), beyond(10)]);
         assert_eq!([add("1", -1, 0, 10), add("0", -1, 0, 10)], [Ok(0), beyond(0)]);
         assert_eq!(add("9223372036854775807", 1, i64::MIN, i64::MAX), beyond(i64::MAX));

@@ -78,8 +78,8 @@ impl Disk {
         for (key, record, _) in content.rows.slot(seed, slot) {
             let Some(record) = record else { continue };
             let token = key.token(seed);
-            let sum = HashSum::of(token, &record.version, record.checksum);
-            leaves[Leaf::of(token).index() % Leaf::PER_SLOT].add(sum);
+            let sum = HashSum::for_record(token, &record.version, record.checksum);
+            leaves[Leaf::from_token(token).index() % Leaf::PER_SLOT].add(sum);
             slot_sum.add(sum);
         }
 

@@ -21,7 +21,9 @@ use super::{
     with_retries,
 };
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, credentials, download, fetch, frame_within, root_cause};
+use crate::cli::client::{
+    Client, Host, credentials, download, fetch, next_frame_with_timeout, root_cause,
+};
 use crate::cli::output::part_file::{PartFile, write_error};
 use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
@@ -42,21 +44,22 @@ pub(super) async fn run(
 
     fs::create_dir_all(dir).map_err(|e| write_error(dir, &e))?;
     // This file only serves as a lock that keeps other backups out of the directory.
-    let _lock = PartFile::begin(&dir.join("running"))?;
+    let _lock = PartFile::create(&dir.join("running"))?;
 
     let mut backup = resume_or_begin(dir, &cluster_id)?;
     while backup.manifest.parts.is_empty() || backup.manifest.next.is_some() {
         let (lines, end) = next_part(&backup.manifest, host).await?;
         add_part(&mut backup, &lines, end)?;
         if !output.is_json() {
-            output::note(&format!("saved {}", format_size(&backup.manifest)));
+            output::print_note(&format!("saved {}", format_size(&backup.manifest)));
         }
     }
 
     // Save the tokens last, to include any that were revoked while the backup was running.
     if is_secured {
         let tokens =
-            with_retries(host, async || client.get(host, "/tokens").await?.success()).await?;
+            with_retries(host, async || client.get(host, "/tokens").await?.error_for_status())
+                .await?;
         backup.manifest.tokens = Some(backup.write(TOKENS_FILE.to_owned(), &tokens.body)?);
         backup.manifest.ca = credentials::cluster_ca()?.map(|ca| ca.id().to_owned());
     }
@@ -64,7 +67,7 @@ pub(super) async fn run(
     backup.manifest.finished = true;
     backup.save(SystemClock.wall_ms())?;
 
-    if let Some(damage) = Damage::scan(&backup).text() {
+    if let Some(damage) = Damage::scan(&backup).describe() {
         return Err(CliError::Failed(format!(
             "the new backup is damaged, so no older backups were deleted:\n  {damage}"
         )));
@@ -73,8 +76,8 @@ pub(super) async fn run(
         prune_old_backups(dir, &backup, keep.get(), output)?;
     }
 
-    report(&backup, output)?;
-    let Some(gaps) = backup.manifest.gaps() else { return Ok(()) };
+    print_report(&backup, output)?;
+    let Some(gaps) = backup.manifest.describe_gaps() else { return Ok(()) };
     let health = fetch(&client, host, "/cluster/health").await.unwrap_or_default();
     Err(CliError::Failed(format!(
         "the backup is incomplete: {gaps}; {}",
@@ -99,7 +102,7 @@ fn prune_old_backups(
             return true;
         }
 
-        let Some(damage) = Damage::scan(backup).text() else { return true };
+        let Some(damage) = Damage::scan(backup).describe() else { return true };
         output.hint(&format!(
             "a3: warning: a damaged backup does not count toward --keep:\n  {damage}"
         ));
@@ -123,7 +126,7 @@ fn resume_or_begin(dir: &Path, cluster_id: &str) -> Result<ClusterBackup, CliErr
     {
         return Ok(backup);
     }
-    ClusterBackup::begin(dir, cluster_id.to_owned(), now_ms)
+    ClusterBackup::create(dir, cluster_id.to_owned(), now_ms)
 }
 
 fn add_part(backup: &mut ClusterBackup, lines: &[u8], end: ExportEndBody) -> Result<(), CliError> {
@@ -174,7 +177,7 @@ async fn download_part(host: &Host, path: &str) -> Result<(Vec<u8>, ExportEndBod
 
     let mut body = download(host, path, HeaderMap::new()).await?;
     let mut lines = Vec::new();
-    while let Some(frame) = frame_within(FRAME_TIMEOUT, host, body.frame()).await? {
+    while let Some(frame) = next_frame_with_timeout(FRAME_TIMEOUT, host, body.frame()).await? {
         let frame = frame.map_err(|e| export_error(&root_cause(&e)))?;
         lines.extend_from_slice(&frame.into_data().unwrap_or_default());
     }
@@ -193,13 +196,13 @@ fn format_size(manifest: &Manifest) -> String {
     format!("{}, {}", pluralize(manifest.keys, "key"), human_bytes(manifest.bytes()))
 }
 
-fn report(
+fn print_report(
     ClusterBackup { path, manifest }: &ClusterBackup,
     output: Output,
 ) -> Result<(), CliError> {
     let dir = path.display().to_string();
     if output.is_json() {
-        return output::json(&json!({
+        return output::print_json(&json!({
             "folder": dir,
             "keys": manifest.keys,
             "bytes": manifest.bytes(),
@@ -210,9 +213,9 @@ fn report(
     }
 
     let state = if manifest.complete { "every slot is covered" } else { "incomplete" };
-    output::line(&format!("{dir}\n{}: {state}", format_size(manifest)))?;
+    output::print_line(&format!("{dir}\n{}: {state}", format_size(manifest)))?;
     if let Some(warning) = manifest.outage_warning() {
-        output::note(&format!("{warning} Take another backup once all members are back."));
+        output::print_note(&format!("{warning} Take another backup once all members are back."));
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use time::UtcDateTime;
 
-use super::{hex, safe_file_name};
+use super::{safe_file_name, to_hex};
 use crate::cli::CliError;
 use crate::cli::output::part_file::{PartFile, write_error};
 
@@ -66,7 +66,7 @@ pub(super) struct StoredFile {
 
 impl Manifest {
     /// Describes why the backup is incomplete. Returns `None` if it is complete.
-    pub(super) fn gaps(&self) -> Option<String> {
+    pub(super) fn describe_gaps(&self) -> Option<String> {
         let mut gaps = Vec::new();
         if !self.finished {
             gaps.push("it was interrupted".to_owned());
@@ -138,7 +138,7 @@ pub(super) struct ClusterBackup {
 
 impl ClusterBackup {
     /// Creates an empty backup in a new subdirectory of `dir`.
-    pub(super) fn begin(dir: &Path, cluster_id: String, now_ms: u64) -> Result<Self, CliError> {
+    pub(super) fn create(dir: &Path, cluster_id: String, now_ms: u64) -> Result<Self, CliError> {
         let manifest = Manifest {
             format: FORMAT_VERSION,
             cluster_id,
@@ -207,7 +207,7 @@ impl ClusterBackup {
 
     pub(super) fn save(&mut self, now_ms: u64) -> Result<(), CliError> {
         self.manifest.updated_ms = now_ms;
-        self.manifest.complete = self.manifest.gaps().is_none();
+        self.manifest.complete = self.manifest.describe_gaps().is_none();
 
         // Serialization cannot fail, because a manifest contains only strings, numbers and lists.
         let text = serde_json::to_string_pretty(&self.manifest).unwrap_or_default() + "\n";
@@ -215,11 +215,11 @@ impl ClusterBackup {
     }
 
     pub(super) fn write(&self, file: String, bytes: &[u8]) -> Result<StoredFile, CliError> {
-        let mut part = PartFile::begin(&self.path.join(&file))?;
+        let mut part = PartFile::create(&self.path.join(&file))?;
         part.write(bytes)?;
         part.finish()?;
 
-        let sha256 = hex(digest(&SHA256, bytes).as_ref());
+        let sha256 = to_hex(digest(&SHA256, bytes).as_ref());
         Ok(StoredFile { file, bytes: bytes.len() as u64, sha256 })
     }
 
@@ -242,7 +242,7 @@ impl ClusterBackup {
         let path = self.checked_path(stored)?;
         let bytes = fs::read(&path).map_err(|e| CliError::for_path(&path, e))?;
 
-        if hex(digest(&SHA256, &bytes).as_ref()) != stored.sha256 {
+        if to_hex(digest(&SHA256, &bytes).as_ref()) != stored.sha256 {
             let reason = "the file is corrupt: its SHA-256 does not match the manifest";
             return Err(CliError::for_path(&path, reason));
         }
@@ -364,7 +364,7 @@ mod tests {
     #[test]
     fn changed_files_and_names_outside_the_backup_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let backup = ClusterBackup::begin(dir.path(), "a".into(), 1_700_000_000_123).unwrap();
+        let backup = ClusterBackup::create(dir.path(), "a".into(), 1_700_000_000_123).unwrap();
         assert!(backup.path.ends_with("20231114T221320123Z"));
         assert!(!backup.manifest.complete);
 

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::CliError;
 use crate::cli::client::{
-    Client, Host, HostArgs, block_on, empty_body, fetch, frame_within, open, root_cause,
+    Client, Host, HostArgs, block_on, empty_body, fetch, next_frame_with_timeout, open, root_cause,
 };
 use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
@@ -95,17 +95,17 @@ impl Backup {
 
         let NodeBackup { file, bytes, sha256 } = block_on(self.download())?;
         if self.output.is_json() {
-            return output::json(
+            return output::print_json(
                 &json!({ "file": file.display().to_string(), "bytes": bytes, "sha256": sha256 }),
             );
         }
-        output::line(&format!("{}\n{bytes} bytes, SHA-256 {sha256}", file.display()))
+        output::print_line(&format!("{}\n{bytes} bytes, SHA-256 {sha256}", file.display()))
     }
 
     async fn download(&self) -> Result<NodeBackup, CliError> {
         let host = &self.target.host;
         // Create the file first, so that a bad path fails before the node spends minutes copying.
-        let requested_file = self.file.as_deref().map(PartFile::begin).transpose()?;
+        let requested_file = self.file.as_deref().map(PartFile::create).transpose()?;
 
         let request = open(Method::POST, host, "/backup", HeaderMap::new(), empty_body());
         let response = timeout(START_TIMEOUT, request)
@@ -121,12 +121,12 @@ impl Backup {
         let headers = BackupHeaders::from_response(&response)?;
         let mut part = match requested_file {
             Some(part) => part,
-            None => PartFile::begin(Path::new(&headers.name))?,
+            None => PartFile::create(Path::new(&headers.name))?,
         };
         receive(response.into_body(), &headers, &mut part, host).await?;
 
         let file = part.finish()?;
-        let sha256 = hex(&headers.sha256);
+        let sha256 = to_hex(&headers.sha256);
         Ok(NodeBackup { file, bytes: headers.bytes, sha256 })
     }
 }
@@ -198,7 +198,7 @@ impl BackupHeaders {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -221,7 +221,7 @@ async fn receive(
     let mut sha256 = Context::new(&SHA256);
     let mut bytes = 0;
     let mut progress = TransferProgressLine::new("received");
-    while let Some(frame) = frame_within(FRAME_TIMEOUT, host, body.frame()).await? {
+    while let Some(frame) = next_frame_with_timeout(FRAME_TIMEOUT, host, body.frame()).await? {
         let frame = frame
             .map_err(|e| unavailable(format!("the backup was interrupted: {}", root_cause(&e))))?;
         let Ok(data) = frame.into_data() else { continue };

@@ -107,7 +107,7 @@ impl RestoreArgs {
         let progress_path = is_resumable.then(|| progress_file(&backup, &cluster_id));
 
         let damage = Damage::scan(&backup);
-        let mut report = RestoreReport::new(&backup, damage.text());
+        let mut report = RestoreReport::new(&backup, damage.describe());
         self.exclude_damaged_files(&mut backup, &damage)?;
         prefixes.check_all_match(&backup)?;
 
@@ -137,9 +137,9 @@ impl RestoreArgs {
         }
 
         if output.is_json() {
-            output::json(&report)?;
+            output::print_json(&report)?;
         } else {
-            output::line(&report.summary())?;
+            output::print_line(&report.summary())?;
         }
         report.into_result(!self.prefix.is_empty())
     }
@@ -154,7 +154,7 @@ impl RestoreArgs {
         damage.remove_from(&mut backup.manifest);
         let intact = backup.manifest.parts.len();
 
-        match damage.text() {
+        match damage.describe() {
             Some(damage) if !self.skip_damaged => Err(CliError::Failed(format!(
                 "the backup is damaged, so nothing was written:\n  {damage}\n  Specify another \
                  backup, or restore the intact parts ({intact} of {total}) with --skip-damaged"
@@ -185,16 +185,16 @@ impl RestoreArgs {
 }
 
 impl Restore<'_> {
-    fn note(&self, text: &str) {
+    fn print_note(&self, text: &str) {
         if !self.output.is_json() {
-            output::note(text);
+            output::print_note(text);
         }
     }
 
     /// Tells the user which backup is being restored, and adds any warnings about it to the report.
     fn describe_backup(&self, warning: Option<&str>, report: &mut RestoreReport) {
         let ClusterBackup { path, manifest } = &self.backup;
-        self.note(&format!(
+        self.print_note(&format!(
             "{} has {}, saved on {}",
             path.display(),
             pluralize(manifest.keys, "key"),
@@ -202,7 +202,7 @@ impl Restore<'_> {
         ));
 
         for warning in [warning, manifest.outage_warning()].into_iter().flatten() {
-            self.note(warning);
+            self.print_note(warning);
             report.warn(warning);
         }
     }
@@ -210,14 +210,14 @@ impl Restore<'_> {
     async fn dry_run(&self, report: RestoreReport) -> Result<(), CliError> {
         let differences = self.preview().await?;
         if self.output.is_json() {
-            output::json(&json!({
+            output::print_json(&json!({
                 "folder": self.backup.path.display().to_string(),
                 "differences": differences,
                 "warning": report.warning,
             }))?;
         }
 
-        self.note("nothing was written");
+        self.print_note("nothing was written");
         report.into_result(false)
     }
 
@@ -250,7 +250,7 @@ impl Restore<'_> {
     async fn preview(&self) -> Result<Differences, CliError> {
         let differences = self.compare_all_parts().await?;
 
-        self.note(&if self.args.overwrite {
+        self.print_note(&if self.args.overwrite {
             differences.summary("would return", "would be replaced")
         } else if self.args.missing {
             differences.summary("would return", "would stay")
@@ -258,7 +258,7 @@ impl Restore<'_> {
             differences.summary("would return, unless deleted here", "would stay, if newer")
         });
         if self.args.includes_tokens() && self.backup.manifest.tokens.is_some() {
-            self.note("The access tokens would return, too.");
+            self.print_note("The access tokens would return, too.");
         }
 
         Ok(differences)
@@ -321,7 +321,7 @@ impl Restore<'_> {
             }
 
             let percent = number * 100 / parts.len();
-            self.note(&format!("restored part {number} of {} ({percent}%)", parts.len()));
+            self.print_note(&format!("restored part {number} of {} ({percent}%)", parts.len()));
         }
 
         report.add_unsent(comparison.into_differences(), self.args.overwrite);
@@ -442,7 +442,7 @@ fn choose_backup(
     let (backups, mut unreadable) = ClusterBackup::list_in(path)?;
     // Empty backups are skipped, so make sure that they really are empty.
     for empty in backups.iter().filter(|backup| backup.manifest.keys == 0) {
-        if let Some(damage) = Damage::scan(empty).text() {
+        if let Some(damage) = Damage::scan(empty).describe() {
             unreadable.push((empty.path.clone(), CliError::Failed(damage)));
         }
     }
@@ -469,7 +469,7 @@ fn choose_backup(
     let newer = backups.first().filter(|backup| backup.path != chosen.path);
     let warning = newer.map(|ClusterBackup { path, manifest }| {
         let reason = manifest
-            .gaps()
+            .describe_gaps()
             .unwrap_or_else(|| format!("it has {}", pluralize(manifest.keys, "key")));
         format!("The newer backup {} was skipped: {reason}.", path.display())
     });

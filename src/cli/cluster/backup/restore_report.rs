@@ -37,7 +37,8 @@ pub(super) struct RestoreReport {
 
 impl RestoreReport {
     pub(super) fn new(backup: &ClusterBackup, damage: Option<String>) -> Self {
-        let gaps = backup.manifest.gaps().map(|gaps| format!("the backup is incomplete: {gaps}"));
+        let gaps =
+            backup.manifest.describe_gaps().map(|gaps| format!("the backup is incomplete: {gaps}"));
         let damage = damage.map(|damage| format!("parts of the backup were skipped:\n  {damage}"));
         let gaps = gaps.into_iter().chain(damage).collect();
         Self { folder: backup.path.display().to_string(), gaps, ..Self::default() }

@@ -51,7 +51,7 @@ impl Damage {
     }
 
     /// Describes the damage, one file per line. Returns `None` if the backup is intact.
-    pub(super) fn text(&self) -> Option<String> {
+    pub(super) fn describe(&self) -> Option<String> {
         let errors: Vec<String> = self.0.iter().map(|(_, error)| error.to_string()).collect();
         (!errors.is_empty()).then(|| errors.join("\n  "))
     }
@@ -77,7 +77,7 @@ pub(super) fn run(path: &Path, output: Output) -> Result<(), CliError> {
     // The newest backup may still be in progress, in which case the previous one counts.
     let latest = backups.iter().take(2).find(|backup| backup.manifest.finished).or(backups.first());
     if let Some(latest) = latest {
-        if let Some(gaps) = latest.manifest.gaps() {
+        if let Some(gaps) = latest.manifest.describe_gaps() {
             failures.push(format!("{} is incomplete: {gaps}", latest.path.display()));
         }
     } else {
@@ -88,22 +88,22 @@ pub(super) fn run(path: &Path, output: Output) -> Result<(), CliError> {
     for backup in &backups {
         let dir = backup.path.display().to_string();
         let keys = backup.manifest.keys;
-        let damage = Damage::scan(backup).text();
-        let state = match (&damage, backup.manifest.gaps()) {
+        let damage = Damage::scan(backup).describe();
+        let state = match (&damage, backup.manifest.describe_gaps()) {
             (Some(_), _) => "damaged",
             (None, Some(_)) => "incomplete",
             (None, None) => "intact",
         };
 
         if !output.is_json() {
-            output::verbatim(&format!("{dir}: {}, {state}", pluralize(keys, "key")))?;
+            output::print_verbatim(&format!("{dir}: {}, {state}", pluralize(keys, "key")))?;
         }
         results.push(json!({ "folder": dir, "keys": keys, "state": state }));
         failures.extend(damage);
     }
 
     if output.is_json() {
-        output::json(&json!({ "backups": results }))?;
+        output::print_json(&json!({ "backups": results }))?;
     }
     if failures.is_empty() { Ok(()) } else { Err(CliError::Failed(failures.join("\n  "))) }
 }

@@ -87,7 +87,7 @@ impl Status {
                 .members()
                 .map(|(member, node)| json!({ "id": member.id, "facts": node }))
                 .collect();
-            output::json(&json!({
+            output::print_json(&json!({
                 "cluster": raw.cluster,
                 "health": raw.health,
                 "convergence": raw.convergence,
@@ -97,7 +97,7 @@ impl Status {
                 "members": members,
             }))?;
         } else {
-            output::line(&render(&report, self.output.is_wide()))?;
+            output::print_line(&render(&report, self.output.is_wide()))?;
         }
 
         let problems = failures(&report);
@@ -110,7 +110,7 @@ async fn fetch_status(client: &Client, host: &Host) -> Result<(RawStatus, Status
         async |path| with_timeout(QUERY_TIMEOUT, host, fetch::<Value>(client, host, path)).await;
 
     let response = with_timeout(QUERY_TIMEOUT, host, client.get(host, "/cluster")).await?;
-    let cluster = match response.success() {
+    let cluster = match response.error_for_status() {
         // A node that has not joined a cluster explains why in its readiness check.
         Err(error) if error.is_unavailable() => {
             check_ready(client, host, QUERY_TIMEOUT).await?;

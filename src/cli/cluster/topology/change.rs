@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use a3_types::text::pluralize;
-use a3_types::units::{human_bytes, show_duration};
+use a3_types::units::{format_duration, human_bytes};
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
@@ -17,7 +17,7 @@ use super::request::RequestedChange;
 use crate::cli::CliError;
 use crate::cli::arguments::{parse_duration_arg, wait_for};
 use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
-use crate::cli::output::terminal::progress;
+use crate::cli::output::terminal::show_progress;
 use crate::cli::output::{self, Output, from_json};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody};
@@ -55,7 +55,7 @@ impl Change {
             let method = if self.abort { Method::DELETE } else { Method::GET };
             let response =
                 client.send(method, host, CHANGE_PATH, HeaderMap::new(), Bytes::new()).await?;
-            let mut change = response.success()?.json()?;
+            let mut change = response.error_for_status()?.json()?;
 
             if self.abort {
                 change["ended"] = json!("taken back");
@@ -87,7 +87,7 @@ pub(super) async fn wait_until_finished(
     let mut failed_polls = 0;
 
     loop {
-        progress(&progress_line(&from_json(&change)?));
+        show_progress(&progress_line(&from_json(&change)?));
         match nodes.query_any().await {
             Ok((Some(current), cluster)) if from_json::<ChangeBody>(&current)?.since == since => {
                 inferred = inferred.or(RequestedChange::infer(&from_json(&current)?, &cluster));
@@ -97,11 +97,11 @@ pub(super) async fn wait_until_finished(
             // This node is lagging behind, so it cannot tell us whether the change has finished.
             Ok((_, cluster)) if cluster.epoch <= since => failed_polls = 0,
             Ok((_, cluster)) => {
-                progress("");
+                show_progress("");
                 return add_outcome(change, requested.or(inferred.as_ref()), &cluster);
             }
             Err(error) if failed_polls >= FAILED_POLLS_MAX => {
-                progress("");
+                show_progress("");
                 return Err(error);
             }
             Err(_) => failed_polls += 1,
@@ -166,7 +166,7 @@ impl NodeCandidates<'_> {
         let response = self.client.get(host, CHANGE_PATH).await?;
         let change = match response.status {
             404 => None,
-            _ => Some(response.success()?.json()?),
+            _ => Some(response.error_for_status()?.json()?),
         };
 
         // The cluster is fetched after the change, so it is at least as new.
@@ -198,7 +198,7 @@ fn progress_details(change: &ChangeBody) -> String {
         line.push_str(&format!(", no report from {}", not_heard.join(", ")));
     }
     if let Some(eta_ms) = change.eta_ms.filter(|ms| *ms > 0) {
-        let remaining = show_duration(Duration::from_secs(eta_ms.div_ceil(1000)));
+        let remaining = format_duration(Duration::from_secs(eta_ms.div_ceil(1000)));
         line.push_str(&format!(", about {remaining} left"));
     }
     line
@@ -224,7 +224,7 @@ fn render(change: &ChangeBody, outcome: Option<&str>) -> String {
         return lines.join("\n");
     }
 
-    let mut table = output::table(&["NODE", "CAUGHT UP", "KEYS", "BYTES", "ERROR"]);
+    let mut table = output::new_table(&["NODE", "CAUGHT UP", "KEYS", "BYTES", "ERROR"]);
     for member in &change.members {
         let ChangeMemberBody { node, slots, done, keys, bytes, error } = member;
         let slots =

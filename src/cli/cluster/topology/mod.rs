@@ -141,7 +141,7 @@ impl StartChangeArgs {
             let plan = requested.plan(&client, host).await?;
             if !self.output.is_json() {
                 // The plan goes to stderr, because stdout is reserved for the command's result.
-                output::note(&format!("{}\n", plan::render(&from_json(&plan)?)));
+                output::print_note(&format!("{}\n", plan::render(&from_json(&plan)?)));
             }
             if !self.yes && !confirm_plan(&from_json(&plan)?, self.output)? {
                 return Err(CliError::Failed("the change was not started".into()));

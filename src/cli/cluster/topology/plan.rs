@@ -111,7 +111,7 @@ pub(super) fn render(plan: &PlanBody) -> String {
 }
 
 fn member_table(members: &[PlanMemberBody]) -> String {
-    let mut table = output::table(&[
+    let mut table = output::new_table(&[
         "NODE",
         "ZONE",
         "WEIGHT",

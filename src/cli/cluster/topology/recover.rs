@@ -49,7 +49,7 @@ impl Recover {
 
             let recovery = fetch_recovery(&client, host).await?;
             // The report goes to stderr, because stdout is reserved for the command's result.
-            output::note(&format!("{}\n", render(&recovery)));
+            output::print_note(&format!("{}\n", render(&recovery)));
             if let Some(reason) = &recovery.refused {
                 return Err(CliError::Failed(format!("nothing was changed: {reason}")));
             }
@@ -99,14 +99,14 @@ async fn fetch_recovery(client: &Client, host: &Host) -> Result<RecoveryBody, Cl
 
     loop {
         let recovery: RecoveryBody =
-            from_json(&client.get(host, RECOVERY_PATH).await?.success()?.json()?)?;
+            from_json(&client.get(host, RECOVERY_PATH).await?.error_for_status()?.json()?)?;
         let unclear = names_in_state(&recovery, FoundState::Unclear);
         if unclear.is_empty() || Instant::now() >= deadline {
             return Ok(recovery);
         }
 
         if unclear != last_announced {
-            output::note(&format!(
+            output::print_note(&format!(
                 "waiting for {unclear}: an unresponsive member is considered lost after 60 s"
             ));
             last_announced = unclear;

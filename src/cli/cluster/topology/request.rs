@@ -93,12 +93,12 @@ impl RequestedChange {
             "leave" => RequestedChange::Leave { node: node()? },
             "weight" => {
                 let node = node()?;
-                let weight = member(cluster, &node)?.weight;
+                let weight = find_member(cluster, &node)?.weight;
                 RequestedChange::Weight { node, weight }
             }
             "zone" => {
                 let node = node()?;
-                let zone = member(cluster, &node)?.zone.clone();
+                let zone = find_member(cluster, &node)?.zone.clone();
                 RequestedChange::Zone { node, zone }
             }
             _ => RequestedChange::ReplicationFactor { rf: cluster.rf },
@@ -107,7 +107,7 @@ impl RequestedChange {
 
     /// Whether this change has taken effect in the cluster.
     pub(super) fn is_applied(&self, cluster: &ClusterBody) -> bool {
-        let member = |node: &NodeArg| member(cluster, node);
+        let member = |node: &NodeArg| find_member(cluster, node);
         match self {
             RequestedChange::Join { node, .. } => member(node).is_some(),
             RequestedChange::Leave { node } => member(node).is_none(),
@@ -120,7 +120,7 @@ impl RequestedChange {
     }
 }
 
-fn member<'a>(cluster: &'a ClusterBody, node: &NodeArg) -> Option<&'a MemberBody> {
+fn find_member<'a>(cluster: &'a ClusterBody, node: &NodeArg) -> Option<&'a MemberBody> {
     cluster.members.iter().find(|member| member.id == NodeName::from(NodeNum(node.0)))
 }
 

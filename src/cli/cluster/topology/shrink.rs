@@ -48,9 +48,9 @@ impl StartChangeArgs {
         self.remove_all(highest_kept).await?;
 
         if self.output.is_json() {
-            output::json(&json!({ "left": names }))
+            output::print_json(&json!({ "left": names }))
         } else {
-            output::line(&format!("no member has a number above {highest_kept}"))
+            output::print_line(&format!("no member has a number above {highest_kept}"))
         }
     }
 
@@ -86,11 +86,11 @@ impl StartChangeArgs {
         let (change, requested) = if response.status == 404 {
             (leave.begin(&client, host).await?, Some(&leave))
         } else {
-            (response.success()?.json()?, None)
+            (response.error_for_status()?.json()?, None)
         };
 
         if !self.output.is_json() {
-            output::note(&change::summary(&output::from_json(&change)?));
+            output::print_note(&change::summary(&output::from_json(&change)?));
         }
         change::wait_until_finished(&client, host, &change, requested).await?;
         Ok(true)

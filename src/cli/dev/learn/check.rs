@@ -30,13 +30,18 @@ pub(super) async fn check(
 
             let reason = format!("{source}:{}: {}", failure.line_number, failure.reason);
             if !runner.was_unavailable || attempt == ATTEMPTS_MAX {
-                output::line(&format!("FAILED  {heading}\n{transcript}"))?;
+                output::print_line(&format!("FAILED  {heading}\n{transcript}"))?;
                 return Err(CliError::Failed(reason));
             }
-            output::note(&format!("{reason}, after a node was unavailable; repeating the lesson"));
+            output::print_note(&format!(
+                "{reason}, after a node was unavailable; repeating the lesson"
+            ));
         }
 
-        output::line(&format!("ok  {heading} ({:.1} s)", started_at.elapsed().as_secs_f64()))?;
+        output::print_line(&format!(
+            "ok  {heading} ({:.1} s)",
+            started_at.elapsed().as_secs_f64()
+        ))?;
     }
     Ok(())
 }
@@ -56,14 +61,14 @@ async fn run(
 
     let Some(challenge) = &lesson.challenge else { return Ok(None) };
     let failure = |reason| FailedCheck { line_number: challenge.line_number, reason };
-    if runner.judge(lesson, challenge).await?.is_solved {
+    if runner.evaluate_goal(lesson, challenge).await?.is_solved {
         return Ok(Some(failure("the goal is reached without the solution".into())));
     }
 
     if let Some(failure) = run_step(runner, &challenge.solution, transcript).await? {
         return Ok(Some(failure));
     }
-    let verdict = runner.judge(lesson, challenge).await?;
+    let verdict = runner.evaluate_goal(lesson, challenge).await?;
     if verdict.is_solved {
         return Ok(None);
     }

@@ -82,8 +82,9 @@ struct Page {
 
 impl Page {
     fn show(&mut self, text: &str) -> Result<(), CliError> {
-        self.rows += TerminalSize::of(io::stdout()).map_or(0, |size| size.wrapped_height(text));
-        output::line(text)
+        self.rows +=
+            TerminalSize::from_stream(io::stdout()).map_or(0, |size| size.wrapped_height(text));
+        output::print_line(text)
     }
 
     fn show_output(&mut self, text: &str) -> Result<(), CliError> {
@@ -92,7 +93,7 @@ impl Page {
 
     /// Whether printing `text` and a prompt would scroll `row` off the screen.
     fn would_hide(&self, row: usize, text: &str) -> bool {
-        let Some(size) = TerminalSize::of(io::stdout()) else { return false };
+        let Some(size) = TerminalSize::from_stream(io::stdout()) else { return false };
         let rows_to_keep = self.rows - row;
 
         io::stdin().is_terminal()
@@ -138,7 +139,7 @@ impl<'a> Dialog<'a> {
         while let Err(exit) = self.begin().await {
             match exit {
                 LessonExit::Failed(error) if io::stdin().is_terminal() => {
-                    output::line(&format!("\nThe lesson cannot begin: {error}"))?;
+                    output::print_line(&format!("\nThe lesson cannot begin: {error}"))?;
                     self.wait_for_enter("Type a command, or press Enter to try again").await?;
                 }
                 exit => return Err(exit),
@@ -147,7 +148,7 @@ impl<'a> Dialog<'a> {
 
         let heading = lesson.heading();
         let rule = "=".repeat(heading.chars().count());
-        output::line(&format!("\n\n{}\n{rule}", self.screen.bold(&heading)))?;
+        output::print_line(&format!("\n\n{}\n{rule}", self.screen.bold(&heading)))?;
         self.page = Page::default();
 
         for step in &lesson.steps {
@@ -157,7 +158,7 @@ impl<'a> Dialog<'a> {
             self.run_challenge(lesson, challenge).await?;
         }
 
-        self.show_paged(0, &self.paragraphs(&[&lesson.end])).await?;
+        self.show_paged(0, &self.render_paragraphs(&[&lesson.end])).await?;
         let prompt = next.map(|next| format!("Enter begins \"{}\"", next.heading()));
         self.wait_for_enter(prompt.as_deref().unwrap_or("Enter ends the lessons")).await
     }
@@ -192,7 +193,7 @@ impl<'a> Dialog<'a> {
         lesson: &Lesson,
         challenge: &Challenge,
     ) -> Result<(), LessonExit> {
-        self.show_paged(0, &self.paragraphs(&[&challenge.goal])).await?;
+        self.show_paged(0, &self.render_paragraphs(&[&challenge.goal])).await?;
 
         let mut hints = (1..).zip(&challenge.hints).cycle();
         loop {
@@ -209,10 +210,11 @@ impl<'a> Dialog<'a> {
                 self.run_learner_command(&line).await?;
             }
 
-            let verdict = self.runner.judge(lesson, challenge).await?;
+            let verdict = self.runner.evaluate_goal(lesson, challenge).await?;
             if is_check || verdict.is_solved {
                 self.page = Page::default();
-                let text = self.disks(lesson).await? + &self.paragraphs(&[&verdict.text]);
+                let text =
+                    self.render_disks(lesson).await? + &self.render_paragraphs(&[&verdict.text]);
                 self.show_paged(0, &text).await?;
             }
             if verdict.is_solved {
@@ -222,7 +224,7 @@ impl<'a> Dialog<'a> {
     }
 
     /// Formats a paragraph that shows what each node has stored during the lesson.
-    async fn disks(&self, lesson: &Lesson) -> Result<String, CliError> {
+    async fn render_disks(&self, lesson: &Lesson) -> Result<String, CliError> {
         let Some(timeline) = self.runner.timeline(lesson).await? else { return Ok(String::new()) };
         let heading = format!("On the disks (details: a3 dev timeline {})", timeline.key);
         Ok(format!(
@@ -236,7 +238,7 @@ impl<'a> Dialog<'a> {
         self.show_paged(0, &self.introduction(step)).await?;
         let verdict = self.prompt_before_step(step).await?;
 
-        output::line("")?;
+        output::print_line("")?;
         self.page = Page::default();
         let mut last_command_row = 0;
         for command in &step.commands {
@@ -251,7 +253,8 @@ impl<'a> Dialog<'a> {
             }
         }
 
-        let result = self.disks(lesson).await? + &self.paragraphs(&[&verdict, &step.why]);
+        let result =
+            self.render_disks(lesson).await? + &self.render_paragraphs(&[&verdict, &step.why]);
         self.show_paged(last_command_row, &result).await
     }
 
@@ -273,16 +276,19 @@ impl<'a> Dialog<'a> {
 
     /// Formats the text, the commands and the question of a step.
     fn introduction(&self, step: &LessonStep) -> String {
-        let mut text = self.paragraphs(&[&step.text]);
+        let mut text = self.render_paragraphs(&[&step.text]);
         for command in &step.commands {
             text.push_str(&format!("\n    {}", self.screen.code(&command.line)));
         }
         text.push('\n');
 
         if let Some(question) = &step.question {
-            text.push_str(&self.paragraphs(&[&question.text]));
+            text.push_str(&self.render_paragraphs(&[&question.text]));
             for (number, option) in (1..).zip(&question.options) {
-                text.push_str(&format!("{}\n", self.screen.item(&format!("  {number}) "), option)));
+                text.push_str(&format!(
+                    "{}\n",
+                    self.screen.render_item(&format!("  {number}) "), option)
+                ));
             }
         }
         text
@@ -332,7 +338,7 @@ impl<'a> Dialog<'a> {
             let looks_like_guess =
                 is_yes(&line) || line == "no" || line.chars().all(|c| c.is_ascii_digit());
             if looks_like_guess {
-                output::line("Type the number of an option. It's fine to guess wrong.")?;
+                output::print_line("Type the number of an option. It's fine to guess wrong.")?;
             } else {
                 self.run_learner_command(&line).await?;
             }
@@ -356,7 +362,7 @@ impl<'a> Dialog<'a> {
             let line = read_line().await?;
             if line.is_none() || !io::stdin().is_terminal() {
                 // The terminal did not echo the input or a newline, so print them ourselves.
-                output::line(line.as_deref().unwrap_or_default())?;
+                output::print_line(line.as_deref().unwrap_or_default())?;
             }
 
             match line.as_deref() {
@@ -384,13 +390,13 @@ impl<'a> Dialog<'a> {
     }
 
     fn print_paragraph(&self, text: &str) -> Result<(), CliError> {
-        output::write(self.paragraphs(&[text]).as_bytes())
+        output::write(self.render_paragraphs(&[text]).as_bytes())
     }
 
     /// Formats each non-empty text as a paragraph, preceded by a blank line.
-    fn paragraphs(&self, texts: &[&str]) -> String {
+    fn render_paragraphs(&self, texts: &[&str]) -> String {
         let texts = texts.iter().filter(|text| !text.is_empty());
-        texts.map(|text| format!("\n{}\n", self.screen.text(text))).collect()
+        texts.map(|text| format!("\n{}\n", self.screen.render_text(text))).collect()
     }
 }
 

@@ -93,7 +93,7 @@ impl Learn {
 
         let state = if session.owns_cluster() {
             "The cluster has stopped, and its data is deleted."
-        } else if progress.has_begun.get() && tidy_up(&session).await {
+        } else if progress.has_begun.get() && clean_up(&session).await {
             "The cluster is healthy again, and still running."
         } else {
             "To clear any remaining faults, run: a3 dev heal"
@@ -166,14 +166,20 @@ impl Learn {
         };
         let screen = Screen::for_stdout();
         let console = session.console_url().await?;
-        output::line(&screen.text(&format!("{cluster} You can watch it at {console}")))?;
+        output::print_line(
+            &screen.render_text(&format!("{cluster} You can watch it at {console}")),
+        )?;
 
         Dialog::new(runner, learner_command, progress, screen).run(lessons).await
     }
 
     /// Handles Ctrl-C. A learner may quit at any time, but an interrupted `--check` has failed.
     fn on_interrupt(&self) -> Result<(), CliError> {
-        if self.check { Err(CliError::Failed("interrupted".into())) } else { output::line("") }
+        if self.check {
+            Err(CliError::Failed("interrupted".into()))
+        } else {
+            output::print_line("")
+        }
     }
 }
 
@@ -198,7 +204,7 @@ fn stop_request(learner_command: &LearnerCommand) -> Result<impl Future<Output =
 
 /// Heals the faults that the lessons injected and removes the nodes that they added. Returns false
 /// if that fails or is interrupted by another signal.
-async fn tidy_up(session: &DevSession) -> bool {
+async fn clean_up(session: &DevSession) -> bool {
     let Ok(mut signals) = StopSignals::install() else { return false };
     let Ok(mut runner) = LessonRunner::new(&session.dir) else { return false };
 
@@ -207,20 +213,22 @@ async fn tidy_up(session: &DevSession) -> bool {
         return false;
     }
 
-    output::note("\nTidying up the cluster. Ctrl-C skips this.");
+    output::print_note("\nTidying up the cluster. Ctrl-C skips this.");
     tokio::select! {
         biased;
         () = signals.next() => false,
         result = Box::pin(runner.set_up()) => {
-            result.inspect_err(|error| output::note(&format!("a3: {error}"))).is_ok()
+            result.inspect_err(|error| output::print_note(&format!("a3: {error}"))).is_ok()
         }
     }
 }
 
 fn print_farewell(state: &str, unfinished: Option<&ChosenLesson>) -> Result<(), CliError> {
-    output::line(&format!("\n{state}"))?;
+    output::print_line(&format!("\n{state}"))?;
     match unfinished {
-        Some(chosen) => output::line(&format!("To continue, run: a3 learn {}", chosen.source)),
+        Some(chosen) => {
+            output::print_line(&format!("To continue, run: a3 learn {}", chosen.source))
+        }
         None => Ok(()),
     }
 }

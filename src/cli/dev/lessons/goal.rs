@@ -26,7 +26,7 @@ impl GoalCheck {
         })
     }
 
-    pub(super) fn judge(self, events: &[TimelineEvent]) -> GoalVerdict {
+    pub(super) fn evaluate(self, events: &[TimelineEvent]) -> GoalVerdict {
         let events_with =
             |anomaly| events.iter().filter(move |event| event.anomaly == Some(anomaly));
         let proof = match self {

@@ -121,13 +121,13 @@ impl LessonRunner {
     }
 
     /// Checks whether the timeline shows that the challenge's goal was reached.
-    pub(in crate::cli) async fn judge(
+    pub(in crate::cli) async fn evaluate_goal(
         &self,
         lesson: &Lesson,
         challenge: &Challenge,
     ) -> Result<GoalVerdict, CliError> {
         let events = self.timeline(lesson).await?.map(|timeline| timeline.events);
-        Ok(challenge.check.judge(&events.unwrap_or_default()))
+        Ok(challenge.check.evaluate(&events.unwrap_or_default()))
     }
 
     /// Stops the workload, heals all faults, and waits for the cluster to recover.
@@ -187,7 +187,7 @@ impl LessonRunner {
 
         let ring = self.wait_for_stable_ring().await?;
         let last_node = nodes.iter().map(|row| row.node).max().unwrap_or(0);
-        setup::changes(&ring, last_node).map_err(|reason| unsuitable_cluster(&reason))
+        setup::required_changes(&ring, last_node).map_err(|reason| unsuitable_cluster(&reason))
     }
 
     /// Returns the ring once no topology change is in progress, or when the wait times out.

@@ -65,7 +65,10 @@ pub(in crate::cli) fn join_phrases(
 ///
 /// # Errors
 /// If the cluster cannot be made suitable. The message tells the user what to do instead.
-pub(in crate::cli) fn changes(ring: &RingBody, last_node: u16) -> Result<Vec<SetupChange>, String> {
+pub(in crate::cli) fn required_changes(
+    ring: &RingBody,
+    last_node: u16,
+) -> Result<Vec<SetupChange>, String> {
     if ring.moving.is_some() {
         return Err("the cluster is still changing. To wait for it, run: a3 change --wait".into());
     }
@@ -105,7 +108,8 @@ mod tests {
     fn actions(rf: u8, nodes: &[&str], last_node: u16) -> Result<String, String> {
         let members: Vec<_> = nodes.iter().map(|node| json!({ "node": node })).collect();
         let ring = serde_json::from_value(json!({ "rf": rf, "members": members })).unwrap();
-        changes(&ring, last_node).map(|changes| join_phrases(&changes, SetupChange::action))
+        required_changes(&ring, last_node)
+            .map(|changes| join_phrases(&changes, SetupChange::action))
     }
 
     #[test]

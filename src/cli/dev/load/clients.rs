@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::judge::{CounterJudge, IncrementAttempt, IncrementOutcome};
+use super::judge::{CounterChecker, IncrementAttempt, IncrementOutcome};
 use super::latency::AttemptLatency;
 use super::plan::{LoadPace, LoadPlan};
 use crate::cli::CliError;
@@ -88,7 +88,7 @@ struct SharedCounter {
     path: String,
     started_at: Instant,
     timeout: Duration,
-    judge: Mutex<CounterJudge>,
+    judge: Mutex<CounterChecker>,
 }
 
 impl SharedCounter {
@@ -110,7 +110,7 @@ impl SharedCounter {
             path,
             started_at,
             timeout,
-            judge: Mutex::new(CounterJudge::new(strategy, key)),
+            judge: Mutex::new(CounterChecker::new(strategy, key)),
         }
     }
 
@@ -175,10 +175,10 @@ impl SharedCounter {
         let result = self.send(client, host, Method::GET, HeaderMap::new(), Bytes::new()).await;
         let response = result.map_err(|error| describe_error(&error))?;
 
-        if response.status == 200 || problem(&response).code == "no-such-key" {
+        if response.status == 200 || parse_problem(&response).code == "no-such-key" {
             Ok(response)
         } else {
-            Err(title(&response))
+            Err(problem_title(&response))
         }
     }
 
@@ -217,10 +217,10 @@ fn classify(result: Result<RestResponse, CliError>) -> IncrementOutcome {
             None => IncrementOutcome::Unknown("no receipt".into()),
         },
         412 => IncrementOutcome::ConditionFailed,
-        _ if problem(&response).outcome == Some(WriteOutcome::NotApplied) => {
-            IncrementOutcome::NotApplied(title(&response))
+        _ if parse_problem(&response).outcome == Some(WriteOutcome::NotApplied) => {
+            IncrementOutcome::NotApplied(problem_title(&response))
         }
-        _ => IncrementOutcome::Unknown(title(&response)),
+        _ => IncrementOutcome::Unknown(problem_title(&response)),
     }
 }
 
@@ -228,13 +228,13 @@ fn receipt_version(response: &RestResponse) -> Option<Version> {
     serde_json::from_slice::<ReceiptBody>(&response.body).ok()?.version.parse().ok()
 }
 
-fn problem(response: &RestResponse) -> ProblemBody {
+fn parse_problem(response: &RestResponse) -> ProblemBody {
     serde_json::from_slice(&response.body).unwrap_or_default()
 }
 
 /// Returns the title of an error response, in lowercase so that it fits into a sentence.
-fn title(response: &RestResponse) -> String {
-    let title = problem(response).title;
+fn problem_title(response: &RestResponse) -> String {
+    let title = parse_problem(response).title;
     if title.is_empty() { format!("status {}", response.status) } else { title.to_lowercase() }
 }
 

@@ -69,11 +69,11 @@ struct Increment {
 struct SecondTotals {
     answered: u32,
     refused: u32,
-    old: u32,
+    stale: u32,
 }
 
 #[derive(Debug)]
-pub(super) struct CounterJudge {
+pub(super) struct CounterChecker {
     /// The running totals. The remaining fields of the report are computed on demand.
     totals: CounterReport,
     refused_at: BTreeMap<u16, u64>,
@@ -87,7 +87,7 @@ pub(super) struct CounterJudge {
     seconds: Vec<SecondTotals>,
 }
 
-impl CounterJudge {
+impl CounterChecker {
     pub(super) fn new(way: IncrementStrategy, key: String) -> Self {
         Self {
             totals: CounterReport { way, keys: vec![key.clone()], key, ..CounterReport::default() },
@@ -133,7 +133,7 @@ impl CounterJudge {
             && version < Some(newer)
         {
             self.totals.old += 1;
-            self.totals_at(now_ms).old += 1;
+            self.totals_at(now_ms).stale += 1;
             self.totals.last_old =
                 vec![self.increments[missed].write(), self.increments[id].read()];
         }
@@ -237,7 +237,7 @@ impl CounterJudge {
             per_second: PerSecond {
                 answered: series(|totals| totals.answered),
                 refused: series(|totals| totals.refused),
-                old: series(|totals| totals.old),
+                old: series(|totals| totals.stale),
             },
             ..self.totals.clone()
         }
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn atomic_increment_is_lost_if_another_returns_the_same_sum() {
-        let mut judge = CounterJudge::new(IncrementStrategy::Add, "k".into());
+        let mut judge = CounterChecker::new(IncrementStrategy::Add, "k".into());
         for sum in [1, 3, 3] {
             let outcome = IncrementOutcome::Acknowledged(version(sum));
             judge.on_atomic_increment(judge.begin_attempt(1, 0), outcome, Some(sum), 0);
@@ -323,7 +323,7 @@ mod tests {
 
     /// A judge with a clock that advances 100 ms with each event.
     struct History {
-        judge: CounterJudge,
+        judge: CounterChecker,
         now_ms: u64,
     }
 
@@ -332,7 +332,7 @@ mod tests {
 
     impl History {
         fn new() -> Self {
-            Self { judge: CounterJudge::new(IncrementStrategy::One, "k".into()), now_ms: 0 }
+            Self { judge: CounterChecker::new(IncrementStrategy::One, "k".into()), now_ms: 0 }
         }
 
         fn tick(&mut self) -> u64 {

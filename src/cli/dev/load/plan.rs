@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use a3_types::units::show_duration;
+use a3_types::units::format_duration;
 use a3_types::{Slot, TokenSeed};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -63,8 +63,8 @@ impl PaceOverrides {
             return Ok(Self { interval, timeout });
         }
 
-        let min = show_duration(*PACE_LIMITS.start());
-        let max = show_duration(*PACE_LIMITS.end());
+        let min = format_duration(*PACE_LIMITS.start());
+        let max = format_duration(*PACE_LIMITS.end());
         Err(CliError::Usage(format!(
             "the interval and the timeout must be between {min} and {max}"
         )))
@@ -111,7 +111,7 @@ impl LoadPlan {
                 continue;
             }
 
-            plan.seed = TokenSeed::of(cluster);
+            plan.seed = TokenSeed::for_cluster(cluster);
             plan.slots = pick_slots(&ring);
             let key = plan.key(IncrementStrategy::One, plan.slots[0]);
             plan.pace =

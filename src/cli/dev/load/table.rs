@@ -36,7 +36,7 @@ fn recent_cases(counter: &CounterReport) -> Vec<String> {
     let mut paragraphs = Vec::new();
     for (anomaly, operations) in cases {
         if !operations.is_empty() {
-            let lines: String = operations.iter().map(line).collect();
+            let lines: String = operations.iter().map(describe_operation).collect();
             paragraphs.push(format!("{}, the last {anomaly}:{lines}", name(counter.way)));
         }
     }
@@ -67,7 +67,7 @@ fn row(counter: &CounterReport) -> Vec<String> {
     ]
 }
 
-fn line(operation: &CounterOperation) -> String {
+fn describe_operation(operation: &CounterOperation) -> String {
     let [begin, end] = [operation.begin_ms, operation.end_ms].map(|ms| ms as f64 / 1000.0);
     format!("\n  {begin:.3} to {end:.3} s  {}", operation.text)
 }

@@ -61,7 +61,7 @@ impl TimelineArgs {
         let timeline = fetch(&dir, key, self.since).await?;
         match self.format {
             TimelineFormat::Text => output::write(render_text(&timeline).as_bytes()),
-            TimelineFormat::Json => output::json(&timeline),
+            TimelineFormat::Json => output::print_json(&timeline),
             TimelineFormat::Svg => output::write(draw(&timeline).as_bytes()),
         }
     }
@@ -71,15 +71,15 @@ impl TimelineArgs {
         keys.retain(|row| Some(row.at_ms) >= self.since);
 
         if self.format == TimelineFormat::Json {
-            return output::json(&keys);
+            return output::print_json(&keys);
         }
         if keys.is_empty() {
-            return output::line("no key has been used yet; try a3 put color blue");
+            return output::print_line("no key has been used yet; try a3 put color blue");
         }
 
         let rows: Vec<_> =
             keys.into_iter().map(|row| vec![row.key, row.requests.to_string()]).collect();
-        output::line(&output::render_rows(&["KEY", "REQUESTS"], &rows))
+        output::print_line(&output::render_rows(&["KEY", "REQUESTS"], &rows))
     }
 }
 

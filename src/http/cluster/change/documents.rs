@@ -9,7 +9,7 @@ use crate::rest::problem::FailedReplica;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody, PlanBody, PlanMemberBody};
 
 /// Returns the name that the API uses for this kind of change.
-pub(in crate::http) fn kind(change: &TopologyChange) -> &'static str {
+pub(in crate::http) fn change_kind(change: &TopologyChange) -> &'static str {
     match change {
         TopologyChange::Join { .. } => "join",
         TopologyChange::Leave { .. } => "leave",
@@ -19,7 +19,7 @@ pub(in crate::http) fn kind(change: &TopologyChange) -> &'static str {
     }
 }
 
-fn member(change: &TopologyChange) -> Option<NodeName> {
+fn affected_member(change: &TopologyChange) -> Option<NodeName> {
     match *change {
         TopologyChange::Join { node }
         | TopologyChange::Leave { node }
@@ -57,7 +57,7 @@ impl From<PlanView> for PlanBody {
         Self {
             node: view.asked.into(),
             epoch: view.epoch.0,
-            change: kind(&view.change).to_owned(),
+            change: change_kind(&view.change).to_owned(),
             text: view.change.to_string(),
             rf_before: view.rf.0,
             rf: view.rf.1,
@@ -81,12 +81,12 @@ impl From<MemberProgress> for ChangeMemberBody {
 }
 
 impl ChangeBody {
-    pub(super) fn of(view: ChangeView, estimate: Option<ProgressEstimate>) -> Self {
+    pub(super) fn from_view(view: ChangeView, estimate: Option<ProgressEstimate>) -> Self {
         Self {
             since: view.since.0,
             epoch: view.epoch.0,
-            change: kind(&view.change).to_owned(),
-            member: member(&view.change),
+            change: change_kind(&view.change).to_owned(),
+            member: affected_member(&view.change),
             text: view.text,
             slots: view.slots,
             done: view.members.iter().map(|m| m.done).sum(),

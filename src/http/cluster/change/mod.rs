@@ -25,7 +25,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::query::NoParameters;
 use crate::http::{Api, ApiState};
 use crate::rest::topology::{ChangeBody, PlanBody};
-pub(super) use documents::kind;
+pub(super) use documents::change_kind;
 pub(in crate::http) use estimate::ProgressEstimator;
 use request_schema::{CopiesBody, MemberChangeBody, NodeText};
 
@@ -59,8 +59,8 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     responses((status = 200, description = "The plan.", body = PlanBody)),
 )]
 async fn plan(State(api): Api, _: NoParameters, body: Body) -> Result<Json<PlanBody>, Problem> {
-    let change = request::plan(&api.bodies.read(body).await?.bytes)?;
-    api.node.plan(&change).await.map(|view| Json(view.into())).map_err(problem)
+    let change = request::parse_plan(&api.bodies.read(body).await?.bytes)?;
+    api.node.plan(&change).await.map(|view| Json(view.into())).map_err(to_problem)
 }
 
 /// Remove a member
@@ -89,7 +89,7 @@ async fn leave(
     Path(node): Path<String>,
     _: NoParameters,
 ) -> Result<AcceptedResponse, Problem> {
-    let node = request::node(&node).ok_or_else(|| no_such_member(&node))?;
+    let node = request::parse_node(&node).ok_or_else(|| no_such_member(&node))?;
     start_change(&api, TopologyRequest::Leave(node)).await
 }
 
@@ -120,8 +120,8 @@ async fn change_member(
     _: NoParameters,
     body: Body,
 ) -> Result<AcceptedResponse, Problem> {
-    let node = request::node(&node).ok_or_else(|| no_such_member(&node))?;
-    let change = request::member(node, &api.bodies.read(body).await?.bytes)?;
+    let node = request::parse_node(&node).ok_or_else(|| no_such_member(&node))?;
+    let change = request::parse_member_change(node, &api.bodies.read(body).await?.bytes)?;
     start_change(&api, change).await
 }
 
@@ -150,7 +150,7 @@ async fn replication_factor(
     _: NoParameters,
     body: Body,
 ) -> Result<AcceptedResponse, Problem> {
-    let change = request::replication_factor(&api.bodies.read(body).await?.bytes)?;
+    let change = request::parse_replication_factor(&api.bodies.read(body).await?.bytes)?;
     start_change(&api, change).await
 }
 
@@ -166,9 +166,9 @@ async fn replication_factor(
     responses((status = 200, description = "The current topology change.", body = ChangeBody)),
 )]
 async fn change(State(api): Api, _: NoParameters) -> Result<Json<ChangeBody>, Problem> {
-    let view = api.node.change().await.ok_or_else(|| problem(ChangeFailure::NoPendingChange))?;
+    let view = api.node.change().await.ok_or_else(|| to_problem(ChangeFailure::NoPendingChange))?;
     let rate = api.change_progress.estimate(&view, Instant::now());
-    Ok(Json(ChangeBody::of(view, rate)))
+    Ok(Json(ChangeBody::from_view(view, rate)))
 }
 
 /// Abort the topology change
@@ -183,15 +183,19 @@ async fn change(State(api): Api, _: NoParameters) -> Result<Json<ChangeBody>, Pr
     responses((status = 200, description = "The aborted change.", body = ChangeBody)),
 )]
 async fn abort(State(api): Api, _: NoParameters) -> Result<Json<ChangeBody>, Problem> {
-    api.node.abort_change().await.map(|view| Json(ChangeBody::of(view, None))).map_err(problem)
+    api.node
+        .abort_change()
+        .await
+        .map(|view| Json(ChangeBody::from_view(view, None)))
+        .map_err(to_problem)
 }
 
 async fn start_change(
     api: &ApiState,
     change: TopologyRequest,
 ) -> Result<AcceptedResponse, Problem> {
-    let view = api.node.begin_change(change).await.map_err(problem)?;
-    Ok((StatusCode::ACCEPTED, [(LOCATION, CHANGE_PATH)], Json(ChangeBody::of(view, None))))
+    let view = api.node.begin_change(change).await.map_err(to_problem)?;
+    Ok((StatusCode::ACCEPTED, [(LOCATION, CHANGE_PATH)], Json(ChangeBody::from_view(view, None))))
 }
 
 fn no_such_member(name: &str) -> Problem {
@@ -199,7 +203,7 @@ fn no_such_member(name: &str) -> Problem {
     Problem::new(Code::NoSuchMember, format!("{name} is not a member"))
 }
 
-fn problem(failure: ChangeFailure) -> Problem {
+fn to_problem(failure: ChangeFailure) -> Problem {
     let code = match &failure {
         ChangeFailure::Unfit(InvalidChange::NotAMember(_)) => Code::NoSuchMember,
         ChangeFailure::Unfit(InvalidChange::UnderWay(_)) => Code::ChangeUnderWay,
@@ -228,7 +232,7 @@ mod tests {
     fn each_change_failure_has_its_own_problem() {
         let of = |failure: ChangeFailure| {
             let body: serde_json::Value =
-                serde_json::from_slice(&problem(failure).body("r")).unwrap();
+                serde_json::from_slice(&to_problem(failure).body("r")).unwrap();
             (
                 body["status"].as_u64().unwrap(),
                 body["code"].as_str().unwrap().to_owned(),
@@ -248,7 +252,7 @@ mod tests {
         );
 
         let under_way: serde_json::Value = serde_json::from_slice(
-            &problem(InvalidChange::UnderWay("n2 leaves".into()).into()).body("r"),
+            &to_problem(InvalidChange::UnderWay("n2 leaves".into()).into()).body("r"),
         )
         .unwrap();
         let [title, detail] =

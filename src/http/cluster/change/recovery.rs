@@ -39,7 +39,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     )),
 )]
 async fn recovery(State(api): Api, _: NoParameters) -> Result<Json<RecoveryBody>, Problem> {
-    let view = api.node.recovery().await.ok_or_else(|| problem(&RecoveryFailure::NotReady))?;
+    let view = api.node.recovery().await.ok_or_else(|| to_problem(&RecoveryFailure::NotReady))?;
     Ok(Json(view.into()))
 }
 
@@ -70,14 +70,14 @@ async fn recover(
     _: NoParameters,
     body: Body,
 ) -> Result<Json<RecoveredBody>, Problem> {
-    let (epoch, lost) = request::recovery(&api.bodies.read(body).await?.bytes)?;
-    let topology = api.node.recover(epoch, &lost).await.map_err(|failure| problem(&failure))?;
+    let (epoch, lost) = request::parse_recovery(&api.bodies.read(body).await?.bytes)?;
+    let topology = api.node.recover(epoch, &lost).await.map_err(|failure| to_problem(&failure))?;
 
     let members = topology.members.iter().map(|member| member.node.into()).collect();
     Ok(Json(RecoveredBody { epoch: topology.epoch.0, members }))
 }
 
-fn problem(failure: &RecoveryFailure) -> Problem {
+fn to_problem(failure: &RecoveryFailure) -> Problem {
     let code = match failure {
         RecoveryFailure::NotReady => Code::NotReady,
         RecoveryFailure::Store(_) | RecoveryFailure::Unsound(_) => Code::Internal,

@@ -15,15 +15,15 @@ use crate::http::request::json::JsonFields;
 const JSON_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;
 
 /// Parses a node name such as `n4`.
-pub(super) fn node(name: &str) -> Option<NodeNum> {
+pub(super) fn parse_node(name: &str) -> Option<NodeNum> {
     let number = name.strip_prefix('n')?.parse().ok().map(NodeNum)?;
     // Each node has only one name, so `n04` and `n+4` are invalid.
     (number.0 > 0 && number.to_string() == name).then_some(number)
 }
 
 /// Parses the body of `POST /cluster/plan`.
-pub(super) fn plan(body: &[u8]) -> Result<TopologyRequest, Problem> {
-    let mut fields = JsonFields::of_body(body)?;
+pub(super) fn parse_plan(body: &[u8]) -> Result<TopologyRequest, Problem> {
+    let mut fields = JsonFields::from_body(body)?;
     let change = match fields.text("change").as_deref() {
         Some("join") => fields.join(),
         Some("leave") => fields.node().map(TopologyRequest::Leave),
@@ -48,8 +48,8 @@ pub(super) fn plan(body: &[u8]) -> Result<TopologyRequest, Problem> {
 }
 
 /// Parses a member's new weight or zone.
-pub(super) fn member(node: NodeNum, body: &[u8]) -> Result<TopologyRequest, Problem> {
-    let mut fields = JsonFields::of_body(body)?;
+pub(super) fn parse_member_change(node: NodeNum, body: &[u8]) -> Result<TopologyRequest, Problem> {
+    let mut fields = JsonFields::from_body(body)?;
     let has_weight = fields.has("weight");
     let has_zone = fields.has("zone");
     let weight = fields.weight(Some(0));
@@ -75,15 +75,15 @@ pub(super) fn member(node: NodeNum, body: &[u8]) -> Result<TopologyRequest, Prob
 }
 
 /// Parses a new replication factor.
-pub(super) fn replication_factor(body: &[u8]) -> Result<TopologyRequest, Problem> {
-    let mut fields = JsonFields::of_body(body)?;
+pub(super) fn parse_replication_factor(body: &[u8]) -> Result<TopologyRequest, Problem> {
+    let mut fields = JsonFields::from_body(body)?;
     let change = fields.rf().map(TopologyRequest::ReplicationFactor);
     fields.finish(change)
 }
 
 /// Parses a recovery request into the topology's epoch and the permanently lost instances.
-pub(super) fn recovery(body: &[u8]) -> Result<(Epoch, BTreeSet<InstanceId>), Problem> {
-    let mut fields = JsonFields::of_body(body)?;
+pub(super) fn parse_recovery(body: &[u8]) -> Result<(Epoch, BTreeSet<InstanceId>), Problem> {
+    let mut fields = JsonFields::from_body(body)?;
     let recovery = fields.epoch().zip(fields.instances());
     fields.finish(recovery)
 }
@@ -127,7 +127,7 @@ impl JsonFields {
     }
 
     fn node(&mut self) -> Option<NodeNum> {
-        self.take("node", None, "a node name, such as n4", |value| node(value.as_str()?))
+        self.take("node", None, "a node name, such as n4", |value| parse_node(value.as_str()?))
     }
 
     fn weight(&mut self, default: Option<u32>) -> Option<u32> {
@@ -187,15 +187,18 @@ mod tests {
 
     #[test]
     fn node_has_exactly_one_spelling() {
-        assert_eq!((node("n1"), node("n65535")), (Some(NodeNum(1)), Some(NodeNum(65_535))));
+        assert_eq!(
+            (parse_node("n1"), parse_node("n65535")),
+            (Some(NodeNum(1)), Some(NodeNum(65_535)))
+        );
         for wrong in ["", "n", "1", "n0", "n01", "n+1", "n65536", "N1", " n1", "n1 "] {
-            assert_eq!(node(wrong), None, "{wrong:?}");
+            assert_eq!(parse_node(wrong), None, "{wrong:?}");
         }
     }
 
     #[test]
     fn every_topology_change_can_be_planned() {
-        let parse = |body: &str| plan(body.as_bytes()).unwrap();
+        let parse = |body: &str| parse_plan(body.as_bytes()).unwrap();
         assert_eq!(parse(r#"{"change":"leave","node":"n2"}"#), TopologyRequest::Leave(NodeNum(2)));
         assert_eq!(
             parse(r#"{"change":"weight","node":"n1","weight":3.0}"#),
@@ -229,7 +232,7 @@ mod tests {
 
     #[test]
     fn all_invalid_members_of_plan_are_listed() {
-        let parse = |body: &str| invalid_fields(plan(body.as_bytes()));
+        let parse = |body: &str| invalid_fields(parse_plan(body.as_bytes()));
         assert_eq!(parse("{}"), ["change"]);
         assert_eq!(parse(r#"{"change":"grow"}"#), ["change"]);
         assert_eq!(parse(r#"{"change":"leave"}"#), ["node"]);
@@ -242,7 +245,7 @@ mod tests {
 
         for no_object in ["", "[]", "1", "{"] {
             assert_eq!(
-                plan(no_object.as_bytes()).unwrap_err().code(),
+                parse_plan(no_object.as_bytes()).unwrap_err().code(),
                 Code::BadRequest,
                 "{no_object}"
             );
@@ -253,10 +256,10 @@ mod tests {
     fn recovery_needs_epoch_and_lost_instances() {
         let instance = "018f3c5a-1b2c-7000-8000-000000000001";
         let read =
-            recovery(format!(r#"{{"epoch":7.0,"lost":["{instance}"]}}"#).as_bytes()).unwrap();
+            parse_recovery(format!(r#"{{"epoch":7.0,"lost":["{instance}"]}}"#).as_bytes()).unwrap();
         assert_eq!(read, (Epoch(7), [instance.parse().unwrap()].into()));
 
-        let bad = |body: &str| recovery(body.as_bytes()).unwrap_err().code();
+        let bad = |body: &str| parse_recovery(body.as_bytes()).unwrap_err().code();
         for wrong in [
             "{}",
             r#"{"epoch":0,"lost":[]}"#,
@@ -269,7 +272,7 @@ mod tests {
 
     #[test]
     fn member_request_changes_weight_or_zone() {
-        let parse = |body: &str| member(NodeNum(1), body.as_bytes());
+        let parse = |body: &str| parse_member_change(NodeNum(1), body.as_bytes());
         assert_eq!(parse(r#"{"weight":0}"#), Ok(TopologyRequest::Weight(NodeNum(1), 0)));
         assert_eq!(
             parse(r#"{"zone":"b"}"#),
@@ -280,7 +283,10 @@ mod tests {
         assert_eq!(invalid_fields(parse(r#"{"weight":1,"zone":"b"}"#)), ["zone"]);
         assert_eq!(invalid_fields(parse(r#"{"weight":1.5,"rf":1}"#)), ["weight", "rf"]);
 
-        assert_eq!(invalid_fields(replication_factor(br#"{"rf":"3"}"#)), ["rf"]);
-        assert_eq!(replication_factor(br#"{"rf":3}"#), Ok(TopologyRequest::ReplicationFactor(3)));
+        assert_eq!(invalid_fields(parse_replication_factor(br#"{"rf":"3"}"#)), ["rf"]);
+        assert_eq!(
+            parse_replication_factor(br#"{"rf":3}"#),
+            Ok(TopologyRequest::ReplicationFactor(3))
+        );
     }
 }

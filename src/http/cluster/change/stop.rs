@@ -60,7 +60,7 @@ async fn ok_to_stop(
 ) -> Result<Json<OkToStopBody>, Problem> {
     let (params, query) = StopParameters::read(uri.query());
     query.finish()?;
-    let node = request::node(&name).ok_or_else(|| no_such_member(&name))?;
+    let node = request::parse_node(&name).ok_or_else(|| no_such_member(&name))?;
     api.node.ring().ok_or_else(no_cluster)?;
 
     let deadline = Instant::now() + params.wait.unwrap_or_default();

@@ -93,7 +93,7 @@ impl CsvLayout {
 
             check_titles(&titles, separator, header_lines)?;
             let columns =
-                columns(&cells, header_lines, key_columns.is_some()).map_err(|problem| {
+                parse_columns(&cells, header_lines, key_columns.is_some()).map_err(|problem| {
                     if line_length(start).is_some() {
                         problem
                     } else {
@@ -193,7 +193,7 @@ fn check_titles(titles: &[(u64, &[u8])], separator: u8, header: u64) -> Result<(
 }
 
 /// Parses the column names in a header. If `is_table` is set, any name is accepted as written.
-fn columns(
+fn parse_columns(
     cells: &[String],
     line: u64,
     is_table: bool,

@@ -198,7 +198,7 @@ impl CsvRows {
     /// Converts a row to its fields. Returns `None` for a blank row.
     fn parse_row(&self, row: CsvRow) -> Result<Option<LineFields>, LineError> {
         if row.has_unclosed_quote {
-            return Err(LineError::bad(
+            return Err(LineError::invalid(
                 "this row has an unclosed quote; the file may be truncated",
             ));
         }
@@ -224,7 +224,7 @@ impl CsvRows {
         }
 
         let fields = match &self.layout.key_columns {
-            Some(key_columns) => key_columns.record(self.row_to_json(row)?.as_bytes())?,
+            Some(key_columns) => key_columns.to_record(self.row_to_json(row)?.as_bytes())?,
             None => self.row_to_fields(row)?,
         };
         Ok(Some(fields))
@@ -235,11 +235,11 @@ impl CsvRows {
         let cell = self.cell(row, index);
         match (self.layout.columns[index].as_deref(), std::str::from_utf8(cell)) {
             (Some(column), Ok(text)) => Ok(Some((column, text))),
-            (Some(column), Err(_)) => Err(LineError::bad(format!(
+            (Some(column), Err(_)) => Err(LineError::invalid(format!(
                 "{column}: not UTF-8; save the file as UTF-8, or use key_base64 or value_base64"
             ))),
             (None, _) if cell.is_empty() => Ok(None),
-            (None, _) => Err(LineError::bad(format!(
+            (None, _) => Err(LineError::invalid(format!(
                 "cell {} has text, but its column has no name. {TWO_ROW_HEADER_ADVICE}",
                 index + 1
             ))),
@@ -279,7 +279,7 @@ impl CsvRows {
         // the row is complete.
         if fields.version.is_some() {
             if self.is_finished && fields.checksum.is_none() {
-                return Err(LineError::bad(
+                return Err(LineError::invalid(
                     "the last row does not end with a newline; the file may be truncated",
                 ));
             }
@@ -297,7 +297,7 @@ impl CsvRows {
             row.cells.to_string()
         };
         let columns = pluralize(self.layout.columns.len(), "column");
-        LineError::bad(format!("the header has {columns}, but the row has {cells}"))
+        LineError::invalid(format!("the header has {columns}, but the row has {cells}"))
     }
 }
 
@@ -326,7 +326,7 @@ fn set_field(fields: &mut LineFields, column: &str, text: &str) -> Result<(), Li
         "checksum" => fields.checksum = value(),
         "expires_at_ms" => {
             let number = text.parse().map_err(|_| {
-                LineError::bad(
+                LineError::invalid(
                     "expires_at_ms: must be a whole number of milliseconds since 1970; a \
                      spreadsheet may have shortened it",
                 )
@@ -336,7 +336,8 @@ fn set_field(fields: &mut LineFields, column: &str, text: &str) -> Result<(), Li
         _ => {
             // Only `deleted` is left. Ignore case, because spreadsheets write TRUE.
             let flag = text.to_ascii_lowercase().parse();
-            fields.deleted = flag.map_err(|_| LineError::bad("deleted: must be true or false"))?;
+            fields.deleted =
+                flag.map_err(|_| LineError::invalid("deleted: must be true or false"))?;
         }
     }
     Ok(())

@@ -33,7 +33,7 @@ use crate::http::request::parameter::{LEVEL, TIMEOUT, TIMEOUT_MAX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
-use crate::http::response::budget::{ResponseMemory, document_bytes, json};
+use crate::http::response::budget::{ResponseMemory, document_bytes, serialize_json};
 use crate::http::server::access::PartlyForbidden;
 use crate::http::{Api, ApiState};
 use crate::rest::records::BatchBody;
@@ -94,7 +94,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
 
     // The body keeps its memory reservation until we return, which accounts for the parsed
     // operations as well.
-    let client = Requester::of(&parts.extensions);
+    let client = Requester::from_extensions(&parts.extensions);
     let buffered = api.bodies.read_batch(&client, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
 
@@ -111,7 +111,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         bodies: &api.bodies,
         ttls: &api.default_ttls,
     };
-    let holder = TokenHolder::of(&parts.extensions);
+    let holder = TokenHolder::from_extensions(&parts.extensions);
     let items: Vec<_> = values
         .into_iter()
         .map(|value| parse_and_authorize(value, &defaults, holder.as_ref()))
@@ -130,7 +130,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     }
 
     let estimated_bytes = memory.lock().bytes + items.len() * document_bytes(b"");
-    let body = json(&BatchBody::of(&items, &results), estimated_bytes);
+    let body = serialize_json(&BatchBody::from_results(&items, &results), estimated_bytes);
     let body = api.responses.force_reserve(&client, body.len()).attach(body.into());
     Ok(batch_response(&api, &items, body))
 }
@@ -140,9 +140,9 @@ fn parse_and_authorize(
     defaults: &Defaults<'_>,
     holder: Option<&TokenHolder>,
 ) -> Result<ParsedOperation, Problem> {
-    let operation = ParsedOperation::of(value, defaults)?;
+    let operation = ParsedOperation::parse(value, defaults)?;
     if let Some(holder) = holder {
-        holder.check(&operation.key, operation.verb.writes())?;
+        holder.check(&operation.key, operation.verb.is_write())?;
     }
     Ok(operation)
 }
@@ -161,7 +161,7 @@ fn batch_response(
     if problems.any(|problem| problem.code() == Code::NotAllowed) {
         response.extensions_mut().insert(PartlyForbidden);
     }
-    if api.dev.is_some() && !items.iter().flatten().any(|item| item.verb.writes()) {
+    if api.dev.is_some() && !items.iter().flatten().any(|item| item.verb.is_write()) {
         response.extensions_mut().insert(ReadOnlyBatch);
     }
     response
@@ -169,7 +169,7 @@ fn batch_response(
 
 /// Extracts the list of operations from the body, without validating the operations themselves.
 fn parse_batch(body: &[u8]) -> Result<Vec<Value>, Problem> {
-    let mut fields = JsonFields::of_body(body)?;
+    let mut fields = JsonFields::from_body(body)?;
     let operations =
         fields.take("ops", None, "a list of at most 1000 operations", |value| match value {
             Value::Array(list) if list.len() <= OPERATIONS_MAX => Some(list),

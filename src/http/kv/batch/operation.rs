@@ -18,7 +18,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
 use crate::http::request::conditions::{ReadConditions, WriteConditions, idempotency_schema};
 use crate::http::request::json::JsonFields;
-use crate::http::request::key::key;
+use crate::http::request::key::parse_key;
 use crate::http::request::parameter::{
     BASE64, LEVEL, NEW_TTL, PUT_TTL, PutTtl, REGISTER_LEVEL, VALUE_TYPE,
 };
@@ -48,7 +48,7 @@ pub(super) enum Verb {
 }
 
 impl Verb {
-    pub(super) fn writes(&self) -> bool {
+    pub(super) fn is_write(&self) -> bool {
         !matches!(self, Verb::Get(_))
     }
 }
@@ -56,7 +56,7 @@ impl Verb {
 impl ParsedOperation {
     /// # Errors
     /// A problem that lists everything that is wrong with the operation.
-    pub(super) fn of(value: Value, defaults: &Defaults<'_>) -> Result<Self, Problem> {
+    pub(super) fn parse(value: Value, defaults: &Defaults<'_>) -> Result<Self, Problem> {
         let Value::Object(fields) = value else {
             return Err(Problem::new(Code::BadBody, "the operation is not a JSON object"));
         };
@@ -64,11 +64,11 @@ impl ParsedOperation {
         let mut fields = JsonFields::from(fields);
         match fields.text("op").as_deref() {
             Some("get") => get(fields, defaults),
-            Some("put") => put(fields, defaults),
-            Some("delete") => delete(fields, defaults),
-            Some("add") => add(fields, defaults),
-            Some("merge") => merge(fields, defaults),
-            Some("touch") => touch(fields, defaults),
+            Some("put") => parse_put(fields, defaults),
+            Some("delete") => parse_delete(fields, defaults),
+            Some("add") => parse_add(fields, defaults),
+            Some("merge") => parse_merge_patch(fields, defaults),
+            Some("touch") => parse_touch(fields, defaults),
             _ => {
                 fields.add_error("op", "must be get, put, delete, add, merge or touch");
                 Err(fields.problem())
@@ -82,7 +82,7 @@ fn get(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperatio
     let level = fields.parameter("consistency", &LEVEL).or(defaults.level).unwrap_or_default();
     let headers = fields.conditions();
     let key = fields.finish(key)??;
-    let conditions = ReadConditions::of(&headers)?;
+    let conditions = ReadConditions::from_headers(&headers)?;
 
     let get =
         Get { key: key.clone(), level, deadline: defaults.deadline, purpose: ReadPurpose::Value };
@@ -93,26 +93,32 @@ fn get(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperatio
     })
 }
 
-fn put(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+fn parse_put(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
     let key = fields.key();
     let bytes = fields.bytes("value", "value_base64").unwrap_or_default();
     let content_type = fields.parameter("content_type", &VALUE_TYPE).flatten();
     let ttl = fields.parameter("ttl", &PUT_TTL);
     let reads_value = ttl == Some(PutTtl::Keep);
 
-    write(fields, key, &Method::PUT, reads_value, defaults, |key| {
+    parse_write(fields, key, &Method::PUT, reads_value, defaults, |key| {
         defaults.bodies.check_value(key, &bytes)?;
         Ok(put_edit(bytes, content_type, ttl))
     })
 }
 
-fn delete(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+fn parse_delete(
+    mut fields: JsonFields,
+    defaults: &Defaults<'_>,
+) -> Result<ParsedOperation, Problem> {
     let key = fields.key();
     let edit = Edit::Write(NewContent::Tombstone);
-    write(fields, key, &Method::DELETE, false, defaults, |_| Ok((edit, false)))
+    parse_write(fields, key, &Method::DELETE, false, defaults, |_| Ok((edit, false)))
 }
 
-fn touch(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+fn parse_touch(
+    mut fields: JsonFields,
+    defaults: &Defaults<'_>,
+) -> Result<ParsedOperation, Problem> {
     let key = fields.key();
     let ttl = fields.parameter("ttl", &NEW_TTL);
     if ttl.is_none() {
@@ -120,10 +126,10 @@ fn touch(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperat
     }
 
     let edit = Edit::Touch { ttl: ttl.flatten() };
-    write(fields, key, &Method::PATCH, true, defaults, |_| Ok((edit, true)))
+    parse_write(fields, key, &Method::PATCH, true, defaults, |_| Ok((edit, true)))
 }
 
-fn add(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+fn parse_add(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
     let key = fields.key();
     let [amount, min, max] = ["add", "min", "max"].map(|name| fields.integer(name));
     let addition = parse_addition(amount.or(Some(1)), min, max).unwrap_or_else(|(name, reason)| {
@@ -131,30 +137,33 @@ fn add(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperatio
         None
     });
 
-    update(fields, key, defaults, |_| Ok(Update::Add(addition.unwrap_or(Addition::of(0)))))
+    parse_update(fields, key, defaults, |_| Ok(Update::Add(addition.unwrap_or(Addition::new(0)))))
 }
 
-fn merge(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+fn parse_merge_patch(
+    mut fields: JsonFields,
+    defaults: &Defaults<'_>,
+) -> Result<ParsedOperation, Problem> {
     let key = fields.key();
     let patch = fields.bytes("value", "value_base64").unwrap_or_default();
-    update(fields, key, defaults, |key| parse_merge(patch, key, defaults.bodies))
+    parse_update(fields, key, defaults, |key| parse_merge(patch, key, defaults.bodies))
 }
 
-fn update(
+fn parse_update(
     mut fields: JsonFields,
     key: Option<Result<Key, Problem>>,
     defaults: &Defaults<'_>,
     update: impl FnOnce(&Key) -> Result<Update, Problem>,
 ) -> Result<ParsedOperation, Problem> {
     let ttl = fields.parameter("ttl", &NEW_TTL);
-    write(fields, key, &Method::PATCH, true, defaults, |key| {
+    parse_write(fields, key, &Method::PATCH, true, defaults, |key| {
         Ok((Edit::Update { update: update(key)?, ttl: ttl.flatten() }, ttl.is_some()))
     })
 }
 
 /// Parses the fields that all writes have in common. If every field is valid, it calls `edit`,
 /// which returns the edit and whether the operation specifies a TTL.
-fn write(
+fn parse_write(
     mut fields: JsonFields,
     key: Option<Result<Key, Problem>>,
     method: &Method,
@@ -167,14 +176,15 @@ fn write(
     let requested_level =
         fields.parameter("consistency", if uses_register { &REGISTER_LEVEL } else { &LEVEL });
     let key = fields.finish(key)??;
-    let conditions = WriteConditions::of(&headers)?;
+    let conditions = WriteConditions::from_headers(&headers)?;
 
     // If the batch's level is `one` or `all`, it applies only to the operations that support it.
-    let default = defaults.level.filter(|level| !uses_register || level.suits_register());
+    let default =
+        defaults.level.filter(|level| !uses_register || level.supports_conditional_writes());
     let level = requested_level.or(default).unwrap_or_default();
 
     let (edit, has_ttl) = edit(&key)?;
-    let verb = Verb::Write(WriteKind::of(&edit));
+    let verb = Verb::Write(WriteKind::from_edit(&edit));
     let request = WriteRequest { key: key.clone(), conditions, method, edit, has_ttl };
     let write = request.into_write(defaults.ttls, level, defaults.deadline);
     Ok(ParsedOperation { key, verb, operation: BatchOperation::Write(write) })
@@ -207,7 +217,7 @@ impl JsonFields {
     }
 
     fn key(&mut self) -> Option<Result<Key, Problem>> {
-        self.bytes("key", "key_base64").map(key)
+        self.bytes("key", "key_base64").map(parse_key)
     }
 
     /// Converts the conditions to headers, so that they can be parsed like those of a standalone
@@ -339,7 +349,7 @@ mod tests {
 
     async fn of(value: Value, level: Option<Level>) -> Result<ParsedOperation, Problem> {
         let bodies = BodyBudget::new(&Options { value_bytes_max: 4, ..Options::default() });
-        ParsedOperation::of(
+        ParsedOperation::parse(
             value,
             &Defaults {
                 level,

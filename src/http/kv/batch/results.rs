@@ -9,13 +9,13 @@ use axum::http::StatusCode;
 use super::operation::{ParsedOperation, Verb};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::conditions::{ReadConditions, ReadDecision};
-use crate::http::response::failure::{FailedOperation, condition_failed, problem_of};
+use crate::http::response::failure::{FailedOperation, condition_failed, failure_problem};
 use crate::http::response::no_value;
 use crate::rest::records::{BatchBody, ReceiptBody, RecordBody, ResultBody};
 
 impl<'a> BatchBody<'a> {
     /// `node_results` must contain one result for each valid item, in the same order.
-    pub(super) fn of(
+    pub(super) fn from_results(
         items: &'a [Result<ParsedOperation, Problem>],
         node_results: &'a [Result<BatchResult, BatchError>],
     ) -> Self {
@@ -23,7 +23,7 @@ impl<'a> BatchBody<'a> {
         let result = |item: &'a Result<ParsedOperation, Problem>| match item {
             Err(problem) => ResultBody::from_problem(problem.clone(), None),
             Ok(item) => match node_results.next() {
-                Some(node_result) => ResultBody::of(item, node_result),
+                Some(node_result) => ResultBody::from_result(item, node_result),
                 None => ResultBody::from_problem(
                     Problem::new(Code::Internal, "the operation has no result"),
                     None,
@@ -43,13 +43,13 @@ impl<'a> BatchBody<'a> {
 }
 
 impl<'a> ResultBody<'a> {
-    fn of(item: &'a ParsedOperation, result: &'a Result<BatchResult, BatchError>) -> Self {
+    fn from_result(item: &'a ParsedOperation, result: &'a Result<BatchResult, BatchError>) -> Self {
         match (result, &item.verb) {
             (Ok(BatchResult::Found(found)), Verb::Get(conditions)) => {
                 Self::from_read(item, found, conditions)
             }
             (Ok(BatchResult::Wrote(receipt)), Verb::Write(kind)) => Self {
-                receipt: Some(ReceiptBody::of(&item.key, receipt, kind.message())),
+                receipt: Some(ReceiptBody::from_receipt(&item.key, receipt, kind.message())),
                 ..Self::from_status(kind.status(receipt), None)
             },
             (Ok(_), _) => Self::from_problem(
@@ -63,7 +63,7 @@ impl<'a> ResultBody<'a> {
                 )
             }
             (Err(BatchError::ResponseFull), _) => {
-                Self::from_problem(Problem::of(Code::BatchFull), None)
+                Self::from_problem(Problem::from_code(Code::BatchFull), None)
             }
             (Err(BatchError::DeadlinePassed), verb) => {
                 let problem = Problem::new(
@@ -71,15 +71,19 @@ impl<'a> ResultBody<'a> {
                     "the batch timed out before this operation started",
                 );
                 Self::from_problem(
-                    if verb.writes() { problem.with_outcome(Outcome::NotApplied) } else { problem },
+                    if verb.is_write() {
+                        problem.with_outcome(Outcome::NotApplied)
+                    } else {
+                        problem
+                    },
                     None,
                 )
             }
             (Err(BatchError::Failed(failure)), verb) => {
                 let operation =
-                    if verb.writes() { FailedOperation::Write } else { FailedOperation::Read };
+                    if verb.is_write() { FailedOperation::Write } else { FailedOperation::Read };
                 let version = failure.failed_condition.as_ref().and_then(|current| current.version);
-                Self::from_problem(problem_of(operation, failure.clone()), version)
+                Self::from_problem(failure_problem(operation, failure.clone()), version)
             }
         }
     }
@@ -107,7 +111,7 @@ impl<'a> ResultBody<'a> {
                 Self::from_status(StatusCode::NOT_MODIFIED, Some(record.version))
             }
             ReadDecision::Send => Self {
-                record: RecordBody::of(&item.key, record, found),
+                record: RecordBody::from_record(&item.key, record, found),
                 ..Self::from_status(StatusCode::OK, None)
             },
         }

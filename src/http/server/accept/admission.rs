@@ -44,11 +44,13 @@ impl Admission {
         address: IpAddr,
         close: CancellationToken,
     ) -> Option<ConnectionPermit> {
-        let client = Requester::at(address);
+        let client = Requester::from_address(address);
         let mut open = self.open.lock();
         let share = match self.limit.try_take(&client, 1) {
             Some(share) => share,
-            None if self.limit.has_headroom() && open.evict_idle() => self.limit.force(&client, 1),
+            None if self.limit.has_headroom() && open.evict_idle() => {
+                self.limit.force_take(&client, 1)
+            }
             None => return None,
         };
 

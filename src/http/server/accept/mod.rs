@@ -164,7 +164,7 @@ impl<H: Handler> Server<H> {
         Self {
             handler,
             stream_rules,
-            http: builder(tasks.clone(), options),
+            http: connection_builder(tasks.clone(), options),
             tasks,
             is_shutting_down: Arc::default(),
             draining: CancellationToken::new(),
@@ -416,7 +416,7 @@ fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
     false
 }
 
-fn builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks> {
+fn connection_builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks> {
     // Bodies pass through the same buffer, so it can reach its full size on every connection.
     let has_ample_memory = options.memory.connections == MemoryPlan::AMPLE.connections;
     let buffer_bytes = if has_ample_memory { HEAD_BUFFER_BYTES } else { HEAD_BUFFER_BYTES / 3 };

@@ -19,7 +19,7 @@ fn changes_request() -> impl Strategy<Value = ChangesRequest> {
 }
 
 fn page() -> impl Strategy<Value = ChangesPage> {
-    let change = (key(), record()).prop_map(|(key, record)| KeyChange::of(&key, &record));
+    let change = (key(), record()).prop_map(|(key, record)| KeyChange::from_record(&key, &record));
     (prop::collection::vec(change, 0..5), position(), any::<bool>())
         .prop_map(|(changes, at, more)| ChangesPage { changes, at, reaches: true, more })
 }

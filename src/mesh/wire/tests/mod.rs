@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::proto::{self, request};
 use super::replica::{self, LastTopology};
-use super::{CallMessage, header, read_header, read_reply};
+use super::{CallMessage, read_header, read_reply, write_header};
 
 pub(in crate::mesh) fn topology(members: u16) -> Topology {
     let member = |n: u16| Member {
@@ -233,14 +233,14 @@ proptest! {
     fn replica_messages_round_trip(
         id: u64, call in call(), results in prop::collection::vec(replica_result(), 1..4),
     ) {
-        let wire = round_trip(&replica::request(id, call.clone()));
+        let wire = round_trip(&replica::write_request(id, call.clone()));
         prop_assert_eq!(wire.id, id);
         prop_assert_eq!(replica::read_request(wire), Ok(call));
 
         let mut sender_cache = LastTopology::default();
         let mut receiver_cache = LastTopology::default();
         for (id, result) in (0..).zip(results) {
-            let wire = round_trip(&replica::reply(id, result.clone(), &mut sender_cache));
+            let wire = round_trip(&replica::write_reply(id, result.clone(), &mut sender_cache));
             prop_assert_eq!(wire.id, id);
             prop_assert_eq!(replica::read_reply(wire.reply, &mut receiver_cache), result);
         }
@@ -254,7 +254,7 @@ proptest! {
     ) {
         let cluster = cluster.map(|id| ClusterId(Uuid::from_u128(id)));
         let original = Header { cluster, node, instance, hlc: Hlc(hlc), wall_ms, mark, known_mark };
-        prop_assert_eq!(read_header(Some(round_trip(&header(&original, to)))), Ok((original, to)));
+        prop_assert_eq!(read_header(Some(round_trip(&write_header(&original, to)))), Ok((original, to)));
     }
 
     /// Any bytes decode to an error or a value, never to a panic.

@@ -104,7 +104,8 @@ fn verdict() -> impl Strategy<Value = Verdict> {
 }
 
 fn step() -> impl Strategy<Value = TraceStep> {
-    let kind = "send|reply|skip|silence|note|response".prop_map(|name| TraceStepKind::named(&name));
+    let kind =
+        "send|reply|skip|silence|note|response".prop_map(|name| TraceStepKind::from_name(&name));
     (any::<(u64, u16, Option<u16>)>(), kind, ".{0,9}", ".{0,9}").prop_map(
         |((at_us, node, peer), kind, label, detail)| {
             let node = NodeNum(node);

@@ -76,7 +76,11 @@ fn state(record: Option<Record>) -> Accepted {
 }
 
 fn encode_promise(promise: Promise) -> proto::Reply {
-    replica::reply(1, Ok(ReplicaReply::Promised(Box::new(promise))), &mut LastTopology::default())
+    replica::write_reply(
+        1,
+        Ok(ReplicaReply::Promised(Box::new(promise))),
+        &mut LastTopology::default(),
+    )
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn scan_request() -> impl Strategy<Value = ScanRequest> {
 
 fn page() -> impl Strategy<Value = ScanPage> {
     let copy = (record(), any::<bool>())
-        .prop_map(|(record, with_value)| RecordInfo::of(&record, with_value));
+        .prop_map(|(record, with_value)| RecordInfo::from_record(&record, with_value));
     let entries = prop::collection::btree_map(key(), (prop::option::of(copy), any::<bool>()), 0..5);
     (entries, any::<bool>(), slot_set()).prop_map(|(entries, more, doubtful)| {
         let entries: Vec<ScanEntry> = entries

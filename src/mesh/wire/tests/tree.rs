@@ -65,7 +65,7 @@ fn comparison() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
 }
 
 fn leaf_set() -> impl Strategy<Value = LeafSet> {
-    let some = prop::collection::vec(any::<u8>(), 0..9).prop_map(LeafSet::of);
+    let some = prop::collection::vec(any::<u8>(), 0..9).prop_map(LeafSet::from_positions);
     prop_oneof![some, Just(LeafSet::ALL)]
 }
 
@@ -361,8 +361,9 @@ fn round_in_sync_takes_at_most_400_bytes() {
         mark: Some(u32::MAX.into()),
         known_mark: Some(u32::MAX.into()),
     };
-    let wire_header =
-        |from: u16| Some(header(&header_of(from), Some(InstanceId(Uuid::from_u128(u128::MAX)))));
+    let wire_header = |from: u16| {
+        Some(write_header(&header_of(from), Some(InstanceId(Uuid::from_u128(u128::MAX)))))
+    };
 
     let round = |left_out: SlotSet| {
         let epoch = Epoch(1_000_000);

@@ -133,7 +133,7 @@ impl ConditionalWrites {
         self.metrics.forwarded.increment(1);
         let timeout_ms = proposer_timeout_ms(deadline);
         let recording =
-            trace::recorder().map(|recorder| (steps::forwarded(&recorder, to), recorder));
+            trace::recorder().map(|recorder| (steps::record_forward(&recorder, to), recorder));
         let request = PeerRequest::Propose {
             proposal: Box::new(proposal.clone()),
             timeout_ms,
@@ -148,7 +148,7 @@ impl ConditionalWrites {
             Err(_) => self.await_slow_proposer(to, proposal, deadline, may_retry, call).await,
         };
         if let Some((sent_us, recorder)) = recording {
-            steps::proposer_replied(&recorder, to, sent_us, &reply);
+            steps::record_proposer_reply(&recorder, to, sent_us, &reply);
         }
 
         match reply {
@@ -172,7 +172,7 @@ impl ConditionalWrites {
         may_retry: bool,
         mut call: impl Future<Output = Result<PeerReply, PeerError>> + Unpin,
     ) -> Result<PeerReply, PeerError> {
-        trace::note("probe", "the proposer is slow; checking whether it still responds");
+        trace::record_note("probe", "the proposer is slow; checking whether it still responds");
 
         let probe_timeout = self.parts.health.timeout(to).max(PROBE_TIMEOUT_MIN);
         loop {

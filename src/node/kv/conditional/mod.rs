@@ -87,7 +87,7 @@ impl ConditionalWrites {
     /// After [`FailureKind::TimedOut`], the outcome is unknown. Any other error means that nothing
     /// was written.
     pub async fn put(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
-        let is_delete = put.edit.deletes();
+        let is_delete = put.edit.is_delete();
         let started_at = self.coordinator.begin_operation();
 
         let backpressure = &self.coordinator.backpressure;
@@ -108,7 +108,7 @@ impl ConditionalWrites {
         let deadline = put.deadline;
         let (verdict, placement) = self.route_proposal(self.new_proposal(put), deadline).await?;
         self.metrics.record_verdict(&verdict);
-        steps::verdict(&verdict);
+        steps::record_verdict(&verdict);
         client_result(verdict, placement)
     }
 

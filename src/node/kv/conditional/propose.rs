@@ -7,7 +7,7 @@ use a3_ports::{CallKind, Refusal, ReplicaReply};
 use a3_protocol::quorum::WriteMachine;
 use a3_protocol::register::{ProposerMachine, ProposerStep, stub};
 use a3_protocol::topology::ring::{Placement, Ring};
-use a3_types::limits::{LAST_RESULTS, PROPOSALS_PER_BALLOT_MAX};
+use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, RECENT_RESULTS_MAX};
 use a3_types::{
     Ballot, Condition, Features, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, ReplyError,
     Verdict, Version,
@@ -186,10 +186,10 @@ impl ConditionalWrites {
         let (limit, retention_ms) = if topology.features >= Features::RESULTS_BY_TIME {
             (PROPOSALS_PER_BALLOT_MAX, Some(self.parts.options.results_kept.as_millis() as u64))
         } else {
-            (LAST_RESULTS, None)
+            (RECENT_RESULTS_MAX, None)
         };
 
-        let base_version = Version::base_of(topology.cluster_id);
+        let base_version = Version::base_for_cluster(topology.cluster_id);
         self.queue.next_batch(key, limit, |proposals| {
             let placement = Arc::clone(placement);
             ProposerMachine::new(placement, key.clone(), proposals, base_version, retention_ms)
@@ -226,7 +226,12 @@ impl ConditionalWrites {
     ) -> Result<Vec<Verdict>, Failure> {
         let mut step = self.start_ballot(batch, Hlc::ZERO).await?;
         loop {
-            steps::proposer(&self.coordinator, &batch.placement, &step, batch.round.is_some());
+            steps::record_proposer(
+                &self.coordinator,
+                &batch.placement,
+                &step,
+                batch.round.is_some(),
+            );
 
             let epoch = batch.ring.epoch();
             let deadline = batch.deadline;
@@ -351,7 +356,7 @@ impl ConditionalWrites {
     /// time left for another ballot.
     async fn back_off(&self, batch: &mut ActiveBatch<'_>) -> bool {
         batch.round = None;
-        let retries = batch.machine.lock().ballots().saturating_sub(1);
+        let retries = batch.machine.lock().ballot_count().saturating_sub(1);
 
         // A cached ballot may simply be stale, so its rejection is not a sign of contention.
         let is_outdated =
@@ -376,7 +381,7 @@ fn proves_chosen(verdict: &Verdict) -> bool {
 /// Returns the results of a batch that could not continue. An error makes the forwarding node try
 /// the next replica, so it is returned only for operations that cannot have written anything.
 fn results_after_failure(machine: &ProposerMachine, failure: &Failure) -> Vec<ProposalResult> {
-    let should_try_elsewhere = failure.kind == FailureKind::NotReady || machine.ballots() == 0;
+    let should_try_elsewhere = failure.kind == FailureKind::NotReady || machine.ballot_count() == 0;
 
     let mut results = Vec::new();
     for (index, verdict) in machine.give_up().into_iter().enumerate() {

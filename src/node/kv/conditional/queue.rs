@@ -201,7 +201,7 @@ impl QueueTicket<'_> {
         let now = Instant::now();
         let pause = (self.schedule_loser(now) - now).min(self.deadline.duration_since(now) / 2);
         if !pause.is_zero() {
-            trace::note(
+            trace::record_note(
                 "pause",
                 "many writes are competing for the key, so responses are staggered",
             );

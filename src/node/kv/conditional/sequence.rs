@@ -50,7 +50,7 @@ impl ConditionalWrites {
             self.metrics.record_verdict(&verdict);
             let result = client_result(verdict, Arc::clone(placement));
             self.coordinator.record_write(
-                put.edit.deletes(),
+                put.edit.is_delete(),
                 Level::Linearizable,
                 started_at,
                 &result,

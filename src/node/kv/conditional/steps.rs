@@ -9,7 +9,7 @@ use crate::kv::coordinator::Coordinator;
 use crate::trace::{self, Recorder};
 
 /// Records the state machine's next step.
-pub(super) fn proposer(
+pub(super) fn record_proposer(
     coordinator: &Coordinator,
     placement: &Placement,
     step: &ProposerStep,
@@ -25,7 +25,9 @@ pub(super) fn proposer(
         {
             coordinator.trace_majority("prepare", placement, &[]);
         }
-        ProposerStep::BackOff { .. } => trace::note("retry", "the proposer needs a higher ballot"),
+        ProposerStep::BackOff { .. } => {
+            trace::record_note("retry", "the proposer needs a higher ballot")
+        }
         ProposerStep::Wait
         | ProposerStep::Remember { .. }
         | ProposerStep::Write { .. }
@@ -33,7 +35,7 @@ pub(super) fn proposer(
     }
 }
 
-pub(super) fn verdict(verdict: &Verdict) {
+pub(super) fn record_verdict(verdict: &Verdict) {
     let Some(recorder) = trace::recorder() else { return };
     let detail = match verdict {
         Verdict::Applied { .. } => "the write is applied".into(),
@@ -49,18 +51,21 @@ pub(super) fn verdict(verdict: &Verdict) {
         Verdict::Unavailable { .. } => "no majority replied, and nothing was written".into(),
         Verdict::Unknown { .. } => String::from("unknown: the write may have been applied"),
     };
-    recorder.note("verdict", &detail);
+    recorder.record_note("verdict", &detail);
 }
 
 /// Records that a proposal is being forwarded, and returns the step's time in microseconds.
-pub(super) fn forwarded(recorder: &Recorder, to: NodeNum) -> u64 {
-    recorder.note("forward", &format!("{to} is the first reachable home replica, so it proposes"));
+pub(super) fn record_forward(recorder: &Recorder, to: NodeNum) -> u64 {
+    recorder.record_note(
+        "forward",
+        &format!("{to} is the first reachable home replica, so it proposes"),
+    );
     recorder.add(TraceStepKind::Send, to, "propose", "");
     recorder.elapsed_us()
 }
 
 /// Records a remote proposer's reply, along with the steps that it reported.
-pub(super) fn proposer_replied(
+pub(super) fn record_proposer_reply(
     recorder: &Recorder,
     from: NodeNum,
     sent_us: u64,

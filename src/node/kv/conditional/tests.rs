@@ -339,7 +339,7 @@ async fn idempotent_write_skips_a_silent_proposer_and_is_unknown_if_the_next_fai
             key: world.key.clone(),
             condition: absent(),
             edit: Edit::Write(NewContent::value("a")),
-            idempotency: Some(IdempotencyId::of(b"name", &[])),
+            idempotency: Some(IdempotencyId::from_request(b"name", &[])),
             deadline: Instant::now() + Duration::from_millis(900),
         };
 
@@ -409,7 +409,7 @@ async fn writes_and_reads_wait_for_overloaded_replicas() {
 #[tokio::test(start_paused = true)]
 async fn repeated_idempotent_write_is_applied_once() {
     let world = world(3);
-    let key = |request: &str| Some(IdempotencyId::of(b"once", &[request.as_bytes()]));
+    let key = |request: &str| Some(IdempotencyId::from_request(b"once", &[request.as_bytes()]));
     let first = world.put_with(1, Condition::default(), "a", key("a")).await.unwrap();
     world.put(2, if_match(first.version), "b").await.unwrap();
 

@@ -63,7 +63,7 @@ impl ActiveWrite {
             }
             _ => return SmallVec::new(),
         };
-        steps::count_write(&self.inbox, &self.machine, tag, reply);
+        steps::record_write_quorum(&self.inbox, &self.machine, tag, reply);
         requests
     }
 }

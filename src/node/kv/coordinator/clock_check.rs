@@ -77,7 +77,7 @@ impl Coordinator {
             // Give up if there would be no quorum even with all of the pending peers.
             let may_agree = |node| agrees(node) || pending.contains(&node);
             if let Some(failed) = self.predict_failure(placement, level, may_agree) {
-                let mut offsets = members(ring).filter_map(|node| clock.ahead_of_ms(node));
+                let mut offsets = member_numbers(ring).filter_map(|node| clock.ahead_of_ms(node));
                 if let Some(by_ms) = offsets.find(exceeds_skew) {
                     return skew_error(by_ms);
                 }
@@ -106,7 +106,7 @@ impl Coordinator {
 
     /// Returns the connected peers for which there is no clock sample.
     fn unsampled_peers(&self, ring: &Ring) -> Vec<NodeNum> {
-        members(ring)
+        member_numbers(ring)
             .filter(|node| *node != self.parts.me)
             .filter(|node| self.parts.health.reachability(*node) != Reachability::Disconnected)
             .filter(|node| self.parts.clock.ahead_of_ms(*node).is_none())
@@ -129,11 +129,11 @@ impl Coordinator {
                 Reachability::Disconnected
             }
         });
-        (machine.state() == WriteState::Failed).then(|| machine.failed())
+        (machine.state() == WriteState::Failed).then(|| machine.failures())
     }
 }
 
-fn members(ring: &Ring) -> impl Iterator<Item = NodeNum> + '_ {
+fn member_numbers(ring: &Ring) -> impl Iterator<Item = NodeNum> + '_ {
     ring.topology().members.iter().map(|member| member.node)
 }
 

@@ -363,9 +363,11 @@ impl Coordinator {
                     ImportState::Refused(refusal) => return Ok(ImportOutcome::Refused(refusal)),
                     ImportState::Differs => return Ok(ImportOutcome::Differs),
                     ImportState::Failed if machine.disks_full() => {
-                        return Err(failure(&machine, FailureKind::DiskFull));
+                        return Err(import_failure(&machine, FailureKind::DiskFull));
                     }
-                    ImportState::Failed => return Err(failure(&machine, FailureKind::Unavailable)),
+                    ImportState::Failed => {
+                        return Err(import_failure(&machine, FailureKind::Unavailable));
+                    }
                 }
 
                 requests = match in_flight.next_event(&inbox, deadline, &self.parts.health).await {
@@ -379,7 +381,9 @@ impl Coordinator {
                         machine.on_write(tag.from(), &reply, &reachability)
                     }
                     RequestEvent::Silence(silent) => machine.on_silence(&silent, &reachability),
-                    RequestEvent::Deadline => return Err(failure(&machine, FailureKind::TimedOut)),
+                    RequestEvent::Deadline => {
+                        return Err(import_failure(&machine, FailureKind::TimedOut));
+                    }
                 };
             };
 
@@ -413,12 +417,12 @@ fn has_value(record: &Record, value: &[u8]) -> bool {
     matches!(&record.content, Content::Value { bytes, .. } if bytes[..] == *value)
 }
 
-fn failure(machine: &ImportMachine, kind: FailureKind) -> Failure {
+fn import_failure(machine: &ImportMachine, kind: FailureKind) -> Failure {
     Failure::with_replies(
         kind,
         Level::Quorum,
         machine.placement(),
         machine.acked(),
-        machine.failed(),
+        machine.failures(),
     )
 }

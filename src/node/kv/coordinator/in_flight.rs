@@ -132,7 +132,9 @@ impl RequestsInFlight {
             }
             None if now >= deadline => {
                 if let Some(round) = inbox.round() {
-                    round.recorder().note("deadline", "the timeout of the request has passed");
+                    round
+                        .recorder()
+                        .record_note("deadline", "the timeout of the request has passed");
                 }
                 RequestEvent::Deadline
             }

@@ -54,7 +54,7 @@ impl ClientOperation {
 
 #[derive(Debug)]
 struct OperationMetrics {
-    seconds: Histogram,
+    duration_seconds: Histogram,
     failures: Counter,
 }
 
@@ -62,7 +62,8 @@ struct OperationMetrics {
 #[derive(Debug)]
 pub(super) struct Metrics {
     operations: Vec<OperationMetrics>,
-    /// How many operations have fallen into each [`latency::bucket`]. The counts are never reset.
+    /// How many operations have fallen into each [`latency::bucket_index`]. The counts are never
+    /// reset.
     latency_counts: [AtomicU64; latency::BUCKETS],
     outcomes: [Counter; 3],
     pub(super) restamps: Counter,
@@ -75,10 +76,10 @@ impl Metrics {
     pub(super) fn new() -> Self {
         let mut operations = Vec::new();
         for operation in ClientOperation::ALL {
-            for level in Level::EVERY {
+            for level in Level::VARIANTS {
                 let labels = [("operation", operation.as_str()), ("consistency", level.as_str())];
                 operations.push(OperationMetrics {
-                    seconds: metrics::histogram(OPERATION_SECONDS, &labels),
+                    duration_seconds: metrics::histogram(OPERATION_SECONDS, &labels),
                     failures: metrics::counter(OPERATION_FAILURES, &labels),
                 });
             }
@@ -104,13 +105,13 @@ impl Metrics {
         failed: bool,
     ) {
         // The list was built from the same two enums, so every pair has an entry.
-        let handles = &self.operations[operation as usize * Level::EVERY.len() + level as usize];
-        handles.seconds.record(elapsed.as_secs_f64());
+        let handles = &self.operations[operation as usize * Level::VARIANTS.len() + level as usize];
+        handles.duration_seconds.record(elapsed.as_secs_f64());
         if failed {
             handles.failures.increment(1);
         }
 
-        let bucket = latency::bucket(elapsed.as_micros() as u64);
+        let bucket = latency::bucket_index(elapsed.as_micros() as u64);
         self.latency_counts[bucket].fetch_add(1, Ordering::Relaxed);
     }
 

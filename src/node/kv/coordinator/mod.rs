@@ -80,7 +80,7 @@ impl Coordinator {
     }
 
     /// Returns how many client operations this node has begun since it started.
-    pub fn requests(&self) -> u64 {
+    pub fn request_count(&self) -> u64 {
         self.requests.load(Ordering::Relaxed)
     }
 

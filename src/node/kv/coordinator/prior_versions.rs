@@ -25,7 +25,7 @@ pub(super) struct PriorVersions {
 
 type PriorVersion = (Option<RecordSummary>, Floor);
 
-enum PriorReadEnd {
+enum PriorReadOutcome {
     Found(PriorVersions),
     /// A replica replied with a newer topology.
     NewerTopology(Arc<Topology>),
@@ -52,8 +52,8 @@ impl Coordinator {
             }
 
             match end? {
-                PriorReadEnd::Found(prior) => return Ok((ring, prior)),
-                PriorReadEnd::NewerTopology(topology) => {
+                PriorReadOutcome::Found(prior) => return Ok((ring, prior)),
+                PriorReadOutcome::NewerTopology(topology) => {
                     ring = self
                         .parts
                         .adopt_topology(topology, put.level, put.deadline)
@@ -64,7 +64,11 @@ impl Coordinator {
         }
     }
 
-    async fn read_versions_once(&self, ring: &Ring, put: &Put) -> Result<PriorReadEnd, Failure> {
+    async fn read_versions_once(
+        &self,
+        ring: &Ring,
+        put: &Put,
+    ) -> Result<PriorReadOutcome, Failure> {
         let placement = ring.placement(ring.token(&put.key).slot());
         let mut replies = Replies::<PriorVersion>::new(Arc::clone(placement));
         let to = replies.start(&self.reachability());
@@ -74,12 +78,12 @@ impl Coordinator {
         let mut round = self.broadcast(&to, ring.epoch(), &request, put.deadline);
 
         let failure = |replies: &Replies<PriorVersion>, kind| {
-            let (acked, failed) = replies.given_and_failed();
+            let (acked, failed) = replies.received_and_failed();
             Failure::with_replies(kind, put.level, placement, acked, failed).not_applied()
         };
         loop {
             match replies.state() {
-                QuorumState::Met => return Ok(PriorReadEnd::Found(merge_replies(&replies))),
+                QuorumState::Met => return Ok(PriorReadOutcome::Found(merge_replies(&replies))),
                 QuorumState::Failed => return Err(failure(&replies, FailureKind::Unavailable)),
                 QuorumState::Waiting => {}
             }
@@ -90,10 +94,10 @@ impl Coordinator {
             round.trace_count(from, &result, placement);
             let reply = match result {
                 Ok(ReplicaReply::WrongEpoch { topology }) => {
-                    return Ok(PriorReadEnd::NewerTopology(topology));
+                    return Ok(PriorReadOutcome::NewerTopology(topology));
                 }
                 Ok(ReplicaReply::Version { seen, floor }) => Reply::Given((seen, floor)),
-                other => Reply::failed(&other),
+                other => Reply::from_failure(&other),
             };
             replies.on_reply(from, reply);
         }
@@ -102,7 +106,7 @@ impl Coordinator {
 
 fn merge_replies(replies: &Replies<PriorVersion>) -> PriorVersions {
     let mut prior = PriorVersions::default();
-    for (_, (summary, floor)) in replies.given() {
+    for (_, (summary, floor)) in replies.received() {
         prior.newest = prior.newest.max(floor.version);
         if let Some(summary) = summary {
             prior.newest = prior.newest.max(summary.version);

@@ -42,7 +42,7 @@ impl Coordinator {
 
             // Without jitter, the probes could keep missing the stalls of a peer that stalls
             // periodically.
-            let next_tick = Instant::now() + self.parts.jittered(PROBE_INTERVAL);
+            let next_tick = Instant::now() + self.parts.with_jitter(PROBE_INTERVAL);
             loop {
                 tokio::select! {
                     biased;

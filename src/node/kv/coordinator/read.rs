@@ -36,7 +36,7 @@ struct ActiveRead {
 }
 
 /// Why the driver stopped waiting for a read's replies.
-enum ReadEnd {
+enum ReadOutcome {
     State(QuorumState),
     TimedOut,
     /// A replica replied with a newer topology.
@@ -79,8 +79,8 @@ impl Coordinator {
 
             match self.drive_read(&mut read, requests).await {
                 // This process was suspended, and needs fresh replies to learn the current time.
-                ReadEnd::State(QuorumState::Met) if self.needs_peer_clocks(&read) => {}
-                ReadEnd::State(QuorumState::Met) => {
+                ReadOutcome::State(QuorumState::Met) if self.needs_peer_clocks(&read) => {}
+                ReadOutcome::State(QuorumState::Met) => {
                     match self.repair_and_finish(read, &ring).await {
                         Ok(found) => {
                             if get.purpose == ReadPurpose::Range {
@@ -95,11 +95,11 @@ impl Coordinator {
                         Err(failure) => return Err(failure),
                     }
                 }
-                ReadEnd::NewerTopology(topology) => {
+                ReadOutcome::NewerTopology(topology) => {
                     ring = self.parts.adopt_topology(topology, get.level, get.deadline).await?
                 }
-                ReadEnd::State(_) => return Err(read_failure(&read, FailureKind::Unavailable)),
-                ReadEnd::TimedOut => return Err(read_failure(&read, FailureKind::TimedOut)),
+                ReadOutcome::State(_) => return Err(read_failure(&read, FailureKind::Unavailable)),
+                ReadOutcome::TimedOut => return Err(read_failure(&read, FailureKind::TimedOut)),
             }
         }
     }
@@ -135,7 +135,7 @@ impl Coordinator {
         &self,
         read: &mut ActiveRead,
         requests: SmallVec<[ReadToSend; 4]>,
-    ) -> ReadEnd {
+    ) -> ReadOutcome {
         self.trace_read(&read.inbox, &read.machine, &requests);
         let mut in_flight = RequestsInFlight::default();
         self.send_reads(read, &mut in_flight, requests);
@@ -145,23 +145,23 @@ impl Coordinator {
         loop {
             match read.machine.state() {
                 QuorumState::Waiting => {}
-                state => return ReadEnd::State(state),
+                state => return ReadOutcome::State(state),
             }
 
             let requests = match in_flight.next_event(&read.inbox, read.deadline, health).await {
                 RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
-                    return ReadEnd::NewerTopology(topology);
+                    return ReadOutcome::NewerTopology(topology);
                 }
                 RequestEvent::Reply(tag, reply) => {
                     let requests = read.machine.on_reply(tag.from(), reply, &reachability);
-                    steps::count_read(&read.inbox, &read.machine, tag);
+                    steps::record_read_quorum(&read.inbox, &read.machine, tag);
                     requests
                 }
                 RequestEvent::Silence(silent) => read.machine.on_silence(&silent, &reachability),
                 RequestEvent::Deadline if read.machine.on_deadline() == QuorumState::Met => {
-                    return ReadEnd::State(QuorumState::Met);
+                    return ReadOutcome::State(QuorumState::Met);
                 }
-                RequestEvent::Deadline => return ReadEnd::TimedOut,
+                RequestEvent::Deadline => return ReadOutcome::TimedOut,
             };
             self.send_reads(read, &mut in_flight, requests);
         }
@@ -227,11 +227,11 @@ impl Coordinator {
             if read.machine.needs_repair() {
                 self.metrics.read_repairs.increment(1);
             }
-            steps::write_back(&read.inbox, &read.machine, record);
+            steps::record_write_back(&read.inbox, &read.machine, record);
 
             // The replicas returned the value, so none of them is known to have its tombstone.
             let up_to_date =
-                if tombstone.is_some() { SmallVec::new() } else { read.machine.up_to_date() };
+                if tombstone.is_some() { SmallVec::new() } else { read.machine.up_to_date_nodes() };
             let level = match read.machine.level() {
                 Level::Quorum => Level::Quorum,
                 _ => Level::Linearizable,
@@ -267,5 +267,5 @@ impl Coordinator {
 fn read_failure(read: &ActiveRead, kind: FailureKind) -> Failure {
     let machine = &read.machine;
     let acked = machine.copies().into_iter().map(|(node, _)| node).collect();
-    Failure::with_replies(kind, machine.level(), machine.placement(), acked, machine.failed())
+    Failure::with_replies(kind, machine.level(), machine.placement(), acked, machine.failures())
 }

@@ -19,7 +19,7 @@ impl Coordinator {
     /// Records the start of a round that is sent to `to` and needs a majority of home replicas.
     pub(crate) fn trace_majority(&self, label: &str, placement: &Placement, to: &[NodeNum]) {
         let Some(recorder) = trace::recorder() else { return };
-        recorder.note(label, &describe_quorum(placement, Level::Linearizable));
+        recorder.record_note(label, &describe_quorum(placement, Level::Linearizable));
         self.trace_skipped(&recorder, placement, to, &[]);
     }
 
@@ -31,7 +31,9 @@ impl Coordinator {
     ) {
         let Some(round) = inbox.round() else { return };
         let to: Vec<NodeNum> = requests.iter().map(|outgoing| outgoing.to).collect();
-        round.recorder().note("read", &describe_quorum(machine.placement(), machine.level()));
+        round
+            .recorder()
+            .record_note("read", &describe_quorum(machine.placement(), machine.level()));
         self.trace_skipped(round.recorder(), machine.placement(), &to, &[]);
     }
 
@@ -48,7 +50,9 @@ impl Coordinator {
         let to: Vec<NodeNum> = requests.iter().map(recipient).collect();
         let up_to_date: Vec<NodeNum> = machine.acked().collect();
 
-        round.recorder().note("write", &describe_quorum(machine.placement(), machine.level()));
+        round
+            .recorder()
+            .record_note("write", &describe_quorum(machine.placement(), machine.level()));
         self.trace_skipped(round.recorder(), machine.placement(), &to, &up_to_date);
     }
 
@@ -78,7 +82,7 @@ impl Coordinator {
 }
 
 /// Records whether a reply counts, after the state machine has seen it.
-pub(super) fn count_read(inbox: &ReplyInbox, machine: &ReadMachine, tag: RequestTag) {
+pub(super) fn record_read_quorum(inbox: &ReplyInbox, machine: &ReadMachine, tag: RequestTag) {
     let Some(round) = inbox.round() else { return };
     let copies = machine.copies();
     if copies.iter().any(|(node, _)| *node == tag.from()) {
@@ -90,7 +94,7 @@ pub(super) fn count_read(inbox: &ReplyInbox, machine: &ReadMachine, tag: Request
 }
 
 /// Records whether a reply of the current round counts, after the state machine has seen it.
-pub(super) fn count_write(
+pub(super) fn record_write_quorum(
     inbox: &ReplyInbox,
     machine: &WriteMachine,
     tag: RequestTag,
@@ -116,12 +120,12 @@ pub(super) fn count_write(
 }
 
 /// Records why a read has to write `record` back before it returns.
-pub(super) fn write_back(inbox: &ReplyInbox, machine: &ReadMachine, record: &Record) {
+pub(super) fn record_write_back(inbox: &ReplyInbox, machine: &ReadMachine, record: &Record) {
     let Some(round) = inbox.round() else { return };
     if machine.record().is_none_or(|found| found.version != record.version) {
         round
             .recorder()
-            .note("expiry", "the value has expired; writing its tombstone to a majority");
+            .record_note("expiry", "the value has expired; writing its tombstone to a majority");
         return;
     }
 
@@ -134,15 +138,16 @@ pub(super) fn write_back(inbox: &ReplyInbox, machine: &ReadMachine, record: &Rec
 
     let stale_nodes = if older.is_empty() { "a home replica" } else { &older };
     let detail = format!("the newest version is on {newest}, but not on {stale_nodes}");
-    round.recorder().note("read repair", &detail);
+    round.recorder().record_note("read repair", &detail);
 }
 
 /// Records that a write is being retried with a new timestamp.
-pub(super) fn restamp(inbox: &ReplyInbox) {
+pub(super) fn record_restamp(inbox: &ReplyInbox) {
     if let Some(round) = inbox.round() {
-        round
-            .recorder()
-            .note("restamp", "a replica has a newer version; retrying with a later timestamp");
+        round.recorder().record_note(
+            "restamp",
+            "a replica has a newer version; retrying with a later timestamp",
+        );
     }
 }
 

@@ -29,7 +29,7 @@ use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::{self, debug_log};
 
 /// Why the driver stopped waiting for a write's replies.
-enum WriteEnd {
+enum WriteOutcome {
     State(WriteState),
     TimedOut,
     /// A replica replied with a newer topology.
@@ -142,44 +142,44 @@ impl Coordinator {
         &self,
         write: &mut ActiveWrite,
         mut ring: Arc<Ring>,
-        mut end: WriteEnd,
+        mut end: WriteOutcome,
     ) -> Result<Receipt, Failure> {
         let level = write.machine.level();
         let mut permit = None;
         loop {
             match end {
-                WriteEnd::State(WriteState::Met) => return Ok(receipt(write, level)),
+                WriteOutcome::State(WriteState::Met) => return Ok(build_receipt(write, level)),
                 // The topology has changed, so the key may have different replicas now.
-                WriteEnd::NewerTopology(topology) => {
+                WriteOutcome::NewerTopology(topology) => {
                     let old_ring = ring;
                     ring = self
                         .parts
                         .adopt_topology(topology, level, write.deadline)
                         .await
-                        .map_err(|failure| self.failure(write, failure.kind))?;
+                        .map_err(|failure| self.write_failure(write, failure.kind))?;
                     end = self.resend_to_new_replicas(write, &old_ring, &ring).await;
                 }
                 // A replica has a newer version. Retry once, with a timestamp above it.
-                WriteEnd::State(WriteState::Restamp { above }) => {
+                WriteOutcome::State(WriteState::Restamp { above }) => {
                     self.metrics.restamps.increment(1);
-                    steps::restamp(&write.inbox);
+                    steps::record_restamp(&write.inbox);
                     let issued = self.parts.new_version(&ring, above, write.deadline).await;
-                    let version = issued.map_err(|kind| self.failure(write, kind))?;
+                    let version = issued.map_err(|kind| self.write_failure(write, kind))?;
 
                     write.record = write.record.with_version(&write.key, version);
                     write.round += 1;
                     let requests = write.machine.restart(version, &self.reachability());
                     end = self.drive(write, requests).await;
                 }
-                WriteEnd::State(_) if should_retry_after_overload(write) => {
+                WriteOutcome::State(_) if should_retry_after_overload(write) => {
                     if !self.backpressure.wait(&mut permit, write.deadline).await {
                         return Err(self.fail_write(write, false));
                     }
-                    let requests = write.machine.ask_overloaded_again();
+                    let requests = write.machine.retry_overloaded();
                     end = self.drive(write, requests).await;
                 }
-                WriteEnd::State(_) => return Err(self.fail_write(write, false)),
-                WriteEnd::TimedOut => return Err(self.fail_write(write, true)),
+                WriteOutcome::State(_) => return Err(self.fail_write(write, false)),
+                WriteOutcome::TimedOut => return Err(self.fail_write(write, true)),
             }
         }
     }
@@ -190,7 +190,7 @@ impl Coordinator {
         write: &mut ActiveWrite,
         old_ring: &Ring,
         ring: &Ring,
-    ) -> WriteEnd {
+    ) -> WriteOutcome {
         write.epoch = ring.epoch();
         write.round += 1;
 
@@ -232,13 +232,13 @@ impl Coordinator {
 
         let requests = write.machine.start(&self.reachability());
         match self.drive(&mut write, requests).await {
-            WriteEnd::State(WriteState::Met) => Ok(write.machine.acked().collect()),
-            WriteEnd::TimedOut => Err(self.failure(&write, FailureKind::TimedOut)),
-            WriteEnd::State(_) => Err(self.failure(&write, FailureKind::Unavailable)),
-            WriteEnd::NewerTopology(topology) => {
+            WriteOutcome::State(WriteState::Met) => Ok(write.machine.acked().collect()),
+            WriteOutcome::TimedOut => Err(self.write_failure(&write, FailureKind::TimedOut)),
+            WriteOutcome::State(_) => Err(self.write_failure(&write, FailureKind::Unavailable)),
+            WriteOutcome::NewerTopology(topology) => {
                 // The caller will retry under the newer topology.
                 self.parts.adopt_topology(topology, write.machine.level(), deadline).await?;
-                Err(self.failure(&write, FailureKind::Unavailable))
+                Err(self.write_failure(&write, FailureKind::Unavailable))
             }
         }
     }
@@ -248,7 +248,7 @@ impl Coordinator {
         &self,
         write: &mut ActiveWrite,
         requests: SmallVec<[WriteToSend; 4]>,
-    ) -> WriteEnd {
+    ) -> WriteOutcome {
         self.trace_write(&write.inbox, &write.machine, &requests);
         let mut in_flight = RequestsInFlight::default();
         self.send_write(write, &mut in_flight, requests);
@@ -258,16 +258,16 @@ impl Coordinator {
         loop {
             match write.machine.state() {
                 WriteState::Waiting => {}
-                state => return WriteEnd::State(state),
+                state => return WriteOutcome::State(state),
             }
 
             let requests = match in_flight.next_event(&write.inbox, write.deadline, health).await {
                 RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
-                    return WriteEnd::NewerTopology(topology);
+                    return WriteOutcome::NewerTopology(topology);
                 }
                 RequestEvent::Reply(tag, reply) => write.on_reply(tag, &reply, &reachability),
                 RequestEvent::Silence(silent) => write.machine.on_silence(&silent, &reachability),
-                RequestEvent::Deadline => return WriteEnd::TimedOut,
+                RequestEvent::Deadline => return WriteOutcome::TimedOut,
             };
             self.send_write(write, &mut in_flight, requests);
         }
@@ -311,7 +311,7 @@ impl Coordinator {
             FailureKind::Unavailable
         };
 
-        let mut failure = self.failure(write, kind);
+        let mut failure = self.write_failure(write, kind);
         for (_, reason) in &mut failure.failed {
             if timed_out && *reason == ReplyError::NoReply {
                 *reason = ReplyError::Peer(PeerError::TimedOut);
@@ -320,7 +320,7 @@ impl Coordinator {
         failure
     }
 
-    fn failure(&self, write: &ActiveWrite, kind: FailureKind) -> Failure {
+    fn write_failure(&self, write: &ActiveWrite, kind: FailureKind) -> Failure {
         let machine = &write.machine;
         let outcome = if machine.majority_acked() {
             Outcome::Applied
@@ -331,7 +331,7 @@ impl Coordinator {
         };
 
         let acked = machine.acked().collect();
-        let failed = machine.failed();
+        let failed = machine.failures();
         Failure {
             outcome: Some(outcome),
             ..Failure::with_replies(kind, machine.level(), machine.placement(), acked, failed)
@@ -347,7 +347,7 @@ fn should_retry_after_overload(write: &ActiveWrite) -> bool {
         && write.machine.failed_only_from_overload()
 }
 
-fn receipt(write: &ActiveWrite, level: Level) -> Receipt {
+fn build_receipt(write: &ActiveWrite, level: Level) -> Receipt {
     let machine = &write.machine;
     Receipt {
         value: None,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use a3_ports::{Refusal, log};
 use a3_protocol::peers::median_clock::MedianTime;
 use a3_protocol::quorum::ImportVerdict;
-use a3_protocol::replica::too_far_ahead;
+use a3_protocol::replica::is_too_far_ahead;
 use a3_types::{ClusterId, Condition, Content, Edit, EntityTags, Hlc, Key, Level, Record, Ttl};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -175,7 +175,7 @@ impl Node {
                 new_content(content.clone(), *expires_at_ms, now).map(new_write)
             }
             ImportEntry::Exact { content, .. } if options.restamp => {
-                restamped(content.clone(), now).map(new_write)
+                restamp_content(content.clone(), now).map(new_write)
             }
             ImportEntry::Exact { version, written, content } => {
                 if options.is_admin {
@@ -210,7 +210,8 @@ impl Node {
 
         let clock = &self.parts.clock;
         let timestamp = version.hlc.max(*written);
-        let ahead_ms = too_far_ahead(timestamp, clock.conservative_now_ms(), CLOCK_TOLERANCE_MS)?;
+        let ahead_ms =
+            is_too_far_ahead(timestamp, clock.conservative_now_ms(), CLOCK_TOLERANCE_MS)?;
         (timestamp > clock.last()).then_some(LineRefusal::NeedsAdmin { ahead_ms })
     }
 
@@ -223,9 +224,9 @@ impl Node {
         }
 
         if let Some(ahead_ms) =
-            too_far_ahead(timestamp, reading.latest.ms(), self.parts.clock.skew_max_ms())
+            is_too_far_ahead(timestamp, reading.latest.ms(), self.parts.clock.skew_max_ms())
         {
-            let founded_s = self.cluster_id().map_or(0, ClusterId::founded_s);
+            let founded_s = self.cluster_id().map_or(0, ClusterId::created_at_s);
             if !may_follow(timestamp, founded_s, reading.middle.later) {
                 return Err(LineResult::Refused(LineRefusal::Ahead { ahead_ms }));
             }
@@ -253,9 +254,9 @@ fn latest_write_time(record: &Record) -> Hlc {
 }
 
 /// Converts a record's content into a new write that expires at the same time.
-fn restamped(content: Content, now: MedianTime) -> Result<NewContent, LineResult> {
+fn restamp_content(content: Content, now: MedianTime) -> Result<NewContent, LineResult> {
     let expires_at_ms = content.expires_at_ms();
-    new_content(NewContent::of(content, None), expires_at_ms, now)
+    new_content(NewContent::from_content(content, None), expires_at_ms, now)
 }
 
 /// Converts the expiry time of a new record into a `ttl`.
@@ -332,8 +333,8 @@ mod tests {
 
         let content =
             |expires_at_ms| Content::Value { bytes: "v".into(), content_type: None, expires_at_ms };
-        assert_eq!(restamped(content(Some(99)), at(100)), Err(LineResult::Expired));
-        assert_eq!(restamped(Content::Tombstone, at(100)), Ok(NewContent::Tombstone));
+        assert_eq!(restamp_content(content(Some(99)), at(100)), Err(LineResult::Expired));
+        assert_eq!(restamp_content(Content::Tombstone, at(100)), Ok(NewContent::Tombstone));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use a3_ports::metrics::{self, Counter};
 use a3_ports::{
     Deliveries, Delivery, Refusal, ReplicaReply, ReplicaRequest, Submission, Submissions,
 };
-use a3_protocol::replica::too_far_ahead;
+use a3_protocol::replica::is_too_far_ahead;
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::VALUE_BYTES_CEILING;
 use a3_types::{Content, Hlc, Key, NodeNum, Record, Token};
@@ -247,7 +247,7 @@ impl RequestValidator<'_> {
 
     /// Rejects a timestamp that is far in the future, because no later write could supersede it.
     fn check_timestamp(&self, timestamp: Hlc) -> Result<Hlc, Refusal> {
-        match too_far_ahead(timestamp, self.latest_ms, self.replica.parts.clock.skew_max_ms()) {
+        match is_too_far_ahead(timestamp, self.latest_ms, self.replica.parts.clock.skew_max_ms()) {
             None => Ok(timestamp),
             Some(ahead_ms) => {
                 self.replica.timestamps_rejected.increment(1);

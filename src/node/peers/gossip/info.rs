@@ -136,14 +136,14 @@ impl Gossip {
     }
 
     pub(super) async fn pull_loop(&self) {
-        let mut next_exchange = Instant::now() + self.parts.jittered(EXCHANGE_INTERVAL);
+        let mut next_exchange = Instant::now() + self.parts.with_jitter(EXCHANGE_INTERVAL);
         loop {
             tokio::select! {
                 biased;
                 () = self.pull_queued.notified() => self.drain_pull_queue().await,
                 () = sleep_until(next_exchange) => {
                     self.pull_from_random_peer().await;
-                    next_exchange = Instant::now() + self.parts.jittered(EXCHANGE_INTERVAL);
+                    next_exchange = Instant::now() + self.parts.with_jitter(EXCHANGE_INTERVAL);
                 }
             }
         }
@@ -181,7 +181,7 @@ impl Gossip {
     }
 
     fn live_peers(&self) -> Vec<NodeNum> {
-        let entries = self.parts.directory.all().into_iter();
+        let entries = self.parts.directory.entries().into_iter();
         entries
             .filter(|(node, entry)| {
                 *node != self.identity.node && entry.liveness == Liveness::Alive

@@ -58,7 +58,7 @@ metrics::table! {
 /// Builds this node's current info with the given version. Must not block or call into [`Gossip`].
 pub type OwnInfo = Box<dyn Fn(InfoVersion) -> NodeInfo + Send + Sync>;
 
-struct Machine {
+struct GossipState {
     membership: Membership,
     timers: BTreeMap<(Instant, u64), Timer>,
     /// Breaks ties between timers that are due at the same instant.
@@ -69,7 +69,7 @@ struct Machine {
     unseen_members: BTreeMap<NodeNum, Instant>,
 }
 
-impl Machine {
+impl GossipState {
     fn schedule(&mut self, deadline: Instant, timer: Timer) {
         self.timer_count += 1;
         self.timers.insert((deadline, self.timer_count), timer);
@@ -91,7 +91,7 @@ pub struct Gossip {
     parts: NodeParts,
     identity: Identity,
     own_info: OwnInfo,
-    machine: Mutex<Machine>,
+    machine: Mutex<GossipState>,
     published_info: Mutex<Option<info::PublishedInfo>>,
     /// Whether any member's address has changed since we last saved the addresses.
     addresses_changed: AtomicBool,
@@ -133,7 +133,7 @@ impl Gossip {
             identity,
             parts: parts.clone(),
             own_info,
-            machine: Mutex::new(Machine {
+            machine: Mutex::new(GossipState {
                 membership,
                 timers: BTreeMap::new(),
                 timer_count: 0,
@@ -400,7 +400,7 @@ impl Gossip {
                 if now >= next_announcement || self.is_isolated() {
                     self.announce();
                     self.check_unlisted_instance();
-                    next_announcement = now + self.parts.jittered(self.announce_interval());
+                    next_announcement = now + self.parts.with_jitter(self.announce_interval());
                 }
                 self.save_addresses().await;
             }

@@ -125,14 +125,14 @@ impl AntiEntropy {
         let mut returns = self.parts.health.follow_recoveries();
         let mut handled_returns = returns.get();
         let interval = self.parts.options.anti_entropy_interval;
-        let mut next = Instant::now() + self.parts.jittered(interval);
+        let mut next = Instant::now() + self.parts.with_jitter(interval);
 
         loop {
             tokio::select! {
                 biased;
                 () = sleep_until(next) => {
                     self.run_rounds(|peer| peer > self.parts.me).await;
-                    next = Instant::now() + self.parts.jittered(interval);
+                    next = Instant::now() + self.parts.with_jitter(interval);
                 }
                 () = returns.changed() => {
                     sleep(self.peer_return_delay()).await;
@@ -149,7 +149,7 @@ impl AntiEntropy {
     /// Runs one round with each reachable partner that matches `include`.
     async fn run_rounds(&self, include: impl Fn(NodeNum) -> bool) {
         let Some(ring) = self.parts.routing.ring() else { return };
-        for peer in self.partners(&ring).into_iter().filter(|peer| include(*peer)) {
+        for peer in self.repair_peers(&ring).into_iter().filter(|peer| include(*peer)) {
             if self.check_ready(peer).is_ok() {
                 // `repair` already logs and counts failures, and the next round will try again.
                 let _ = self.repair(peer, &[], false, &OperationProgress::default()).await;
@@ -174,7 +174,7 @@ impl AntiEntropy {
     }
 
     /// Returns the members that share a slot with this node, in order.
-    pub(crate) fn partners(&self, ring: &Ring) -> Vec<NodeNum> {
+    pub(crate) fn repair_peers(&self, ring: &Ring) -> Vec<NodeNum> {
         let others =
             ring.topology().members.iter().map(|m| m.node).filter(|node| *node != self.parts.me);
         others
@@ -244,7 +244,7 @@ impl AntiEntropy {
     async fn run_exclusive(&self, task: &RoundTask<'_>) -> Result<PairConvergence, RoundError> {
         let _guard = self.repair_lock.lock().await;
         self.check_ready(task.peer)?;
-        self.round(task).await
+        self.run_round(task).await
     }
 
     /// Compares this node with `peer`, without repairing anything. If `peer` is this node, the
@@ -270,7 +270,7 @@ impl AntiEntropy {
             let defaults = RoundTask::new(peer, progress);
             let task =
                 RoundTask { depth, repair: false, include_unhashed: true, chunks, ..defaults };
-            self.round(&task).await
+            self.run_round(&task).await
         };
         progress.unless_aborted(comparison).await.unwrap_or(Err(RoundError::Aborted))
     }
@@ -293,7 +293,7 @@ impl AntiEntropy {
         let scrubs = stream::iter(members).map(|node| self.fetch_last_scrub(node));
         let scrubs = scrubs.buffered(CONCURRENT_PAIRS).collect().await;
 
-        let results = stream::iter(pairs(&ring)).map(|(one, other)| async move {
+        let results = stream::iter(replica_pairs(&ring)).map(|(one, other)| async move {
             (one, other, self.compare_pair(one, other, depth).await)
         });
         let mut results = std::pin::pin!(results.buffered(CONCURRENT_PAIRS));
@@ -384,7 +384,7 @@ impl KeyBudget {
 }
 
 /// Returns the pairs of members that share slots, each once, in order.
-fn pairs(ring: &Ring) -> Vec<(NodeNum, NodeNum)> {
+fn replica_pairs(ring: &Ring) -> Vec<(NodeNum, NodeNum)> {
     let nodes = || ring.topology().members.iter().map(|member| member.node);
     let mut pairs = Vec::new();
     for one in nodes() {

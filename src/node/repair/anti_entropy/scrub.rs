@@ -142,7 +142,7 @@ impl AntiEntropy {
 
     /// Reads a slot, and checks its rows against their checksums and the stored leaf hashes.
     async fn find_damage(&self, ring: &Ring, slot: Slot) -> Result<DamagedRows, StoreError> {
-        let leaves: Vec<Leaf> = Span::of_slot(slot).leaves().collect();
+        let leaves: Vec<Leaf> = Span::from_slot(slot).leaves().collect();
         let before = self.parts.store.leaf_sums(slot);
         if before.is_none() {
             // The hashes are still being computed, or computing them failed and needs a retry.
@@ -151,7 +151,7 @@ impl AntiEntropy {
         let contents = self.parts.store.leaf_contents(slot, leaves.clone()).await?;
         let after = self.parts.store.leaf_sums(slot);
 
-        let mut damage = DamagedRows::of(ring, slot, &contents);
+        let mut damage = DamagedRows::new(ring, slot, &contents);
         let Some((before, after)) = before.zip(after) else { return Ok(damage) };
 
         for ((leaf, hash_before), hash_after) in leaves.into_iter().zip(before).zip(after) {
@@ -166,10 +166,10 @@ impl AntiEntropy {
 
     /// Restores damaged rows from the other home replicas, and deletes those that none of them has.
     async fn repair_damage(&self, ring: &Ring, slot: Slot, damage: DamagedRows) {
-        let leaves: Vec<Span> = damage.leaves.iter().copied().map(Span::of_leaf).collect();
+        let leaves: Vec<Span> = damage.leaves.iter().copied().map(Span::from_leaf).collect();
         let mut all_replied = true;
         let newest = NewestRecords::default();
-        for (slot, leaves) in hashtree::by_slot(&leaves) {
+        for (slot, leaves) in hashtree::group_by_slot(&leaves) {
             all_replied &= self.exchange_with_all(ring, slot, &leaves, &newest).await;
         }
 
@@ -249,7 +249,7 @@ impl AntiEntropy {
             return;
         }
 
-        let partners = self.partners(&ring);
+        let partners = self.repair_peers(&ring);
         for peer in &partners {
             if !self.parts.health.is_reachable(*peer)
                 || self.repair(*peer, &[], true, &OperationProgress::default()).await.is_err()
@@ -293,14 +293,14 @@ impl AntiEntropy {
 
 impl DamagedRows {
     /// Collects the damage that is evident from the rows alone, without the stored hashes.
-    fn of(ring: &Ring, slot: Slot, contents: &LeafContents) -> Self {
+    fn new(ring: &Ring, slot: Slot, contents: &LeafContents) -> Self {
         let mut leaves: BTreeSet<Leaf> =
-            contents.damaged.iter().map(|key| Leaf::of(ring.token(key))).collect();
+            contents.damaged.iter().map(|key| Leaf::from_token(ring.token(key))).collect();
         if !contents.strays.is_empty() {
             // If a stray row's key is corrupt, the row may have come from any leaf in the slot.
-            leaves.extend(Span::of_slot(slot).leaves());
+            leaves.extend(Span::from_slot(slot).leaves());
         }
-        leaves.extend(contents.suspects().map(|key| Leaf::of(ring.token(&key))));
+        leaves.extend(contents.suspects().map(|key| Leaf::from_token(ring.token(&key))));
 
         let damaged =
             contents.damaged.iter().map(|key| (i64::from(slot.0), key.as_bytes().to_vec()));

@@ -32,7 +32,7 @@ impl AntiEntropy {
             return Ok(PeerReply::WrongEpoch { epoch: ring.epoch() });
         }
 
-        let tree = HashTreeSnapshot::of(&*self.parts.store);
+        let tree = HashTreeSnapshot::from_store(&*self.parts.store);
         let shared = hashtree::shared_slots(&ring, self.parts.me, from);
         let requested = || shared.iter().filter(|slot| !left_out.contains(*slot));
         let hashed: SlotSet = requested().filter(|slot| tree.slot(*slot).is_some()).collect();

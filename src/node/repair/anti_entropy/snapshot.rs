@@ -11,7 +11,7 @@ pub(super) struct HashTreeSnapshot<'a> {
 }
 
 impl<'a> HashTreeSnapshot<'a> {
-    pub(super) fn of(store: &'a dyn Store) -> Self {
+    pub(super) fn from_store(store: &'a dyn Store) -> Self {
         Self { store, slots: store.slot_sums() }
     }
 }

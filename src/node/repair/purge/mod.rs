@@ -122,7 +122,7 @@ impl Purge {
             } else {
                 self.attempt_interval()
             };
-            let next_attempt = Instant::now() + self.parts.jittered(interval);
+            let next_attempt = Instant::now() + self.parts.with_jitter(interval);
             tokio::select! {
                 biased;
                 () = sleep_until(next_attempt) => {}

@@ -73,7 +73,7 @@ impl RollbackDetector {
         let Some(to) = to else { return (None, None) };
         let marks = self.marks.lock();
         let may_send = self.may_send_marks.load(Ordering::Acquire) && marks.is_compared(to);
-        (may_send.then(|| self.parts.store.mark()), Some(marks.remembered(to)))
+        (may_send.then(|| self.parts.store.mark()), Some(marks.remembered_mark(to)))
     }
 
     /// Checks the marks in an incoming header. Call this before processing the message.

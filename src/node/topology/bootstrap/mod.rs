@@ -207,7 +207,7 @@ impl Bootstrap {
 
     /// Builds the first topology of a new cluster, whose versions will start above `now_ms`.
     fn new_cluster(&self, founders: &[Announcement], now_ms: u64) -> Topology {
-        let id = ClusterId::founded(self.parts.entropy.uuid(), self.parts.clock.wall_ms());
+        let id = ClusterId::generate(self.parts.entropy.uuid(), self.parts.clock.wall_ms());
         let mut topology = bootstrap::first_topology(founders, id);
         // This cluster may replace a lost one, whose ETags and fencing tokens clients still hold.
         topology.record_loss(Slot::all().collect(), Hlc::from_ms(now_ms));

@@ -91,7 +91,7 @@ impl Bootstrap {
             .map_err(PeerError::Refused)?;
 
         if accepted.as_ref() != Some(&proposal) {
-            self.parts.store.save_proposal(proposal.clone()).await.map_err(refused)?;
+            self.parts.store.save_proposal(proposal.clone()).await.map_err(refusal_error)?;
             self.state.lock().accepted = Some(proposal);
         }
         Ok(PeerReply::Done)
@@ -117,7 +117,7 @@ impl Bootstrap {
             ));
         }
 
-        self.commit(committed).await.map_err(refused)?;
+        self.commit(committed).await.map_err(refusal_error)?;
         Ok(PeerReply::Done)
     }
 
@@ -142,6 +142,6 @@ impl Bootstrap {
     }
 }
 
-fn refused(error: impl std::fmt::Display) -> PeerError {
+fn refusal_error(error: impl std::fmt::Display) -> PeerError {
     PeerError::Refused(error.to_string())
 }

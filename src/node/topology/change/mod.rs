@@ -195,7 +195,7 @@ impl ChangeDriver {
         let ring = self.changing_ring()?;
         let reports = self.collect_reports(&ring).await;
         let dead = |node| self.is_dead(&ring, node);
-        progress::view(ring.topology(), reports, dead)
+        progress::change_view(ring.topology(), reports, dead)
     }
 
     /// Starts a topology change, which then continues in the background.
@@ -212,7 +212,8 @@ impl ChangeDriver {
             .decide(|topology| self.next_topology(topology, &request, &states))
             .await?;
         let topology = decided.ok_or(ChangeFailure::Undecided)?;
-        progress::view(&topology, Vec::new(), |_| false).ok_or(ChangeFailure::NoPendingChange)
+        progress::change_view(&topology, Vec::new(), |_| false)
+            .ok_or(ChangeFailure::NoPendingChange)
     }
 
     /// Returns the topology that starts the change. A member that is down is removed without its
@@ -233,7 +234,7 @@ impl ChangeDriver {
             _ => change::begin(topology, request)?,
         };
 
-        let slots = self.cost(topology, &next, states).stopped_slots;
+        let slots = self.change_cost(topology, &next, states).stopped_slots;
         if slots == 0 {
             return Ok(next);
         }
@@ -252,16 +253,21 @@ impl ChangeDriver {
         Err(InvalidChange::StopsSlots { slots, down: format_nodes(&unhealthy) })
     }
 
-    fn cost(&self, before: &Topology, during: &Topology, states: &MemberStates) -> ChangeCost {
+    fn change_cost(
+        &self,
+        before: &Topology,
+        during: &Topology,
+        states: &MemberStates,
+    ) -> ChangeCost {
         let ring = |topology: &Topology| Ring::new(Arc::new(topology.clone()));
-        ChangeCost::of(&ring(before), &ring(during), |node| self.ability(node, states))
+        ChangeCost::compute(&ring(before), &ring(during), |node| self.ability(node, states))
     }
 
     fn ability(&self, node: NodeNum, states: &MemberStates) -> Ability {
         if states.down.contains(&node) || states.not_ready.contains(&node) {
             return Ability::Nothing;
         }
-        Ability::of(node, &self.parts.health.view())
+        Ability::for_node(node, &self.parts.health.view())
     }
 
     /// Finds the members that a change cannot rely on. Busy nodes often suspect each other for a
@@ -309,7 +315,8 @@ impl ChangeDriver {
         };
         self.consensus.decide(step).await?.ok_or(ChangeFailure::Undecided)?;
 
-        progress::view(ring.topology(), Vec::new(), |_| false).ok_or(ChangeFailure::NoPendingChange)
+        progress::change_view(ring.topology(), Vec::new(), |_| false)
+            .ok_or(ChangeFailure::NoPendingChange)
     }
 }
 

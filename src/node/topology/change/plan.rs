@@ -39,8 +39,8 @@ impl ChangeDriver {
             rf: (before.rf, after.rf),
             bytes: transfer.parts.iter().map(|part| bytes(&part.gained)).collect(),
             transfer,
-            spread: Spread::of(&after),
-            waits_for: self.cost(before, &after, &states).waits_for.into_iter().collect(),
+            spread: Spread::from_topology(&after),
+            waits_for: self.change_cost(before, &after, &states).waits_for.into_iter().collect(),
             not_ready: states.not_ready,
         })
     }

@@ -53,7 +53,7 @@ pub(super) fn blocking_reason(
 }
 
 /// Summarizes the pending change for operators, or returns `None` if there is none.
-pub(super) fn view(
+pub(super) fn change_view(
     topology: &Topology,
     reports: Vec<(NodeNum, CatchUpReport)>,
     is_dead: impl Fn(NodeNum) -> bool,
@@ -159,7 +159,7 @@ mod tests {
         let reports =
             vec![(NodeNum(1), status(256, 256, true, 0)), (NodeNum(2), no_report("lost", false))];
 
-        let view = view(&rf_change, reports, |_| false).unwrap();
+        let view = change_view(&rf_change, reports, |_| false).unwrap();
         assert_eq!((view.slots, view.members.len(), view.members[0].done), (256, 2, 256));
         assert_eq!(view.waiting_for, [(NodeNum(2), "lost".to_owned())]);
 
@@ -170,6 +170,6 @@ mod tests {
             "the number of its slots is known"
         );
 
-        assert_eq!(super::view(&topology(1, 3, 2), Vec::new(), |_| false), None);
+        assert_eq!(change_view(&topology(1, 3, 2), Vec::new(), |_| false), None);
     }
 }

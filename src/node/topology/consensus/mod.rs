@@ -205,7 +205,7 @@ impl TopologyConsensus {
     /// Fetches the topology from a member that reports a higher epoch, preferring live members.
     async fn fetch_newer_topology(&self) {
         let ours = self.parts.routing.epoch();
-        let members = self.parts.directory.all().into_iter();
+        let members = self.parts.directory.entries().into_iter();
         let ahead =
             members.filter(|(_, e)| e.info.as_deref().is_some_and(|info| info.epoch > ours));
         let (live, silent): (Vec<_>, Vec<_>) =

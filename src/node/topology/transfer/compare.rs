@@ -10,7 +10,7 @@ use a3_types::{Digest, Epoch, Floor, HashSum, Key, Leaf, LeafSet, NodeNum, Slot,
 use tokio::time::{Instant, sleep};
 
 use super::existing_rows::ExistingRows;
-use super::{FetchError, REQUEST_TIMEOUT, SlotTransfer, protocol_error, refused};
+use super::{FetchError, REQUEST_TIMEOUT, SlotTransfer, protocol_error, refusal_error};
 
 /// How long to wait for a slot's hashes, which the store computes after startup.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -128,8 +128,10 @@ impl SlotTransfer {
         slot: Slot,
         existing: &mut ExistingRows,
     ) -> Result<(), StoreError> {
-        let leaves =
-            existing.differing.values().fold(LeafSet::ALL, |all, differing| all.and(differing));
+        let leaves = existing
+            .differing
+            .values()
+            .fold(LeafSet::ALL, |all, differing| all.intersection(differing));
         existing.dropped = Some((leaves, existing.floor));
         self.drop_leaves(ring, slot, leaves, existing).await
     }
@@ -161,7 +163,8 @@ impl SlotTransfer {
             return Ok(());
         }
 
-        let contents = self.parts.store.leaf_contents(slot, leaves.of_slot(slot).collect()).await?;
+        let contents =
+            self.parts.store.leaf_contents(slot, leaves.leaves_in_slot(slot).collect()).await?;
         let keys = contents.intact.into_iter().map(|(_, key)| (ring.token(&key), key));
         let keys: Vec<(Token, Key)> =
             keys.filter(|(token, _)| !existing.received_tokens.contains(token)).collect();
@@ -203,7 +206,9 @@ impl SlotTransfer {
                 let matches =
                     sums.iter().zip(digests).map(|(ours, theirs)| ours.digest() == *theirs);
                 let leaves = (0..=u8::MAX).zip(matches);
-                LeafSet::of(leaves.filter(|(_, is_equal)| !is_equal).map(|(index, _)| index))
+                LeafSet::from_positions(
+                    leaves.filter(|(_, is_equal)| !is_equal).map(|(index, _)| index),
+                )
             }
             None => LeafSet::ALL,
         };
@@ -211,9 +216,11 @@ impl SlotTransfer {
         // Read the floor after the hashes, so that it accounts for every tombstone already purged
         // from them.
         let slots: SlotSet = std::iter::once(slot).collect();
-        let surveys = self.parts.store.survey(slots).await.map_err(|e| refused(e.to_string()))?;
-        let survey =
-            surveys.first().ok_or_else(|| refused("the slot's purge floor is unknown".into()))?;
+        let surveys =
+            self.parts.store.survey(slots).await.map_err(|e| refusal_error(e.to_string()))?;
+        let survey = surveys
+            .first()
+            .ok_or_else(|| refusal_error("the slot's purge floor is unknown".into()))?;
         Ok(PeerReply::SlotCompared { differing, floor: survey.floor })
     }
 }

@@ -91,7 +91,7 @@ impl ExistingRows {
     /// Records which leaves we request from a source. The rest match that source, and so cannot
     /// contain purged rows.
     pub(super) fn on_request(&mut self, leaves: &LeafSet) {
-        self.requested_from_all = self.requested_from_all.and(leaves);
+        self.requested_from_all = self.requested_from_all.intersection(leaves);
     }
 
     pub(super) fn on_received(&mut self, entries: &[(Token, SlotEntry)]) {
@@ -105,7 +105,7 @@ impl ExistingRows {
     /// have dropped rows.
     pub(super) fn leaves_to_fetch(&self, source: NodeNum) -> LeafSet {
         let dropped = self.dropped.map_or(LeafSet::NONE, |(leaves, _)| leaves);
-        self.differing.get(&source).map_or(LeafSet::ALL, |differing| differing.or(&dropped))
+        self.differing.get(&source).map_or(LeafSet::ALL, |differing| differing.union(&dropped))
     }
 
     pub(super) fn raise_floor(&mut self, floor: &Floor) {

@@ -529,6 +529,6 @@ fn protocol_error(message: &str) -> FetchError {
     FetchError::Peer(PeerError::Protocol(message.to_owned()))
 }
 
-fn refused(reason: String) -> PeerError {
+fn refusal_error(reason: String) -> PeerError {
     PeerError::Refused(reason)
 }

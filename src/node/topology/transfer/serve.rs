@@ -8,7 +8,7 @@ use a3_types::limits::RESULTS_PAGE_MAX;
 use a3_types::{CatchUpStatus, Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
 use tokio::time::Instant;
 
-use super::{SlotTransfer, refused};
+use super::{SlotTransfer, refusal_error};
 
 impl SlotTransfer {
     /// Reports this member's progress in the pending change.
@@ -16,12 +16,13 @@ impl SlotTransfer {
     /// # Errors
     /// Returns `Refused` if this member has no topology or is being rebuilt.
     pub(crate) async fn handle_catch_up(&self, epoch: Epoch) -> Result<PeerReply, PeerError> {
-        let ring = self.parts.routing.ring().ok_or_else(|| refused("it has no topology".into()))?;
+        let ring =
+            self.parts.routing.ring().ok_or_else(|| refusal_error("it has no topology".into()))?;
         if ring.epoch() != epoch {
             return Ok(PeerReply::WrongEpoch { epoch: ring.epoch() });
         }
         if self.parts.routing.is_rebuilding() {
-            return Err(refused("it is being rebuilt itself".into()));
+            return Err(refusal_error("it is being rebuilt itself".into()));
         }
 
         let is_leaving = ring.topology().leaving_member() == Some(self.parts.me);
@@ -68,8 +69,12 @@ impl SlotTransfer {
             self.flush_older_epochs(&ring).await?;
         }
 
-        let page =
-            self.parts.store.slot_page(slot, after).await.map_err(|e| refused(e.to_string()))?;
+        let page = self
+            .parts
+            .store
+            .slot_page(slot, after)
+            .await
+            .map_err(|e| refusal_error(e.to_string()))?;
         let mut entries = page.entries;
         if leaves != LeafSet::ALL {
             for (key, record, _) in &mut entries {
@@ -81,7 +86,8 @@ impl SlotTransfer {
         }
 
         self.metrics.sent.increment(entries.len() as u64);
-        let has_results = page.next.is_none() && !self.results(slot, None, 1).await?.is_empty();
+        let has_results =
+            page.next.is_none() && !self.results_page(slot, None, 1).await?.is_empty();
         Ok(PeerReply::SlotPage { entries, floor: page.floor, next: page.next, has_results })
     }
 
@@ -96,18 +102,18 @@ impl SlotTransfer {
         after: Option<ResultId>,
     ) -> Result<PeerReply, PeerError> {
         match self.check_source(epoch, slot)? {
-            Ok(_) => self.results(slot, after, RESULTS_PAGE_MAX).await.map(PeerReply::Results),
+            Ok(_) => self.results_page(slot, after, RESULTS_PAGE_MAX).await.map(PeerReply::Results),
             Err(wrong_epoch) => Ok(wrong_epoch),
         }
     }
 
-    async fn results(
+    async fn results_page(
         &self,
         slot: Slot,
         after: Option<ResultId>,
         limit: usize,
     ) -> Result<Vec<StoredResult>, PeerError> {
-        self.parts.store.results(slot, after, limit).await.map_err(|e| refused(e.to_string()))
+        self.parts.store.results(slot, after, limit).await.map_err(|e| refusal_error(e.to_string()))
     }
 
     /// Checks that this node can be a source for `slot`, and returns the ring. If `epoch` is not
@@ -117,19 +123,22 @@ impl SlotTransfer {
         epoch: Epoch,
         slot: Slot,
     ) -> Result<Result<Arc<Ring>, PeerReply>, PeerError> {
-        let ring = self.parts.routing.ring().ok_or_else(|| refused("it has no topology".into()))?;
+        let ring =
+            self.parts.routing.ring().ok_or_else(|| refusal_error("it has no topology".into()))?;
         if ring.epoch() != epoch {
             return Ok(Err(PeerReply::WrongEpoch { epoch: ring.epoch() }));
         }
 
         if self.parts.routing.is_rebuilding() {
-            return Err(refused("it is being rebuilt itself".into()));
+            return Err(refusal_error("it is being rebuilt itself".into()));
         }
         if !ring.placement(slot).is_home(self.parts.me) {
-            return Err(refused("it is not a replica of that slot".into()));
+            return Err(refusal_error("it is not a replica of that slot".into()));
         }
         if self.parts.missed_slots(ring.topology()).contains(slot) {
-            return Err(refused("it has missed a purge and is fetching that slot itself".into()));
+            return Err(refusal_error(
+                "it has missed a purge and is fetching that slot itself".into(),
+            ));
         }
         Ok(Ok(ring))
     }
@@ -139,6 +148,6 @@ impl SlotTransfer {
     pub(super) async fn flush_older_epochs(&self, ring: &Ring) -> Result<(), PeerError> {
         (self.drain_older_epochs)();
         let topology = Arc::clone(ring.topology());
-        self.parts.store.save_topology(topology).await.map_err(|e| refused(e.to_string()))
+        self.parts.store.save_topology(topology).await.map_err(|e| refusal_error(e.to_string()))
     }
 }

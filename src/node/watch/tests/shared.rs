@@ -11,8 +11,9 @@ pub(super) async fn shared_watches(
 ) -> Vec<ActiveWatch> {
     let mut watches = Vec::new();
     for prefix in prefixes {
-        watches
-            .push(cluster.at(ONE).begin(CLIENT, Bytes::from(*prefix), None, soon()).await.unwrap());
+        watches.push(
+            cluster.at(ONE).start_watch(CLIENT, Bytes::from(*prefix), None, soon()).await.unwrap(),
+        );
     }
     assert!(join_all(watches.iter_mut().map(drain)).await.iter().all(Vec::is_empty));
     watches
@@ -64,8 +65,11 @@ async fn resumed_watch_moves_to_the_feed_under_writes_with_each_change_once() {
         };
         let resumed = async {
             sleep(SECOND).await;
-            let mut watch =
-                cluster.at(ONE).begin(CLIENT, Bytes::new(), Some(&cursor), soon()).await.unwrap();
+            let mut watch = cluster
+                .at(ONE)
+                .start_watch(CLIENT, Bytes::new(), Some(&cursor), soon())
+                .await
+                .unwrap();
             let reported = drain(&mut watch).await;
             assert_eq!(own_readers(&cluster), 0);
             reported

@@ -15,7 +15,7 @@ async fn unread_resumed_watches_neither_starve_other_clients_nor_miss_changes() 
     }
 
     let begin = |client, cursor, seconds| {
-        cluster.at(ONE).begin(client, Bytes::new(), cursor, Instant::now() + SECOND * seconds)
+        cluster.at(ONE).start_watch(client, Bytes::new(), cursor, Instant::now() + SECOND * seconds)
     };
     let greedy = (0..100).map(|number| begin(["a", "b"][number % 2], Some(&*cursor), 60));
     let others = async {

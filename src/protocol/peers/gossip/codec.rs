@@ -64,7 +64,7 @@ struct InfoTable {
 #[derive(Default)]
 pub(super) struct ReceivedInfo {
     /// Info versions that are newer than any seen before.
-    pub(super) news: Vec<InfoVersion>,
+    pub(super) new_versions: Vec<InfoVersion>,
     /// Whether a packet reported the state of any member, apart from its sender.
     pub(super) has_member_updates: bool,
 }
@@ -119,7 +119,7 @@ impl InfoTable {
             && known.is_none_or(|k| version.newer_than(k))
         {
             self.infos.insert(version.instance, version);
-            self.received.news.push(version);
+            self.received.new_versions.push(version);
         }
     }
 

@@ -109,7 +109,7 @@ impl Membership {
     pub fn new(me: GossipId, interval: Duration, members: usize, seed: u64) -> Self {
         let codec = GossipCodec::new(me.clone());
         let random = FocaRng(SmallRng::seed_from_u64(seed));
-        let foca = Foca::new(me, config(interval, members), random, codec.clone());
+        let foca = Foca::new(me, foca_config(interval, members), random, codec.clone());
         Self { foca, codec, interval, member_states: BTreeMap::new(), suspects: Vec::new() }
     }
 
@@ -125,7 +125,7 @@ impl Membership {
     /// Sets the expected number of members. News is repeated more often if there are more members.
     pub fn expect_members(&mut self, members: usize) {
         // This cannot fail, because `foca` allows the affected settings to change at runtime.
-        self.foca.set_config(config(self.interval, members)).ok();
+        self.foca.set_config(foca_config(self.interval, members)).ok();
     }
 
     /// Sets the version of this node's info, which all subsequent packets carry.
@@ -207,7 +207,7 @@ impl Membership {
         let mut effects =
             Effects { timers: out.timers, renewed: out.renewed, rejected, ..Effects::default() };
         let received = self.codec.take_received();
-        effects.news = received.news;
+        effects.news = received.new_versions;
 
         // Look for members whose state has changed. Most packets bring no news, and skip this.
         if out.notified || received.has_member_updates || !self.suspects.is_empty() {
@@ -259,7 +259,7 @@ impl Membership {
 /// Configures `foca`. Regardless of cluster size, a crashed member is first probed after about one
 /// interval, and within five in 99% of cases. It is declared down three intervals after that probe
 /// fails.
-fn config(interval: Duration, members: usize) -> Config {
+fn foca_config(interval: Duration, members: usize) -> Config {
     let doublings = usize::BITS - members.max(2).leading_zeros();
     Config {
         probe_period: interval,

@@ -177,7 +177,7 @@ impl ImportMachine {
     /// Sends the record to all connected home replicas.
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
         self.homes
-            .ask_home_replicas(reachability)
+            .send_to_home_replicas(reachability)
             .into_iter()
             .map(|to| WriteToSend::Write { to })
             .collect()
@@ -191,7 +191,7 @@ impl ImportMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.homes.on_reply(from, self.classify(reply));
-        self.ask_fallbacks(reachability)
+        self.send_to_fallbacks(reachability)
     }
 
     fn classify(&self, result: &ReplicaResult) -> Reply<ImportReply> {
@@ -207,7 +207,7 @@ impl ImportMachine {
             }
             Ok(ReplicaReply::Superseded { .. }) => ImportReply::Superseded,
             Ok(ReplicaReply::BelowFloor { .. }) => ImportReply::BelowFloor,
-            other => return Reply::failed(other),
+            other => return Reply::from_failure(other),
         };
         Reply::Given(reply)
     }
@@ -229,7 +229,7 @@ impl ImportMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.hints.on_reply(from, target, true, reply);
-        self.ask_fallbacks(reachability)
+        self.send_to_fallbacks(reachability)
     }
 
     /// Handles home replicas that have timed out.
@@ -239,7 +239,7 @@ impl ImportMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.homes.on_silence(|node| silent.contains(&node));
-        self.ask_fallbacks(reachability)
+        self.send_to_fallbacks(reachability)
     }
 
     pub fn state(&self) -> ImportState {
@@ -254,7 +254,8 @@ impl ImportMachine {
 
         // Without a majority of the home replicas, hints may still complete the quorum.
         let home_has_record = |node| self.homes.get(node).is_some_and(has_record);
-        let hints = |set: &WriteSet| self.hints.disks(set, |hint| hint.is_stored, home_has_record);
+        let hints =
+            |set: &WriteSet| self.hints.count_holders(set, |hint| hint.is_stored, home_has_record);
         if self.may_send_hints() && self.homes.meets_with(Level::Quorum, has_record, hints) {
             return ImportState::Decided(self.stored_or_unchanged());
         }
@@ -312,7 +313,7 @@ impl ImportMachine {
     }
 
     fn any(&self, reply: ImportReply) -> bool {
-        self.homes.given().any(|(_, given)| *given == reply)
+        self.homes.received().any(|(_, given)| *given == reply)
     }
 
     pub fn placement(&self) -> &Placement {
@@ -325,8 +326,8 @@ impl ImportMachine {
     }
 
     /// Returns each home replica that lacks the record, and why.
-    pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
-        self.homes.failed(|_, reply| reply.error())
+    pub fn failures(&self) -> Vec<(NodeNum, ReplyError)> {
+        self.homes.failures(|_, reply| reply.error())
     }
 
     /// Whether all failures so far were caused by full disks.
@@ -345,7 +346,10 @@ impl ImportMachine {
 
     /// Sends hints for unresponsive home replicas, if the remaining ones are too few for a
     /// majority.
-    fn ask_fallbacks(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
+    fn send_to_fallbacks(
+        &mut self,
+        reachability: ReachabilityOf<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
         let expects_majority =
             self.homes.meets(Level::Quorum, |reply| has_record(reply) || *reply == Reply::Pending);

@@ -15,7 +15,7 @@ fn imported_record() -> Record {
 }
 
 fn same() -> ReplicaResult {
-    let by = a3_types::RecordSummary::of(&imported_record(), a3_types::Hlc::ZERO);
+    let by = a3_types::RecordSummary::from_record(&imported_record(), a3_types::Hlc::ZERO);
     Ok(ReplicaReply::Superseded { by })
 }
 
@@ -115,8 +115,10 @@ fn replies_determine_the_import_verdict() {
 
 #[test]
 fn import_reports_different_content_under_the_same_version() {
-    let summary =
-        a3_types::RecordSummary::of(&record(version(5, 1), Some("w")), a3_types::Hlc::ZERO);
+    let summary = a3_types::RecordSummary::from_record(
+        &record(version(5, 1), Some("w")),
+        a3_types::Hlc::ZERO,
+    );
     // The other content stays, or the record replaced it.
     for other in [Ok(ReplicaReply::Superseded { by: summary }), stored(Some(summary))] {
         assert_eq!(state_after(&[other.clone(), other.clone()]), ImportState::Differs);
@@ -148,7 +150,9 @@ fn import_reports_different_content_under_the_same_version() {
         machine.start(&all_up);
         machine.on_write(
             n(1),
-            &Ok(ReplicaReply::Superseded { by: a3_types::RecordSummary::of(by, later.written) }),
+            &Ok(ReplicaReply::Superseded {
+                by: a3_types::RecordSummary::from_record(by, later.written),
+            }),
             &all_up,
         );
         machine.state()
@@ -218,7 +222,7 @@ fn permanent_rejection_by_a_majority_ends_the_import() {
     assert!(machine.disks_full());
     assert!(machine.has_stored());
     assert_eq!(
-        (machine.state(), machine.acked(), machine.failed().len()),
+        (machine.state(), machine.acked(), machine.failures().len()),
         (ImportState::Failed, vec![n(2)], 1)
     );
 }

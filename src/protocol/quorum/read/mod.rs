@@ -61,7 +61,7 @@ pub struct ReadMachine {
     record: Option<Record>,
     /// A cached record from an earlier read. It is used only if a replica confirms that it is
     /// current.
-    known: Option<Box<Record>>,
+    cached_record: Option<Box<Record>>,
     /// The node whose full record we have requested, because it reported a newer version.
     fetching_from: Option<NodeNum>,
     /// Every home replica is asked, because the client wants to see all copies.
@@ -79,7 +79,7 @@ impl ReadMachine {
             candidates: SmallVec::new(),
             unreachable: SmallVec::new(),
             record: None,
-            known: None,
+            cached_record: None,
             fetching_from: None,
             wants_all_copies,
             purged_up_to: Version::default(),
@@ -88,7 +88,7 @@ impl ReadMachine {
 
     /// Supplies a cached record, which the replicas can confirm instead of sending it again.
     pub fn with_cached_record(self, record: Option<Record>) -> Self {
-        Self { known: record.map(Box::new), ..self }
+        Self { cached_record: record.map(Box::new), ..self }
     }
 
     pub fn level(&self) -> Level {
@@ -117,7 +117,7 @@ impl ReadMachine {
             }
         }
 
-        let requests = self.ask_more(reachability);
+        let requests = self.query_more_replicas(reachability);
         if self.state() == QuorumState::Failed {
             // Too few nodes are reachable for the consistency level, so send nothing.
             self.replies.cancel();
@@ -148,17 +148,18 @@ impl ReadMachine {
         // Note which version the node has, and keep the newest full record.
         let seen = match result {
             Ok(ReplicaReply::Record { record, .. }) => {
-                let seen = record.as_ref().map(|r| RecordSummary::of(r, self.now));
+                let seen = record.as_ref().map(|r| RecordSummary::from_record(r, self.now));
                 self.keep_if_newest(record);
                 Reply::Given(seen)
             }
             Ok(ReplicaReply::Version { seen, .. }) => {
                 let order = seen.as_ref().map(RecordSummary::order);
-                let confirmed = self.known.as_deref().filter(|known| Some(known.order()) == order);
+                let confirmed =
+                    self.cached_record.as_deref().filter(|known| Some(known.order()) == order);
                 self.keep_if_newest(confirmed.cloned());
                 Reply::Given(seen)
             }
-            other => Reply::failed(&other),
+            other => Reply::from_failure(&other),
         };
 
         // A fallback without a hint knows nothing about the key, so it cannot answer alone.
@@ -201,11 +202,11 @@ impl ReadMachine {
         let waits_for_copy =
             self.wants_all_copies && self.replies.any(|reply| *reply == Reply::Pending);
         let is_given = |reply: &Reply<_>| matches!(reply, Reply::Given(_));
-        let may_be_met = if waits_for_copy || !self.is_enough(is_given, 0) {
+        let may_be_met = if waits_for_copy || !self.has_enough_replies(is_given, 0) {
             // There are too few replies so far. A pending one from either write set may still help,
             // because it may bring a newer topology.
             let pending = self.replies.iter().filter(|(_, reply)| reply.is_open()).count();
-            self.is_enough(is_given, pending)
+            self.has_enough_replies(is_given, pending)
         } else if !self.has_result() {
             // No record was found, and only a home replica can confirm that there is none.
             self.replies.iter().any(|(n, reply)| reply.is_open() && self.placement().is_home(n))
@@ -242,11 +243,11 @@ impl ReadMachine {
             reply => *reply == Reply::Failed(ReplyError::Refused(Refusal::Damaged)),
         };
         // If only fallbacks have the newest record, the home replicas need it, too.
-        self.replies.iter().any(differs) || self.up_to_date().is_empty()
+        self.replies.iter().any(differs) || self.up_to_date_nodes().is_empty()
     }
 
     /// Returns the home replicas that have the newest record.
-    pub fn up_to_date(&self) -> SmallVec<[NodeNum; 4]> {
+    pub fn up_to_date_nodes(&self) -> SmallVec<[NodeNum; 4]> {
         let Some(newest) = self.record.as_ref().map(Record::order) else { return SmallVec::new() };
         self.holders_of(newest).filter(|node| self.placement().is_home(*node)).collect()
     }
@@ -260,13 +261,15 @@ impl ReadMachine {
     /// Returns the nodes whose replies count, with their copies.
     pub fn copies(&self) -> Vec<(NodeNum, Option<RecordSummary>)> {
         let has_result = self.has_result();
-        let copies =
-            self.replies.given().filter(|(node, _)| has_result || self.placement().is_home(*node));
+        let copies = self
+            .replies
+            .received()
+            .filter(|(node, _)| has_result || self.placement().is_home(*node));
         copies.map(|(node, seen)| (node, *seen)).collect()
     }
 
     /// Returns the nodes that gave no usable reply, each with the reason.
-    pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
+    pub fn failures(&self) -> Vec<(NodeNum, ReplyError)> {
         let has_result = self.has_result();
         let no_hint = |node, _: &_| {
             (!has_result && !self.placement().is_home(node)).then_some(ReplyError::NoHint)
@@ -275,7 +278,7 @@ impl ReadMachine {
         let unreachable = self
             .uncontacted(&self.unreachable)
             .map(|node| (node, ReplyError::Peer(PeerError::Unreachable)));
-        self.replies.failed(no_hint).into_iter().chain(unreachable).collect()
+        self.replies.failures(no_hint).into_iter().chain(unreachable).collect()
     }
 
     // ----------------------------------------------------------------------------------- internals
@@ -295,7 +298,7 @@ impl ReadMachine {
 
     /// Whether the consistency level would be met by the replies that satisfy `counts` plus `extra`
     /// more. Fallbacks may stand in for missing home replicas.
-    fn is_enough(
+    fn has_enough_replies(
         &self,
         counts: impl Fn(&Reply<Option<RecordSummary>>) -> bool,
         extra: usize,
@@ -307,13 +310,13 @@ impl ReadMachine {
             .count();
 
         self.replies.meets_with(self.level, &counts, |set| {
-            fallbacks + self.gaining_stand_ins(set, &counts) + extra
+            fallbacks + self.new_replicas_standing_in(set, &counts) + extra
         })
     }
 
     /// Counts how many of a moving slot's new replicas act as fallbacks for `set`. They only
     /// replace replicas that have failed, to avoid a sloppy quorum whenever possible.
-    fn gaining_stand_ins(
+    fn new_replicas_standing_in(
         &self,
         set: &WriteSet,
         counts: impl Fn(&Reply<Option<RecordSummary>>) -> bool,
@@ -361,7 +364,7 @@ impl ReadMachine {
         &mut self,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
-        let mut requests = self.ask_more(reachability);
+        let mut requests = self.query_more_replicas(reachability);
         if self.fetching_from.is_none() && !self.has_newest() {
             self.fetching_from = self.newest().and_then(|newest| self.holders_of(newest).next());
             if let Some(to) = self.fetching_from {
@@ -373,13 +376,16 @@ impl ReadMachine {
     }
 
     /// Asks more nodes until enough replies are expected.
-    fn ask_more(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[ReadToSend; 4]> {
+    fn query_more_replicas(
+        &mut self,
+        reachability: ReachabilityOf<'_>,
+    ) -> SmallVec<[ReadToSend; 4]> {
         let mut requests = SmallVec::new();
         while self.needs_more_replies() {
             let Some((to, is_home)) = self.next_node(reachability) else { break };
             let is_first = self.replies.iter().next().is_none();
             // One full record is usually enough, so the other home replicas send only versions.
-            let part = match &self.known {
+            let part = match &self.cached_record {
                 Some(known) if is_home => ReadPart::Confirmation(known.checksum),
                 _ if is_first || !is_home => ReadPart::Record,
                 _ => ReadPart::Version,
@@ -392,13 +398,16 @@ impl ReadMachine {
 
     /// Whether the read needs replies beyond those that have arrived or are expected soon.
     fn needs_more_replies(&self) -> bool {
-        !self.is_enough(|reply| matches!(reply, Reply::Given(_) | Reply::Pending), 0)
+        !self.has_enough_replies(|reply| matches!(reply, Reply::Given(_) | Reply::Pending), 0)
             || (self.wants_all_copies && self.has_spare_replica())
     }
 
     /// Returns the sort key of the newest copy that any node has reported.
     fn newest(&self) -> Option<CopyOrder> {
-        self.replies.given().filter_map(|(_, seen)| seen.as_ref().map(RecordSummary::order)).max()
+        self.replies
+            .received()
+            .filter_map(|(_, seen)| seen.as_ref().map(RecordSummary::order))
+            .max()
     }
 
     /// Whether we hold the full record for the newest reported copy, or no copy was reported.
@@ -409,7 +418,7 @@ impl ReadMachine {
     /// Returns the nodes whose copy is at least as new as `copy`.
     fn holders_of(&self, copy: CopyOrder) -> impl Iterator<Item = NodeNum> {
         self.replies
-            .given()
+            .received()
             .filter(move |(_, seen)| seen.is_some_and(|seen| seen.order() >= copy))
             .map(|(n, _)| n)
     }

@@ -66,7 +66,7 @@ fn newer_version_is_fetched_and_written_back() {
     machine.on_reply(n(2), record_reply(Some(version(6, 2))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.needs_repair());
-    assert_eq!(machine.up_to_date().as_slice(), [n(2)]);
+    assert_eq!(machine.up_to_date_nodes().as_slice(), [n(2)]);
     assert_eq!(machine.into_record().map(|r| r.version), Some(version(6, 2)));
 }
 
@@ -90,7 +90,7 @@ fn missing_copy_needs_repair() {
     machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
     machine.on_reply(n(2), version_reply(None), &all_up);
     assert!(machine.needs_repair());
-    assert_eq!(machine.up_to_date().as_slice(), [n(1)]);
+    assert_eq!(machine.up_to_date_nodes().as_slice(), [n(1)]);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn record_found_only_in_a_hint_is_written_back() {
     machine.on_reply(n(3), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.needs_repair());
-    assert!(machine.up_to_date().is_empty());
+    assert!(machine.up_to_date_nodes().is_empty());
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn no_request_is_sent_if_the_level_cannot_be_met() {
         assert_eq!(machine.state(), QuorumState::Failed, "{level}");
 
         let not_asked: Vec<_> = machine
-            .failed()
+            .failures()
             .into_iter()
             .filter(|(_, error)| *error == ReplyError::NotAsked)
             .collect();
@@ -230,7 +230,7 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
     let no_hint = |node| (n(node), ReplyError::NoHint);
     let unreachable = |node| (n(node), ReplyError::Peer(PeerError::Unreachable));
     assert_eq!(
-        nothing.failed(),
+        nothing.failures(),
         [no_hint(4), no_hint(5), unreachable(1), unreachable(2), unreachable(3)]
     );
 
@@ -397,7 +397,7 @@ fn failure_lists_unasked_and_unreachable_replicas() {
     assert!(machine.start(&ClusterHealthView::new(n(1)), &down(&[2])).is_empty());
     assert_eq!(machine.state(), QuorumState::Failed);
 
-    let failed = machine.failed();
+    let failed = machine.failures();
     assert_eq!(
         failed,
         [(n(1), ReplyError::NotAsked), (n(2), ReplyError::Peer(PeerError::Unreachable))]

@@ -198,9 +198,12 @@ impl WriteMachine {
         // The first pass leaves out replicas that timed out recently. The second includes them.
         for homes in [&without_last_resort as ReachabilityOf<'_>, reachability] {
             requests.extend(
-                self.homes.ask_home_replicas(homes).into_iter().map(|to| WriteToSend::Write { to }),
+                self.homes
+                    .send_to_home_replicas(homes)
+                    .into_iter()
+                    .map(|to| WriteToSend::Write { to }),
             );
-            requests.extend(self.ask_fallbacks(reachability));
+            requests.extend(self.send_to_fallbacks(reachability));
             if self.state() != WriteState::Failed {
                 return requests;
             }
@@ -222,13 +225,13 @@ impl WriteMachine {
         let reply = match reply {
             // The normal case: the record is on disk.
             Ok(ReplicaReply::Stored { replaced }) => {
-                self.note_replaced(replaced.as_ref());
+                self.record_replaced(replaced.as_ref());
                 ACKED
             }
             // The replica has this write already, or a newer one. In the first round, a newer one
             // may only mean that our clock lags.
             Ok(ReplicaReply::Superseded { by }) => {
-                self.note_replaced(Some(by));
+                self.record_replaced(Some(by));
                 let own = by.version.same_stamp(&self.version);
                 if own || self.round != WriteRound::First {
                     ACKED
@@ -245,14 +248,14 @@ impl WriteMachine {
             {
                 ACKED
             }
-            other => Reply::failed(other),
+            other => Reply::from_failure(other),
         };
 
         self.homes.on_reply(from, reply);
-        self.ask_fallbacks(reachability)
+        self.send_to_fallbacks(reachability)
     }
 
-    fn note_replaced(&mut self, seen: Option<&RecordSummary>) {
+    fn record_replaced(&mut self, seen: Option<&RecordSummary>) {
         let own = |s: &RecordSummary| {
             s.version.same_stamp(&self.version) || s.version.same_stamp(&self.first_version)
         };
@@ -270,7 +273,7 @@ impl WriteMachine {
     ) -> SmallVec<[WriteToSend; 4]> {
         self.maybe_stored |= reply.as_ref().err().is_some_and(PeerError::may_have_executed);
         self.hints.on_reply(from, target, counted, reply);
-        self.ask_fallbacks(reachability)
+        self.send_to_fallbacks(reachability)
     }
 
     /// Handles home replicas that have timed out, by sending hints for them to fallbacks.
@@ -280,7 +283,7 @@ impl WriteMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.homes.on_silence(|node| silent.contains(&node));
-        self.ask_fallbacks(reachability)
+        self.send_to_fallbacks(reachability)
     }
 
     /// Returns the outcome so far. The driver calls this after every event.
@@ -324,7 +327,7 @@ impl WriteMachine {
         self.majority_replied = self.majority_replied && self.majority_replied_now();
         self.version = version;
         self.round = WriteRound::Second;
-        self.start_again(|_, _| false, reachability)
+        self.restart_round(|_, _| false, reachability)
     }
 
     /// Sends the write to the replicas of a newer topology, under the same version. Earlier
@@ -337,13 +340,13 @@ impl WriteMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.homes.placement = Arc::clone(&to);
-        self.start_again(
+        self.restart_round(
             |n, reply| *reply == ACKED && to.is_home(n) && !excluded.contains(&n),
             reachability,
         )
     }
 
-    fn start_again(
+    fn restart_round(
         &mut self,
         keep_reply: impl Fn(NodeNum, &Reply<WriteReply>) -> bool,
         reachability: ReachabilityOf<'_>,
@@ -370,7 +373,7 @@ impl WriteMachine {
         hint_counts: impl Fn(&WriteHint) -> bool,
     ) -> bool {
         let hints = |set: &WriteSet| {
-            self.hints.disks(set, |h| h.counted && hint_counts(h), |n| self.has_acked(n))
+            self.hints.count_holders(set, |h| h.counted && hint_counts(h), |n| self.has_acked(n))
         };
         self.homes.meets_with(self.level, counts, hints)
     }
@@ -388,7 +391,7 @@ impl WriteMachine {
         let above = |(_, reply): (_, &WriteReply)| {
             if let WriteReply::Above(hlc) = reply { Some(*hlc) } else { None }
         };
-        self.homes.given().filter_map(above).max()
+        self.homes.received().filter_map(above).max()
     }
 
     /// Whether some reply is still missing.
@@ -436,7 +439,8 @@ impl WriteMachine {
     /// count.
     pub fn copies(&self) -> usize {
         let copies_in = |set: &WriteSet| {
-            let hints = self.hints.disks(set, |h| h.counted && h.is_stored, |n| self.has_acked(n));
+            let hints =
+                self.hints.count_holders(set, |h| h.counted && h.is_stored, |n| self.has_acked(n));
             hints + self.acked().filter(|node| set.contains(node)).count()
         };
         self.placement().write_sets.iter().map(copies_in).min().unwrap_or(0)
@@ -481,10 +485,10 @@ impl WriteMachine {
     }
 
     /// Returns each home replica and fallback that did not store the write, and why.
-    pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
+    pub fn failures(&self) -> Vec<(NodeNum, ReplyError)> {
         let is_newer =
             |_, reply: &_| (*reply != WriteReply::Acked).then_some(ReplyError::NewerVersion);
-        [self.homes.failed(is_newer), self.hints.refused.clone()].concat()
+        [self.homes.failures(is_newer), self.hints.refused.clone()].concat()
     }
 
     /// Whether every home replica without a copy reported a full disk.
@@ -515,7 +519,10 @@ impl WriteMachine {
 
     /// Sends hints for the home replicas that are unreachable or have timed out. Hints that count
     /// toward the quorum never expire, so they are counted only if the quorum needs them.
-    fn ask_fallbacks(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
+    fn send_to_fallbacks(
+        &mut self,
+        reachability: ReachabilityOf<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
         if !self.level.counts_fallbacks() || !self.homes.any(Reply::needs_fallback) {
             return requests;

@@ -10,12 +10,12 @@ impl WriteMachine {
     /// Whether the write has failed only because home replicas were overloaded.
     pub fn failed_only_from_overload(&self) -> bool {
         let mut retry = self.clone();
-        !retry.ask_overloaded_again().is_empty() && retry.state() != WriteState::Failed
+        !retry.retry_overloaded().is_empty() && retry.state() != WriteState::Failed
     }
 
     /// Resends the write to the home replicas that were overloaded. They have not stored anything,
     /// so the round continues, and all other replies still count.
-    pub fn ask_overloaded_again(&mut self) -> SmallVec<[WriteToSend; 4]> {
+    pub fn retry_overloaded(&mut self) -> SmallVec<[WriteToSend; 4]> {
         let overloaded = self.homes.iter().filter(|(_, reply)| reply.is_overloaded());
         let nodes: SmallVec<[NodeNum; 4]> = overloaded.map(|(node, _)| node).collect();
         for &node in &nodes {

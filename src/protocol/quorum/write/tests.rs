@@ -59,7 +59,7 @@ fn no_request_is_sent_if_the_level_cannot_be_met() {
         assert!(machine.start(&down(&[2])).is_empty());
         assert_eq!(machine.state(), WriteState::Failed);
         assert!(!machine.maybe_stored());
-        assert_eq!(machine.failed().len(), 2);
+        assert_eq!(machine.failures().len(), 2);
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) struct Decision {
     /// The resulting record. An expired value has been replaced by its tombstone.
     pub(super) current: Option<Record>,
     pub(super) has_written: bool,
-    pub(super) recent: IdempotencyHistory,
+    pub(super) recent_results: IdempotencyHistory,
     pub(super) verdicts: Vec<Verdict>,
 }
 
@@ -43,7 +43,7 @@ impl ProposerMachine {
             }
 
             let verdict = self.apply(proposal, &mut current, state, ttl_from);
-            if let Some(result) = result_of(proposal, &verdict, until_ms) {
+            if let Some(result) = idempotency_record(proposal, &verdict, until_ms) {
                 results.add(result);
                 capacity_left -= 1;
             }
@@ -51,7 +51,7 @@ impl ProposerMachine {
         }
 
         let has_written = current.as_ref().map(|record| record.version) != base_version;
-        Decision { current, has_written, recent: results.finish(), verdicts }
+        Decision { current, has_written, recent_results: results.finish(), verdicts }
     }
 
     /// Returns a verdict if the operation must not be evaluated, for example because it is a retry.
@@ -126,7 +126,7 @@ impl ProposerMachine {
     fn too_many_results(&self, state: &PromisedState<'_>) -> Verdict {
         let failed = state.promises.iter().map(|(node, _)| (*node, ReplyError::TooManyResults));
         Verdict::Unavailable {
-            required: self.required(),
+            required: self.quorum_size(),
             acked: Vec::new(),
             failed: failed.collect(),
         }
@@ -134,7 +134,11 @@ impl ProposerMachine {
 }
 
 /// Returns the result that retries of this request will get.
-fn result_of(proposal: &Proposal, verdict: &Verdict, until_ms: u64) -> Option<IdempotencyRecord> {
+fn idempotency_record(
+    proposal: &Proposal,
+    verdict: &Verdict,
+    until_ms: u64,
+) -> Option<IdempotencyRecord> {
     let request = proposal.idempotency?;
     let is_addition = matches!(proposal.edit, Edit::Update { update: Update::Add(_), .. });
 

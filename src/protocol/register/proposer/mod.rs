@@ -114,7 +114,7 @@ pub struct ProposerMachine {
     /// The time at which TTLs start. Retries reuse it, so that a version always has the same
     /// expiry.
     ttl_from: Option<Hlc>,
-    ballots: u32,
+    ballot_count: u32,
     round: ProposerPhase,
     sent: Vec<SentAccept>,
     /// The key's record after this ballot's operations, or `None` if they have not been evaluated.
@@ -124,13 +124,13 @@ pub struct ProposerMachine {
     preempted_by: Option<Ballot>,
     /// The replies of the last round that failed.
     acked: Vec<NodeNum>,
-    failed: Vec<(NodeNum, ReplyError)>,
+    failures: Vec<(NodeNum, ReplyError)>,
 }
 
 impl ProposerMachine {
     /// Creates a proposer for a batch of operations on `key`. `base_version` is the cluster's
-    /// [`Version::base_of`]. Without `result_retention_ms`, the batch must not be larger than
-    /// [`LAST_RESULTS`](a3_types::limits::LAST_RESULTS).
+    /// [`Version::base_for_cluster`]. Without `result_retention_ms`, the batch must not be larger
+    /// than [`RECENT_RESULTS_MAX`](a3_types::limits::RECENT_RESULTS_MAX).
     pub fn new(
         placement: Arc<Placement>,
         key: Key,
@@ -152,13 +152,13 @@ impl ProposerMachine {
             is_ballot_reused: false,
             written: Hlc::ZERO,
             ttl_from: None,
-            ballots: 0,
+            ballot_count: 0,
             round: ProposerPhase::Idle,
             sent: Vec::new(),
             current: None,
             preempted_by: None,
             acked: Vec::new(),
-            failed: Vec::new(),
+            failures: Vec::new(),
         }
     }
 
@@ -175,8 +175,8 @@ impl ProposerMachine {
         self.base_after_loss = base;
     }
 
-    pub fn ballots(&self) -> u32 {
-        self.ballots
+    pub fn ballot_count(&self) -> u32 {
+        self.ballot_count
     }
 
     /// Returns the key's record or tombstone as of some instant during the last ballot, or `None`
@@ -186,7 +186,7 @@ impl ProposerMachine {
     }
 
     /// Returns how many replies each round needs.
-    pub fn required(&self) -> usize {
+    pub fn quorum_size(&self) -> usize {
         self.placement.replies_needed(Level::Linearizable)
     }
 
@@ -202,12 +202,12 @@ impl ProposerMachine {
         next: Ballot,
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
-        if self.ballots == 0 {
+        if self.ballot_count == 0 {
             self.written = next.hlc;
         }
         self.spare_ballot = next;
         self.is_ballot_reused = false;
-        self.ballots += 1;
+        self.ballot_count += 1;
         self.current = None;
         self.ballot = ballot;
 
@@ -243,7 +243,7 @@ impl ProposerMachine {
             ProposerPhase::Prepare(replies) => {
                 let promise = match reply {
                     Ok(ReplicaReply::Promised(promise)) => Reply::Given(promise),
-                    other => Reply::failed(&other),
+                    other => Reply::from_failure(&other),
                 };
                 replies.on_reply(from, promise);
                 if self.required_replica.is_some_and(|node| replies.awaits(node)) {
@@ -254,7 +254,7 @@ impl ProposerMachine {
             ProposerPhase::Accept { replies, .. } => {
                 let accepted = match reply {
                     Ok(ReplicaReply::Accepted) => Reply::Given(()),
-                    other => Reply::failed(&other),
+                    other => Reply::from_failure(&other),
                 };
                 replies.on_reply(from, accepted);
                 // An accept that every replica rejects can never take effect, so it is forgotten.
@@ -278,7 +278,7 @@ impl ProposerMachine {
             QuorumState::Waiting => ProposerStep::Wait,
             QuorumState::Failed => self.on_majority_lost(),
             QuorumState::Met if matches!(self.round, ProposerPhase::Prepare(_)) => {
-                self.judge(now, reachability)
+                self.evaluate_replies(now, reachability)
             }
             QuorumState::Met => self.on_chosen(reachability),
         }
@@ -305,7 +305,7 @@ impl ProposerMachine {
                 ProposerStep::Done(verdicts)
             }
             Err(failed) => {
-                self.failed = failed;
+                self.failures = failed;
                 self.back_off()
             }
         }
@@ -314,19 +314,19 @@ impl ProposerMachine {
     /// Withdraws an operation that has timed out, and returns its verdict. Later ballots skip it.
     pub fn withdraw(&mut self, index: usize) -> Verdict {
         self.withdrawn.push(index);
-        self.verdict_now(index)
+        self.current_verdict(index)
     }
 
     /// Returns the verdicts that apply if the driver stops now.
     pub fn give_up(&self) -> Vec<Verdict> {
-        (0..self.proposals.len()).map(|index| self.verdict_now(index)).collect()
+        (0..self.proposals.len()).map(|index| self.current_verdict(index)).collect()
     }
 
     /// Returns the operation's verdict if the proposer were to stop now. It is [`Verdict::Unknown`]
     /// if the operation may still take effect, [`Verdict::Conflict`] if the last ballot was
     /// preempted, and [`Verdict::Unavailable`] otherwise.
-    fn verdict_now(&self, index: usize) -> Verdict {
-        let required = self.required();
+    fn current_verdict(&self, index: usize) -> Verdict {
+        let required = self.quorum_size();
         let (acked, failed) = self.last_replies();
         if self.may_have_written(index) {
             Verdict::Unknown { required, acked, failed }
@@ -339,10 +339,10 @@ impl ProposerMachine {
 
     fn last_replies(&self) -> (Vec<NodeNum>, Vec<(NodeNum, ReplyError)>) {
         match &self.round {
-            ProposerPhase::Prepare(replies) => replies.given_and_failed(),
-            ProposerPhase::Accept { replies, .. } => replies.given_and_failed(),
+            ProposerPhase::Prepare(replies) => replies.received_and_failed(),
+            ProposerPhase::Accept { replies, .. } => replies.received_and_failed(),
             ProposerPhase::Idle | ProposerPhase::Write { .. } => {
-                (self.acked.clone(), self.failed.clone())
+                (self.acked.clone(), self.failures.clone())
             }
         }
     }
@@ -350,7 +350,11 @@ impl ProposerMachine {
     // ------------------------------------------------------------------------------------- judging
 
     /// Decides what to propose, once a majority has promised.
-    fn judge(&mut self, now: MedianTime, reachability: ReachabilityOf<'_>) -> ProposerStep {
+    fn evaluate_replies(
+        &mut self,
+        now: MedianTime,
+        reachability: ReachabilityOf<'_>,
+    ) -> ProposerStep {
         let ProposerPhase::Prepare(replies) =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
         else {
@@ -358,7 +362,7 @@ impl ProposerMachine {
         };
 
         // 1. Work out the current state of the key from the promises.
-        let state = PromisedState::of(&replies, now.earlier);
+        let state = PromisedState::from_replies(&replies, now.earlier);
         if self.is_outdated(&state) {
             return self.back_off();
         }
@@ -382,7 +386,7 @@ impl ProposerMachine {
         }
 
         // 4. Ask the replicas to accept the resulting state.
-        let Decision { current, has_written, recent, verdicts } = decision;
+        let Decision { current, has_written, recent_results: recent, verdicts } = decision;
         // If the record is unchanged, keep its operation ID so that its proposer can still
         // recognize it. With a new ID, a failed condition could be mistaken for an applied write.
         let origin = state.base_state().filter(|a| a.record == current);
@@ -426,7 +430,7 @@ impl ProposerMachine {
     }
 
     fn unknown_verdict(&self) -> Verdict {
-        Verdict::Unknown { required: self.required(), acked: Vec::new(), failed: Vec::new() }
+        Verdict::Unknown { required: self.quorum_size(), acked: Vec::new(), failed: Vec::new() }
     }
 
     // -------------------------------------------------------------------------- accepting, writing
@@ -440,7 +444,7 @@ impl ProposerMachine {
     ) -> ProposerStep {
         let op = state.accepted.map_or(NO_OPERATION, |a| a.op);
         let record = state.base().cloned();
-        let recent = state.recent().clone();
+        let recent = state.recent_results().clone();
         let accepted = Accepted { ballot: self.ballot, op, record, recent };
         self.accept(accepted, false, verdicts, reachability)
     }
@@ -515,7 +519,7 @@ impl ProposerMachine {
     /// has already sent an accept, and gives up otherwise.
     fn on_majority_lost(&mut self) -> ProposerStep {
         if self.may_have_written_any() {
-            (self.acked, self.failed) = self.last_replies();
+            (self.acked, self.failures) = self.last_replies();
         } else if self.preempted_by < Some(self.ballot) {
             return ProposerStep::Done(self.give_up());
         }
@@ -525,7 +529,7 @@ impl ProposerMachine {
     /// Backs off before a retry, so that competing proposers do not keep preempting each other.
     fn back_off(&mut self) -> ProposerStep {
         self.round = ProposerPhase::Idle;
-        if self.ballots >= BALLOTS_MAX && !self.may_have_written_any() {
+        if self.ballot_count >= BALLOTS_MAX && !self.may_have_written_any() {
             return ProposerStep::Done(self.give_up());
         }
 

@@ -311,8 +311,8 @@ fn moving_slot_is_covered_only_by_its_previous_replicas() {
     for node in 3..=4 {
         watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)).unwrap();
     }
-    assert!(watch.uncovered().contains(Slot(0)));
-    assert!(!watch.uncovered().contains(Slot(2)));
+    assert!(watch.uncovered_slots().contains(Slot(0)));
+    assert!(!watch.uncovered_slots().contains(Slot(2)));
 
     watch.on_page(NodeNum(1), page(1, 10, false, vec![]), (0, 1)).unwrap();
     watch.activate();

@@ -44,16 +44,16 @@ metrics::table! {
          node starts as a new instance.";
 }
 
-pub(crate) const DATABASE: &str = "a3.db";
-pub(crate) const LOCK: &str = "lock";
-const IDENTITY: &str = "identity";
-const WAL: &str = "a3.db-wal";
-const SHM: &str = "a3.db-shm";
+pub(crate) const DATABASE_FILE: &str = "a3.db";
+pub(crate) const LOCK_FILE: &str = "lock";
+const IDENTITY_FILE: &str = "identity";
+const WAL_FILE: &str = "a3.db-wal";
+const SHM_FILE: &str = "a3.db-shm";
 const ARCHIVED_DATABASE: &str = "a3.db.left";
 /// Exists while a backup is being restored into the directory.
-pub(crate) const RESTORING: &str = "restoring";
+pub(crate) const RESTORING_FILE: &str = "restoring";
 /// The temporary copy for a backup in progress. If a crash leaves it behind, startup deletes it.
-const BACKUP: &str = "backup.tmp";
+const BACKUP_FILE: &str = "backup.tmp";
 
 /// Releases with at least this schema version always write [`LastRun::logged`].
 const SCHEMA_WITH_LOGGED: u32 = 7;
@@ -91,7 +91,7 @@ struct IdentityFile {
 /// # Errors
 /// If there is an identity that cannot be read.
 pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
-    let path = dir.join(IDENTITY);
+    let path = dir.join(IDENTITY_FILE);
     match fs::read(&path) {
         Ok(bytes) => match serde_json::from_slice::<IdentityFile>(&bytes) {
             Ok(file) => Ok(Some(file.identity)),
@@ -119,7 +119,7 @@ pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, Ope
     let io_error = |source| OpenError::Io { path: path.to_owned(), source };
     // Move the database first. Otherwise, the new instance could inherit it after a power failure.
     let archive = dir.archive_database().map_err(io_error)?;
-    dir.save(&Identity { known_addresses, ..fresh(node, entropy) }).map_err(io_error)?;
+    dir.save(&Identity { known_addresses, ..new_identity(node, entropy) }).map_err(io_error)?;
     Ok(archive)
 }
 
@@ -152,7 +152,7 @@ impl DataDir {
             let _ = sync_directory(parent);
         }
 
-        let lock_path = path.join(LOCK);
+        let lock_path = path.join(LOCK_FILE);
         let mut lock = OpenOptions::new()
             .create(true)
             .truncate(false)
@@ -169,22 +169,22 @@ impl DataDir {
         }
 
         restrict_permissions(path);
-        disk_space::release_spare_file(&path.join(DATABASE));
+        disk_space::release_spare_file(&path.join(DATABASE_FILE));
         // The PID is only informational, so a full disk must not keep the node from starting.
         let _ = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
         Ok(Self { path: path.to_owned(), last_run: Mutex::default(), lock })
     }
 
-    pub(crate) fn database(&self) -> PathBuf {
-        self.path.join(DATABASE)
+    pub(crate) fn database_path(&self) -> PathBuf {
+        self.path.join(DATABASE_FILE)
     }
 
-    pub(crate) fn wal(&self) -> PathBuf {
-        self.path.join(WAL)
+    pub(crate) fn wal_path(&self) -> PathBuf {
+        self.path.join(WAL_FILE)
     }
 
-    pub(crate) fn backup(&self) -> PathBuf {
-        self.path.join(BACKUP)
+    pub(crate) fn backup_path(&self) -> PathBuf {
+        self.path.join(BACKUP_FILE)
     }
 
     pub(super) fn last_run(&self) -> LastRun {
@@ -204,19 +204,19 @@ impl DataDir {
     ) -> Result<Identity, OpenError> {
         let path = self.identity_path();
         let io_error = |source| OpenError::Io { path: path.clone(), source };
-        if self.path.join(RESTORING).try_exists().map_err(io_error)? {
+        if self.path.join(RESTORING_FILE).try_exists().map_err(io_error)? {
             let reason = "a restore into this directory did not finish; run a3 restore again, or \
                           empty the directory";
             return Err(OpenError::Identity { path, reason: reason.to_owned() });
         }
-        remove_temp_copy(&self.backup());
+        remove_temp_copy(&self.backup_path());
 
-        let has_database = has_bytes(&self.database()).map_err(io_error)?;
+        let has_database = is_non_empty(&self.database_path()).map_err(io_error)?;
         let IdentityFile { mut identity, last_run } = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|e| OpenError::Identity { path: path.clone(), reason: e.to_string() })?,
             Err(e) if e.kind() == io::ErrorKind::NotFound && !has_database => {
-                IdentityFile { identity: fresh(node, entropy), last_run: LastRun::default() }
+                IdentityFile { identity: new_identity(node, entropy), last_run: LastRun::default() }
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let reason = "it is missing, but there is a database; to start over, move the \
@@ -262,10 +262,10 @@ impl DataDir {
         }
 
         let log_lost = match last_run.logged {
-            Some(true) => !has_bytes(&self.wal())?,
+            Some(true) => !is_non_empty(&self.wal_path())?,
             // SQLite checkpointed and deleted the log when an older release rejected this database.
             None if last_run.schema >= Some(SCHEMA_WITH_LOGGED) => false,
-            Some(false) | None => !self.wal().try_exists()?,
+            Some(false) | None => !self.wal_path().try_exists()?,
         };
         let log_lost = last_run.running && log_lost;
         Ok(log_lost.then(|| "its write-ahead log is missing after an unclean stop".into()))
@@ -285,32 +285,32 @@ impl DataDir {
         entropy: &dyn Entropy,
     ) -> Result<Identity, OpenError> {
         let io_error = |source| OpenError::Io { path: self.path.clone(), source };
-        let has_database = has_bytes(&self.database()).map_err(io_error)?;
+        let has_database = is_non_empty(&self.database_path()).map_err(io_error)?;
         if let Some(cluster) = old.cluster
             && !old.has_peers()
         {
             return Err(if has_database {
-                OpenError::Damaged { path: self.database(), reason: damage.to_owned() }
+                OpenError::Damaged { path: self.database_path(), reason: damage.to_owned() }
             } else {
-                OpenError::DatabaseLost { path: self.database(), cluster }
+                OpenError::DatabaseLost { path: self.database_path(), cluster }
             });
         }
 
-        let new_name = format!("{DATABASE}.damaged-{now_ms}");
-        self.rename(DATABASE, &new_name).map_err(io_error)?;
-        self.rename(WAL, &format!("{new_name}-wal")).map_err(io_error)?;
+        let new_name = format!("{DATABASE_FILE}.damaged-{now_ms}");
+        self.rename(DATABASE_FILE, &new_name).map_err(io_error)?;
+        self.rename(WAL_FILE, &format!("{new_name}-wal")).map_err(io_error)?;
         // This file is only the log's index, which SQLite can rebuild.
-        self.rename(SHM, &format!("{new_name}-shm")).map_err(io_error)?;
+        self.rename(SHM_FILE, &format!("{new_name}-shm")).map_err(io_error)?;
         sync_directory(&self.path).map_err(io_error)?;
 
         let identity = if old.cluster.is_some() {
             metrics::counter(STORE_SET_ASIDE, &[]).increment(1);
             old.successor(InstanceId(entropy.uuid()))
         } else {
-            Identity { generation: 1, ..fresh(old.node, entropy) }
+            Identity { generation: 1, ..new_identity(old.node, entropy) }
         };
         log::error!(
-            database = %self.database().display(), kept = %new_name, damage,
+            database = %self.database_path().display(), kept = %new_name, damage,
             was = %old.instance, instance = %identity.instance,
             "the database cannot be used and was moved aside; {} continues as a new instance",
             old.node
@@ -332,7 +332,7 @@ impl DataDir {
         }
 
         for suffix in ["-shm", "-wal", ""] {
-            self.rename(&format!("{DATABASE}{suffix}"), &format!("{name}{suffix}"))?;
+            self.rename(&format!("{DATABASE_FILE}{suffix}"), &format!("{name}{suffix}"))?;
         }
         sync_directory(&self.path)?;
         Ok(self.path.join(name))
@@ -348,7 +348,7 @@ impl DataDir {
 
     /// Records on disk that the database is open with this schema, and now depends on its log.
     pub(super) fn record_open(&self, identity: &Identity, schema: u32) -> io::Result<()> {
-        let logged = Some(has_bytes(&self.wal())?);
+        let logged = Some(is_non_empty(&self.wal_path())?);
         *self.last_run.lock() =
             LastRun { running: true, logged, schema: Some(schema), damage: None };
         self.save(identity)
@@ -386,12 +386,12 @@ impl DataDir {
     }
 
     fn identity_path(&self) -> PathBuf {
-        self.path.join(IDENTITY)
+        self.path.join(IDENTITY_FILE)
     }
 }
 
 /// Whether the file exists and is not empty.
-fn has_bytes(path: &Path) -> io::Result<bool> {
+fn is_non_empty(path: &Path) -> io::Result<bool> {
     match fs::metadata(path) {
         Ok(meta) => Ok(meta.len() > 0),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -405,7 +405,7 @@ fn has_bytes(path: &Path) -> io::Result<bool> {
 fn restrict_permissions(dir: &Path) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten() {
-        let is_database_file = entry.file_name().as_bytes().starts_with(DATABASE.as_bytes());
+        let is_database_file = entry.file_name().as_bytes().starts_with(DATABASE_FILE.as_bytes());
         if is_database_file && let Err(error) = make_private(&entry) {
             log::warn!(
                 file = %entry.path().display(), %error,
@@ -424,7 +424,7 @@ fn make_private(entry: &fs::DirEntry) -> io::Result<()> {
     Ok(())
 }
 
-fn fresh(node: NodeNum, entropy: &dyn Entropy) -> Identity {
+fn new_identity(node: NodeNum, entropy: &dyn Entropy) -> Identity {
     Identity::fresh(node, InstanceId(entropy.uuid()))
 }
 

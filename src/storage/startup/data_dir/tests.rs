@@ -22,7 +22,7 @@ fn second_open_is_rejected_with_path_and_process_id() {
 #[test]
 fn readable_database_files_become_private_on_open() {
     let dir = tempfile::tempdir().unwrap();
-    let names = [DATABASE, WAL, "a3.db.damaged-5"];
+    let names = [DATABASE_FILE, WAL_FILE, "a3.db.damaged-5"];
     for name in names {
         fs::write(dir.path().join(name), "rows").unwrap();
         fs::set_permissions(dir.path().join(name), Permissions::from_mode(0o664)).unwrap();
@@ -38,7 +38,7 @@ fn emptied_log_is_damage_only_if_it_had_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let killed = member(&data_dir);
-    File::create(data_dir.wal()).unwrap();
+    File::create(data_dir.wal_path()).unwrap();
     let new = data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap();
     assert_ne!(new.instance, killed.instance, "the log had bytes");
 
@@ -50,7 +50,7 @@ fn emptied_log_is_damage_only_if_it_had_bytes() {
     let idle = member(&data_dir);
     *data_dir.last_run.lock() = LastRun { running: true, schema: Some(2), ..LastRun::default() };
     data_dir.save(&idle).unwrap();
-    File::create(data_dir.wal()).unwrap();
+    File::create(data_dir.wal_path()).unwrap();
     assert_eq!(data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap().instance, idle.instance);
 }
 
@@ -59,7 +59,7 @@ fn node_that_leaves_twice_keeps_both_databases() {
     let dir = tempfile::tempdir().unwrap();
     let kept = ["first", "second"].map(|rows| {
         DataDir::open(dir.path()).unwrap().start(NodeNum(3), 0, &TestEntropy).unwrap();
-        fs::write(dir.path().join(DATABASE), rows).unwrap();
+        fs::write(dir.path().join(DATABASE_FILE), rows).unwrap();
         forget_cluster(dir.path(), &TestEntropy).unwrap()
     });
     assert_eq!(kept.map(|path| fs::read_to_string(path).unwrap()), ["first", "second"]);
@@ -71,7 +71,7 @@ fn identity_survives_restarts_and_counts_them() {
     let data_dir = DataDir::open(dir.path()).unwrap();
     let entropy = TestEntropy;
     let mut first = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
-    fs::write(data_dir.database(), "rows").unwrap();
+    fs::write(data_dir.database_path(), "rows").unwrap();
     assert_eq!((first.node, first.cluster, first.generation), (NodeNum(3), None, 1));
 
     first.cluster = Some(ClusterId(Uuid::from_u128(7)));
@@ -86,7 +86,7 @@ fn start_fails_with_another_node_number_or_without_identity() {
     let data_dir = DataDir::open(dir.path()).unwrap();
     let entropy = TestEntropy;
     let identity = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
-    fs::write(data_dir.database(), "rows").unwrap();
+    fs::write(data_dir.database_path(), "rows").unwrap();
 
     assert!(matches!(
         data_dir.start(NodeNum(4), 0, &entropy),
@@ -120,10 +120,10 @@ fn instance_never_starts_without_its_database() {
             "{error}"
         );
         // A power failure may leave an empty file.
-        File::create(data_dir.database()).unwrap();
+        File::create(data_dir.database_path()).unwrap();
     }
 
-    fs::write(data_dir.database(), "rows").unwrap();
+    fs::write(data_dir.database_path(), "rows").unwrap();
     assert_eq!(
         data_dir.start(NodeNum(3), 0, &entropy).unwrap(),
         Identity { generation: 2, ..alone }
@@ -136,8 +136,8 @@ fn member(data_dir: &DataDir) -> Identity {
     let known_addresses = vec!["127.0.0.1:1".to_owned()];
     let member =
         Identity { cluster: Some(ClusterId(Uuid::from_u128(7))), known_addresses, ..identity };
-    fs::write(data_dir.database(), "rows").unwrap();
-    fs::write(data_dir.wal(), "log").unwrap();
+    fs::write(data_dir.database_path(), "rows").unwrap();
+    fs::write(data_dir.wal_path(), "log").unwrap();
     data_dir.record_open(&member, 2).unwrap();
     member
 }
@@ -149,7 +149,7 @@ fn log_deleted_by_an_older_release_is_not_damage() {
     let member = member(&data_dir);
     let last_run =
         |logged| LastRun { running: true, logged, schema: Some(SCHEMA_WITH_LOGGED), damage: None };
-    fs::remove_file(data_dir.wal()).unwrap();
+    fs::remove_file(data_dir.wal_path()).unwrap();
 
     let damage = |logged| data_dir.known_damage(&member, &last_run(logged), true).unwrap();
     assert_eq!(
@@ -167,7 +167,7 @@ fn log_deleted_by_an_older_release_is_not_damage() {
 #[test]
 fn incomplete_database_is_set_aside_for_a_new_instance() {
     let losses: [(&str, &[&str]); 2] =
-        [(DATABASE, &["a3.db.damaged-5-wal"]), (WAL, &["a3.db.damaged-5"])];
+        [(DATABASE_FILE, &["a3.db.damaged-5-wal"]), (WAL_FILE, &["a3.db.damaged-5"])];
     for (lost, kept) in losses {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(dir.path()).unwrap();
@@ -199,12 +199,12 @@ fn missing_log_is_not_damage_after_a_clean_shutdown() {
     let data_dir = DataDir::open(dir.path()).unwrap();
     let member = member(&data_dir);
     data_dir.record_close(&member, true, None).unwrap();
-    fs::remove_file(data_dir.wal()).unwrap();
+    fs::remove_file(data_dir.wal_path()).unwrap();
     assert_eq!(data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap().instance, member.instance);
 
-    fs::write(data_dir.wal(), "log").unwrap();
+    fs::write(data_dir.wal_path(), "log").unwrap();
     data_dir.record_close(&member, false, None).unwrap();
-    fs::remove_file(data_dir.wal()).unwrap();
+    fs::remove_file(data_dir.wal_path()).unwrap();
     let new = data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap();
     assert_ne!(new.instance, member.instance, "a log without a checkpoint belongs to the database");
 }

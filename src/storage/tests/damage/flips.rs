@@ -159,7 +159,7 @@ impl Node {
             match scanned.remove(key) {
                 Some(None) => self.damaged += 1,
                 Some(Some(copy)) => {
-                    assert!(is_large || copy == RecordInfo::of(record, false), "{key}")
+                    assert!(is_large || copy == RecordInfo::from_record(record, false), "{key}")
                 }
                 None => {
                     assert!(doubtful.contains(key.token(seed()).slot()), "the scan skipped {key}")
@@ -176,7 +176,7 @@ impl Node {
     }
 
     fn leaf_contents(&self, slot: Slot) -> Result<LeafContents, Stopped> {
-        match wait_for(self.store.leaf_contents(slot, Span::of_slot(slot).leaves().collect())) {
+        match wait_for(self.store.leaf_contents(slot, Span::from_slot(slot).leaves().collect())) {
             Ok(contents) => Ok(contents),
             Err(error) => {
                 eventually("the reader reports the damage", || self.check().is_err());
@@ -230,7 +230,7 @@ impl Node {
             let sums = self.store.leaf_sums(slot).unwrap_or_default();
             let found = |leaf: Leaf| contents.leaves.get(&leaf).copied().unwrap_or_default();
             let sums_differ =
-                Span::of_slot(slot).leaves().zip(sums).any(|(leaf, sum)| sum != found(leaf));
+                Span::from_slot(slot).leaves().zip(sums).any(|(leaf, sum)| sum != found(leaf));
             let damaged =
                 contents.damaged.iter().map(|key| (i64::from(slot.0), key.as_bytes().to_vec()));
             if !contents.lost.is_empty() {

@@ -109,7 +109,7 @@ fn scrub_finds_the_damage_of_a_cached_row_and_removes_it_from_the_cache() {
 
     assert_eq!(rows.0.conn.execute("UPDATE records SET value = x'77'", []), Ok(1));
     assert_eq!(value(&rows), Some("v".into()));
-    let leaf = a3_types::Leaf::of(token);
+    let leaf = a3_types::Leaf::from_token(token);
     assert_eq!(rows.leaf_contents(seed(), token.slot(), &[leaf]).damaged, [key("k")]);
 
     let damaged = vec![(token.slot().0.into(), b"k".to_vec())];

@@ -223,8 +223,8 @@ pub(super) fn all(world: &World, events: &[Event<'_>]) -> Verdict {
 /// Builds the history of one key.
 fn steps<'a>(world: &World, key: &Key, events: &[Event<'a>], contents: &Contents) -> Vec<Step<'a>> {
     let base = world.topology().map_or_else(Version::default, |topology| {
-        let slot = key.token(TokenSeed::of(topology.cluster_id)).slot();
-        topology.base_after_loss(slot).max(Version::base_of(topology.cluster_id))
+        let slot = key.token(TokenSeed::for_cluster(topology.cluster_id)).slot();
+        topology.base_after_loss(slot).max(Version::base_for_cluster(topology.cluster_id))
     });
 
     let for_key = || events.iter().filter(|e| e.operation.key() == key);

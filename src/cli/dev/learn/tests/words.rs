@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::cli::dev::lessons::lesson::built_in;
 use crate::cli::error::{EXPLAIN_TOPICS, UNKNOWN_OUTCOME_TOPIC};
 use crate::cli::reference::explain::find_problem;
-use crate::cli::reference::glossary::{find, words};
+use crate::cli::reference::glossary::{find, glossary_entries};
 use crate::cli::reference::markup::{Markup, spans_of_kind};
 
 #[test]
@@ -16,7 +16,7 @@ fn marked_words_are_in_the_glossary() {
         }
     }
 
-    let mut numbers = words().iter().flat_map(|entry| &entry.lessons);
+    let mut numbers = glossary_entries().iter().flat_map(|entry| &entry.lessons);
     assert!(numbers.all(|number| (1..=built_in().len()).contains(number)));
 }
 

@@ -256,7 +256,7 @@ impl LessonParser {
         let commands = std::mem::take(&mut self.commands);
         let mut step = LessonStep { text, commands, ..LessonStep::default() };
         if let Some((number, question)) = self.question.take() {
-            let answer = answer(number, &question.options, &step.commands)?;
+            let answer = parse_answer(number, &question.options, &step.commands)?;
             step.question = Some(LessonQuestion { answer, ..question });
         }
         self.lesson.steps.push(step);
@@ -293,7 +293,11 @@ impl LessonParser {
 
 /// Returns the index of the only option that matches the step's last check. An option matches if
 /// the check contains its last code span, or its full text if it has no code span.
-fn answer(line: usize, options: &[String], step: &[LessonCommand]) -> Result<usize, LessonError> {
+fn parse_answer(
+    line: usize,
+    options: &[String],
+    step: &[LessonCommand],
+) -> Result<usize, LessonError> {
     if !(2..=OPTIONS_MAX).contains(&options.len()) {
         let form = "each on a line that begins with `- `";
         return error(line, format!("a question needs 2 to {OPTIONS_MAX} options, {form}"));

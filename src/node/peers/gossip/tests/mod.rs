@@ -442,8 +442,13 @@ async fn recent_counters_are_fetched_on_demand_and_events_logged() {
 
     drop(nodes.pop());
     within(Duration::from_secs(10), "a crash", || all_see(&nodes, &[3], Liveness::Down)).await;
-    let events =
-        nodes[0].gossip.parts.events.after(0).into_iter().filter(|event| event.node == NodeNum(3));
+    let events = nodes[0]
+        .gossip
+        .parts
+        .events
+        .events_after(0)
+        .into_iter()
+        .filter(|event| event.node == NodeNum(3));
     let texts: Vec<String> = events.map(|event| event.text).collect();
     assert_eq!(
         texts,

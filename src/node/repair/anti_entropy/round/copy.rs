@@ -28,7 +28,7 @@ impl Round<'_> {
         records: Vec<(Key, Record)>,
     ) -> Result<u64, RoundError> {
         let was_requested =
-            |key: &Key| leaves.binary_search(&Leaf::of(self.ring.token(key))).is_ok();
+            |key: &Key| leaves.binary_search(&Leaf::from_token(self.ring.token(key))).is_ok();
         if !records.iter().all(|(key, record)| was_requested(key) && record.is_intact(key)) {
             return Err(
                 PeerError::Protocol("a record is damaged or was not requested".into()).into()

@@ -1,7 +1,7 @@
 //! One round of anti-entropy with one peer.
 //!
-//! The round first descends both Merkle trees to find the leaves that differ (`descend`). It then
-//! syncs those leaves: the two nodes compare the versions in them, and each sends the records
+//! The round first descends both Merkle trees to find the leaves that differ (`descend_tree`). It
+//! then syncs those leaves: the two nodes compare the versions in them, and each sends the records
 //! that the other lacks (`exchange`). For example, if n1 has a newer `a` and n2 a newer `b`, one
 //! round repairs both keys, whichever node started it.
 
@@ -63,15 +63,18 @@ struct Round<'a> {
 }
 
 impl AntiEntropy {
-    pub(super) async fn round(&self, task: &RoundTask<'_>) -> Result<PairConvergence, RoundError> {
+    pub(super) async fn run_round(
+        &self,
+        task: &RoundTask<'_>,
+    ) -> Result<PairConvergence, RoundError> {
         self.new_round(task)?.run().await
     }
 
     /// Repairs all differences, and returns the slots that had none up to the task's cutoff.
     pub(super) async fn purge_round(&self, task: &RoundTask<'_>) -> Result<SlotSet, RoundError> {
         let mut round = self.new_round(task)?;
-        let leaves = round.descend().await?;
-        round.sync_slots(&hashtree::by_slot(&leaves)).await?;
+        let leaves = round.descend_tree().await?;
+        round.sync_slots(&hashtree::group_by_slot(&leaves)).await?;
 
         let is_equal = |slot: &Slot| {
             !round.unequal_slots.contains(*slot) && !round.unhashed_slots.contains(*slot)
@@ -122,9 +125,9 @@ impl Round<'_> {
 
         // 1. Find where the replicas differ. A deep comparison does not trust the hashes.
         let spans = match self.task.depth {
-            CompareDepth::Deep => self.slots.iter().map(Span::of_slot).collect(),
-            CompareDepth::Chunks => self.differing_parts(vec![Span::ALL]).await?,
-            CompareDepth::Keys => self.descend().await?,
+            CompareDepth::Deep => self.slots.iter().map(Span::from_slot).collect(),
+            CompareDepth::Chunks => self.differing_children(vec![Span::ALL]).await?,
+            CompareDepth::Keys => self.descend_tree().await?,
         };
 
         // 2. Sync the differing leaves, unless the caller only asked which chunks differ.
@@ -135,7 +138,7 @@ impl Round<'_> {
         } else {
             let unhashed =
                 if self.task.include_unhashed { self.unhashed_slots } else { SlotSet::NONE };
-            let slots = hashtree::by_slot(&spans);
+            let slots = hashtree::group_by_slot(&spans);
             let differing_leaves: usize = slots.iter().map(|(_, leaves)| leaves.len()).sum();
             let unhashed_leaves = unhashed.iter().count() * Leaf::PER_SLOT;
             self.task.progress.add_peer((differing_leaves + unhashed_leaves) as u64);
@@ -157,21 +160,21 @@ impl Round<'_> {
     }
 
     /// Descends from the root, one level at a time, and returns the leaves that differ.
-    async fn descend(&mut self) -> Result<Vec<Span>, RoundError> {
+    async fn descend_tree(&mut self) -> Result<Vec<Span>, RoundError> {
         let mut spans = vec![Span::ALL];
         while spans.first().is_some_and(|span| span.digits() < Span::DIGITS_MAX) {
-            spans = self.differing_parts(spans).await?;
+            spans = self.differing_children(spans).await?;
         }
         Ok(spans)
     }
 
     /// Returns the children of `spans` whose hashes differ between the two nodes.
-    async fn differing_parts(&mut self, spans: Vec<Span>) -> Result<Vec<Span>, RoundError> {
+    async fn differing_children(&mut self, spans: Vec<Span>) -> Result<Vec<Span>, RoundError> {
         let mut differing = Vec::new();
         for spans in spans.chunks(CHUNK_HASH_SPANS_MAX) {
             // Request the peer's digests, leaving out the slots that we have no hashes for.
             let store = &*self.driver.parts.store;
-            let tree = HashTreeSnapshot::of(store);
+            let tree = HashTreeSnapshot::from_store(store);
             for slot in self.slots.iter().filter(|slot| tree.slot(*slot).is_none()) {
                 self.unhashed_slots.insert(slot);
             }
@@ -193,8 +196,8 @@ impl Round<'_> {
             }
             let hashed =
                 self.slots.iter().filter(|slot| !self.unhashed_slots.contains(*slot)).collect();
-            let ours = hashtree::digests(&HashTreeSnapshot::of(store), &hashed, spans);
-            differing.extend(hashtree::differing(spans, &ours, &theirs.digests));
+            let ours = hashtree::digests(&HashTreeSnapshot::from_store(store), &hashed, spans);
+            differing.extend(hashtree::differing_spans(spans, &ours, &theirs.digests));
         }
         Ok(differing)
     }
@@ -222,7 +225,7 @@ impl Round<'_> {
     async fn sync_unhashed_slots(&mut self, slots: SlotSet) -> Result<(), RoundError> {
         for slot in slots.iter() {
             self.unhashed_slots.remove(slot);
-            let all: Vec<Leaf> = Span::of_slot(slot).leaves().collect();
+            let all: Vec<Leaf> = Span::from_slot(slot).leaves().collect();
             let differing = self.still_differing(slot, &all).await?;
             self.sync_leaves(slot, &differing).await?;
 
@@ -254,10 +257,10 @@ impl Round<'_> {
         slot: Slot,
         leaves: &[Leaf],
     ) -> Result<Vec<Leaf>, RoundError> {
-        let spans = Span::of_slot(slot)
+        let spans = Span::from_slot(slot)
             .children()
             .filter(|span| span.leaves().any(|l| leaves.binary_search(&l).is_ok()));
-        let differing = self.differing_parts(spans.collect()).await?;
+        let differing = self.differing_children(spans.collect()).await?;
         if self.unhashed_slots.contains(slot) {
             // The slot's hashes are being recomputed, so we have to rely on the earlier result.
             return Ok(leaves.to_vec());
@@ -342,7 +345,7 @@ impl Round<'_> {
         self.task.progress.add_differing(differing);
 
         // Repair in both directions.
-        let last_leaf = records.last().map(|(key, _)| Leaf::of(self.ring.token(key)));
+        let last_leaf = records.last().map(|(key, _)| Leaf::from_token(self.ring.token(key)));
         let stored = self.store_records(slot, leaves, records).await?;
         self.send_records(slot, wanted).await?;
 

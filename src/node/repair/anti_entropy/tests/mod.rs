@@ -293,7 +293,7 @@ async fn copies_still_differ_if_a_floor_rejects_a_value() {
     pair.wire.stores[&OTHER].raise_floors(vec![(slot, floor)]).await.unwrap();
 
     let progress = OperationProgress::default();
-    let round = pair.drivers[&ONE].round(&RoundTask::new(OTHER, &progress)).await.unwrap();
+    let round = pair.drivers[&ONE].run_round(&RoundTask::new(OTHER, &progress)).await.unwrap();
     assert!(round.chunks.iter().any(|chunk| chunk.agreement == Agreement::Differs));
 }
 

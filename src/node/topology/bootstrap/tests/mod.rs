@@ -22,7 +22,7 @@ async fn three_concurrent_nodes_bootstrap_one_cluster() {
         let nodes: Vec<RunningNode> = disks.iter().map(|d| world.start(d)).collect();
         let cluster = wait_for_one_cluster(&nodes.iter().collect::<Vec<_>>()).await;
 
-        assert_eq!(u64::from(cluster.founded_s()), FOUNDED_MS / 1000);
+        assert_eq!(u64::from(cluster.created_at_s()), FOUNDED_MS / 1000);
         for (instance, disk) in nodes.into_iter().zip(&disks) {
             instance.run.await.unwrap().unwrap();
             let identity = disk.lock().identity.clone();
@@ -56,7 +56,7 @@ async fn node_without_seeds_bootstraps_only_with_cluster_size_one() {
     let disk = new_disk(1, 1);
     let instance = world.start(&disk);
     let cluster = wait_for_one_cluster(&[&instance]).await;
-    assert_eq!(u64::from(cluster.founded_s()), FOUNDED_MS / 1000);
+    assert_eq!(u64::from(cluster.created_at_s()), FOUNDED_MS / 1000);
 
     instance.crash();
     assert_eq!(

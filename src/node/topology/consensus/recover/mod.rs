@@ -219,7 +219,7 @@ impl TopologyConsensus {
             refused: check_recovery_needed(topology, &members)
                 .err()
                 .map(|reason| reason.to_string()),
-            losses: recovery::losses(topology, &known_conditions),
+            losses: recovery::assess_losses(topology, &known_conditions),
             members,
         })
     }

@@ -338,8 +338,9 @@ async fn row_that_sources_have_is_never_missing_during_catch_up() {
             .is_some_and(|b| !b.contains(&NodeNum(1)))
     };
     let old = (0..).map(|n| key(&n.to_string())).find(gained).unwrap();
-    let in_same_leaf =
-        |key: &Key| *key != old && Leaf::of(cluster.token(key)) == Leaf::of(cluster.token(&old));
+    let in_same_leaf = |key: &Key| {
+        *key != old && Leaf::from_token(cluster.token(key)) == Leaf::from_token(cluster.token(&old))
+    };
     let mut neighbors = (0..).map(|n| key(&n.to_string())).filter(in_same_leaf);
     let purged = neighbors.next().unwrap();
     let new = neighbors.next().unwrap();

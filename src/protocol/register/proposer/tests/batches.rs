@@ -1,6 +1,6 @@
 //! Tests for batches of operations in one ballot, and for results with an expiry time.
 
-use a3_types::limits::{LAST_RESULTS, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
+use a3_types::limits::{RECENT_RESULTS_MAX, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
 use a3_types::{Addition, MergePatch, Update};
 
 use super::*;
@@ -124,7 +124,7 @@ fn result_is_kept_until_it_expires_however_many_follow() {
         history.create(name, EVERYWHERE);
     }
 
-    assert_eq!(history.in_register(), LAST_RESULTS + 1);
+    assert_eq!(history.in_register(), RECENT_RESULTS_MAX + 1);
     assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
     assert_eq!(history.create(2, EVERYWHERE), "failed before of Some(2)");
 
@@ -146,7 +146,7 @@ fn result_stays_in_the_register_until_a_majority_has_stored_it() {
     assert_eq!(history.in_register(), 19);
     assert_eq!(history.create(1, [&[2, 3]; 3]), "applied 2 created true");
     history.create(20, [&[2, 3]; 3]);
-    assert_eq!(history.in_register(), LAST_RESULTS + 1);
+    assert_eq!(history.in_register(), RECENT_RESULTS_MAX + 1);
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn failed_conditions_are_evicted_first_in_a_cluster_with_older_nodes() {
     let mut history = History::new(None);
     for name in 2..100 {
         history.create(name, EVERYWHERE);
-        assert!(history.in_register() <= LAST_RESULTS);
+        assert!(history.in_register() <= RECENT_RESULTS_MAX);
     }
 
     assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
@@ -187,7 +187,7 @@ fn updating(update: Update, proposal: Proposal) -> Proposal {
 
 /// Returns an addition with an `Idempotency-Key`, whose sum may be 2 at most.
 fn add(name: u128, amount: i64) -> Proposal {
-    let addition = Addition { max: 2, ..Addition::of(amount) };
+    let addition = Addition { max: 2, ..Addition::new(amount) };
     updating(Update::Add(addition), idempotent(name, Condition::default()))
 }
 

@@ -193,7 +193,7 @@ fn ballot_needs_a_majority_of_both_write_sets() {
         proposal(1, create()),
         Version::default(),
     );
-    assert_eq!(machine.required(), 2);
+    assert_eq!(machine.quorum_size(), 2);
 
     let results = outcomes(
         &mut replicas,
@@ -481,7 +481,7 @@ fn always_preempted_operation_ends_with_a_conflict() {
     let results: Vec<String> =
         (1..13).flat_map(|n| outcomes(&mut replicas, &mut mine, &[(n, EVERYWHERE)])).collect();
     assert!(results[..11].iter().all(|s| s == "back off above 90"));
-    assert_eq!((results[11].as_str(), mine.ballots()), ("conflict", 12));
+    assert_eq!((results[11].as_str(), mine.ballot_count()), ("conflict", 12));
 }
 
 // ----------------------------------------------------------------------------------- golden script
