@@ -16,6 +16,7 @@ pub(super) mod tfstate;
 pub(super) mod watch;
 pub(super) mod webdav;
 mod write;
+mod write_kind;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use a3_timeline::recording::{
 };
 use a3_types::{Condition, EntityTags, Key, Level, Ttl, Update};
 
-use super::write::WriteKind;
+use super::write_kind::WriteKind;
 use crate::http::ApiState;
 use crate::http::problem::Code;
 use crate::http::response::failure::{FailedOperation, failure_problem};

@@ -7,16 +7,17 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use a3_node::kv::request::{ConditionalPut, Edit, Failure, NewContent, Put, Receipt, Write};
+use a3_node::kv::request::{ConditionalPut, Edit, Failure, Put, Receipt, Write};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Key, Level, PrefixRules, Record, Ttl, Update};
+use a3_types::{Key, Level, PrefixRules, Record, Ttl};
+use axum::http::Method;
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use tokio::time::Instant;
 
 use super::read::look_up;
 use super::recording::RecordedOperation;
+use super::write_kind::WriteKind;
 use crate::http::problem::Problem;
 use crate::http::request::conditions::{WriteConditions, prefers_representation};
 use crate::http::request::deadline::attempt_deadline;
@@ -144,46 +145,4 @@ async fn include_current_value(
         current.record = None;
     }
     memory
-}
-
-/// What a write does, which determines the status and message of its response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WriteKind {
-    Put,
-    Delete,
-    Touch,
-    Add,
-    Merge,
-}
-
-impl WriteKind {
-    pub(super) fn from_edit(edit: &Edit) -> Self {
-        match edit {
-            Edit::Write(NewContent::Tombstone) => Self::Delete,
-            Edit::Write(_) | Edit::Update { update: Update::Replace { .. }, .. } => Self::Put,
-            Edit::Touch { .. } => Self::Touch,
-            Edit::Update { update: Update::Add(_), .. } => Self::Add,
-            Edit::Update { update: Update::Merge { .. }, .. } => Self::Merge,
-        }
-    }
-
-    pub(super) fn message(self) -> &'static str {
-        match self {
-            Self::Put => "stored",
-            Self::Delete => "deleted",
-            Self::Touch => "touched",
-            Self::Add => "added",
-            Self::Merge => "merged",
-        }
-    }
-
-    pub(super) fn status(self, receipt: &Receipt) -> StatusCode {
-        if receipt.created && self != Self::Delete { StatusCode::CREATED } else { StatusCode::OK }
-    }
-
-    /// Whether a touch has failed because the key has no value.
-    pub(super) fn lacks_value(self, failure: &Failure) -> bool {
-        self == Self::Touch
-            && failure.failed_condition.as_ref().is_some_and(|current| current.version.is_none())
-    }
 }

@@ -13,7 +13,8 @@ use utoipa::openapi::{ObjectBuilder, Schema, Type};
 
 use crate::http::kv::patch::{parse_addition, parse_merge};
 use crate::http::kv::put_edit;
-use crate::http::kv::write::{WriteKind, WriteRequest};
+use crate::http::kv::write::WriteRequest;
+use crate::http::kv::write_kind::WriteKind;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
 use crate::http::request::conditions::{ReadConditions, WriteConditions, idempotency_schema};
