@@ -20,10 +20,10 @@ mod former_names;
 pub mod log;
 pub mod metrics;
 mod peers;
-mod read_values;
 mod reply;
 mod store;
 pub mod testing;
+mod value_pool;
 
 use futures_util::future::BoxFuture;
 use uuid::Uuid;
@@ -34,7 +34,6 @@ pub use commit_observer::{CommitObserver, DiskChange, DiskChangeReason};
 pub use peers::{
     CallKind, Deliveries, Delivery, Destination, Header, PeerHandler, Peers, ReplicaCall,
 };
-pub use read_values::{Reservation, ValuePool};
 pub use reply::{Inbox, ReplyTo};
 pub use store::hashtree::{HashTreeStore, LeafContents, RecordPage};
 pub use store::hints::{Hint, HintStore, HintTotals};
@@ -43,6 +42,7 @@ pub use store::purge::PurgeStore;
 pub use store::records::{RecordStore, StoreTotals, Submission, Submissions};
 pub use store::transfer::{SlotPage, TransferStore};
 pub use store::{Store, StoreError, StoreFuture};
+pub use value_pool::{Reservation, ValuePool};
 
 pub use a3_types::{
     Announcement, InfoVersion, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, ReadPart,

@@ -15,9 +15,9 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::dedicated_reader::{DedicatedReader, Handover, Overlap};
 use super::feed::{Feed, FeedEnd, Progress, Subscription};
 use super::memory::CountGuard;
-use super::own_reader::{DedicatedReader, Handover, Overlap};
 use super::{Cursor, WatchEnd, WatchError, WatchUpdate, Watches};
 
 /// A watch is closed if its replacement reader cannot start within this time.

@@ -2,7 +2,7 @@
 //!
 //! This is the driver of [`protocol::watch`](a3_protocol::watch). A `reader` polls the change log
 //! of every member that stores watched keys, and passes the changes through a `feed` to the
-//! client's watch (`active`). Each watch starts with a dedicated reader (`own_reader`). When a node
+//! client's watch (`active`). Each watch starts with its own `dedicated_reader`. When a node
 //! has many watches, they switch to the feed of a single `shared_reader`. All of these draw on one
 //! memory budget (`memory`).
 //!
@@ -10,11 +10,11 @@
 
 mod active;
 mod batch;
+mod dedicated_reader;
 mod feed;
 mod long_poll;
 mod memory;
 mod notifier;
-mod own_reader;
 mod reader;
 mod serve;
 mod shared_reader;

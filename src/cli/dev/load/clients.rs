@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::judge::{CounterChecker, IncrementAttempt, IncrementOutcome};
+use super::checker::{CounterChecker, IncrementAttempt, IncrementOutcome};
 use super::latency::AttemptLatency;
 use super::plan::{LoadPace, LoadPlan};
 use crate::cli::CliError;

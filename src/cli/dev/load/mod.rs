@@ -1,8 +1,8 @@
 //! `a3 dev load`: a workload that increments counters using five strategies side by side. Its
 //! statistics show how a fault affects each strategy, and which anomalies each one rules out.
 
+mod checker;
 mod clients;
-mod judge;
 mod latency;
 mod plan;
 pub(super) mod table;

@@ -19,7 +19,7 @@ pub(super) async fn shared_watches(
     watches
 }
 
-pub(super) fn own_readers(cluster: &Cluster) -> usize {
+pub(super) fn dedicated_readers(cluster: &Cluster) -> usize {
     cluster.at(ONE).memory.readers_in_use(3)
 }
 
@@ -29,7 +29,7 @@ async fn watches_of_many_prefixes_share_the_requests_of_one_reader() {
     cluster.put("a/before", 1);
     let prefixes = [&["", "a/", "a/1"][..], &["other"; 50]].concat();
     let mut watches = shared_watches(&cluster, &prefixes).await;
-    assert_eq!(own_readers(&cluster), 0);
+    assert_eq!(dedicated_readers(&cluster), 0);
 
     let before = cluster.requests.load(Ordering::SeqCst);
     for name in ["a", "a/1", "a/2"] {
@@ -71,7 +71,7 @@ async fn resumed_watch_moves_to_the_feed_under_writes_with_each_change_once() {
                 .await
                 .unwrap();
             let reported = drain(&mut watch).await;
-            assert_eq!(own_readers(&cluster), 0);
+            assert_eq!(dedicated_readers(&cluster), 0);
             reported
         };
 
@@ -108,12 +108,12 @@ async fn watch_that_falls_behind_the_feed_reads_the_logs_again() {
     sleep(SECOND).await;
 
     let first = watches[0].next(soon()).await.unwrap();
-    assert_eq!(own_readers(&cluster), 1);
+    assert_eq!(dedicated_readers(&cluster), 1);
 
     let mut keys = [reported(&first), drain(&mut watches[0]).await].concat();
     keys.sort();
     keys.dedup();
-    assert_eq!((keys.len(), own_readers(&cluster)), (15_000, 0));
+    assert_eq!((keys.len(), dedicated_readers(&cluster)), (15_000, 0));
     cluster.tasks.crash();
 }
 

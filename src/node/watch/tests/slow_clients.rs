@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 
-use super::shared::{own_readers, shared_watches};
+use super::shared::{dedicated_readers, shared_watches};
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -35,7 +35,7 @@ async fn unread_resumed_watches_neither_starve_other_clients_nor_miss_changes() 
 
     drop(unread);
     sleep(SECOND).await;
-    assert_eq!(own_readers(&cluster), 0);
+    assert_eq!(dedicated_readers(&cluster), 0);
     cluster.tasks.crash();
 }
 
