@@ -1,5 +1,5 @@
-//! The event model, which is also the JSON output of `a3 dev timeline`. All of its strings are
-//! safe to print.
+//! The types that make up a timeline, which are also the JSON output of `a3 dev timeline`. Control
+//! characters in their strings are escaped, so the strings are safe to print.
 
 use std::ops::Not;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct Timeline {
     pub key: String,
     pub nodes: Vec<String>,
-    /// In real-time order, so a cause always precedes its effects.
+    /// The events in chronological order, so a cause always precedes its effects.
     pub events: Vec<TimelineEvent>,
 }
 
@@ -17,7 +17,7 @@ pub struct Timeline {
 #[serde(default)]
 pub struct TimelineEvent {
     pub kind: EventKind,
-    /// `None` for a gap that affects all nodes.
+    /// The node on which the event occurred, or `None` for a gap that affects all nodes.
     pub node: Option<String>,
     /// Unix time on the machine's clock, which injected clock faults do not affect.
     pub at_ms: u64,
@@ -55,7 +55,7 @@ pub struct TimelineEvent {
     pub failed: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub anomaly: Option<Anomaly>,
-    /// Why this response deserves attention.
+    /// Explains the anomaly or possible lost update that this response reveals.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }

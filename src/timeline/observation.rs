@@ -50,8 +50,8 @@ pub(crate) enum Observation<'a> {
         from: NodeNum,
         version: Version,
     },
-    /// The stored record has changed. If a message caused the change, the cause is `Unknown` until
-    /// the analysis links the two.
+    /// The stored record has changed. If a message caused the change, `cause` is `Unknown`, and the
+    /// analysis later works out which message it was.
     Row {
         copy: Option<RecordExcerpt<'a>>,
         cause: Cause,
@@ -147,7 +147,7 @@ pub enum Precondition {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClientResponse<'a> {
     pub status: u16,
-    /// The version that was read or written, or that failed the condition.
+    /// The version that was read or written, or the key's current version if a condition failed.
     pub version: Option<Version>,
     /// The value that was read.
     pub value: Option<Excerpt<'a>>,

@@ -60,14 +60,14 @@ fn each_line_of_the_banner_works_in_its_order() {
 /// Quits with two nodes dead, which is the worst case for the banner's next command.
 fn learn_until_two_nodes_are_dead(home: &Path) {
     let mut learner = Terminal::start(home, "a3 learn");
-    let screen = learner.answer("Enter changes it to three copies >", "");
+    let screen = learner.answer("Enter switches to three copies >", "");
     assert!(!screen.contains("Your guess"), "{screen}");
     learner.answer("Your guess", "1");
     learner.until("You guessed right.");
 
     learner.answer(" >", "next");
     learner.answer("Your guess", "1");
-    assert!(learner.answer("Enter continues >", "").contains("On the disks"));
+    assert!(learner.answer("Press Enter to continue >", "").contains("On the disks"));
 
     learner.until("Does n1 accept a write?");
     learner.answer("Your guess", "2");
@@ -86,7 +86,7 @@ fn interrupted_lesson_removes_its_node_and_begins_again() {
     let (mut dev, _) = dev(home.path(), "--rf 3");
 
     let mut learner = Terminal::start(home.path(), "a3 learn 10");
-    learner.answer("Enter runs them >", "");
+    learner.answer("Press Enter to run them >", "");
     learner.until("$ a3 change --wait");
     learner.press_ctrl_c();
     let (code, text) = learner.finish();
@@ -94,7 +94,7 @@ fn interrupted_lesson_removes_its_node_and_begins_again() {
     assert!(text.ends_with("To continue, run: a3 learn 10\n"), "{text}");
 
     let mut learner = Terminal::start(home.path(), "a3 learn 10");
-    assert!(learner.answer(" >", "quit").ends_with("Enter runs them > "));
+    assert!(learner.answer(" >", "quit").ends_with("Press Enter to run them > "));
     assert_eq!(learner.finish().0, 0);
 
     dev.until("has left the cluster");
@@ -114,20 +114,20 @@ fn result_of_a_step_stays_on_the_screen_beside_its_explanation() {
 
     let line = format!("a3 learn rows.md --base-port {}", free_ports());
     let mut learner = Terminal::start(home.path(), &line);
-    learner.answer("Enter runs it >", "");
-    let screen = learner.answer("Enter continues >", "");
+    learner.answer("Press Enter to run it >", "");
+    let screen = learner.answer("Press Enter to continue >", "");
     assert!(screen.contains("row 1."), "{screen}");
     assert!(screen.contains("That was 17."), "{screen}");
 
-    learner.answer("Enter runs it >", "");
-    let screen = learner.answer("Enter continues >", "");
+    learner.answer("Press Enter to run it >", "");
+    let screen = learner.answer("Press Enter to continue >", "");
     assert!(screen.contains("row 1."), "{screen}");
     assert!(screen.contains("row 21."), "{screen}");
-    assert!(learner.answer("Enter continues >", "").contains("That was 21."));
+    assert!(learner.answer("Press Enter to continue >", "").contains("That was 21."));
 
-    learner.answer("Enter runs it >", "");
+    learner.answer("Press Enter to run it >", "");
     assert!(
-        learner.answer(" >", "quit").ends_with("Enter runs it > "),
+        learner.answer(" >", "quit").ends_with("Press Enter to run it > "),
         "a short result needs no pause"
     );
     assert_eq!(learner.finish().0, 0);

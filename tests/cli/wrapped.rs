@@ -242,7 +242,7 @@ fn chaos_heals_each_fault_before_the_next() {
 
     assert!(lines[0].ends_with("--chaos 7"), "{report}");
     assert!(report.ends_with("--chaos 7\n"), "{report}");
-    let faults = report.split_once("in order").unwrap().1.lines().skip(1);
+    let faults = report.split_once("fault history").unwrap().1.lines().skip(1);
     let faults: Vec<&str> = faults.map(|line| line.trim().split_once(' ').unwrap().1).collect();
     assert!(lines[1].contains(faults[0]), "{lines:?} {report}");
     assert!(lines[2].contains(faults[2]), "{lines:?} {report}");

@@ -64,14 +64,14 @@ enum BenchRequest {
 pub(super) struct Phase {
     pub(super) workload: Workload,
     pub(super) spec: RequestSpec,
-    /// Assigned to the connections in round-robin order.
+    /// The servers' URLs, which are assigned to the connections in round-robin order.
     pub(super) urls: Vec<String>,
     pub(super) connections: usize,
     /// The number of keys that requests choose from.
     pub(super) keys: u64,
     /// With a fixed rate, the interval between one connection's requests. Latency is then measured
-    /// from when a request was due. Otherwise, a stalled server would delay the requests and hide
-    /// their waiting time, which is known as coordinated omission.
+    /// from when a request was due rather than when it was sent, so that it includes the time spent
+    /// waiting behind a stalled request. This avoids coordinated omission.
     pub(super) interval: Option<Duration>,
     /// The end of the warm-up. Earlier responses are not counted.
     pub(super) measure_from: Instant,
@@ -303,7 +303,7 @@ async fn connect(url: &str) -> io::Result<BenchStream> {
     let uri = url.parse().map_err(io::Error::other)?;
     let result = Connector::new().call(uri).await;
     result.map(TokioIo::new).map_err(|error| {
-        // The report counts errors by their kind.
+        // Preserve the underlying `ErrorKind`, because the report groups errors by it.
         let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
         io::Error::new(cause.map_or(io::ErrorKind::Other, io::Error::kind), error)
     })

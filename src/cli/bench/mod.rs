@@ -173,7 +173,7 @@ impl Bench {
 
         let Some(deletion) = self.prefix_deletion(client) else { return true };
         let Ok(page) = deletion.next_page(None).await else { return true };
-        // Even an empty page may be followed by another, if many tombstones come first.
+        // A page is empty if it covered only tombstones, so later pages may still contain keys.
         !page.items.is_empty() || page.next.is_some()
     }
 
@@ -232,7 +232,7 @@ impl Bench {
         let report = tally.lock().report(started_at.elapsed());
 
         let keys = pluralize(report.operations, "key");
-        eprintln!("loaded {keys}, {:.0} a second", report.operations_per_second);
+        eprintln!("loaded {keys}, {:.0} per second", report.operations_per_second);
         if report.operations < self.keys {
             return Err(CliError::Failed(format!("cannot load all keys\n{}", report.render())));
         }

@@ -48,9 +48,10 @@ pub(super) struct Template {
     prefix: Vec<u8>,
     bytes: Vec<u8>,
     key_offset: usize,
-    /// `None` for a read, and for a value that is too short to change.
+    /// Where the value starts in `bytes`. `None` for a read, or if the value is shorter than
+    /// [`SALT_BYTES`].
     value_offset: Option<usize>,
-    /// Set only for conditional puts.
+    /// Where the condition header starts in `bytes`. Set only for conditional puts.
     condition_offset: Option<usize>,
 }
 
@@ -148,7 +149,8 @@ impl Template {
         }
     }
 
-    /// Patches in the key number, and for a put the `salt`, and returns the finished request.
+    /// Writes the key number into the request and returns the finished bytes. For a put, `salt`
+    /// also replaces the first bytes of the value.
     pub(super) fn fill(&mut self, key: u64, salt: u64) -> &[u8] {
         let digits = key_digits(key);
         match self.api {

@@ -21,10 +21,11 @@ use crate::cli::{CliError, output};
 const FAULT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a fault lasts. Nodes take three seconds to detect a cut, so some cuts go undetected.
 const FAULT_SECONDS: RangeInclusive<u64> = 2..=5;
-/// The delay of a slow node. A conditional write must still fit up to six sequential messages into
-/// a one-second timeout.
+/// The delay that is added to a slow node's messages. It is small enough that a conditional write,
+/// which waits for up to six messages in a row, still finishes within the one-second timeout.
 const DELAY_MS: RangeInclusive<u64> = 20..=100;
-/// Clock skew makes values expire early or late, so it stays far below a lock's typical TTL.
+/// The size of an injected clock offset. Clock skew makes values expire early or late, so the
+/// offset is kept far below a lock's typical TTL.
 const CLOCK_OFFSET_MS: RangeInclusive<u64> = 100..=900;
 
 /// Generates a sequence of faults from a seed. Each round injects every kind of fault once.

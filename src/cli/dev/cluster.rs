@@ -246,8 +246,8 @@ impl DevCluster {
         self.plan.save(&saved)
     }
 
-    /// Stops or kills every node. Any node still running after [`STOP_TIMEOUT`] is killed, and
-    /// another signal cuts that wait short.
+    /// Stops or kills every node. Nodes that are slow to stop are killed after [`STOP_TIMEOUT`], or
+    /// sooner if this process receives another stop signal.
     pub(super) async fn stop(&mut self, kill: bool, signals: &mut StopSignals) {
         for process in self.processes() {
             process.stop(kill);

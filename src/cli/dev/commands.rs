@@ -389,7 +389,8 @@ async fn cut(
         from = other_side(&request_state(&dir, &ControlRequest::Ls).await?, group, from)?;
     }
 
-    // Only the last request needs to wait for the nodes, since their state includes all cuts.
+    // Wait for the nodes only after the last request, because the state that they then receive
+    // includes all the earlier cuts.
     let requests =
         Vec::from_iter(group.iter().map(|&node| ControlRequest::Cut { node, from: from.clone() }));
     let Some((last, others)) = requests.split_last() else { return Ok(()) };

@@ -1,5 +1,6 @@
-//! The cluster's side of `a3 dev -- COMMAND`. Once it is ready, it prints [`ClusterVariables`] for
-//! [`super::wrapper`]. It then reads each [`CommandEvent`] from stdin. Both are lines of JSON.
+//! The process that runs the cluster for `a3 dev -- COMMAND`. Once the nodes are ready, it prints
+//! [`ClusterVariables`] for [`super::wrapper`], and then reads [`CommandEvent`]s from stdin. Each
+//! message is one line of JSON.
 
 use std::ffi::OsString;
 use std::io;
@@ -103,9 +104,9 @@ pub(super) fn failure_report(failure: &str, running: &RunningCluster, seed: Opti
     lines.extend(logs.iter().map(|line| format!("  {line}")));
 
     if running.history.is_empty() {
-        lines.push(format!("a3: {failure}; there were no faults"));
+        lines.push(format!("a3: {failure}; no faults were injected"));
     } else {
-        lines.push(format!("a3: {failure}; the faults, in order (UTC):"));
+        lines.push(format!("a3: {failure}; fault history (times in UTC):"));
     }
     lines.extend(running.history.iter().map(|fault| format!("  {fault}")));
     lines.extend(seed.map(replay_hint));

@@ -17,7 +17,7 @@ use crate::cli::dev_control::state::DevNodeRow;
 use crate::cli::output::{self, Output};
 use crate::http::DEV_LOG_TARGET;
 
-/// The most that is read from a log in one pass. Anything older is skipped.
+/// The maximum number of bytes to read from a log at a time. Older unread output is skipped.
 const READ_BYTES_MAX: u64 = 16 << 20;
 /// How often `a3 dev logs` looks for new lines.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
@@ -91,7 +91,7 @@ impl LogReader {
     pub(super) fn read(&mut self, nodes: &[DevNodeRow], count: usize) -> Vec<LogLine> {
         let mut lines = Vec::new();
         for DevNodeRow { node, log, .. } in nodes {
-            // A line without a timestamp, such as a startup error, inherits the previous line's.
+            // Sort a line without a timestamp, such as a startup error, with the line before it.
             let mut time = String::new();
             for text in last_lines(log, self.offsets.entry(*node).or_default(), count) {
                 time = line_timestamp(&text).map_or(time, str::to_owned);

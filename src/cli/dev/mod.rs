@@ -50,7 +50,7 @@ pub(super) use timeline::TimelineFormat;
 use welcome::{DevWorkspace, welcome_text};
 
 const TWO_COPIES_WARNING: &str = "\
-    With 2 copies, locks, counters and conditions fail while a node is down.\n\
+    With 2 copies, locks, counters and conditional writes fail if a node is down.\n\
     For an application that uses them, start a new cluster with: a3 dev --rf 3\n";
 const DEFAULT_RF: u8 = 2;
 /// The default replication factor with `--load`, `--chaos` or a command. Two replicas are too few
@@ -359,7 +359,7 @@ async fn serve_control(
     loop {
         let next = control.next().await;
         let (request, stream) =
-            next.map_err(|e| CliError::Failed(format!("cannot receive requests: {e}")))?;
+            next.map_err(|e| CliError::Failed(format!("cannot accept control connections: {e}")))?;
 
         let collector = running.lock().cluster.collector.clone();
         let nodes = timeline::service::nodes_to_await(&request, &running.lock().state());

@@ -16,12 +16,13 @@ use super::super::client::Host;
 const LOOPBACK: &str = "127.0.0.1";
 /// The offset from a node's REST port to its default mesh port, so that `--base-port` moves both.
 const MESH_PORT_OFFSET: u16 = 50_051 - 8001;
-/// How many times to ask the OS for a free mesh port. It may offer one planned for another node.
+/// How many times to ask the OS for a free mesh port. Retries are needed because the OS may return
+/// a port that is already assigned to a node that has not started yet.
 const PORT_ATTEMPTS_MAX: usize = 16;
 /// The file that remembers added and stopped nodes between runs.
 const SAVED_NODES_FILE: &str = "nodes.json";
 
-/// A node to start.
+/// The name, ports and file paths of one node.
 #[derive(Clone, Debug)]
 pub(super) struct DevNodePlan {
     pub(super) number: u16,
@@ -101,7 +102,7 @@ pub(super) struct SavedDevNode {
     pub(super) left: bool,
 }
 
-/// The options from which all nodes are derived.
+/// The cluster-wide options, from which each node's settings are derived.
 #[derive(Clone, Debug)]
 pub(super) struct DevClusterPlan {
     /// The number of nodes that bootstrap the cluster. Their numbers begin at 1.
@@ -139,7 +140,7 @@ impl DevClusterPlan {
         let highest_base = self.base_port.max(self.mesh_base_port).unwrap_or(0);
         if highest_base.checked_add(number).is_none() {
             let advice = "choose a lower --base-port or --mesh-base-port";
-            return Err(CliError::Usage(format!("a port would be above 65535: {advice}")));
+            return Err(CliError::Usage(format!("the nodes' ports would exceed 65535: {advice}")));
         }
 
         if let Some((rest, mesh)) = self.base_port.zip(self.mesh_base_port)
@@ -229,7 +230,8 @@ impl DevClusterPlan {
         flag("grpc-port", node.mesh_port.to_string().into());
         flag("replication-factor", self.rf.to_string().into());
 
-        // A single node bootstraps its cluster alone. With seeds it would search for others first.
+        // Omit the seeds in a single-node cluster, so that the node bootstraps immediately instead
+        // of searching for peers first.
         if self.founders > 1 || node.number > 1 {
             let seeds = all.iter().filter(|n| n.number <= self.founders || n.number < node.number);
             flag("cluster-size", self.founders.to_string().into());

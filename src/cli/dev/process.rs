@@ -58,7 +58,8 @@ fn set_environment(command: &mut Command, node_count: usize) {
     }
 }
 
-/// Divides the machine's cores among the nodes. More threads would only compete for them.
+/// Returns the number of worker threads per node. The nodes share the machine's cores, so each one
+/// gets an equal part of them.
 fn worker_threads(node_count: usize) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     cores.div_ceil(node_count.max(1))
@@ -176,7 +177,7 @@ pub(super) fn exit_text(status: ExitStatus) -> String {
 /// Builds an error that shows `message` followed by the tail of a node's log.
 pub(super) fn error_with_log(message: &str, log: &Path) -> CliError {
     let tail = tail(log, TAIL_LINES).join("\n  ");
-    CliError::Failed(format!("{message}\n  {tail}\n  (the end of {})", log.display()))
+    CliError::Failed(format!("{message}\n  {tail}\n  (last lines of {})", log.display()))
 }
 
 pub(super) fn pid_of(id: u32) -> Option<Pid> {

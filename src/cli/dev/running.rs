@@ -38,7 +38,7 @@ const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(3600);
 /// How often the state is resent to the nodes. This keeps the workload statistics fresh, and
 /// informs nodes that have restarted themselves.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of lines in the history. Older ones are dropped.
+/// The maximum number of entries in the fault history. Older ones are dropped.
 const HISTORY_MAX: usize = 200;
 
 pub(super) struct RunningCluster {
@@ -134,7 +134,7 @@ impl RunningCluster {
 
     /// Handles a control request. If it asks for a timeline, events after `cutoff` are omitted.
     pub(super) fn handle(&mut self, request: ControlRequest, cutoff: Moment) -> ControlReply {
-        // Reap first, so that a node that has just exited counts as stopped.
+        // Check for exited processes first, so that a node that has just died counts as stopped.
         match self.reap_exited().and_then(|()| self.reply(request, cutoff)) {
             Ok(reply) => ControlReply::Done(reply),
             Err(CliError::NotFound(reason)) => ControlReply::Missing(reason),
@@ -392,5 +392,5 @@ fn check_limit(description: &str, ms: u64, limit: Duration) -> Result<(), CliErr
 
 fn to_json(value: &impl Serialize) -> Result<Value, CliError> {
     serde_json::to_value(value)
-        .map_err(|e| CliError::Failed(format!("cannot format the JSON: {e}")))
+        .map_err(|e| CliError::Failed(format!("cannot serialize to JSON: {e}")))
 }

@@ -27,8 +27,8 @@ pub(super) struct DevSecurity {
 }
 
 impl DevSecurity {
-    /// Writes the files if `enable` is set or the cluster is already secured. This process then
-    /// uses the cluster's credentials for its own requests.
+    /// Writes the credential files to `dir` if `enable` is set or the cluster is already secured.
+    /// This process then uses the cluster's credentials for its own requests.
     ///
     /// # Errors
     /// If the files cannot be written.
@@ -47,7 +47,8 @@ impl DevSecurity {
             curl: dir.join("curl.conf"),
         };
 
-        // A token in a file can leak, so nodes treat it like any other client's token.
+        // A token that is stored in a file can leak, so issue an ordinary client token instead of
+        // saving the one that the CLI uses internally.
         let own_token = credentials::cli_token_claims();
         let token = ca.token_signer().sign(&AccessToken {
             name: "dev".to_owned(),

@@ -16,14 +16,14 @@ use crate::cli::dev::lessons::lesson::{Lesson, built_in};
 use crate::cli::dev::lessons::runner::{LessonRunner, StepResult};
 use crate::cli::dev_control::state::{SetupProgress, StepProgress};
 
-/// The last step that was started.
+/// The progress and result of the most recently started lesson step.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct StepReport {
     #[serde(flatten)]
     pub(super) progress: StepProgress,
     /// While the step is running, this holds the results of the commands so far.
     result: Option<StepResult>,
-    /// Why the step has no result.
+    /// The error message, if the step could not be run.
     error: Option<String>,
     /// When the lesson began, in Unix milliseconds. `None` if its first step has not run.
     since_ms: Option<u64>,
@@ -32,7 +32,7 @@ pub(super) struct StepReport {
 pub(super) struct ConsoleSteps {
     /// The built-in lessons, followed by any that were added with `a3 dev --lesson`.
     pub(super) lessons: Vec<Lesson>,
-    /// Keeps the variables of a lesson between its steps.
+    /// Shared by all steps, so that a lesson's shell variables carry over from step to step.
     runner: Arc<tokio::sync::Mutex<LessonRunner>>,
     last_report: Arc<Mutex<Option<StepReport>>>,
     setup: Arc<Mutex<Option<SetupProgress>>>,

@@ -69,13 +69,15 @@ fn start_cluster() -> io::Result<Child> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn()
 }
 
-/// Waits until the cluster is ready and prints its variables. Any later output is discarded.
+/// Reads the environment variables that the cluster process prints once it is ready. Returns `None`
+/// if it exits first.
 async fn read_variables(cluster: &mut Child) -> Option<ClusterVariables> {
     let line = BufReader::new(cluster.stdout.take()?).lines().next_line().await.ok()??;
     serde_json::from_str(&line).ok()
 }
 
-/// Runs the command to completion, forwarding signals to it and keeping the cluster informed.
+/// Runs the command to completion and forwards signals to it. Tells the cluster process when the
+/// command starts and exits.
 async fn run_command(
     command: &mut Command,
     cluster: &mut Child,
@@ -132,7 +134,8 @@ fn spawn_witness() -> Option<Child> {
 async fn was_killed_by_signal(witness: Option<Child>) -> bool {
     let Some(mut witness) = witness else { return false };
 
-    // `timeout` signals its child first, and the group a moment later.
+    // Wait briefly, because the `timeout` utility signals its child first, and the whole process
+    // group a moment later.
     let stdin = witness.stdin.take();
     let _ = timeout(GROUP_SIGNAL_TIMEOUT, witness.wait()).await;
 
@@ -144,7 +147,7 @@ async fn send(cluster: &mut Child, event: &CommandEvent) {
     if let Some(pipe) = &mut cluster.stdin
         && let Ok(line) = serde_json::to_string(event)
     {
-        // If the cluster has failed, it has already printed the reason.
+        // Writing fails only if the cluster process has exited, and it reports its own errors.
         let _ = pipe.write_all(format!("{line}\n").as_bytes()).await;
     }
 }

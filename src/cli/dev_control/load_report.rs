@@ -19,7 +19,7 @@ pub(crate) struct LoadReport {
     pub(in crate::cli) interval_ms: u64,
     #[serde(default)]
     pub(in crate::cli) timeout_ms: u64,
-    /// One report per strategy. Empty until the workload has chosen its keys and pace.
+    /// One report per strategy. Empty until the workload has chosen its keys and request rate.
     pub(in crate::cli) ways: Vec<CounterReport>,
 }
 
@@ -64,7 +64,7 @@ impl IncrementStrategy {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::cli) struct CounterReport {
     pub(in crate::cli) way: IncrementStrategy,
-    /// The first entry of `keys`, which is the only one if the cluster is fully replicated.
+    /// The first entry of `keys`. If every node stores all the data, there is only this one key.
     pub(in crate::cli) key: String,
     #[serde(default)]
     pub(in crate::cli) keys: Vec<String>,

@@ -1,6 +1,7 @@
 //! The requests that commands and the console send to a running `a3 dev`.
 //!
-//! Invariant: no request contains a command line, because a web page can send any of them.
+//! Invariant: no request contains a shell command. The web console can send any of these requests,
+//! and a web page must not be able to run arbitrary commands.
 
 use std::time::Duration;
 
@@ -154,7 +155,7 @@ impl ControlRequest {
             Self::Step { lesson, step } => {
                 format!("running step {} of lesson {lesson}", step.saturating_add(1))
             }
-            Self::Setup => "changing the cluster for the lessons".into(),
+            Self::Setup => "preparing the cluster for the lessons".into(),
             Self::Add { .. } => "a node was added".into(),
             Self::Start { node } => format!("n{node} is running"),
             Self::Stop { node } => format!("n{node} has stopped"),
@@ -178,7 +179,9 @@ impl ControlRequest {
                 Some(DiskFault::Frozen) => format!("n{node}'s disk is frozen"),
                 None => format!("the disk of n{node} works again"),
             },
-            Self::Load { on: true, .. } => "the clients have started, and count from zero".into(),
+            Self::Load { on: true, .. } => {
+                "the clients have started, with all counters at zero".into()
+            }
             Self::Load { on: false, .. } => "the clients have stopped".into(),
             Self::Drop { node } => {
                 format!("{} will apply its next write, and lose the response", one_or_each(node))

@@ -261,7 +261,7 @@ async fn running_clusters(temp_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
 
     let mut running = Vec::new();
     for dir in entries.flatten().map(|entry| entry.path()).filter(|dir| has_dir_prefix(dir)) {
-        // Another user's cluster would reject the connection.
+        // Skip other users' clusters, whose sockets we are not permitted to open.
         if dir.metadata().is_ok_and(|metadata| metadata.uid() == user)
             && let Ok(socket) = Socket::in_dir(&dir)
             && socket.is_listening().await

@@ -53,7 +53,8 @@ pub(in crate::cli) struct StepProgress {
 }
 
 impl DevState {
-    /// Whether the workload is still choosing its keys and pace, which takes a few seconds at most.
+    /// Whether the workload is still choosing its keys and request rate, which takes a few seconds
+    /// at most.
     pub(in crate::cli) fn is_planning_load(&self) -> bool {
         self.load.as_ref().is_some_and(|load| load.ways.is_empty())
     }
@@ -88,8 +89,8 @@ pub(in crate::cli) struct DevNodeRow {
     pub(in crate::cli) left: bool,
 }
 
-/// Returns the file that a node creates if it exits because it has left the cluster. The exit code
-/// is not enough to tell, because other causes, such as a missing database, share the same code.
+/// Returns the path of the file that a node creates when it exits after leaving the cluster. The
+/// marker is needed because other failures, such as a missing database, use the same exit code.
 pub(in crate::cli) fn leave_marker_path(dir: &Path, pid: u32) -> PathBuf {
     dir.join(format!("{pid}.left"))
 }

@@ -1,7 +1,7 @@
-//! Finds the responses that a single copy of the data could not have given.
+//! Detects stale reads and lost writes, which could not occur if there were only one replica.
 //!
-//! Each finding is proved by two operations that did not overlap. Missing events can therefore hide
-//! an anomaly, but never invent one.
+//! An anomaly is reported only if two recorded, non-overlapping operations prove it. Missing events
+//! can therefore hide an anomaly, but cannot cause a false report.
 
 use std::collections::BTreeMap;
 
@@ -141,7 +141,8 @@ impl Narrator<'_> {
 
         let newer = self.names.record(earlier.version);
         let (anomaly, note) = match request.action {
-            // If the key should be absent and is, the version makes no difference to a client.
+            // Finding no value is correct after a delete or a write with a TTL, even if the
+            // response carries an older version.
             RequestAction::Get | RequestAction::Delete
                 if earlier.allows_absence && response.value.is_none() =>
             {

@@ -12,9 +12,11 @@ use crate::observation::{MessageLoss, Moment, Observation, Reaction, SubjectId, 
 pub(super) struct CausalLinks {
     /// The `Request`, `Sent` or `Fault` that an observation belongs to.
     pub(super) origin: BTreeMap<usize, usize>,
-    /// Maps a `Sent` to its arrival: the disk change that it caused, or else its `Handled`.
+    /// Maps each sent message to the observation that marks its arrival: the disk change that it
+    /// caused or, if there was none, the receiver's `Handled` observation.
     pub(super) arrival: BTreeMap<usize, usize>,
-    /// Maps a `Sent`, `Request` or `Fault` to the observation that concludes it on the same node.
+    /// Maps each sent message to its reply, each request to its response, and each fault to its
+    /// `Healed` observation.
     completion: BTreeMap<usize, usize>,
 }
 

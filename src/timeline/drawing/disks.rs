@@ -9,8 +9,8 @@ use crate::{EventKind, TimelineEvent};
 const LABEL_INTERVAL: f32 = 640.0;
 
 impl<'a> Figure<'a> {
-    /// Splits a strip at the events that match `is_change`. Returns each such event with the area
-    /// that extends from it to the next one.
+    /// Divides a horizontal row of the diagram into segments, each starting at an event that
+    /// matches `is_change`. Returns each of those events with the area of its segment.
     fn segments(
         &self,
         y: f32,

@@ -17,7 +17,8 @@ pub(super) const HINT_HEIGHT: f32 = 16.0;
 pub(super) const OPERATION_HEIGHT: f32 = 36.0;
 const FAULT_HEIGHT: f32 = 20.0;
 const WIDTH_MIN: f32 = 680.0;
-/// Routine messages are only drawn within the last `DETAILED_EVENTS_MAX` events.
+/// Messages between nodes are drawn only among this many most recent events, unless they are
+/// repairs or were rejected.
 const DETAILED_EVENTS_MAX: usize = 160;
 /// At most this many events are drawn. Earlier ones only determine the state at the left edge.
 const DRAWN_EVENTS_MAX: usize = 500;
@@ -44,7 +45,7 @@ pub(super) struct Geometry<'a> {
     pub(super) is_drawn: Vec<bool>,
     /// Maps each request to its response, each fault to its end, and each message to its arrival.
     pub(super) end: BTreeMap<usize, usize>,
-    /// The events whose label is written above their band.
+    /// The events whose label is drawn above their node's band.
     pub(super) captions: BTreeSet<usize>,
     /// The vertical center of each request and fault.
     pub(super) lane_y: BTreeMap<usize, f32>,
@@ -89,7 +90,7 @@ impl<'a> Geometry<'a> {
             }
             let node = event.node.as_deref();
 
-            // The messages of one broadcast share a caption.
+            // When a node sends the same message to several peers, label only the first one.
             if matches!(event.kind, EventKind::Request | EventKind::Response) {
                 last_sent.remove(&node);
             }
@@ -97,7 +98,8 @@ impl<'a> Geometry<'a> {
                 && last_sent.insert(node, &event.label) == Some(&event.label);
             let widths = if is_repeated { Vec::new() } else { label_widths(event) };
 
-            // Move right until the event is clear of its predecessor, its cause and earlier labels.
+            // Move the event to the right, past the previous event and the event that caused it,
+            // until its labels no longer overlap earlier ones.
             if !is_simultaneous_fault(events[..index].last(), event) {
                 x += step_width(event);
             }
@@ -203,7 +205,8 @@ impl<'a> Geometry<'a> {
 fn choose_events(events: &[TimelineEvent]) -> Vec<bool> {
     use EventKind::{Lost, Received, Reply, Request, Sent};
 
-    // Start the detailed part at a request, so that no operation is shown with half its messages.
+    // Begin drawing all messages at a client request, so that no operation is shown with only some
+    // of its messages.
     let recent = events.len().saturating_sub(DETAILED_EVENTS_MAX);
     let starts_detail = |index: &usize| *index == 0 || events[*index].kind == Request;
     let detailed_from = (recent..events.len()).find(starts_detail).unwrap_or(recent);

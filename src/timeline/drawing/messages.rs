@@ -31,7 +31,8 @@ impl Figure<'_> {
             None => {}
         }
 
-        // A successful operation takes the color of its value. Any other is only outlined.
+        // Fill a successful operation's box with the color of its value. Failed and unanswered
+        // operations get only an outline.
         let area = Area { left: start - 7.0, right: end + 7.0, y, height: OPERATION_HEIGHT };
         let success = response.filter(|response| matches!(response.status, Some(..400 | 404)));
         let paint = if success.is_some() { Paint::VALUE_TEXT } else { Paint::FOREGROUND };
@@ -74,7 +75,8 @@ impl Figure<'_> {
         self.canvas.label(above, &tag, Font::TAG, paint, Paint::BACKGROUND);
     }
 
-    /// Returns the point on the edge of an event's band that faces `toward_y`.
+    /// Returns where an arrow attaches to an event: on the top or bottom edge of the node's band,
+    /// whichever is closer to `toward_y`.
     fn anchor(&self, index: usize, toward_y: f32) -> Point {
         let node = &self.events[index].node;
         let y = self.band_y(node);

@@ -61,7 +61,7 @@ fn color_key(event: &TimelineEvent) -> Option<&str> {
 }
 
 fn color_by_name(value: &str) -> Option<Paint> {
-    // The client packages store strings as JSON.
+    // Ignore surrounding quotes, because the client libraries store strings as JSON.
     let entry = COLORS.iter().find(|(name, _)| name.eq_ignore_ascii_case(value.trim_matches('"')));
     entry.map(|(_, color)| Paint::fixed(color))
 }

@@ -18,9 +18,11 @@ use super::{Moment, now, spawn};
 use crate::observation::{GapReason, Observation, TimedObservation};
 use crate::{Timeline, analysis};
 
-/// How long a query waits for a node, which may have been suspended by hand.
+/// How long a query waits for the nodes to send their buffered observations. A node that the user
+/// has suspended never sends them.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after a small read. It lets frames accumulate, instead of waking up for each commit.
+/// How long the reader thread sleeps after receiving only a little data. This lets frames
+/// accumulate, so that the thread does not wake up for every commit.
 const READ_DELAY: Duration = Duration::from_millis(10);
 const SMALL_READ_BYTES: usize = 8 << 10;
 const RECENT_KEYS_MAX: usize = 50;
@@ -98,8 +100,8 @@ impl Collector {
         requested_at
     }
 
-    /// Returns the timeline up to the result of [`Self::catch_up`], or `None` for an unknown key.
-    /// `since_ms` and `now_ms` are Unix times.
+    /// Returns a key's timeline, or `None` if nothing is recorded about the key. `until` should
+    /// come from [`Self::catch_up`]. `since_ms` and `now_ms` are Unix times.
     pub fn timeline(
         &self,
         key: &[u8],
@@ -119,7 +121,8 @@ impl Collector {
                 continue;
             };
             if stream.caught_up_to >= until {
-                // The commit is about to finish and may already be visible, so stop just before it.
+                // The node is responsive, so its commit is about to finish. End the timeline at the
+                // unconfirmed change, because later reads may already have seen it.
                 end = end.min(change.at);
             } else {
                 let observation = Observation::Gap(GapReason::UnfinishedCommit);

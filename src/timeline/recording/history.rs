@@ -1,8 +1,8 @@
 //! The recent observations of all keys, in bounded memory.
 //!
 //! Each key has its own log, so a busy key displaces only its own history. If memory runs out, the
-//! long logs are trimmed first, and only then are the least recently used keys forgotten. Trimming
-//! keeps the last state of each disk, and every loss leaves a gap.
+//! long logs are trimmed first, and only then are the least recently used keys evicted. Trimming
+//! keeps each node's last stored record and hints. The timeline shows dropped events as a gap.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -20,9 +20,9 @@ pub(crate) const HISTORY_BYTES_MAX: usize = 24 << 20;
 const LOG_BYTES_MAX: usize = 128 << 10;
 /// Logs up to this size are never trimmed to free memory for other keys.
 const QUIET_LOG_BYTES: usize = 8 << 10;
-/// The memory that a key needs in the map, including unused slots.
+/// The estimated overhead per key in the hash map, including the map's spare capacity.
 const KEY_OVERHEAD_BYTES: usize = 200;
-/// The limit for past faults, and for gaps that affect all keys.
+/// The maximum length of the fault list and of the gap list, which all keys share.
 const CLUSTER_EVENTS_MAX: usize = 1000;
 /// How many recent faults are always shown, even if nothing happened to the key during them.
 const RECENT_FAULT_COUNT: usize = 2;
@@ -94,7 +94,7 @@ impl KeyLog {
         }
     }
 
-    /// Drops the older half of the entries, except for the latest state of each disk.
+    /// Drops the older half of the entries, but keeps each node's last stored record and hints.
     fn trim(&mut self) {
         let entries = self.entries();
         let middle = entries.get(entries.len() / 2).map_or(0, |entry| entry.at);
@@ -123,7 +123,7 @@ fn starting_at<'a>(entries: &[LogEntry<'a>], from: Moment) -> impl Iterator<Item
 
 #[derive(Default)]
 pub(crate) struct KeyHistories {
-    #[expect(clippy::disallowed_types, reason = "one lookup per observation, and order is unused")]
+    #[expect(clippy::disallowed_types, reason = "lookups must be fast; order does not matter")]
     logs: std::collections::HashMap<Box<[u8]>, KeyLog, Xxh3DefaultBuilder>,
     pub(crate) memory: usize,
     /// A Bloom filter of evicted keys. A false positive merely shows an unnecessary gap.
@@ -155,7 +155,8 @@ impl KeyHistories {
         }
     }
 
-    /// Frees an eighth of the memory, so that the cost of sorting is amortized.
+    /// Reduces memory use to seven eighths of the limit. This requires sorting the logs, so it
+    /// frees enough that it rarely has to run.
     fn free_memory(&mut self) {
         let goal = HISTORY_BYTES_MAX / 8 * 7;
         self.trim_busy_logs(goal);
@@ -212,7 +213,8 @@ impl KeyHistories {
     /// Records that a node may have changed any key without reporting it.
     pub(super) fn add_gap(&mut self, node: NodeNum, at: Moment, reason: GapReason) {
         if self.gaps.len() >= CLUSTER_EVENTS_MAX {
-            // A node's new gap subsumes its earlier ones.
+            // Make space by dropping this node's earlier gaps. The new gap also marks the node's
+            // stored records as unknown.
             self.gaps.retain(|gap| gap.node != node);
         }
         self.gaps.push_back(TimedObservation { at, node, observation: Observation::Gap(reason) });
@@ -317,7 +319,8 @@ impl KeyHistories {
     }
 }
 
-/// Whether the node reported its record after `gap` but before `from`, which makes the gap moot.
+/// Whether the node reported its record after `gap` but before `from`. If so, the record is known
+/// when the timeline starts, and the gap need not be shown.
 fn is_superseded(
     gap: &TimedObservation<'_>,
     observations: &[TimedObservation<'_>],

@@ -18,7 +18,8 @@ use crate::observation::{MessageLoss, Observation, Reaction, RecordExcerpt, Subj
 
 type PeerFuture = BoxFuture<'static, Result<PeerReply, PeerError>>;
 
-/// Records outgoing messages. It sits above fault injection, so it also sees dropped messages.
+/// Records outgoing messages. It wraps the fault injection layer, so it also records the messages
+/// that an injected fault drops.
 pub struct RecordingPeers {
     pub me: NodeNum,
     pub inner: Arc<dyn Peers>,
@@ -137,8 +138,8 @@ impl PeerHandler for RecordingHandler {
     }
 }
 
-/// Classifies a call for the timeline. Returns `None` for bookkeeping calls and for local reads,
-/// since the diagram already shows what is on the node's disk.
+/// Classifies a call for the timeline. Returns `None` for `Remember` calls, which do not affect the
+/// record, and for local reads, since the diagram already shows what is on the node's disk.
 fn describe(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Subject<'_>)> {
     let mut proposed = None;
     let (kind, id) = match &call.request {

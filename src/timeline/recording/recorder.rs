@@ -19,7 +19,8 @@ use crate::Cause;
 use crate::observation::{ClientRequest, ClientResponse, Observation, RecordExcerpt};
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
-/// `a3 dev` may be suspended. If a write to it takes this long, commits stop waiting for it.
+/// The timeout for writing to the collector's socket. After a timeout, commits skip flushing until
+/// the socket drains, so that a suspended `a3 dev` cannot block the node.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Once the buffer reaches this size, new observations are dropped.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
@@ -28,7 +29,8 @@ const BUFFER_BYTES_MAX: usize = 4 << 20;
 pub struct Recorder {
     socket: UnixStream,
     buffer: Mutex<FrameBuffer>,
-    /// The bytes that are being written. Its lock keeps the frames in order.
+    /// The frames taken from `buffer` that have yet to be written to the socket. The lock is held
+    /// while writing, so that concurrent flushes cannot reorder them.
     outgoing: Mutex<Vec<u8>>,
 }
 
@@ -80,7 +82,8 @@ impl Recorder {
         self.record(key, &Observation::ResponseDropped(version));
     }
 
-    /// Stops at a frame boundary, so that a node that restarts itself can reuse the stream.
+    /// Stops recording and flushes the buffered frames. This leaves no partial frame in the stream,
+    /// so a node that restarts itself can keep using the same socket.
     pub fn close(&self) {
         self.buffer.lock().is_closed = true;
         self.flush();
@@ -94,7 +97,7 @@ impl Recorder {
             _ => Topic::Other,
         };
 
-        // Moments double as IDs, so they must be strictly increasing.
+        // An observation's timestamp is also its ID, so timestamps must be strictly increasing.
         let mut buffer = self.buffer.lock();
         let at = now().max(buffer.last_moment + 1);
         buffer.last_moment = at;

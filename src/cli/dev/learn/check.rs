@@ -34,7 +34,7 @@ pub(super) async fn check(
                 return Err(CliError::Failed(reason));
             }
             output::print_note(&format!(
-                "{reason}, after a node was unavailable; repeating the lesson"
+                "{reason}; repeating the lesson, because a node was unavailable"
             ));
         }
 
@@ -46,7 +46,8 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Runs a lesson. A challenge must be unsolved before its solution, and solved after it.
+/// Runs a lesson and returns its first failed check. For a challenge, verifies that the goal is
+/// reached after the sample solution has run, but not before.
 async fn run(
     runner: &mut LessonRunner,
     lesson: &Lesson,
@@ -62,7 +63,9 @@ async fn run(
     let Some(challenge) = &lesson.challenge else { return Ok(None) };
     let failure = |reason| FailedCheck { line_number: challenge.line_number, reason };
     if runner.evaluate_goal(lesson, challenge).await?.is_solved {
-        return Ok(Some(failure("the goal is reached without the solution".into())));
+        return Ok(Some(failure(
+            "the challenge's goal was reached before its solution ran".into(),
+        )));
     }
 
     if let Some(failure) = run_step(runner, &challenge.solution, transcript).await? {

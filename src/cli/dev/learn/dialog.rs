@@ -159,8 +159,8 @@ impl<'a> Dialog<'a> {
         }
 
         self.show_paged(0, &self.render_paragraphs(&[&lesson.end])).await?;
-        let prompt = next.map(|next| format!("Enter begins \"{}\"", next.heading()));
-        self.wait_for_enter(prompt.as_deref().unwrap_or("Enter ends the lessons")).await
+        let prompt = next.map(|next| format!("Press Enter to begin \"{}\"", next.heading()));
+        self.wait_for_enter(prompt.as_deref().unwrap_or("Press Enter to finish")).await
     }
 
     /// Begins a lesson, first offering to reconfigure the cluster if necessary.
@@ -173,7 +173,7 @@ impl<'a> Dialog<'a> {
                     "The lessons need {REQUIREMENTS}. This cluster {reasons}."
                 ))?;
                 let actions = join_phrases(&changes, SetupChange::action);
-                self.wait_for_enter(&format!("Enter {actions}")).await?;
+                self.wait_for_enter(&format!("Pressing Enter {actions}")).await?;
             }
 
             self.print_paragraph(
@@ -248,7 +248,7 @@ impl<'a> Dialog<'a> {
                     "The lesson expects `{missing}` here. A command of your own, or a busy \
                      machine, may have changed the cluster. Type `again` to restart the lesson."
                 ))?;
-                self.wait_for_enter("Enter repeats the command").await?;
+                self.wait_for_enter("Press Enter to retry the command").await?;
                 last_command_row = self.page.rows;
             }
         }
@@ -262,7 +262,11 @@ impl<'a> Dialog<'a> {
     /// learner's guess, which is shown after the commands have run.
     async fn prompt_before_step(&mut self, step: &LessonStep) -> Result<String, LessonExit> {
         let Some(LessonQuestion { options, answer, .. }) = &step.question else {
-            let prompt = if step.commands.len() == 1 { "Enter runs it" } else { "Enter runs them" };
+            let prompt = if step.commands.len() == 1 {
+                "Press Enter to run it"
+            } else {
+                "Press Enter to run them"
+            };
             self.wait_for_enter(prompt).await?;
             return Ok(String::new());
         };
@@ -298,7 +302,7 @@ impl<'a> Dialog<'a> {
     async fn show_paged(&mut self, row: usize, lines: &str) -> Result<(), LessonExit> {
         let Some(lines) = lines.strip_suffix('\n') else { return Ok(()) };
         if self.page.would_hide(row, lines) {
-            self.wait_for_enter("Enter continues").await?;
+            self.wait_for_enter("Press Enter to continue").await?;
             self.page.rows += PROMPT_ROWS;
         }
         Ok(self.page.show(lines)?)
@@ -315,7 +319,7 @@ impl<'a> Dialog<'a> {
                 return Ok(());
             }
             page.show_output(&attempt.output)?;
-            page.show(&screen.faint("(not yet: trying again)"))
+            page.show(&screen.faint("(retrying until the expected output appears)"))
         };
         let result = self.runner.run_command(command, on_retry).await?;
 
@@ -370,7 +374,7 @@ impl<'a> Dialog<'a> {
                 Some("again") => return Err(LessonExit::Again),
                 Some("next") => return Err(LessonExit::Next),
                 Some("help" | "?") => self.print_paragraph(HELP)?,
-                // The line may have been copied with the `$` of a transcript.
+                // Strip the `$` prompt, in case the learner pasted it along with a command.
                 Some(line) => return Ok(line.strip_prefix("$ ").unwrap_or(line).to_owned()),
             }
         }
@@ -418,18 +422,19 @@ pub(super) fn chosen_option(options: &[String], line: &str) -> Option<usize> {
         let mut names = option.split(' ').take(1).chain(spans_of_kind(option, Markup::Code));
         !word.is_empty() && names.any(|name| normalize(name) == word)
     };
-    // Take the first match even if it is ambiguous, so that `yes` never reaches the shell.
+    // If several options match, pick the first. Returning `None` would make the caller run the
+    // answer as a shell command, and `yes` prints forever.
     (0..options.len()).find(is_match)
 }
 
 /// Returns the next line from stdin, or `None` at the end of input.
-#[expect(clippy::disallowed_methods, reason = "the runtime would wait for its own blocked thread")]
+#[expect(clippy::disallowed_methods, reason = "spawn_blocking on stdin would hang the shutdown")]
 async fn read_line() -> Result<Option<String>, CliError> {
     let (sender, receiver) = oneshot::channel();
     std::thread::spawn(move || {
         let mut line = Vec::new();
         let read = io::stdin().lock().take(INPUT_BYTES_MAX).read_until(b'\n', &mut line);
-        // The lessons may have ended in the meantime.
+        // The receiver is gone if the lessons ended while this thread was waiting for input.
         let _ = sender.send(read.map(|_| line));
     });
 

@@ -1,7 +1,7 @@
 //! `a3 learn`: lessons that run on a real cluster. The learner guesses each result first.
 //!
-//! [`super::lessons`] parses the Markdown files and runs their commands. [`dialog`] drives it
-//! interactively, and [`check`] drives it unattended.
+//! [`super::lessons`] parses the Markdown files and runs their commands. [`dialog`] presents the
+//! lessons interactively, and [`check`] runs them unattended.
 
 mod check;
 mod dialog;
@@ -118,7 +118,7 @@ impl Learn {
             });
         }
 
-        // A single number is a starting point, and the remaining lessons follow it.
+        // If only one lesson number is given, run that lesson and all the ones after it.
         let first = match &self.lessons[..] {
             [] => Some(1),
             [argument] if !self.check => lesson_number(argument),
@@ -213,7 +213,7 @@ async fn clean_up(session: &DevSession) -> bool {
         return false;
     }
 
-    output::print_note("\nTidying up the cluster. Ctrl-C skips this.");
+    output::print_note("\nCleaning up the cluster. Press Ctrl-C to skip this.");
     tokio::select! {
         biased;
         () = signals.next() => false,

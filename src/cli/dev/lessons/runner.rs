@@ -86,13 +86,13 @@ impl CommandResult {
     }
 }
 
-/// Runs lessons, and keeps the variables of the current one.
+/// Runs lessons, preserving the current lesson's shell variables between commands.
 #[derive(Debug)]
 pub(in crate::cli) struct LessonRunner {
     dir: PathBuf,
     pub(in crate::cli) shell: LessonShell,
-    /// Whether a command in this lesson unexpectedly found the cluster unavailable. A write may
-    /// then have been applied without a receipt, so the data may not be what the lesson expects.
+    /// Whether a command in this lesson unexpectedly found the cluster unavailable. A failed write
+    /// may have been applied anyway, so the data may not be what the lesson expects.
     pub(in crate::cli) was_unavailable: bool,
 }
 
@@ -179,7 +179,7 @@ impl LessonRunner {
         self.run_until_available("a3 dev load off").await?;
         self.run_until_available("a3 dev heal").await?;
 
-        // Check this before fetching the ring, because the node we would ask may have left.
+        // Check that n1 to n3 are still members first, because `a3 ring` needs n1 to respond.
         let nodes: Vec<DevNodeRow> = self.poll("a3 dev ls", Duration::ZERO, |_| true).await?;
         if let Some(row) = nodes.iter().find(|row| row.left && row.node <= NODE_COUNT) {
             return Err(unsuitable_cluster(&setup::missing_node_advice(row.node)));

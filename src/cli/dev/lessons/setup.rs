@@ -31,11 +31,11 @@ impl SetupChange {
         }
     }
 
-    /// Describes the change, by completing the prompt "Enter ...".
+    /// Describes the change, by completing the prompt "Pressing Enter ...".
     pub(in crate::cli) fn action(&self) -> String {
         match self {
             Self::Add(node) => format!("adds {node}"),
-            Self::Copies(_) => "changes it to three copies".to_owned(),
+            Self::Copies(_) => "switches to three copies".to_owned(),
             Self::Remove(node) => format!("removes {node}"),
         }
     }
@@ -83,7 +83,8 @@ pub(in crate::cli) fn required_changes(
         changes.push(SetupChange::Add(node));
     }
 
-    // Change the replication factor first, because no member can leave while all are replicas.
+    // Change the replication factor before removing nodes, because a cluster cannot shrink to fewer
+    // members than its replication factor.
     if u16::from(ring.rf) != NODE_COUNT {
         changes.push(SetupChange::Copies(ring.rf));
     }
@@ -117,11 +118,11 @@ mod tests {
         assert_eq!(actions(3, &["n1", "n2", "n3"], 4).unwrap(), "");
         assert_eq!(
             actions(2, &["n1"], 1).unwrap(),
-            "adds n2, adds n3 and changes it to three copies"
+            "adds n2, adds n3 and switches to three copies"
         );
         assert_eq!(
             actions(4, &["n1", "n2", "n3", "n5"], 5).unwrap(),
-            "changes it to three copies and removes n5"
+            "switches to three copies and removes n5"
         );
     }
 

@@ -23,7 +23,8 @@ const LINE_TIMEOUT: Duration = Duration::from_secs(600);
 const OUTPUT_BYTES_MAX: usize = 16 << 10;
 /// The limit for output that the lesson runner parses.
 const QUERY_BYTES_MAX: usize = 1 << 20;
-/// The limit for all variables together. Linux cannot start a program with a 128 KiB variable.
+/// The maximum combined size of the shell variables. It stays below 128 KiB, because Linux cannot
+/// start a program if an environment variable is that large.
 const VARIABLES_BYTES_MAX: usize = 120 << 10;
 
 /// Reads the variables from stdin, runs the line in `$1`, and writes the variables to stderr. All
@@ -41,9 +42,9 @@ const INITIAL_VARIABLES: &str = r#"PATH="${A3_PROGRAM%/*}:$PATH""#;
 
 #[derive(Debug)]
 pub(in crate::cli) struct ShellResult {
-    /// Both stdout and stderr.
+    /// The command's stdout and stderr, interleaved.
     pub(in crate::cli) output: String,
-    /// `None` if the line was killed.
+    /// `None` if the command was killed.
     pub(in crate::cli) exit_code: Option<i32>,
 }
 
@@ -64,7 +65,7 @@ struct ProcessGroup(Option<Pid>);
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // The group is usually empty by now.
+            // Ignore errors: usually, every process in the group has already exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
@@ -130,7 +131,7 @@ impl LessonShell {
 
         let exit = async {
             if let Some(mut stdin) = stdin {
-                // If the shell has exited early, its exit code will say so.
+                // Writing fails if the shell has already exited, which its exit code will reveal.
                 let _ = stdin.write_all(&self.variables).await;
             }
             let status = child.wait().await;
@@ -143,12 +144,14 @@ impl LessonShell {
 
         let mut output = String::from_utf8_lossy(&stdout.bytes).trim_end().to_owned();
         if stdout.is_truncated {
-            output.push_str(&format!("\n(the output is cut off after {} KiB)", bytes_max >> 10));
+            output.push_str(&format!("\n(the output was truncated after {} KiB)", bytes_max >> 10));
         }
 
         if variables.is_truncated {
             let limit = VARIABLES_BYTES_MAX >> 10;
-            output.push_str(&format!("\n(the variables exceed {limit} KiB, so they are not kept)"));
+            output.push_str(&format!(
+                "\n(the shell variables exceed {limit} KiB and were not saved)"
+            ));
         } else if !variables.bytes.is_empty() {
             // After `exit` or a syntax error, the shell exports nothing and the old values remain.
             self.variables = variables.bytes;
@@ -204,10 +207,10 @@ mod tests {
     async fn long_output_and_large_variables_are_reported() {
         let mut shell = shell();
         let long = shell.capture("printf '%200000s' x").await.unwrap();
-        assert_eq!(long.output, "\n(the output is cut off after 16 KiB)");
+        assert_eq!(long.output, "\n(the output was truncated after 16 KiB)");
 
         let large = shell.capture("V=$(printf '%200000s' x)").await.unwrap();
-        assert!(large.output.ends_with("are not kept)"), "{large:?}");
+        assert!(large.output.ends_with("were not saved)"), "{large:?}");
         assert_eq!(shell.capture("a3 still $V").await.unwrap().output, "still");
     }
 

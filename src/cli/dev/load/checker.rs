@@ -57,9 +57,9 @@ struct Increment {
     /// The counter value that this increment writes.
     count: u64,
     read_version: Option<Version>,
-    /// The write begins when the read ends.
+    /// When the read began and ended. The write starts immediately afterward.
     read_ms: Range<u64>,
-    /// `None` while the write is in progress.
+    /// When the write finished, or `None` while it is in progress.
     written_ms: Option<u64>,
     acknowledged: Option<Version>,
 }
@@ -178,7 +178,8 @@ impl CounterChecker {
         self.record_refusal(write);
     }
 
-    /// Records the outcome of an atomic increment. If two return the same sum, one was lost.
+    /// Records the outcome of an atomic increment. `sum` is the new value of the counter. If two
+    /// increments return the same sum, one of them counts as lost.
     pub(super) fn on_atomic_increment(
         &mut self,
         attempt: IncrementAttempt,
@@ -243,8 +244,8 @@ impl CounterChecker {
         }
     }
 
-    /// Returns the operations of the most recent lost increment and of the increment that overwrote
-    /// it. If the counter has not reached that value again, its latest increment is shown instead.
+    /// Returns the operations of the most recent lost increment and of the surviving increment that
+    /// wrote the same count. If there is no such survivor, uses the last increment in `path`.
     fn last_lost(&self, path: &[usize]) -> Vec<CounterOperation> {
         let survivor_of = |increment: &Increment| path.get(increment.count as usize - 1);
         let is_lost = |(id, increment): &(usize, &Increment)| {

@@ -80,7 +80,7 @@ impl StrategyCounters {
     }
 }
 
-/// One counter, which the clients at all nodes share.
+/// A counter that is incremented by one client per node.
 #[derive(Debug)]
 struct SharedCounter {
     strategy: IncrementStrategy,
@@ -214,7 +214,7 @@ fn classify(result: Result<RestResponse, CliError>) -> IncrementOutcome {
     match response.status {
         200..300 => match receipt_version(&response) {
             Some(version) => IncrementOutcome::Acknowledged(version),
-            None => IncrementOutcome::Unknown("no receipt".into()),
+            None => IncrementOutcome::Unknown("the response contained no valid receipt".into()),
         },
         412 => IncrementOutcome::ConditionFailed,
         _ if parse_problem(&response).outcome == Some(WriteOutcome::NotApplied) => {
@@ -240,8 +240,8 @@ fn problem_title(response: &RestResponse) -> String {
 
 fn describe_error(error: &CliError) -> String {
     match error {
-        CliError::Unreachable(_) => "the node refuses the connection".into(),
-        _ => "the node does not respond".into(),
+        CliError::Unreachable(_) => "the node refused the connection".into(),
+        _ => "the node did not respond".into(),
     }
 }
 

@@ -29,7 +29,7 @@ const DURATION_MAX: Duration = Duration::from_secs(2 * 3600);
 const NODES_MAX: usize = 9;
 /// How many recent seconds a report's time series cover.
 const REPORT_WINDOW_SECONDS: u64 = 60;
-/// How many of the most recent fault marks are kept.
+/// How many injected or healed faults the report lists. Older ones are dropped.
 const MARKS_MAX: usize = 32;
 
 /// One run of the workload. Dropping it stops the clients.
@@ -37,7 +37,7 @@ pub(super) struct CounterWorkload {
     started_at: Instant,
     /// How long the workload ran, or `None` if it is still running.
     final_duration: Option<Duration>,
-    /// Set once the keys and the pace have been chosen.
+    /// The counters for each strategy. Set once the [`LoadPlan`] is ready.
     strategies: Arc<OnceLock<Vec<Arc<StrategyCounters>>>>,
     /// One guard per node, which stops that node's clients when dropped.
     clients: BTreeMap<u16, DropGuard>,

@@ -30,7 +30,8 @@ const PACE_LIMITS: RangeInclusive<Duration> = Duration::from_millis(200)..=Durat
 const INTERVAL_FACTOR: u32 = 10;
 /// The default timeout, as a multiple of the default interval.
 const TIMEOUT_FACTOR: u32 = 5;
-/// How many writes are timed. Only the fastest counts, because the first also opens connections.
+/// How many writes are sent to measure latency. The fastest one is used, because the first write
+/// also has to open connections.
 const CALIBRATION_WRITES: usize = 3;
 /// The timeout for each request that is sent while planning.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -111,7 +111,8 @@ fn injected_fault(name: FaultName<NodeNum>) -> ActiveFault {
     ActiveFault { node, label, text: request.effect() }
 }
 
-/// Sends a request on behalf of the console, which can reach only the node that served it.
+/// Sends a client request to any node on behalf of the console, because the browser can reach only
+/// the node that served the page.
 pub(in crate::cli::dev) fn send(
     request: &ConsoleRequest,
     state: &DevState,

@@ -108,7 +108,7 @@ impl LessonParser {
 
         if !is_indented && (text.starts_with("```") || text.starts_with("~~~")) {
             if text.contains("$ ") {
-                return error(number, "a fence must be on a line of its own");
+                return error(number, "a code fence must be on a line of its own");
             }
             self.fence = self.fence.xor(Some(number));
             return Ok(());
@@ -224,8 +224,8 @@ impl LessonParser {
         Ok(())
     }
 
-    /// Takes the prose since the last step. The first paragraph is split off and becomes that
-    /// step's explanation.
+    /// Removes and returns the prose that follows the previous step. Its first paragraph is not
+    /// returned, but stored as that step's explanation.
     fn take_text(&mut self) -> String {
         let mut paragraphs = self.paragraphs.drain(..).map(|text| without_links(&text));
         if self.section == PageSection::Steps
@@ -317,7 +317,10 @@ fn parse_answer(
     };
     match (0..options.len()).filter(is_match).collect::<Vec<_>>()[..] {
         [answer] => Ok(answer),
-        [] => error(line, format!("no option occurs in the last check of the step, {text:?}")),
-        _ => error(line, format!("several options occur in the last check of the step, {text:?}")),
+        [] => error(
+            line,
+            format!("none of the question's options matches the step's last check, {text:?}"),
+        ),
+        _ => error(line, format!("more than one option matches the step's last check, {text:?}")),
     }
 }
