@@ -95,7 +95,7 @@ pub(super) struct PrefixArgs {
 }
 
 impl PrefixArgs {
-    /// Returns the prefix, which is empty if there is none.
+    /// Returns the prefix, or an empty slice if none was given.
     pub(super) fn bytes(&self) -> &[u8] {
         self.argument.as_ref().or(self.option.as_ref()).map_or(&[][..], |key| key.0.as_slice())
     }

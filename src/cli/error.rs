@@ -30,8 +30,8 @@ pub enum CliError {
     /// The request's condition was not met, so nothing was written. Exit code 4.
     #[error("{0}")]
     ConditionFailed(String),
-    /// Too few replicas answered, or another write or change came first. Trying again may help.
-    /// Exit code 69 (`EX_UNAVAILABLE`).
+    /// Too few replicas replied, or the request conflicted with a concurrent write or topology
+    /// change. Retrying may help. Exit code 69 (`EX_UNAVAILABLE`).
     #[error("{0}")]
     Unavailable(String),
     /// No node could be reached, so nothing was written. Exit code 69.
@@ -70,12 +70,12 @@ pub(super) const STATUS_ADVICE: &str =
 /// Problem codes that mean "not found". Any other 404 is a generic failure.
 const NOT_FOUND_CODES: &[&str] =
     &["no-such-key", "no-such-member", "no-such-change", "no-such-token"];
-/// Problem codes that mean that too few replicas replied.
+/// Problem codes for requests that failed because too few replicas replied.
 const REPLICA_SHORTAGE_CODES: &[&str] = &["unavailable", "timed-out"];
-/// Problem codes for conflicts that a later attempt may not run into.
+/// Problem codes for temporary conflicts, where a retry may succeed.
 const RETRYABLE_CODES: &[&str] = &["conflict", "change-under-way"];
 
-/// Maps problem codes to the `a3 explain` topic that helps to understand them.
+/// Maps each problem code to the `a3 explain` topic that its error message suggests.
 pub(super) const EXPLAIN_TOPICS: &[(&str, &str)] = &[
     ("unavailable", "consistency level"),
     ("timed-out", "timeout"),
@@ -295,11 +295,12 @@ fn headline(status: u16, problem: &ProblemBody) -> String {
     };
 
     match detail.split_at_checked(title.len()) {
-        // The rest of this detail is advice for REST clients. The CLI gives its own.
+        // For a missing token, the detail adds only advice for REST clients. Drop it, because the
+        // CLI prints its own advice.
         Some((start, _)) if problem.code == "needs-token" && start == problem.title => title,
         Some((start, rest)) if start.eq_ignore_ascii_case(&title) => title + rest,
         _ if detail.is_empty() => title,
-        // Here the detail only counts replicas, and needs the title for context.
+        // When too few replicas replied, the detail is just a count, so prefix it with the title.
         _ if is_replica_shortage(problem) => format!("{title}: {detail}"),
         _ => detail.clone(),
     }
@@ -329,7 +330,8 @@ fn advice_for(problem: &ProblemBody) -> String {
         return String::new();
     }
 
-    // A replica that was skipped because too many others are down could still serve a read.
+    // The coordinator skips reachable replicas when too many others are down to form a quorum. A
+    // skipped replica could still serve a read at consistency level `one`.
     let failed = problem.failed.as_deref().unwrap_or_default();
     let skipped =
         failed.iter().filter(|replica| replica.was_skipped()).map(|replica| &replica.node);

@@ -162,7 +162,7 @@ impl RevokeToken {
         let missing: Vec<String> =
             missing.iter().map(|member| format!("{} ({})", member.node, member.reason)).collect();
         Err(CliError::Unavailable(format!(
-            "{} may accept the token until it reaches another member",
+            "{} may accept the token until another member passes on the revocation",
             missing.join(", ")
         )))
     }
@@ -179,10 +179,10 @@ impl RevokeToken {
     }
 }
 
-/// Resolves a token, an ID or a name to the identifier to revoke. This is normally the token's ID,
-/// but a token that the node does not list is sent whole.
+/// Resolves a token, an ID or a name to the identifier for the revocation request. This is normally
+/// the token's ID. If the user passed a token that the node does not list, it is the token itself.
 fn resolve_token_id(text: &str, known: &TokensBody) -> Result<String, CliError> {
-    // Ignore nameless entries, which release 0.2.0 created for any text that was revoked.
+    // Ignore nameless entries. Release 0.2.0 created one whenever it revoked an unknown ID.
     let is_listed =
         |id: &str| known.tokens.iter().any(|token| token.id == id && !token.name.is_empty());
 

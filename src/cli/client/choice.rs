@@ -64,9 +64,10 @@ impl Client {
         }
 
         let address = self.first_ready(host, &running).await?;
-        // Mention the switch only on a terminal, because a script may parse stderr as JSON.
+        // Tell the user that we picked another node, but only on a terminal, because a script may
+        // parse stderr as JSON.
         if dev_dir.is_none() && address != DEFAULT_ADDRESS && io::stderr().is_terminal() {
-            // Every retry chooses a node again, but one note is enough.
+            // This function runs again on every retry, so print the note only the first time.
             static NOTE: Once = Once::new();
             NOTE.call_once(|| eprintln!("{DEFAULT_ADDRESS} is unavailable; using {address}"));
         }
@@ -83,7 +84,8 @@ impl Client {
         // Any failure other than a 404 will be reported by the actual request.
         if !path.is_empty() && self.probe(address, Probe::Live, limit).await == Ok(404) {
             return Err(CliError::Usage(format!(
-                "{server}: no a3 node found at {path}; --host needs a path only behind a proxy"
+                "{server}: no a3 node found at {path}; remove the path from --host unless the \
+                 node is behind a proxy"
             )));
         }
         Ok(())
@@ -103,7 +105,7 @@ impl Client {
 
         let mut best = self.first_passing(addresses, Probe::Ready, READY_TIMEOUT).await;
 
-        // If nobody responded, give slow nodes the rest of `--timeout`.
+        // If no node responded, probe again and give slow nodes the rest of `--timeout`.
         let limit = host.timeout().unwrap_or(READY_TIMEOUT + LIVENESS_TIMEOUT);
         let remaining = limit.saturating_sub(READY_TIMEOUT);
         if best.is_err() && !remaining.is_zero() {

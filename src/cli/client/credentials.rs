@@ -22,8 +22,8 @@ use crate::system::{SystemClock, SystemEntropy};
 /// The name of the CA file in a development cluster's directory. The cluster is secured for as
 /// long as this file exists.
 pub(in crate::cli) const DEV_CA_FILE: &str = "cluster.pem";
-/// The age in seconds at which a self-signed token is renewed. `a3 dev` and `a3 watch` can outlive
-/// a token.
+/// The age in seconds at which the CLI replaces a token that it signed itself. Long-running
+/// commands such as `a3 dev` and `a3 watch` would otherwise outlive their token.
 const RENEW_AFTER_S: u64 = 3600;
 /// The CA of the development cluster that this process uses, if it uses one.
 static DEV_CA: OnceLock<Option<PathBuf>> = OnceLock::new();
@@ -101,7 +101,7 @@ fn non_empty_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
-/// Returns the token that commands send.
+/// Returns the access token to send: `A3_TOKEN` if it applies, or else one signed with the CA.
 ///
 /// # Errors
 /// Fails if the `CLUSTER_CA` file cannot be loaded.
@@ -144,7 +144,7 @@ pub(in crate::cli) fn credentials_advice() -> &'static str {
         (Some(_), Ok(Some(_))) => "the token is from A3_TOKEN; unset it to use CLUSTER_CA",
         (Some(_), _) => "the token is from A3_TOKEN; ask an administrator for a new one",
         (None, Ok(Some(_))) => {
-            "the token was signed with CLUSTER_CA; check that file and the clock"
+            "the token was signed with CLUSTER_CA; check that file and this machine's clock"
         }
         (None, _) => "set CLUSTER_CA to the cluster's CA file, or A3_TOKEN to an access token",
     }

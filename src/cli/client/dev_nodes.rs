@@ -20,7 +20,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// Fails if the node does not exist or is not running.
 pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
-    // Replace the errors from `find`: they suggest --dir, which only `a3 dev` commands accept.
+    // The errors from `find_cluster_dir` suggest `--dir`, which only `a3 dev` commands accept, so
+    // replace them with our own.
     let dir = find_cluster_dir().await.map_err(|error| match error {
         CliError::Usage(_) => CliError::Usage(format!(
             "more than one a3 dev is running, so n{node} is ambiguous; use its address from \
@@ -36,7 +37,9 @@ pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
     let state = request_state(&dir, &ControlRequest::Ls).await?;
     let reason = match state.node(node) {
         Ok(row) if row.pid.is_some() => return Ok(row.http.clone()),
-        Ok(row) if row.left => format!("n{node} has left the cluster; a3 dev ls lists the others"),
+        Ok(row) if row.left => {
+            format!("n{node} has left the cluster; a3 dev ls lists the remaining nodes")
+        }
         Ok(_) => format!("n{node} is not running; start it with a3 dev start {node}"),
         Err(_) => format!("a3 dev has no node n{node}; a3 dev ls lists its nodes"),
     };
@@ -52,8 +55,8 @@ pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, 
         CliError::Unavailable(format!("{error}; start it, unset {DIR_VARIABLE}, or use --host"))
     })?;
 
-    // At the default address, `CLUSTER_CA` and `A3_TOKEN` apply just as they would without
-    // `A3_DEV_DIR`.
+    // If this cluster includes the default address, keep using `CLUSTER_CA` and `A3_TOKEN`, so that
+    // a command authenticates the same way with or without `A3_DEV_DIR`.
     if let Some(addresses) = running_addresses(&state, DEFAULT_ADDRESS) {
         return Ok(addresses);
     }
@@ -62,7 +65,7 @@ pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, 
     Ok(state.running().map(|row| row.http.clone()).collect())
 }
 
-/// Returns the addresses of the running nodes, if this address belongs to `a3 dev`.
+/// Returns the addresses of all running `a3 dev` nodes, if `address` is a node in that cluster.
 pub(in crate::cli) async fn addresses_of_cluster_at(address: &str) -> Option<Vec<String>> {
     let request = async { request_state(&find_cluster_dir().await?, &ControlRequest::Ls).await };
     let state = timeout(REPLY_TIMEOUT, request).await.ok()?.ok()?;

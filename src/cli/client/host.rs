@@ -21,7 +21,7 @@ const INVALID_ADDRESS: &str = "must be host:port, a URL, a port such as 8002, or
 
 /// The nodes that a command sends its requests to: one address, or several that are tried in turn.
 ///
-/// Clones share the address in use.
+/// Clones share the currently selected address, so a failover in one clone applies to all.
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct Host {
     /// Each entry is `host:port`, `https://host:port`, or an `a3 dev` node name such as `n2`. If
@@ -168,7 +168,7 @@ fn parse_url(text: &str) -> Result<String, String> {
     Ok(format!("{scheme}{name}:{port}{}", uri.path().trim_end_matches('/')))
 }
 
-/// Splits an address or a URL before its path, which may be empty.
+/// Splits an address or a URL into the server and the path. The path may be empty.
 pub(in crate::cli) fn split_path(address: &str) -> (&str, &str) {
     let host_start = address.find("://").map_or(0, |index| index + "://".len());
     let path_start =

@@ -97,14 +97,14 @@ pub(super) fn timeout_parameter(host: &Host) -> Option<String> {
     host.timeout().map(|timeout| format!("timeout={}ms", timeout.as_millis()))
 }
 
-/// Converts a version, or the value of an ETag header, to a header value.
+/// Parses the argument of `--if-match` into a header value, adding quotes around a bare version.
 fn parse_etags(text: &str) -> Result<HeaderValue, String> {
     let is_unquoted = !text.contains('"') && text != "*";
     let value = if is_unquoted { format!("\"{text}\"") } else { text.to_owned() };
     value.parse().map_err(|_| "must be a version or an ETag".into())
 }
 
-/// Returns `/kv/` and the escaped bytes of the key.
+/// Returns the URL path for a key: `/kv/` followed by the percent-encoded key.
 pub(super) fn key_path(key: &[u8]) -> String {
     format!("/kv/{}", percent_encode(key, KEY_ESCAPE_SET))
 }
@@ -392,7 +392,7 @@ fn truncated_response(address: &str, error: &hyper::Error) -> CliError {
     CliError::Unanswered(format!("{address}: the response ended early: {error}"))
 }
 
-/// Runs a command's requests on this thread.
+/// Runs an async command to completion on a new single-threaded runtime.
 pub(super) fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

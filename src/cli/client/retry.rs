@@ -99,7 +99,7 @@ impl Client {
             async move { with_timeout(RESPONSE_TIMEOUT, host, self.exchange(&address, request?)).await }
         };
 
-        // Fail over to other nodes for as long as the request cannot have changed anything.
+        // Keep failing over to other nodes, unless a write may already have been applied.
         let mut address = self.address(host).await?;
         let mut tried = Vec::new();
         let attempt = loop {
@@ -110,7 +110,8 @@ impl Client {
                 AttemptOutcome::InDoubt | AttemptOutcome::NotServed => tried.push(address.clone()),
             }
 
-            // If the best node is one that already failed, the whole cluster has a problem.
+            // Stop failing over if the best available node is one that we have already tried,
+            // because the problem is then likely to affect the whole cluster.
             match self.reselect_address(host).await {
                 Some(next) if !tried.contains(&next) => address = next,
                 _ => break attempt,

@@ -41,7 +41,10 @@ impl Convergence {
 fn render(report: &ConvergenceBody) -> String {
     let mut text = format!("{}, as seen by {}", report.status, report.node);
     if report.moving_slots > 0 {
-        text.push_str(&format!("; {} of 256 slots move and are not compared", report.moving_slots));
+        text.push_str(&format!(
+            "; {} of 256 slots are moving and were not compared",
+            report.moving_slots
+        ));
     }
     if report.pairs.is_empty() {
         return text;
@@ -92,7 +95,7 @@ fn pair_table(pairs: &[PairBody]) -> String {
     output::render_table(&table)
 }
 
-/// Returns the time up to which all chunks are known to be equal.
+/// Formats the latest time up to which the two nodes are known to be in sync in every chunk.
 fn equal_up_to(pair: &PairBody) -> String {
     let earliest_ms = pair.chunks.iter().map(|chunk| chunk.equal_up_to_ms.unwrap_or(0)).min();
     output::format_time(earliest_ms.filter(|ms| *ms > 0))
@@ -120,7 +123,10 @@ mod tests {
         let text = render(&response);
 
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines[0], "differs, as seen by n1; 3 of 256 slots move and are not compared");
+        assert_eq!(
+            lines[0],
+            "differs, as seen by n1; 3 of 256 slots are moving and were not compared"
+        );
         assert!(lines[3].starts_with("n1, n2"), "{text}");
         assert!(lines[3].contains("1 of 2"), "{text}");
         assert!(lines[3].ends_with("01 Jan 1970 00:00:01"), "{text}");

@@ -98,7 +98,9 @@ impl Health {
 fn render_ok_to_stop(OkToStopBody { node, slots_without_conditions }: &OkToStopBody) -> String {
     match slots_without_conditions {
         0 => format!("{node} may stop"),
-        slots => format!("{node} may stop. With two copies, conditions then fail in {slots} slots"),
+        slots => format!(
+            "{node} may stop. Conditional writes will then fail in {slots} two-replica slots"
+        ),
     }
 }
 
@@ -160,7 +162,7 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
 
     let is_slow =
         health.sick.iter().any(|degradation| degradation.cause == Degradation::Slow.as_str());
-    let fails = if is_slow { "late or fails" } else { "fails" };
+    let fails = if is_slow { "is slow or fails" } else { "fails" };
     if read_only > 0 {
         lines.push(format!("{fails}: writes in {read_only} of {slots_total} slots"));
     }
@@ -168,7 +170,7 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
         lines
             .push(format!("fails: reads and writes in {slots_unavailable} of {slots_total} slots"));
         lines.push(
-            "still works there, if a copy is reachable: a3 get --consistency one \
+            "to read those slots from a remaining copy: a3 get --consistency one \
              (REST: ?consistency=one)"
                 .to_owned(),
         );
@@ -235,7 +237,8 @@ fn describe_causes(health: &HealthBody, dead_zones: &[&str]) -> Vec<String> {
     causes
 }
 
-/// Says what to do about the members that are down. Nodes up to 0.4.0 do not report `if_lost`.
+/// Returns advice on what to do about the members that are down. Nodes up to release 0.4.0 do not
+/// recommend a command in `if_lost`, so the advice then depends on how many members are down.
 fn advice_for_down_members(health: &HealthBody) -> Option<String> {
     let if_lost = match (&health.members_down[..], health.if_lost.as_deref()) {
         ([], _) => return None,
@@ -246,7 +249,9 @@ fn advice_for_down_members(health: &HealthBody) -> Option<String> {
                 "If its disk is lost: a3 replace {node}. To continue without it: a3 leave {node}"
             )
         }
-        (_, Some("replace")) => "If their disks are lost: a3 replace, for each one".to_owned(),
+        (_, Some("replace")) => {
+            "If their disks are lost: run a3 replace for each of them".to_owned()
+        }
         _ => "If their disks are lost: a3 recover".to_owned(),
     };
 

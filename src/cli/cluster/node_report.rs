@@ -18,7 +18,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The reason given for not querying the members when `--host` points to a proxy.
 pub(super) const BEHIND_PROXY: &str = "it is behind a proxy";
 
-/// Values that the node did not report are `None`.
+/// A node's readiness and main metrics. Values that the node did not report are `None`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct NodeReport {
     /// Why the node could not be queried.
@@ -36,7 +36,7 @@ pub(super) struct NodeReport {
     pub(super) disk_used_bytes: Option<f64>,
     pub(super) disk_free_bytes: Option<f64>,
     pub(super) damaged_rows: Option<f64>,
-    /// The repair writes that `PREFIX_DISK_MAX` has rejected since the node started.
+    /// How many repair writes the node has rejected because of `PREFIX_DISK_MAX` since it started.
     pub(super) rejected_repairs: Option<f64>,
 }
 
@@ -68,7 +68,7 @@ fn parse_report(ready: &RestResponse, metrics: &RestResponse) -> NodeReport {
     let samples = parse_samples(&text);
     let metric = |name: &str| samples.get(name).copied().filter(|value| value.is_finite());
 
-    // The uptime uses the node's own clock, because the clock of this machine may differ.
+    // Compute the uptime from the node's `Date` header, because this machine's clock may differ.
     let now = metrics.header("date").and_then(|date| httpdate::parse_http_date(date).ok());
     let now =
         now.and_then(|date| date.duration_since(UNIX_EPOCH).ok()).map(|since| since.as_secs_f64());
@@ -100,7 +100,8 @@ fn parse_samples(text: &str) -> BTreeMap<&str, f64> {
         .collect()
 }
 
-/// Extracts the failed checks from a `/readyz` response, which lists them whatever its status.
+/// Extracts the failed checks from a `/readyz` response. Both success and error responses list
+/// them.
 fn failed_checks(ready: &RestResponse) -> Vec<String> {
     let ready: ReadyBody = serde_json::from_slice(&ready.body).unwrap_or_default();
     let failed = ready.checks.iter().filter(|check| !check.ok);

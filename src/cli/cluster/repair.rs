@@ -132,7 +132,7 @@ fn summary(operation: &OperationBody) -> String {
     line.push_str(&format!(", {} moved", human_bytes(*bytes)));
 
     if *state == OperationStatus::Running {
-        line.push_str(&format!(", {:.0} leaves a second", operation.per_second));
+        line.push_str(&format!(", {:.0} leaves per second", operation.per_second));
         line.push_str(&time_left(operation));
     }
     line
@@ -165,7 +165,7 @@ mod tests {
         let known =
             OperationBody { total: Some(9), per_second: 12.4, eta_ms: Some(1500), ..running };
         assert!(summary(&known).contains("5 of 9 leaves"));
-        assert!(summary(&known).ends_with("12 leaves a second, 2s left"));
+        assert!(summary(&known).ends_with("12 leaves per second, 2s left"));
 
         let counted = OperationBody { dry_run: true, ..operation("done") };
         assert_eq!(

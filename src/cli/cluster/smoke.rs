@@ -139,7 +139,7 @@ impl SmokeTest {
         let request =
             self.client.send(Method::PUT, &first.host, &path, if_absent.clone(), "first".into());
         let result = request.await.and_then(|response| check_status(response, 201));
-        let description = format!("created {key} at {}, where it is absent", first.name);
+        let description = format!("created {key} at {} with --if-absent", first.name);
         if self.record(description, result)?.is_none() {
             return Ok(());
         }

@@ -29,7 +29,7 @@ fn render(report: &TombstonesBody) -> String {
     let headline = match (report.tombstones, waiting.is_empty()) {
         (0, true) => "none".to_owned(),
         (_, true) => "no member delays the purge: tombstones are purged after the grace period \
-             (GC_GRACE).\nBy default that takes up to 45 minutes more, or about 30 minutes after a \
+             (GC_GRACE).\nBy default, expect up to 45 more minutes, or about 30 minutes after a \
              restart"
             .to_owned(),
         (_, false) => format!("waiting for {}", waiting.join(", ")),

@@ -38,7 +38,8 @@ pub(in crate::cli) struct Delete {
     )]
     prefix: Option<KeyArg>,
     /// Do not ask for confirmation before deleting a prefix.
-    // clap ignores `requires` for an option that conflicts with one that is given.
+    // `requires = "prefix"` would not work here: clap skips that check when a key is given, because
+    // the key conflicts with `--prefix`.
     #[arg(short, long, conflicts_with = "key")]
     yes: bool,
     #[command(flatten)]
@@ -124,7 +125,7 @@ async fn confirm_deletion(deletion: &PrefixDeletion<'_>, output: Output) -> Resu
     match ask_yes_no(&format!("delete {keys} ({}{or_more})?", page.items.len()))? {
         Some(true) => Ok(()),
         Some(false) => Err(CliError::Failed("nothing was deleted".into())),
-        // An unset variable in a script must not delete everything.
+        // An empty prefix may come from an unset shell variable, and would delete every key.
         None if deletion.prefix.is_empty() => Err(CliError::Usage(
             "nothing was deleted: an empty prefix matches all keys, so it needs --yes".into(),
         )),

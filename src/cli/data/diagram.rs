@@ -29,7 +29,8 @@ pub(super) fn render_diagram(trace: &TraceBody) -> String {
         lines.push(format!("{} not recorded", pluralize(trace.dropped_steps, "more step")));
     }
     if !trace.complete {
-        lines.push(format!("{} still waits for replies, so more steps may follow", trace.node));
+        lines
+            .push(format!("{} is still waiting for replies, so more steps may follow", trace.node));
     }
 
     // Strip control characters, so that text from a node cannot inject terminal escapes.

@@ -69,7 +69,7 @@ pub(in crate::cli) struct Export {
 /// Where an export will be written. No file has been created at this point.
 enum ExportDestination {
     Stdout,
-    /// Not a regular file, so it is written directly.
+    /// A pipe or a device, which is written directly rather than through a `.part` file.
     SpecialFile(File, PathBuf),
     File(PathBuf),
 }
@@ -126,7 +126,7 @@ impl Export {
         if self.output.is_json() {
             return output::print_json(&json!({ "records": records, "node": node }));
         }
-        eprintln!("{} of {node}", pluralize(records, "record"));
+        eprintln!("{} from {node}", pluralize(records, "record"));
         Ok(())
     }
 
@@ -211,10 +211,12 @@ fn print_report(
             eprintln!("{}, {}", pluralize(keys, "key"), human_bytes(bytes));
         }
         if !covered.unwrap_or(*strict) {
-            eprintln!("fallbacks answered for a home replica: strict writes may be missing");
+            eprintln!(
+                "fallbacks answered for a home replica, so acknowledged writes may be missing"
+            );
         } else if !strict {
             eprintln!(
-                "fallbacks answered for a home replica: writes from that outage may be missing"
+                "fallbacks answered for a home replica, so writes from that outage may be missing"
             );
         }
     }

@@ -42,7 +42,8 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 const STALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How often progress is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The format that `a3 export` writes. It is not worth telling the user that it was detected.
+/// The node's name for the format that `a3 export` writes. The detected format is shown to the user
+/// only if it differs from this one.
 const NATIVE_FORMAT: &str = "JSON lines, UTF-8";
 
 const EXAMPLES: &str = "Examples:
@@ -138,13 +139,15 @@ impl Import {
         Ok(())
     }
 
-    /// Prints to stderr, because scripts expect the counts on the last line of stdout.
+    /// Warns about replaced values and skipped keys. The warnings go to stderr, because scripts
+    /// expect the counts on the last line of stdout.
     fn print_warnings(&self, result: &ImportBody) {
         if !self.restamp
             && let Some(replaced) = result.replaced
         {
             output::print_note(&format!(
-                "replaced {}; use --prefix to keep tables apart, or --if-absent to keep existing \
+                "replaced {}; use --prefix to avoid key collisions, or --if-absent to keep \
+                 existing \
                  values",
                 pluralize(replaced, "existing value")
             ));
@@ -153,7 +156,8 @@ impl Import {
         let purged = result.left_out.as_ref().map(|keys| &keys.purged);
         if let Some(keys) = purged.filter(|keys| keys.count > 0) {
             output::print_note(&format!(
-                "skipped {} that may have been deleted since: {}\nTo store all missing keys, add \
+                "skipped {} that may have been deleted since the export: {}\nTo store all missing \
+                 keys, add \
                  --if-absent",
                 pluralize(keys.count, "key"),
                 keys.names()
@@ -193,7 +197,7 @@ impl Import {
         file: File,
     ) -> Result<(u16, Bytes), CliError> {
         let host = &self.target.host;
-        // A pipe has no length.
+        // The total size is known only for a regular file, not for a pipe.
         let total = file.metadata().ok().filter(Metadata::is_file).map(|metadata| metadata.len());
         let progress = TransferProgressLine::new("sent").with_total(total);
 
@@ -275,7 +279,7 @@ async fn with_progress<T>(
         } else if last_progress_at.elapsed() > STALL_TIMEOUT {
             let timeout = format_duration(STALL_TIMEOUT);
             break Err(CliError::Unavailable(format!(
-                "{host}: no progress and no response for {timeout}"
+                "{host}: the upload has made no progress for {timeout}"
             )));
         }
     };

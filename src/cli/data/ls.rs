@@ -17,7 +17,7 @@ use crate::cli::output::{self, Output};
 use crate::rest::key_bytes;
 use crate::rest::records::{ItemBody, PageBody};
 
-/// The default width of the version column. Keys created by a conditional write need more.
+/// The default width of the version column. Versions from conditional writes can be wider.
 const VERSION_COLUMNS: usize = 20;
 /// The width of the content type column, chosen to leave space for the key in 80 columns.
 const TYPE_COLUMNS: usize = 12;
@@ -67,7 +67,7 @@ pub(in crate::cli) struct Ls {
     output: Output,
 }
 
-/// A key with its metadata, or a common prefix, which has none.
+/// One line of a listing: either a key with its metadata, or a common prefix with `None`.
 type Entry<'a> = (Vec<u8>, Option<&'a ItemBody<'a>>);
 
 impl Ls {
@@ -175,7 +175,7 @@ impl Ls {
         let type_width =
             (TYPE_COLUMNS + VERSION_COLUMNS).saturating_sub(version_width).max(TYPE_COLUMNS_MIN);
 
-        // If nothing expires, shrink that column and leave the space to the keys.
+        // If no key on this page expires, shrink the EXPIRES column to leave more space for keys.
         let is_narrow = is_terminal && page.items.iter().all(|item| item.expires_at_ms.is_none());
         let expiry_width = if is_narrow { HEADER[3].len() } else { EXPIRY_COLUMNS };
 

@@ -26,14 +26,15 @@ use crate::rest::records::KeyChangeBody;
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long a node may take to open the stream before the next one is tried.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for refreshing the member list when a failover node is already known. Output is
-/// delayed during the refresh.
+/// The timeout for refreshing the member list when a failover node is already known. It is short
+/// because no changes are printed during the refresh.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the next node is tried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How many consecutive connection attempts may fail without receiving an event.
 const ATTEMPTS_MAX: usize = 60;
-/// Maximum size of an event, in bytes. Apart from the key, events are small.
+/// The maximum size of one Server-Sent Event, in bytes. Events carry no values, so this is
+/// generous.
 const EVENT_BYTES_MAX: usize = 1024 * 1024;
 
 const EXAMPLES: &str = "Examples:
@@ -77,7 +78,7 @@ struct WatchProgress {
     cursor: Option<String>,
     /// How many more changes to print before `--limit` is reached.
     remaining: u64,
-    /// Whether an event has arrived since the last attempt.
+    /// Whether the current connection has delivered at least one event.
     has_received_event: bool,
 }
 
@@ -110,11 +111,11 @@ impl Watch {
 
             attempts =
                 if std::mem::take(&mut progress.has_received_event) { 1 } else { attempts + 1 };
-            // The first entry stands for every address in `--host`, so if it is unreachable, all of
-            // them are.
+            // `hosts[0]` contains every address from `--host`, so if it is unreachable, all of
+            // those addresses have been tried.
             let has_tried_all = attempts >= hosts.len()
                 || (index == 0 && matches!(error, CliError::Unreachable(_)));
-            // A watch that never got started tries each node only once.
+            // If the watch has no cursor to resume from yet, try each node only once.
             if attempts >= ATTEMPTS_MAX || (progress.cursor.is_none() && has_tried_all) {
                 return Err(error);
             }
@@ -129,7 +130,7 @@ impl Watch {
                 index += 1;
             }
 
-            eprintln!("{error}; continuing at {}", hosts[index % hosts.len()]);
+            eprintln!("{error}; reconnecting to {}", hosts[index % hosts.len()]);
             sleep(RETRY_INTERVAL).await;
         }
     }

@@ -45,8 +45,8 @@ impl WriteArgs {
     ) -> Result<(), CliError> {
         headers.extend(self.request.headers());
 
-        // These writes go through Paxos anyway, so an idempotency key makes them safe to retry
-        // without costing any availability.
+        // Updates and conditional writes go through Paxos anyway, so adding an idempotency key
+        // makes them safe to retry without reducing their availability.
         let is_conditional = method == Method::PATCH
             || parameter.as_deref() == Some("ttl=keep")
             || headers.contains_key(IF_MATCH)
@@ -71,7 +71,7 @@ impl WriteArgs {
     fn print(&self, response: RestResponse) -> Result<(), CliError> {
         let trace = self.trace.for_response(&self.request.target.host, &response);
 
-        // Take the value from the raw text, because parsing it could round its numbers.
+        // Keep the new value as raw JSON text, because parsing it could round large numbers.
         let value = serde_json::from_slice::<ReceiptBody>(&response.body)
             .ok()
             .and_then(|receipt| receipt.value);

@@ -20,7 +20,7 @@ use terminal::{TerminalSize, fits_terminal, wrap_for};
 
 /// Table cells wrap at spaces, except that words longer than this may be split.
 const WORD_COLUMNS_MAX: usize = 24;
-/// The spaces on both sides of a cell.
+/// The total padding of a table cell: one space on each side.
 const PADDING_COLUMNS: usize = 2;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -175,8 +175,8 @@ pub(super) fn new_table(header: &[&str]) -> Table {
     table
 }
 
-/// Formats rows as a table if it fits the terminal, otherwise each row as a paragraph. Without a
-/// terminal, every table fits.
+/// Formats rows as a table. If stdout is a terminal that is too narrow for the table, formats each
+/// row as a paragraph instead.
 pub(super) fn render_rows(header: &[&str], rows: &[Vec<String>]) -> String {
     let mut table = new_table(header);
     table.add_rows(rows);

@@ -6,9 +6,9 @@ use std::os::fd::AsFd;
 use textwrap::core::{Word, display_width};
 use textwrap::{Options, WordSeparator, WordSplitter};
 
-/// The maximum length of a command that is kept on one line, in bytes.
+/// When text is wrapped, an `a3` command of up to this many bytes is kept on one line.
 const COMMAND_BYTES_MAX: usize = 48;
-/// Returns to the beginning of the line, and erases it.
+/// The escape sequence that moves the cursor to the start of the line and erases the line.
 const ERASE_LINE: &str = "\r\x1b[K";
 
 #[derive(Clone, Copy, Debug)]

@@ -95,7 +95,8 @@ fn render_entry(screen: Screen, entry: &GlossaryEntry) -> String {
 
 fn render_problem(screen: Screen, kind: &ProblemKind) -> String {
     let ProblemKind { name, status, title, help, .. } = kind;
-    let head = format!("{} (a problem code, with status {})", screen.bold(name), status.as_u16());
+    let head =
+        format!("{} (a problem code, with HTTP status {})", screen.bold(name), status.as_u16());
     let text = screen.render_item("  ", &format!("{title}. {help}"));
     format!("{head}\n{text}\n{}", screen.render_item("  ", kind.retry_help()))
 }
@@ -116,7 +117,7 @@ fn render_index(screen: Screen) -> String {
         format!("{}\n{}", screen.bold(title), screen.render_item("  ", &names.join(", ")))
     };
     format!(
-        "{}\n\n{}\n\nTo read about one of them, run for example: a3 explain quorum",
+        "{}\n\n{}\n\nTo look one up, pass it as an argument, for example: a3 explain quorum",
         section("Words", &words),
         section("Problem codes", &codes)
     )

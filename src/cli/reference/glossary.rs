@@ -61,7 +61,7 @@ fn parse_entry(section: &str) -> GlossaryEntry {
 pub(in crate::cli) fn find(word: &str) -> Option<&'static GlossaryEntry> {
     let word = normalize(word);
 
-    // Try the word as it is, and then each way in which it could be a plural.
+    // Look up the word unchanged first, and then with each plural ending converted to singular.
     let endings = [("", ""), ("s", ""), ("es", ""), ("ies", "y")];
     endings.into_iter().find_map(|(plural, singular)| {
         let form = word.strip_suffix(plural)?.to_owned() + singular;

@@ -15,7 +15,10 @@ const LEADING_OPTIONS: [&str; 5] = ["--host", "--timeout", "--consistency", "--o
 /// Commands that `a3` does not have, and what to use instead.
 const ADVICE: &[(&[&str], &str)] = &[
     (&["setex"], "to store a value that expires: a3 put KEY VALUE --ttl 60s"),
-    (&["setnx", "create", "lock"], "to store a value only once: a3 put KEY VALUE --if-absent"),
+    (
+        &["setnx", "create", "lock"],
+        "to store a value only if the key is new: a3 put KEY VALUE --if-absent",
+    ),
     (&["decr", "decrby"], "to subtract from a counter: a3 add KEY -1"),
     (&["insert", "update", "write"], "to store a value: a3 put KEY VALUE"),
     (&["cat", "read", "mget"], "to read a value: a3 get KEY"),
@@ -33,7 +36,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
     (&["load", "mset"], "to load records from a file: a3 import FILE"),
     (&["info", "cluster", "member", "members", "nodes"], "to see the cluster: a3 status"),
-    (&["start", "run", "up", "server"], "to run a test cluster: a3 dev; one node: a3 serve"),
+    (&["start", "run", "up", "server"], "to run a test cluster: a3 dev; to run one node: a3 serve"),
     (&["stop", "down"], "Ctrl-C stops a3 dev; to stop one of its nodes: a3 dev stop NODE"),
     (&["restart"], "to restart an a3 dev node: a3 dev stop NODE, then a3 dev start NODE"),
     (&["logs"], "to follow the logs of a test cluster: a3 dev logs"),

@@ -52,7 +52,7 @@ impl Config {
     }
 }
 
-/// Returns a setting's value as it was written, or its default if that depends on other settings.
+/// Returns a setting's value as text. If it has none, derives the default from the other settings.
 fn effective_value(stated: &RawSetting, config: &NodeConfig) -> String {
     stated.text.clone().or_else(|| derived_value(config, stated.setting)).unwrap_or_default()
 }

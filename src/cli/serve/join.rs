@@ -82,13 +82,13 @@ fn join_config(config: Config, command: &str, mode: JoinMode) -> Result<Config, 
         )));
     }
 
-    // A node with seeds and a cluster size of 1 only ever joins.
+    // A node with seeds and a cluster size of 1 never bootstraps a cluster of its own.
     Ok(Config { cluster_size: 1, place: mode, ..config })
 }
 
-/// Rejects a data directory that belongs to a member, because that member needs no replacement. Two
-/// cases are allowed: a replacement that is not a member yet, and a member that restarts itself to
-/// fetch lost data.
+/// Fails if the data directory belongs to an intact member, which needs no replacement. A used
+/// directory is still accepted if its node has not been admitted yet, or has yet to fetch its data
+/// from the other members.
 fn check_data_dir_unused(config: &Config) -> Result<(), CliError> {
     let identity = a3_storage::read_identity(&config.data_dir)
         .map_err(|e| CliError::Configuration(e.to_string()))?;

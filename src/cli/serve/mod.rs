@@ -91,7 +91,7 @@ impl Serve {
             .build()
             .map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))?;
 
-        // Dropped before the runtime, because sending the last traces needs the runtime.
+        // This guard must be dropped before the runtime, which it needs to flush the last traces.
         let _logging = {
             let _runtime_guard = runtime.enter();
             logging::init(&config)?
@@ -106,7 +106,7 @@ impl Serve {
         if self.parent_pipe {
             return runtime.block_on(serve_for_parent(config, self.dev_dir));
         }
-        // Boxed, because this future contains the whole node.
+        // Box the future, which is very large because it holds the state of the whole node.
         Ok(runtime.block_on(Box::pin(crate::server::serve(config, None)))?)
     }
 }

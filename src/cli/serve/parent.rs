@@ -33,7 +33,7 @@ pub(super) struct ParentPipe {
 }
 
 impl ParentPipe {
-    /// `dev_dir` is the directory of the cluster, if the parent is `a3 dev`.
+    /// Opens the pipe on stdin. If the parent is `a3 dev`, `dev_dir` is its cluster directory.
     pub(super) fn open(dev_dir: Option<PathBuf>, me: NodeNum) -> io::Result<Self> {
         let stdin = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
         let dev = dev_dir.map(|dir| Arc::new(DevParent::new(dir, me)));
@@ -61,7 +61,7 @@ impl ParentPipe {
         Ok(())
     }
 
-    /// Returns false if the pipe is closed.
+    /// Reads one line and applies the cluster state in it. Returns false if the pipe is closed.
     async fn read_line(&mut self) -> io::Result<bool> {
         let mut line = Vec::new();
         (&mut self.lines).take(REPLY_BYTES_MAX).read_until(b'\n', &mut line).await?;
@@ -81,8 +81,8 @@ struct DevParent {
     me: NodeNum,
     faults: Arc<InjectedFaults>,
     recorder: Option<Arc<Recorder>>,
-    /// Whether a dropped response may be scheduled for this node. Our copy of the state can be
-    /// stale, so `a3 dev` has the final say.
+    /// Whether `a3 dev` has told this node to drop a response to a client. The flag can be stale,
+    /// so `take_drop` checks with `a3 dev` before a response is dropped.
     has_pending_drop: AtomicBool,
     state: Mutex<Option<Arc<RawValue>>>,
 }
@@ -91,7 +91,8 @@ impl DevParent {
     fn new(dir: PathBuf, me: NodeNum) -> Self {
         let faults = Arc::new(InjectedFaults::new(me));
 
-        // Older versions of `a3 dev` do not connect stdout to a socket, so nothing is recorded.
+        // Older versions of `a3 dev` do not connect stdout to a socket. In that case, the node runs
+        // without a timeline recorder.
         let stdout = io::stdout().as_fd().try_clone_to_owned();
         let recorder = stdout.and_then(|socket| Recorder::start(socket.into())).ok();
 
@@ -110,8 +111,8 @@ impl DevParent {
         let state: DevState = serde_json::from_str(text.get())?;
         let addresses = state.nodes.into_iter().map(|row| (row.mesh, NodeNum(row.node)));
 
-        // Apply the faults before publishing the state. Whoever sees the new state assumes that
-        // they are in effect.
+        // Apply the faults before publishing the state, because readers of the state assume that
+        // the faults it lists are already in effect.
         self.faults.set(&state.faults, addresses.collect());
         self.has_pending_drop.store(state.drops.contains(&self.me.0), Ordering::Relaxed);
         *self.state.lock() = Some(text.into());

@@ -91,9 +91,9 @@ fn summary(options: &RestoreOptions, restored: &RestoreSummary) -> String {
     let old_instance = about.instance;
 
     let next_steps = if *rebuilding && *members == 2 {
-        // With two members, a majority requires both.
+        // With two members, the surviving one is not a majority and cannot admit the new instance.
         format!(
-            "The cluster has 2 members. The other one cannot accept this instance without a \
+            "The cluster has 2 members. The other member cannot accept this instance without a \
              majority, so this node will not serve.\n\
              See docs/operations/recover.md for how to use `a3 recover`. Never run both this \
              instance and instance {old_instance}."

@@ -18,7 +18,7 @@ pub(super) struct SettingFlags {
 }
 
 impl SettingFlags {
-    /// Reads all sources and checks the settings.
+    /// Loads the settings from flags, the environment and the settings file, and validates them.
     ///
     /// # Errors
     /// [`CliError::Configuration`], listing every invalid setting.

@@ -198,7 +198,7 @@ def test_back(release: Release) -> None:
         asked = list(cluster.nodes)
         with Traffic(asked, keys=100, plain=1, strict=1, counters=(1,)) as traffic:
             traffic.more(500)
-            check(f"feature level {level}, held by" in run(program(), "status", "--host", asked[0].url), "a3 status shows the held level")
+            check(f"feature level {level}, capped by" in run(program(), "status", "--host", asked[0].url), "a3 status shows the held level")
             for node in cluster.nodes:
                 asked.remove(node)
                 type_at(node, release, *blocks("Node by node"))

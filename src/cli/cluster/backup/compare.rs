@@ -16,8 +16,8 @@ use crate::cli::client::{Client, Host, fetch};
 use crate::rest::key_bytes;
 use crate::rest::problem::SomeKeys;
 
-/// Expiry times this close together count as equal. A restored value is written with its remaining
-/// TTL, so its expiry time shifts slightly.
+/// Two expiry times count as equal if they differ by at most this much. A restored value is written
+/// with its remaining TTL, so its expiry time shifts slightly.
 const EXPIRY_TOLERANCE_MS: u64 = 15_000;
 
 /// The JSON fields that a backup line and a listing item have in common.
@@ -36,7 +36,7 @@ struct RecordFields {
 #[derive(Clone, Deserialize)]
 #[serde(from = "RecordFields")]
 pub(super) struct ComparedRecord {
-    /// Empty for the summary line at the end of a part.
+    /// The key, which is empty if this is the summary line that ends a backup part.
     pub(super) key: Vec<u8>,
     /// The value and its content type, or `None` if the value is damaged.
     content: Option<(Vec<u8>, Option<String>)>,
@@ -79,13 +79,14 @@ impl ComparedRecord {
 pub(super) struct Prefixes(Vec<Vec<u8>>);
 
 impl Prefixes {
-    /// An empty list selects all keys.
+    /// Builds the set from the `--prefix` arguments. Without any arguments, it matches all keys.
     pub(super) fn new(arguments: &[KeyArg]) -> Result<Self, CliError> {
         if arguments.is_empty() {
             return Ok(Self(vec![Vec::new()]));
         }
 
-        // An unset variable in a script must not roll back the whole cluster.
+        // An empty prefix usually comes from an unset shell variable. Reject it, because it would
+        // roll back every key in the cluster.
         if arguments.iter().any(|prefix| prefix.0.is_empty()) {
             return Err(CliError::Usage(
                 "--prefix is empty; to restore all keys, leave it out".into(),
@@ -171,8 +172,8 @@ impl Differences {
 
         line(&self.missing, "missing key", missing_effect)
             + &line(&self.different, "different value", different_effect)
-            + &line(&self.new, "new key", "would stay")
-            + &format!("{} the same, {} expired since the backup", self.same, self.expired)
+            + &line(&self.new, "new key", "would be kept")
+            + &format!("{} unchanged, {} expired since the backup", self.same, self.expired)
     }
 }
 
@@ -191,7 +192,7 @@ pub(super) struct Comparison<'a> {
     host: &'a Host,
     /// The prefixes that have not been fully listed yet.
     prefixes: &'a [Vec<u8>],
-    /// Where the listing of the first remaining prefix continues.
+    /// The cursor for the next page of keys under `prefixes[0]`.
     cursor: Option<String>,
     buffered_records: VecDeque<ComparedRecord>,
     differences: Differences,
@@ -274,7 +275,7 @@ impl<'a> Comparison<'a> {
         );
         let page: ListingPage = fetch(self.client, self.host, &path).await?;
 
-        // A page from too few replicas may still show values that have been deleted.
+        // If too few replicas contributed to the page, it may list values that have been deleted.
         if !page.covered.unwrap_or(page.strict) {
             let reason = "too many replicas are down to compare the keys; start the members that \
                  a3 status shows as down";

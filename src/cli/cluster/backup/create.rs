@@ -1,4 +1,5 @@
-//! `a3 backup --cluster`: writes an export part by part, and then the access tokens.
+//! `a3 backup --cluster`: saves all keys as a series of export files, called parts, and then saves
+//! the access tokens.
 
 use std::fs;
 use std::num::NonZeroUsize;
@@ -29,8 +30,8 @@ use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 use crate::system::SystemClock;
 
-/// How long an interrupted backup can be resumed, in milliseconds. After that, its first keys would
-/// be much older than its last ones.
+/// How long after an interruption a backup may still be resumed, in milliseconds. If it resumed any
+/// later, it would mix data from very different times.
 const RESUME_WINDOW_MS: u64 = 3_600_000;
 
 pub(super) async fn run(
@@ -85,7 +86,7 @@ pub(super) async fn run(
     )))
 }
 
-/// Deletes the old backups that `--keep` no longer covers.
+/// Deletes the oldest backups beyond the number that `--keep` asks to retain.
 fn prune_old_backups(
     dir: &Path,
     new: &ClusterBackup,
@@ -157,7 +158,7 @@ async fn next_part(manifest: &Manifest, host: &Host) -> Result<(Vec<u8>, ExportE
     let cursor = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
     let path = format!("/export?part=true&partial=true{cursor}");
 
-    // There is no point in waiting if the backup is already incomplete.
+    // There is no point in waiting for missing slots if an earlier part already has gaps.
     let has_gaps = !manifest.is_covered() || !manifest.missing_slots.is_empty();
     let deadline = Instant::now() + if has_gaps { Duration::ZERO } else { MISSING_SLOTS_TIMEOUT };
 

@@ -42,10 +42,11 @@ pub(super) struct Manifest {
     pub(super) complete: bool,
     /// The slots that lost their quorum during the backup. Some of their keys may be missing.
     pub(super) missing_slots: Vec<String>,
-    /// False if a quorum relied on a fallback. Writes from that outage may then be missing.
+    /// False if a fallback stood in for an unreachable home replica during the backup. Writes made
+    /// while that replica was unreachable may then be missing.
     pub(super) strict: bool,
-    /// Whether the backup still contains every write that a majority acknowledged. Present only if
-    /// `strict` is false.
+    /// Whether the backup contains every write that a majority acknowledged, despite relying on
+    /// fallbacks. Present only if `strict` is false.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) covered: Option<bool>,
     pub(super) keys: u64,
@@ -76,7 +77,7 @@ impl Manifest {
             gaps.push(format!("{slots} of {} slots had no quorum", Slot::COUNT));
         }
         if !self.is_covered() {
-            gaps.push("some writes may be only on members that were down".to_owned());
+            gaps.push("some writes may exist only on members that were down".to_owned());
         }
         if self.damaged > 0 {
             gaps.push(format!("it lacks {}", pluralize(self.damaged, "damaged key")));
@@ -90,8 +91,8 @@ impl Manifest {
         self.covered.unwrap_or(self.strict)
     }
 
-    /// Returns a warning if even a complete backup may lack writes. The members that it could not
-    /// reach may have kept accepting them on the other side of a partition.
+    /// Returns a warning if members were unreachable during an otherwise complete backup. Those
+    /// members may have kept accepting writes on the other side of a partition.
     pub(super) fn outage_warning(&self) -> Option<&'static str> {
         (!self.strict && self.is_covered()).then_some(
             "Some members were unreachable during the backup. Writes from that outage may be \
@@ -126,7 +127,7 @@ pub(super) fn timestamp_name(path: &Path) -> Option<&str> {
     (pattern == "00000000T000000000Z").then_some(name)
 }
 
-/// A backup without a usable manifest.
+/// The path of a backup that cannot be read, and the error that explains why.
 pub(super) type UnreadableBackup = (PathBuf, CliError);
 
 /// One backup of a cluster.
@@ -167,7 +168,7 @@ impl ClusterBackup {
         if !file.try_exists().map_err(|e| manifest_error(e.to_string()))? {
             let is_backup = timestamp_name(path).is_some() || path.join(part_name(1)).exists();
             let reason = "the file is missing, so this backup cannot be verified; a3 import can \
-                          still read its parts";
+                          still read its .ndjson files";
             return if is_backup { Err(manifest_error(reason.into())) } else { Ok(None) };
         }
 

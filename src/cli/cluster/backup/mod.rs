@@ -42,10 +42,10 @@ const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to keep retrying a failed step of a cluster backup or restore.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a backup or restore waits for missing slots. This is usually enough for a member to
-/// restart.
+/// How long a backup or restore waits for unavailable slots to regain their quorum. This is usually
+/// enough for a member to restart.
 const MISSING_SLOTS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The largest error response that is read.
+/// The maximum size of an error response body, in bytes.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
 /// Back up a running cluster to a directory, or one node to a file.
@@ -150,7 +150,7 @@ async fn with_retries<T>(
     }
 }
 
-/// Says which members to start, if the node knows of any that are down.
+/// Returns advice for an error message, naming the members that are down and should be started.
 fn members_to_start(health: &HealthBody) -> String {
     match &health.members_down[..] {
         [] => "see a3 status".to_owned(),
@@ -202,7 +202,8 @@ fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Accepts only a plain file name, because the name comes from the network or from a manifest.
+/// Returns `name` if it is a plain file name. Names come from the network or from a manifest, so
+/// they must not be able to point outside the target directory.
 fn safe_file_name(name: &str) -> Option<String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     (!name.is_empty() && !name.starts_with('.') && name.chars().all(is_allowed))

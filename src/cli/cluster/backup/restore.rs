@@ -128,7 +128,8 @@ impl RestoreArgs {
             report.left_out.purged = restore.preview().await?.missing;
         }
 
-        // Restore the tokens last, so that their clients never see a half-restored cluster.
+        // Restore the access tokens last, so that clients cannot use them to access a half-restored
+        // cluster.
         if self.includes_tokens() {
             restore.restore_tokens(is_secured, &mut report).await?;
         }
@@ -251,14 +252,17 @@ impl Restore<'_> {
         let differences = self.compare_all_parts().await?;
 
         self.print_note(&if self.args.overwrite {
-            differences.summary("would return", "would be replaced")
+            differences.summary("would be restored", "would be replaced")
         } else if self.args.missing {
-            differences.summary("would return", "would stay")
+            differences.summary("would be restored", "would be kept")
         } else {
-            differences.summary("would return, unless deleted here", "would stay, if newer")
+            differences.summary(
+                "would be restored, unless deleted in this cluster",
+                "would be kept, if newer than the backup",
+            )
         });
         if self.args.includes_tokens() && self.backup.manifest.tokens.is_some() {
-            self.print_note("The access tokens would return, too.");
+            self.print_note("The access tokens would also be restored.");
         }
 
         Ok(differences)
@@ -315,7 +319,8 @@ impl Restore<'_> {
             let lines = self.backup.read(part)?;
             report.add(part, self.import_part(&lines, &mut comparison).await?);
 
-            // Stop recording progress once a key is skipped, so that a resumed run reports it too.
+            // Stop saving progress once a key has been skipped. A resumed run then imports that
+            // part again, so the skipped key appears in its report too.
             if report.has_no_skipped_keys() {
                 save_progress(progress_path, number);
             }
@@ -328,13 +333,15 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Imports one part with retries, and advances the comparison past it.
+    /// Imports one part of the backup, with retries. On success, `comparison` has consumed any
+    /// records that were compared for this part.
     async fn import_part(
         &self,
         part: &[u8],
         comparison: &mut Comparison<'_>,
     ) -> Result<ImportBody, CliError> {
-        // Each attempt redoes the comparison, so that a retry need not rewrite the whole part.
+        // Each attempt compares the part with the cluster again, so that a retry skips the keys
+        // that an earlier attempt already wrote.
         let attempt = async || {
             let mut advanced = comparison.clone();
             let lines = self.lines_to_import(part, &mut advanced).await?;
@@ -361,7 +368,8 @@ impl Restore<'_> {
         for line in self.prefixes.matching_records(part) {
             let (record, text) = line?;
 
-            // Pass 0 as the time, so that the cluster's clocks decide what has expired, not ours.
+            // Pass 0 as the current time, so that no record counts as expired here. The cluster's
+            // clocks should decide that, rather than this machine's.
             let is_needed = !self.args.writes_new_versions()
                 || match comparison.compare(&record, 0).await? {
                     Difference::Missing => true,
@@ -440,15 +448,16 @@ fn choose_backup(
     }
 
     let (backups, mut unreadable) = ClusterBackup::list_in(path)?;
-    // Empty backups are skipped, so make sure that they really are empty.
+    // `latest_complete` passes over backups without keys. Verify those first, in case a damaged
+    // manifest only makes a backup look empty.
     for empty in backups.iter().filter(|backup| backup.manifest.keys == 0) {
         if let Some(damage) = Damage::scan(empty).describe() {
             unreadable.push((empty.path.clone(), CliError::Failed(damage)));
         }
     }
 
-    // A scheduled job may have backed up the half-restored cluster, which makes the choice
-    // ambiguous. In that case, resume the interrupted restore.
+    // A scheduled job may have backed up the half-restored cluster, so that the directory holds
+    // backups of two clusters. In that case, pick the backup whose restore was interrupted.
     let interrupted =
         backups.iter().find(|backup| is_resumable && progress_file(backup, cluster_id).exists());
     let chosen = latest_complete(&backups).or_else(|reason| interrupted.ok_or(reason));
@@ -503,7 +512,8 @@ async fn upload_tokens(
     host: &Host,
     TokensBody { mut tokens }: TokensBody,
 ) -> Result<(usize, usize), CliError> {
-    // Release 0.2.0 could revoke an ID without knowing its token. Newer clusters reject those.
+    // Release 0.2.0 could record a revocation for an ID that matched no known token. Drop such
+    // entries, because newer clusters reject them.
     tokens.retain(|token| token.created_ms.is_some());
     // Send the revoked tokens first, in case the valid ones fill up the cluster's token list.
     tokens.sort_by_key(|token| !token.revoked);

@@ -9,7 +9,7 @@ use crate::cli::CliError;
 use crate::cli::output;
 use crate::rest::problem::{ImportBody, LeftOutKeys};
 
-/// The results of this run, which `--output json` prints as they are.
+/// The results of a restore. `--output json` serializes this struct directly.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct RestoreReport {
     folder: String,
@@ -119,7 +119,7 @@ impl RestoreReport {
             output::render_rows(&header, &[counts.map(|count| count.to_string()).to_vec()]);
 
         let reasons = [
-            (&self.left_out.changed, "with a newer value, such as a counter that began anew"),
+            (&self.left_out.changed, "with a newer value, such as a counter that was reset"),
             (&self.left_out.deleted, "deleted after the backup"),
             (&self.left_out.purged, "that may or may not have been deleted"),
         ];
@@ -134,7 +134,7 @@ impl RestoreReport {
 
         if self.parts_skipped > 0 {
             text += &format!(
-                "\nAn earlier run had restored {}.",
+                "\nAn earlier run already restored {}.",
                 pluralize(self.parts_skipped, "part")
             );
         }

@@ -74,7 +74,7 @@ pub(super) fn run(path: &Path, output: Output) -> Result<(), CliError> {
     let mut failures: Vec<String> =
         unreadable.iter().map(|(_, reason)| reason.to_string()).collect();
 
-    // The newest backup may still be in progress, in which case the previous one counts.
+    // The newest backup may still be in progress. If so, check the previous one for completeness.
     let latest = backups.iter().take(2).find(|backup| backup.manifest.finished).or(backups.first());
     if let Some(latest) = latest {
         if let Some(gaps) = latest.manifest.describe_gaps() {

@@ -125,7 +125,7 @@ async fn fetch_status(client: &Client, host: &Host) -> Result<(RawStatus, Status
         async { fetch_value("/cluster/convergence").await.ok() },
         async { fetch_value("/tombstones").await.ok() },
         async { fetch_value("/operations").await.ok() },
-        // Returns 404 if no change is in progress.
+        // This endpoint returns 404 if no topology change is in progress.
         async { fetch_value("/cluster/change").await.ok() },
         join_all(cluster_body.members.iter().map(|m| node_report::query(
             client,
@@ -200,7 +200,8 @@ fn member_notes(report: &StatusReport, is_wide: bool) -> Vec<String> {
             _ => {}
         }
 
-        // Behind a proxy, only the wide table has missing values that need an explanation.
+        // Members behind a proxy are never queried. Mention that only below the wide table, because
+        // the narrow one is complete without their reports.
         if let Some(reason) = &node.not_asked
             && (is_wide || reason != BEHIND_PROXY)
         {
@@ -317,14 +318,14 @@ fn prefix_rules_warning(members: &[MemberBody]) -> Option<String> {
     let mut groups: Vec<_> = names_by_rules.into_values().map(|names| names.join(", ")).collect();
     groups.sort();
     Some(format!(
-        "warning: DEFAULT_TTL, PREFIX_BYTES_MAX or PREFIX_DISK_MAX differ: {}",
+        "warning: DEFAULT_TTL, PREFIX_BYTES_MAX or PREFIX_DISK_MAX differ between members: {}",
         groups.join(" / ")
     ))
 }
 
 /// Lists the problems that make the command exit with code 69.
 fn failures(report: &StatusReport) -> Vec<String> {
-    // Report a dead zone once, rather than once per member.
+    // If a whole zone is down, report the zone rather than each of its members.
     let dead_zones = zones::dead_zones(&report.cluster.members);
     let mut problems: Vec<String> =
         dead_zones.iter().map(|zone| format!("zone {zone} is down or unreachable")).collect();
@@ -391,9 +392,9 @@ fn feature_level_note(cluster: &ClusterBody) -> Option<String> {
     let ClusterBody { node, features, features_supported, features_max, .. } = cluster;
 
     if let Some(max) = features_max.filter(|max| max <= features) {
-        let relation = if max == *features { "held by" } else { "already above" };
+        let relation = if max == *features { "capped by" } else { "already above" };
         return Some(format!(
-            "feature level {features}, {relation} FEATURE_LEVEL_MAX={max} of {node}"
+            "feature level {features}, {relation} FEATURE_LEVEL_MAX={max} on {node}"
         ));
     }
     if features >= features_supported {
@@ -402,7 +403,7 @@ fn feature_level_note(cluster: &ClusterBody) -> Option<String> {
 
     let next = features_max.unwrap_or(u32::MAX).min(*features_supported);
     Some(format!(
-        "feature level {features} until all members are upgraded, then {next} (unless one has \
+        "feature level {features} until all members are upgraded, then {next} (unless capped by \
          FEATURE_LEVEL_MAX)"
     ))
 }

@@ -123,7 +123,8 @@ fn add_outcome(
         return Err(CliError::Failed(format!("{text}: the change was aborted")));
     }
 
-    // Without knowing what was requested, all we can say is that the change is over.
+    // If we do not know which change was requested, we cannot tell whether it succeeded, so report
+    // it as "over" rather than "done".
     change["ended"] = json!(if requested.is_some() { "done" } else { "over" });
     change["epoch"] = json!(cluster.epoch);
     Ok(change)
@@ -136,8 +137,8 @@ struct NodeCandidates<'a> {
 }
 
 impl NodeCandidates<'_> {
-    /// Returns the change in progress, if there is one, and the cluster. Both are from the first
-    /// node that responds.
+    /// Fetches the change in progress, if any, and the cluster state from the first node that
+    /// responds.
     async fn query_any(&mut self) -> Result<(Option<Value>, ClusterBody), CliError> {
         let mut last_error = CliError::Unavailable("there are no nodes to query".into());
         for (index, host) in self.hosts.clone().into_iter().enumerate() {
@@ -169,7 +170,8 @@ impl NodeCandidates<'_> {
             _ => Some(response.error_for_status()?.json()?),
         };
 
-        // The cluster is fetched after the change, so it is at least as new.
+        // Fetch the cluster state second, so that it reflects the outcome of a change that the
+        // first request found to be over.
         Ok((change, fetch(self.client, host, "/cluster").await?))
     }
 }

@@ -84,7 +84,7 @@ impl RequestedChange {
     pub(super) fn infer(change: &ChangeBody, cluster: &ClusterBody) -> Option<Self> {
         let node = || match &change.member {
             Some(name) => name.to_string().parse::<NodeArg>().ok(),
-            // Up to release 0.3.0, the member appears only as the first word of the text.
+            // Nodes up to release 0.3.0 omit `member`, but `text` starts with the member's name.
             None => change.text.split(' ').next()?.parse().ok(),
         };
 

@@ -1,4 +1,4 @@
-//! `a3 leave --above`: removes the highest-numbered members, which a scale-down would stop.
+//! `a3 leave --above`: removes the highest-numbered members before a deployment is scaled down.
 //!
 //! Each step fetches the members again, so the command may be interrupted and run again.
 
