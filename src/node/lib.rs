@@ -281,9 +281,8 @@ impl Node {
         }
     }
 
-    /// Whether the node was joining or leaving in its last topology before
-    /// [`Self::wait_until_replaced`] resolved. If so, its removal was part of a change that it knew
-    /// about.
+    /// Whether the node was joining or leaving just before [`Self::wait_until_replaced`] resolved.
+    /// If so, it was removed by its own leave or aborted join, rather than unexpectedly.
     pub fn was_transient(&self) -> bool {
         self.was_transient.load(Ordering::Relaxed)
     }
@@ -358,15 +357,15 @@ impl PeerHandler for Node {
         self.rollback.check_header(from, to)?;
         match from.known_mark {
             Some(_) => self.parts.clock.follow(from.hlc, from.wall_ms),
-            // A sender without disk marks runs an older release, which rejects timestamps far ahead
-            // of its wall clock. Do not let our clock jump that far ahead.
+            // A sender that omits `known_mark` runs an older release, which rejects timestamps far
+            // ahead of its wall clock. `observe` keeps our clock from jumping that far ahead.
             None => self.parts.clock.observe(from.hlc),
         }
         Ok(())
     }
 
     fn hear_clock(&self, from: &Header, sent_at: Instant) {
-        // The seeds may include this node's own address.
+        // Ignore our own clock. A node calls itself if its own address is among the seeds.
         if from.node != self.identity.node {
             self.parts.clock.observe_wall(from.node, from.wall_ms, sent_at.elapsed());
         }

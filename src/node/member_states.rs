@@ -1,8 +1,8 @@
-//! Which members serve requests. Being reachable is not enough: a member that is rebuilding its
-//! disk answers gossip and probes, but refuses every read and write.
+//! Determines which members are serving requests. Being reachable is not enough: a member that is
+//! rebuilding its data answers gossip and probes, but refuses every read and write.
 //!
-//! Gossip reports the state of each member, but lags by a few seconds. Callers therefore confirm
-//! bad news with the member itself, so that a node counts as soon as it is ready.
+//! Gossip reports the state of each member, but lags by a few seconds. If gossip says that a member
+//! is not serving, callers therefore ask the member directly, in case it has just become ready.
 
 use std::time::Duration;
 

@@ -27,7 +27,7 @@ pub struct Options {
     pub gossip_interval: Duration,
     /// Timestamps further ahead of the clock than this are rejected.
     pub clock_skew_max: Duration,
-    /// Uncounted hints older than this are dropped.
+    /// Hints older than this are dropped, unless they counted toward a write's quorum.
     pub hint_window: Duration,
     /// Interval between anti-entropy rounds with each peer.
     pub anti_entropy_interval: Duration,

@@ -19,7 +19,8 @@ use super::shared::missed_slots::MissedSlots;
 use super::shared::routing::Routing;
 use super::shared::throttle::ClientRequestCount;
 
-/// The ports through which a node reaches its peers, its disk, the clock, random numbers and tasks.
+/// The interfaces through which a node calls its peers, accesses its disk, reads the clock, draws
+/// random numbers and spawns tasks.
 pub struct Ports {
     pub peers: Arc<dyn Peers>,
     pub store: Arc<dyn Store>,

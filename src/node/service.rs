@@ -185,7 +185,7 @@ impl Node {
         self.parts.store.backup().await
     }
 
-    /// Returns what a topology change would move, without starting it.
+    /// Previews which slots a topology change would move, without starting the change.
     ///
     /// # Errors
     /// The change is not possible now.
@@ -244,15 +244,16 @@ impl Node {
         self.consensus.recover(epoch, lost_instances).await
     }
 
-    /// Adds how long the failed replicas have been down, so that a client can tell a restart from
-    /// an outage that is not worth waiting for.
+    /// Adds the failed replicas' downtime to `failure`, so that a client can distinguish a brief
+    /// restart from a long outage.
     fn with_outage(&self, failure: Failure) -> Failure {
         let outages =
             failure.failed.iter().filter_map(|(node, _)| self.parts.health.down_for(*node));
         Failure { down_for: outages.max(), ..failure }
     }
 
-    /// Rejects writes until the node has joined, and has thus compared its clock with its peers.
+    /// Rejects writes until the node has joined its cluster, because its clock has not been checked
+    /// against its peers' clocks before then.
     pub(crate) fn check_joined(&self, level: Level) -> Result<(), Failure> {
         if self.self_report.has_joined() {
             return Ok(());

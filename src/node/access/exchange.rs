@@ -4,9 +4,9 @@
 //! by syncing: with every member at startup and in each new epoch, and periodically with a random
 //! one.
 //!
-//! A new instance lacks the revocations that its predecessor had stored. Its identity is therefore
-//! marked until it has saved a complete list, and starting nodes do not rely on its list until
-//! then.
+//! A new instance lacks the revocations that its predecessor had stored. Its identity file
+//! therefore has the `lacks_tokens` flag until it has saved a complete list. While the flag is set,
+//! other nodes that are starting do not rely on this instance's list.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +32,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl AccessTokens {
-    /// Records in the identity that a new instance has no tokens yet. This must happen before the
-    /// instance saves its first topology.
+    /// Sets the `lacks_tokens` flag in the identity file if this node is a new instance. This must
+    /// happen before the instance saves its first topology.
     ///
     /// # Errors
     /// The store failed.
@@ -91,7 +91,7 @@ impl AccessTokens {
         });
         join_all(syncs).await;
 
-        // A recovery may have left no other member.
+        // Check once more, because no sync runs if this node is the cluster's only member.
         self.update_completeness(&replies.lock());
     }
 
@@ -145,7 +145,8 @@ impl AccessTokens {
         false
     }
 
-    /// Marks the list as complete if `replies` are enough to have seen every revocation.
+    /// Marks the list as complete if enough members have replied that every successful revocation
+    /// must have been in one of their lists.
     fn update_completeness(&self, replies: &Replies) {
         if self.satisfies(quorum::has_every_revocation, replies) {
             let cluster = self.parts.routing.topology().map(|topology| topology.cluster_id);
@@ -187,8 +188,8 @@ impl AccessTokens {
         join_all(syncs).await.into_iter().flatten().chain(self.own_reply()).collect()
     }
 
-    /// Merges a member's list into ours, and sends it what it lacks. Returns whether its list is
-    /// reliable.
+    /// Merges a member's token list into ours, and sends the member the entries that it lacks.
+    /// Returns whether the member's list is reliable (see [`Self::is_reliable`]).
     async fn sync_with(&self, node: NodeNum, timeout: Duration) -> Result<bool, PeerError> {
         let digest = self.state.lock().list.digest();
         let request = PeerRequest::Access { digest, list: Bytes::new(), partial: false };
@@ -217,7 +218,8 @@ impl AccessTokens {
         self.parts.routing.topology().is_some_and(|topology| topology.features.is_default())
     }
 
-    /// Stores `entries` on all members, and merges back their versions of the same entries.
+    /// Sends `entries` to all members for storage. If a member has a different version of an entry,
+    /// that version is merged into our list.
     pub(super) async fn replicate(&self, entries: AccessEntries) -> Acknowledgements {
         let list = &Bytes::from(entries.encode());
         let requests = self.other_members().into_iter().map(|member| async move {
@@ -247,7 +249,8 @@ impl AccessTokens {
         informed
     }
 
-    /// Sends encoded entries for one member to store. Returns whether its list is reliable.
+    /// Sends encoded entries for one member to store. Returns whether the member's list is reliable
+    /// (see [`Self::is_reliable`]).
     async fn send(&self, node: NodeNum, list: Bytes) -> Result<bool, PeerError> {
         let request = PeerRequest::Access { digest: 0, list, partial: true };
         let (list, is_reliable) = self.call(node, request, REPLY_TIMEOUT).await?;
@@ -284,8 +287,8 @@ impl AccessTokens {
         self.merge(theirs.clone());
         self.ensure_saved(&theirs).await.map_err(|error| PeerError::Refused(error.to_string()))?;
 
-        // A sender that has been replaced must not count this reply, because its idea of a majority
-        // is out of date.
+        // A sender that is no longer a member would count replies against an outdated membership.
+        // Mark the reply as unreliable, so that it does not count toward that sender's majority.
         let is_member = self.other_members().iter().any(|member| member.instance == from.instance);
         let unreliable = !is_member || !self.is_reliable();
 

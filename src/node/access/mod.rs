@@ -2,7 +2,8 @@
 //! list in sync across members.
 //!
 //! Invariants:
-//! - After startup, the node accepts only the CLI's own tokens until its list is complete.
+//! - After startup, the node accepts only tokens that the CLI signed for itself, until it has
+//!   fetched any missed revocations from the other members.
 //! - A revocation takes effect in memory immediately. The node acknowledges it only once it is on
 //!   disk, and keeps trying to save it until then.
 
@@ -20,7 +21,8 @@ use tokio::sync::watch;
 
 use super::parts::NodeParts;
 
-/// How often a streaming request rechecks its token. It polls because the clock may jump.
+/// How often a streaming request rechecks its token. Sleeping until the token's expiry time would
+/// not work, because the wall clock may jump.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a token could not be created or revoked.
@@ -39,13 +41,13 @@ pub enum AccessError {
     #[error("the new token could not be stored on any member")]
     NotListed(Acknowledgements),
     #[error(
-        "the revocation did not reach a majority of the members, so the token may work again; \
-         retry the request"
+        "the revocation did not reach a majority of the members, so the token may still be \
+         accepted; retry the request"
     )]
     NoMajority(Acknowledgements),
 }
 
-/// The members that have stored a change.
+/// The members that have stored a change to the token list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Acknowledgements {
     pub members: Vec<NodeNum>,
@@ -66,7 +68,7 @@ struct AccessState {
     list: AccessList,
     /// The entries that differ from those on disk.
     unsaved: BTreeSet<AccessId>,
-    /// Set to the cluster's ID once the list is known to contain all of its revocations.
+    /// Set to the cluster's ID once the list is known to contain every revocation in that cluster.
     complete_for: Option<ClusterId>,
 }
 
@@ -177,7 +179,8 @@ impl AccessTokens {
     /// Returns their entries after merging.
     ///
     /// # Errors
-    /// Like [`Self::add`]. It also fails if no majority stored the tokens, and is safe to retry.
+    /// Fails for the same reasons as [`Self::add`], or if fewer than a majority of the members
+    /// stored the tokens. The call is safe to retry.
     pub async fn restore(
         &self,
         entries: AccessEntries,

@@ -1,10 +1,10 @@
 //! Issues timestamps, and keeps the on-disk reservation ahead of them.
 //!
-//! The reservation is extended eagerly only while timestamps are being issued. After ten idle
-//! seconds, the node writes it only every few minutes. It extends 2 s past the wall clock, and at
-//! least 1 s past the hybrid clock. The latter margin is small so that repeated restarts do not
-//! push a node far ahead of its peers. A clean shutdown releases the unused part
-//! ([`NodeClock::close`]).
+//! The reservation is extended in advance only while timestamps are being issued. After ten idle
+//! seconds, the node updates it only every few minutes. The reservation reaches 2 s past the wall
+//! clock, and at least 1 s past the hybrid clock. The second margin is small so that repeated
+//! restarts do not push the node's clock far ahead of its peers' clocks. A clean shutdown releases
+//! the unused part ([`NodeClock::close`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +19,15 @@ use super::{ClockState, NodeClock};
 pub(super) const WALL_MARGIN_MS: u64 = 2_000;
 /// The minimum distance by which the reservation extends past the hybrid clock.
 const HYBRID_MARGIN_MS: u64 = 1_000;
-/// The smallest extension that is worth a disk write. An active clock reaches it when 1 s of its
-/// reservation remains.
+/// The smallest extension of the reservation that is worth a disk write. As a result, a busy node
+/// extends its reservation about once per second.
 const EXTENSION_MS_MIN: u64 = 1_000;
 /// The clock counts as in use for this long after issuing a timestamp, so that a client that writes
 /// every few seconds never waits for a reservation.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the reservation task checks the clocks.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// If a check is late by this much, the process was suspended.
+/// If the reservation task wakes up this much too late, we assume that the process was suspended.
 const SUSPENSION_THRESHOLD: Duration = Duration::from_secs(5);
 
 impl NodeClock {
@@ -40,7 +40,8 @@ impl NodeClock {
         self.issue_with(above, |_, wall_ms| wall_ms)
     }
 
-    /// Like [`Self::issue`], but `earliest_ms` maps the wall clock to the earliest time to issue.
+    /// Like [`Self::issue`], but lets the caller choose the timestamp's lower bound, which
+    /// `earliest_ms` computes from the wall clock.
     fn issue_with(
         &self,
         above: Hlc,
@@ -79,7 +80,7 @@ impl NodeClock {
     }
 
     /// Like [`Self::issue_reserved`], for a timestamp that does not have to reflect the current
-    /// time. The wall clock is ignored unless it is confirmed.
+    /// time. The wall clock is ignored unless the other members' clocks confirm it.
     pub async fn issue_confirmed(&self, above: Hlc) -> Option<Hlc> {
         let issue = || self.issue_with(above, |state, _| self.confirmed_wall_ms(state));
         self.wait_to_issue(above, issue).await
@@ -136,7 +137,8 @@ impl NodeClock {
             if Instant::now() >= next_check {
                 is_rejecting = self.report_skew(is_rejecting);
                 had_peer_clocks = self.has_peer_sample();
-                // Update the timeline, in case a clock correction has left the hybrid clock ahead.
+                // If the wall clocks were set back, the hybrid clock is now ahead of them. Record
+                // its value, so that `timestamp_at` can look it up later.
                 self.advance(&mut self.state.lock(), Hlc::ZERO, self.wall_ms());
                 next_check = Instant::now() + CHECK_INTERVAL;
             }

@@ -13,10 +13,10 @@
 //! - A new timestamp is greater than every timestamp that this clock has issued or accepted.
 //! - The median of the members' clocks decides when a TTL starts and whether it has expired
 //!   ([`NodeClock::median_time`]). The hybrid clock is not used for this, because it may be ahead.
-//! - The hybrid clock follows that of any member whose wall clock is correct, however far ahead it
-//!   is. This lets replicas accept writes from a node whose wall clock was fast and has since been
-//!   corrected. Any other timestamp more than `CLOCK_SKEW_MAX` ahead is ignored, so a wrong clock
-//!   cannot drag this one forward.
+//! - The hybrid clock catches up with another member's hybrid clock, no matter how far ahead,
+//!   provided that the member's wall clock is correct. This lets replicas accept writes from a node
+//!   whose wall clock was fast and has since been corrected. Any other timestamp more than
+//!   `CLOCK_SKEW_MAX` ahead is ignored, so a wrong clock cannot drag this one forward.
 //! - The wall clock is *confirmed* if more than half of the members' clocks are at most
 //!   `CLOCK_SKEW_MAX` behind it. An unconfirmed wall clock advances neither the hybrid time in
 //!   message headers nor the reservation, unless `kv::coordinator::clock_check` admits a write.
@@ -45,7 +45,7 @@ use tokio::time::{Instant, sleep};
 
 use super::shared::routing::Routing;
 
-/// How long a node waits for another member's clock before it relies on its own.
+/// How long a node waits for a sample of another member's clock before it trusts its own clock.
 pub(crate) const PEER_CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to check whether another member's clock has been sampled.
 const SAMPLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -67,8 +67,9 @@ pub struct NodeClock {
     skew_seconds: Gauge,
     /// Wakes the reservation task when a caller is waiting for a timestamp.
     extension_needed: Notify,
-    /// Wakes those callers after each attempt to extend the reservation. `tokio::sync::watch` would
-    /// wake them in random order, which would make simulations nondeterministic.
+    /// Wakes the callers that are waiting for a timestamp after each attempt to extend the
+    /// reservation. `tokio::sync::watch` would wake them in random order, which would make
+    /// simulations nondeterministic.
     extension_finished: Notify,
 }
 
@@ -78,7 +79,7 @@ struct ClockState {
     /// The hybrid clock's value at each second of cluster time. It is recorded only while the
     /// hybrid clock runs ahead.
     timeline: Timeline,
-    /// The epoch from which `median_clock` took its members.
+    /// The epoch of the topology whose member list `median_clock` is using.
     epoch: Epoch,
     /// The reservation on disk. Timestamps may be issued up to it.
     reserved: Hlc,
@@ -97,8 +98,8 @@ struct ClockState {
 #[derive(Clone, Copy, Debug)]
 pub struct ClockReading {
     pub middle: MedianTime,
-    /// The hybrid clock, or the median of the known clocks if that is later. Timestamps of other
-    /// nodes are compared with this.
+    /// The hybrid clock, or the median of the known wall clocks if that is later. It is the
+    /// baseline for deciding whether another node's timestamp is too far ahead.
     pub latest: Hlc,
 }
 
@@ -244,8 +245,9 @@ impl NodeClock {
         {
             state.epoch = topology.epoch;
 
-            // After a data loss, conditional writes continue from a higher version. Advance the
-            // clock past that version, so that they do not supersede later unconditional writes.
+            // In a slot that has lost its data, conditional writes restart from version
+            // `loss.base`. Advance the clock past it, so that later unconditional writes still
+            // supersede them.
             for loss in &topology.data_losses {
                 state.hybrid.observe(loss.base.hlc);
             }
@@ -348,15 +350,15 @@ impl NodeClock {
         self.median(&mut self.state.lock(), wall_ms).skew_ms(wall_ms)
     }
 
-    /// Whether this node's clock is the wrong one. If two clocks differ and no other is known,
-    /// neither counts as wrong.
+    /// Whether the other members' clocks show that this node's wall clock is wrong. If only two
+    /// clocks are known and they disagree, neither counts as wrong.
     pub fn is_wrong(&self) -> bool {
         let wall_ms = self.wall_ms();
         self.exceeds_skew(self.median(&mut self.state.lock(), wall_ms).min_skew_ms(wall_ms))
     }
 
-    /// Whether another member's clock was received in the last 30 s, or there is no other member.
-    /// Otherwise this node cannot know whether its own clock is right.
+    /// Whether another member's clock was sampled in the last 30 s, or there is no other member.
+    /// Without a sample, this node cannot know whether its own clock is right.
     pub fn has_peer_sample(&self) -> bool {
         self.member_clocks(&mut self.state.lock()).can_compare(self.monotonic_ms())
     }

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::request::{Failure, FailureKind};
 
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// More concurrent retries would only compete for the same memory.
+/// How many operations may retry concurrently. The limit is low because the retries compete for the
+/// replicas' memory.
 const CONCURRENT_RETRIES: usize = 4;
 
 /// Held for the duration of a retry. It is `None` during the first attempt.

@@ -24,7 +24,7 @@ use crate::Node;
 /// How many keys a batch works on concurrently.
 pub const CONCURRENT_KEYS: usize = 64;
 /// The maximum number of conditional writes to one key that are sent in a single message. This
-/// bounds the reply, in which each verdict may contain a small value.
+/// limits the size of the reply, which may contain a small value for each write.
 const SEQUENCE_LENGTH_MAX: usize = 32;
 /// A batch starts no more reads once it has read this many bytes. The reads that are already
 /// running can exceed the limit by up to [`CONCURRENT_KEYS`] values.
@@ -100,7 +100,8 @@ impl Node {
         let mut results = Vec::with_capacity(operations.len());
         let mut operations = operations.into_iter();
         while let Some(operation) = operations.next() {
-            // Run one operation on its own first, to find out whether the proposer is healthy.
+            // Run one operation on its own first. The conditional writes after it are sent together
+            // only if it shows that the key is available.
             let result =
                 self.execute_operation(operation, deadline, bytes_read, reserve_memory).await;
             let has_failed =

@@ -113,7 +113,8 @@ pub struct Receipt {
 /// Whether a failed write was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A majority of home replicas has the write on disk, but the level requires more.
+    /// A majority of the home replicas has the write on disk, but the consistency level required
+    /// more acknowledgements.
     Applied,
     /// Nothing was sent, or every replica rejected the write.
     NotApplied,
@@ -189,13 +190,13 @@ impl FailureKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub kind: FailureKind,
-    /// For writes only.
+    /// Whether the write took effect despite the failure. `None` for reads.
     pub outcome: Option<Outcome>,
     pub level: Level,
     /// The number of replies required. While a slot is moving, it has two write sets, and this is
     /// the larger of their quorums.
     pub required: usize,
-    /// The replicas of the key. `None` if the operation failed before it needed them.
+    /// The replicas of the key. `None` if the operation failed before they were looked up.
     pub placement: Option<Arc<Placement>>,
     pub acked: Vec<NodeNum>,
     pub failed: Vec<(NodeNum, ReplyError)>,
@@ -205,7 +206,7 @@ pub struct Failure {
     pub failed_condition: Option<Box<FailedCondition>>,
 }
 
-/// The state of the key for which a condition was false.
+/// The state of a key at the time when a write's condition failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedCondition {
     /// `None` if there was no value.
@@ -243,7 +244,8 @@ impl Failure {
         }
     }
 
-    /// Marks the failure as belonging to a write that no replica can have stored.
+    /// Sets the outcome to `not_applied`. Use this only if it is certain that no replica stored the
+    /// write.
     pub(crate) fn not_applied(self) -> Self {
         Self { outcome: Some(Outcome::NotApplied), ..self }
     }

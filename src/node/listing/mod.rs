@@ -109,8 +109,8 @@ impl Lister {
         }
     }
 
-    /// Returns one page, read at `quorum`. The page stops at a huge value and omits it, so that the
-    /// caller can reserve memory before [`Self::complete`] reads it.
+    /// Returns one page, read at `quorum`. A key with a huge value ends the page and is listed
+    /// without the value, so that the caller can reserve memory before [`Self::complete`] reads it.
     ///
     /// # Errors
     /// A slot is unavailable and `partial` is false, or the deadline passes before any key is
@@ -185,7 +185,8 @@ impl Lister {
             self.send(&mut in_flight, std::mem::take(&mut to_send), epoch, deadline);
             match machine.state() {
                 ListingState::Met => return Ok(machine.into_page()),
-                // Outstanding scans time out at the deadline, which is not a real failure.
+                // The scans failed only because the deadline passed, so return the keys found so
+                // far.
                 ListingState::Failed if Instant::now() >= deadline => {
                     return page_at_deadline(machine);
                 }

@@ -33,7 +33,7 @@ impl Lister {
         // No ownership check is needed: every member is a home replica or fallback of every slot.
         match self.parts.store.scan(scan).await {
             Ok(page) => Ok(PeerReply::Scanned(page)),
-            Err(StoreError::Damaged(_)) => refused("the rows are damaged"),
+            Err(StoreError::Damaged(_)) => refused("the scan found damaged records on disk"),
             Err(error) => refused(&error.to_string()),
         }
     }

@@ -74,7 +74,8 @@ impl MemberDirectory {
         previous
     }
 
-    /// Stores a self-report and returns true, unless the instance's stored one is at least as new.
+    /// Stores a self-report if it is newer than the one already stored for that instance. Returns
+    /// whether it was stored.
     pub(crate) fn update_info(&self, info: NodeInfo) -> bool {
         let InfoVersion { node, instance, .. } = info.stamp;
         let mut entries = self.0.write();

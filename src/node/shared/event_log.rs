@@ -30,7 +30,7 @@ pub struct EventLog {
 
 #[derive(Default)]
 struct EventBuffer {
-    /// The number of the last event, or 0.
+    /// The number of the most recent event, or 0 if there has been none.
     last_number: u64,
     events: VecDeque<Event>,
 }
@@ -109,9 +109,9 @@ impl EventKind {
 /// An event in the cluster, as the reporting node saw it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Numbered from 1 since the start of the reporting node.
+    /// The event's sequence number, which restarts at 1 when the reporting node restarts.
     pub number: u64,
-    /// The wall clock of the reporting node.
+    /// When the event was recorded, according to the reporting node's wall clock.
     pub at_ms: u64,
     /// The node that the event is about.
     pub node: NodeNum,

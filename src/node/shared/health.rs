@@ -20,7 +20,8 @@ use crate::shared::directory::Liveness;
 use crate::shared::event_log::{EventKind, EventLog};
 use crate::shared::latest::{Follower, Latest};
 
-/// Differs from the module path because existing `LOG_FILTER` settings refer to it.
+/// The log target. It differs from the module path so that existing `LOG_FILTER` settings keep
+/// working.
 const LOG_TARGET: &str = "a3::node::peers::health";
 
 /// How often [`PeerHealthTable::wait_until_reachable`] polls.
@@ -39,7 +40,7 @@ pub struct PeerHealthTable {
     /// Whether this node's disk is frozen. Copied out of the health view, because every write
     /// checks it.
     is_frozen: AtomicBool,
-    /// The shortest timeout of all other members, in microseconds.
+    /// The shortest request timeout among the reachable peers, in microseconds.
     shortest_timeout_us: AtomicU64,
     /// When another node last called this one, in microseconds since `started_at`.
     last_call_us: AtomicU64,
@@ -171,8 +172,9 @@ impl PeerHealthTable {
         self.update(node, PeerHealth::on_untimed_reply);
     }
 
-    /// Applies `update`, which returns whether the node has recovered. This node has an entry too,
-    /// because although it is always reachable, its timeout tracks the p99 latency of its disk.
+    /// Applies `update` to the health entry of `node`. The closure returns whether `node` has
+    /// become reachable again. The local node has an entry too, which tracks the latency of its
+    /// disk.
     fn update(&self, node: NodeNum, update: impl FnOnce(&mut PeerHealth) -> bool) {
         let has_recovered = update(&mut self.entries.lock().entry(node).or_default().health);
         if has_recovered {

@@ -1,5 +1,5 @@
-//! The slots that this replica must not serve, because it has missed a purge floor
-//! ([`missed_floors`](a3_protocol::repair::missed_floors)).
+//! The slots that this replica must not serve, because it has missed a purge and may still hold
+//! deleted values (see [`missed_floors`](a3_protocol::repair::missed_floors)).
 //!
 //! `repair::rollback` collects the floors of the other members, and `topology::transfer` fetches
 //! the slots. The list is not persisted, because it is derived from the floors again after a
@@ -16,7 +16,7 @@ pub struct MissedSlots {
     state: RwLock<State>,
     /// Wakes the task that transfers the slots.
     pub(crate) changed: Notify,
-    /// Wakes the task that asks the members for their floors.
+    /// Wakes the task that asks the members for their purge floors.
     pub(crate) floors_needed: Notify,
 }
 
@@ -36,7 +36,7 @@ impl MissedSlots {
         }
     }
 
-    /// Compares the reported floors with those in the store.
+    /// Compares the purge floors that other members have reported with those in the local store.
     pub(crate) fn check(&self, topology: &Topology, store: &dyn Store) -> MissedFloors {
         let mut state = self.state.write();
         let missed =

@@ -20,7 +20,7 @@ use crate::trace::{self, RoundRecorder};
 #[derive(Default)]
 pub struct ReplyInbox {
     state: Mutex<InboxState>,
-    /// `None` unless the client asked for the steps of its request.
+    /// Records the requests and replies. `None` unless the client asked for a trace.
     round: Option<Box<RoundRecorder>>,
 }
 
@@ -115,8 +115,8 @@ impl Inbox for ReplyInbox {
             state.waker.take()
         };
 
-        // Wake outside the lock, because the task may start on another thread and need it right
-        // away.
+        // Release the lock before waking the task, which may immediately run on another thread and
+        // try to take the lock.
         if let Some(waker) = waker {
             waker.wake();
         }

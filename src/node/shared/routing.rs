@@ -1,9 +1,9 @@
 //! The node's current topology and its ring. Every request reads the ring.
 //!
 //! Invariants:
-//! - A slot that a topology change gives to this member starts empty here. Rows left over from
-//!   earlier epochs are dropped before the new topology is activated. Otherwise purged keys would
-//!   come back, and the old registers would lack all promises given since.
+//! - A slot that a topology change assigns to this member starts empty. Rows left over from earlier
+//!   epochs are dropped before the new topology is activated. Otherwise, purged keys would come
+//!   back, and stale Paxos registers would be missing the promises made in the meantime.
 //! - Slots that this member no longer owns are dropped only while the topology that gives them to
 //!   others is current ([`Routing::drop_slots`]), so writes from a later epoch are never lost.
 //! - A fenced instance (the topology lists another instance under its number) has no ring.
@@ -35,10 +35,11 @@ pub struct Routing {
     /// Whether this node still has to transfer its slots: see `topology::transfer`.
     rebuilding: AtomicBool,
     epoch: Latest<Epoch>,
-    /// Serializes topology updates, so that one cannot drop rows that were written under a newer
-    /// one.
+    /// Serializes topology updates, so that an update cannot drop rows that were written under a
+    /// newer topology.
     adoption_lock: tokio::sync::Mutex<()>,
-    /// Keeps the topology from changing while a member's address is checked against it and set.
+    /// Keeps the topology from changing between checking that it lists an instance and setting that
+    /// instance's address.
     address_lock: Mutex<()>,
 }
 
@@ -55,8 +56,8 @@ impl Routing {
         self.newest.read().as_ref().map(|newest| Arc::clone(newest.ring.topology()))
     }
 
-    /// Whether this node must reject requests for its slots. Set before a topology that lists the
-    /// node is activated.
+    /// Whether this node is still copying its slots from other members, and must reject requests
+    /// for them. The flag is set before the node activates a topology that lists it.
     pub fn is_rebuilding(&self) -> bool {
         self.rebuilding.load(Ordering::Relaxed)
     }
@@ -82,7 +83,7 @@ impl Routing {
     /// refuses, because its data may be incomplete.
     ///
     /// # Errors
-    /// The reply to send instead.
+    /// The request must not be served. The error contains the reply to send to `from`.
     pub fn check_peer_epoch(
         &self,
         me: NodeNum,

@@ -1,9 +1,9 @@
 //! Slows down repair and slot transfers while there is client traffic.
 //!
-//! A *step* is one exchanged list, or one window of written records. If either node served clients
-//! during a step, the task then pauses for half as long as the step took. Steps take longer on busy
-//! nodes, and so do the pauses. Background writes also have low priority in the store
-//! (`CallKind::Background`).
+//! Background tasks work in *steps*, such as exchanging one list of keys with a peer or writing one
+//! batch of records. If either node served clients during a step, the task then pauses for half as
+//! long as the step took. Steps take longer on busy nodes, and so do the pauses. Background writes
+//! also have low priority in the store (`CallKind::Background`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -138,13 +138,17 @@ struct RejectReason<'a>(&'a ReplicaResult);
 impl fmt::Display for RejectReason<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Ok(ReplicaReply::Superseded { by }) => write!(f, "it has version {}", by.version),
-            Ok(ReplicaReply::BelowFloor { .. }) => f.write_str("it is older than the purge floor"),
+            Ok(ReplicaReply::Superseded { by }) => {
+                write!(f, "the replica already has version {}", by.version)
+            }
+            Ok(ReplicaReply::BelowFloor { .. }) => {
+                f.write_str("the write is older than the purge floor")
+            }
             Ok(ReplicaReply::Refused(refusal)) => refusal.fmt(f),
             Ok(ReplicaReply::WrongEpoch { topology }) => {
-                write!(f, "it uses epoch {}", topology.epoch)
+                write!(f, "the replica has a newer topology (epoch {})", topology.epoch)
             }
-            Ok(_) => f.write_str("it sent an unexpected reply"),
+            Ok(_) => f.write_str("the replica sent an unexpected reply"),
             Err(error) => error.fmt(f),
         }
     }

@@ -2,8 +2,8 @@
 //! their logs.
 //!
 //! The ID is a task-local variable rather than a function argument, because no decision depends on
-//! it. A request has no ID unless its client sent one or debug logging is on, and in that case the
-//! only cost is reading the variable.
+//! it. A request has an ID only if its client sent one or debug logging is on. For all other
+//! requests, the only cost is reading the variable.
 //!
 //! A client may also ask for the steps of its request, which adds a [`Recorder`] to the variable.
 //!

@@ -86,8 +86,9 @@ impl Recorder {
         }
     }
 
-    /// Adds the steps of a remote proposer whose request was sent at `sent_us`. Their times are
-    /// shifted to start there and capped at the present, so the two clocks need not agree.
+    /// Adds the steps that a remote proposer reported for a request sent at `sent_us`. Their times
+    /// are taken as relative to `sent_us` and capped at the current time, so the two nodes' clocks
+    /// need not agree.
     pub(crate) fn include(&self, sent_us: u64, steps: Vec<TraceStep>) {
         let now_us = self.elapsed_us();
         for step in steps {

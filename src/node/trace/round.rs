@@ -24,7 +24,8 @@ struct RecordedRequest {
     tag: u64,
     to: NodeNum,
     is_open: bool,
-    /// Whether the request was sent after the quorum was reached, as uncounted hints are.
+    /// Whether the request was sent after the quorum was reached, which is the case for best-effort
+    /// hints.
     was_sent_after_quorum: bool,
     is_counted: bool,
     /// The index of the trace step for the reply. It is cleared once that step has been annotated.
@@ -80,14 +81,15 @@ impl RoundRecorder {
         }
     }
 
-    /// Annotates a reply as counted, bringing the round to `count` of the `required` replies.
+    /// Annotates a reply as counting toward the quorum. `count` is the number of counted replies so
+    /// far, including this one.
     pub(crate) fn mark_counted(&self, tag: u64, count: usize, required: usize, has_quorum: bool) {
         self.has_quorum.fetch_or(has_quorum, Ordering::Relaxed);
 
         let progress = if !has_quorum {
             format!("{count} of {required}")
         } else if count > required {
-            format!("{count} now, {required} needed")
+            format!("{count} replies, {required} needed")
         } else {
             format!("{count} of {required}: enough")
         };

@@ -96,8 +96,8 @@ impl ActiveWatch {
         }
     }
 
-    /// Continues on the shared feed if the reader has handed over to it, and otherwise on a new
-    /// reader.
+    /// Switches to the shared feed if the dedicated reader has provided a subscription to it.
+    /// Otherwise, starts a new dedicated reader.
     fn switch_feed(&mut self) {
         if let Ok(handover) = self.handover.try_recv() {
             self.subscription = handover.subscription;

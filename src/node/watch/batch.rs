@@ -1,4 +1,5 @@
-//! Batches of changes, which a reader publishes and each watch consumes in filtered slices.
+//! Batches of changes. A reader publishes them, and each watch takes the changes that match its
+//! prefix, a few at a time.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,8 +17,8 @@ const ALLOCATION_BYTES: usize = 48;
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) change: KeyChange,
-    /// If the change was reported before, the number of that report. Watches that received it skip
-    /// this entry.
+    /// If this entry repeats an earlier change, the sequence number under which that change was
+    /// first published. Watches that were already subscribed at that point skip this entry.
     pub(super) earlier_report: Option<u64>,
     text_bytes_max: usize,
     text: OnceLock<Box<[u8]>>,
@@ -59,8 +60,8 @@ impl Batch {
         size_of::<Self>() + 2 * ALLOCATION_BYTES + cursor + entries
     }
 
-    /// Returns one update's worth of wanted changes, starting at index `from`. If more remain, it
-    /// also returns the index of the next one.
+    /// Returns as many changes that pass `is_wanted` as fit into one update, starting at index
+    /// `from`. If more remain, it also returns the index of the next one.
     pub(super) fn take(
         self: &Arc<Self>,
         from: usize,

@@ -20,17 +20,18 @@ use super::memory::ReaderMemory;
 use super::reader::{LogReader, POLL_TIMEOUT};
 use super::{Cursor, WatchError, Watches};
 
-/// Up to this many watches keep dedicated readers, so that members send only the watched keys.
+/// A node with at most this many watches does not use the shared feed. Dedicated readers are
+/// cheaper in that case, because they fetch changes only for the watched keys.
 const DEDICATED_READERS_MAX: usize = 2;
 /// Above this cluster size, the shared feed is expensive, so more watches keep dedicated readers.
 const SMALL_CLUSTER_MEMBERS_MAX: usize = 16;
 /// The initial poll timeout of a reader that is about to hand over to the shared feed.
 const HANDOVER_POLL_TIMEOUT: Duration = Duration::from_millis(10);
-/// The longest that a reader waits for the shared feed to reach its starting point before it
-/// subscribes.
+/// How long a reader waits for the shared feed to reach the watch's starting cursor. After that, it
+/// subscribes anyway.
 const SUBSCRIBE_DELAY_MS: u64 = 50;
-/// How long a reader tries to catch up before it subscribes again. The old subscription may be
-/// stuck waiting for a dead member.
+/// How long a reader tries to catch up with its subscription to the shared feed before it creates a
+/// new one. Catching up with the old one may require a reply from a member that has died.
 const RESUBSCRIBE_INTERVAL_MS: u64 = 2_000;
 /// A client counts as slow once the time spent waiting for it exceeds the time spent waiting for
 /// the members by this much.
@@ -111,14 +112,15 @@ impl DedicatedReader {
         })
     }
 
-    /// Publishes changes to the watch's feed until the reader hands over or fails, and then closes
-    /// it.
+    /// Publishes changes to `feed` until the watch moves to the shared feed or the reader fails.
+    /// Then closes `feed`.
     pub(super) fn run(
         mut self,
         feed: Arc<Feed>,
         handover: oneshot::Sender<Handover>,
     ) -> impl Future<Output = ()> {
-        // Publish these right away, so that the first update has them even if the task has not run.
+        // Publish the changes that arrived during startup now, so that the client's first update
+        // includes them even if the reader's task has not run yet.
         let early = self.reader.take_early_changes();
         feed.publish(&[], &early, Progress::from_cursor(self.reader.machine.cursor()));
 
@@ -206,7 +208,8 @@ impl DedicatedReader {
         self.target.take().map(|(subscription, _)| subscription)
     }
 
-    /// Whether the reader has reported everything that precedes the target subscription.
+    /// Whether the reader has reported every change up to the point where its subscription to the
+    /// shared feed starts.
     fn has_reached_target(&self) -> bool {
         let Some((subscription, since_ms)) = &self.target else { return false };
         let Progress { cursor, busy_members, .. } = &subscription.start;
@@ -217,9 +220,10 @@ impl DedicatedReader {
                 || machine.has_caught_up(*since_ms, busy_members))
     }
 
-    /// Hands the watch over to the shared feed, and keeps the overlap alive while it is useful. At
-    /// first, the overlap keeps versions in order. Later, it filters out old copies from lagging
-    /// replicas, because the shared feed does not know the versions from before it started.
+    /// Moves the watch to the shared feed, and keeps the versions that were already reported (the
+    /// [`Overlap`]) in memory for a while. They let the watch skip duplicate or older versions,
+    /// which the shared feed may deliver while it is behind this reader or when a lagging replica
+    /// catches up.
     async fn hand_over(
         self,
         subscription: Subscription,

@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - A change is stored once, however many prefixes it matches. A subscriber holds only a position.
-//! - A subscriber receives a cursor only after all of its changes that precede that cursor.
+//! - A subscriber receives a cursor only after it has received every matching change before that
+//!   cursor.
 //! - A subscription is closed if the feed evicts a change that the subscriber has not read.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -231,7 +232,8 @@ impl FeedState {
     }
 }
 
-/// A watch's position in a feed. It yields the changes to one prefix since it was created.
+/// A watch's position in a feed. It yields the changes under one key prefix that were published
+/// after the watch subscribed.
 pub(super) struct Subscription {
     feed: Arc<Feed>,
     prefix: Bytes,

@@ -13,10 +13,11 @@ use crate::shared::backoff::Backoff;
 
 /// The delay before retrying a watch that could not start.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often the key is read while a replica is silent. If this node is the one that is cut off,
-/// the read fails and the client finds out.
+/// How often the key is reread while a replica is not responding to the watch. If this node is cut
+/// off from the cluster, the read fails, so the client gets an error instead of waiting in vain.
 const READ_INTERVAL: Duration = Duration::from_secs(3);
-/// The delay between reads that do not yet see a change that the watch has reported.
+/// The delay before rereading a key when the last read returned an older version than the watch has
+/// reported.
 const REREAD_BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(10), max: Duration::from_secs(1) };
 

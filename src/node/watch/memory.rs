@@ -14,7 +14,7 @@ const MIB: usize = 1024 * 1024;
 /// go unused.
 const WATCH_BYTES_MIN: usize = 8 * MIB;
 const WATCH_BYTES_MAX: usize = 1024 * MIB;
-/// The size of a page of changes, including the message that carried it.
+/// The estimated memory used by one page of changes, including the network message that carried it.
 const PAGE_BYTES: usize = CHANGES_BYTES_MAX + CHANGES_PAGE_MAX * 160;
 /// The minimum memory that each reader gets for remembering which versions it has reported.
 const REPORTED_BYTES_MIN: usize = 64 * 1024;
@@ -42,7 +42,8 @@ pub(super) struct WatchMemory {
 
 /// The queue in which one client's readers wait for memory.
 struct ClientQueue {
-    /// Only the holder may wait for the global pool, so clients are served round-robin.
+    /// A reader must hold this lock to wait for the global memory pool. Each client thus has at
+    /// most one waiter there, so clients are served round-robin.
     permit: tokio::sync::Mutex<()>,
     /// Limits how much of the pool this client may use.
     share: Arc<Semaphore>,
@@ -92,8 +93,8 @@ impl WatchMemory {
         READERS_SHARE * self.unit_bytes / 4 * 3
     }
 
-    /// Returns the memory for one reader. It is capped so that a reader fits in any size of
-    /// cluster.
+    /// Returns how much memory to reserve for one reader. It is capped at one client's share, so
+    /// that a reader can start even in a very large cluster.
     fn reader_bytes(&self, members: usize) -> usize {
         (members * PAGE_BYTES + REPORTED_BYTES_MIN).min(self.share_bytes())
     }
@@ -165,7 +166,7 @@ impl ReaderMemory {
     }
 }
 
-/// Counts the live [`CountGuard`] guards.
+/// Counts how many [`CountGuard`]s currently exist.
 #[derive(Default)]
 pub(super) struct LiveCount(Arc<AtomicUsize>);
 

@@ -143,7 +143,7 @@ impl Watches {
         result
     }
 
-    /// Counts a finished watch in the metrics, and passes its reason through.
+    /// Updates the metrics for a watch that has ended, and returns `end` unchanged.
     fn record_end(&self, end: WatchEnd) -> WatchEnd {
         if let WatchEnd::Gone(_) = end {
             self.watches_gone.increment(1);

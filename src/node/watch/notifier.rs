@@ -3,9 +3,9 @@
 //! A single task follows the store's change log while any request is waiting. It batches changes
 //! briefly, so that a burst of writes wakes each request only once.
 //!
-//! Invariant: the task checks every change. A request that was not woken has missed nothing up to
-//! the task's position in the log. A woken request has missed nothing before the changes that woke
-//! it. So no request falls behind the log while it waits, however many other keys are written.
+//! Invariant: the task checks every change, so it can tell each request the log position up to
+//! which nothing matched. The request resumes from that position. A waiting request therefore never
+//! falls behind the log, no matter how many other keys are written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -27,7 +27,7 @@ pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Interval between checks for silent members.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How much longer than the poll's wait time a reply may take.
+/// Extra time allowed for a poll's reply, on top of the time that the member may wait for a change.
 const REPLY_MARGIN: Duration = Duration::from_secs(5);
 /// The delay before a failed request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ pub(super) struct LogReader {
     filter: WatchFilter,
     pub(super) machine: WatchMachine,
     requests: FuturesUnordered<BoxFuture<'static, ChangesReply>>,
-    /// The origin of the times that are passed to the state machine.
+    /// When the reader started. Times that are passed to the state machine are relative to this.
     started_at: Instant,
     /// How long a member may wait for a change; at most [`POLL_TIMEOUT`].
     pub(super) poll_timeout: Duration,
@@ -136,7 +136,8 @@ impl LogReader {
         let started_at = Instant::now();
         let wake_at = deadline.min(started_at + CHECK_INTERVAL);
         let reply = timeout_at(wake_at, self.requests.next()).await;
-        // If the wait took longer, this process was suspended, and the members are not to blame.
+        // Cap the time that counts toward the members' silence timeout. A longer wait means that
+        // this process was suspended.
         self.polling_time += started_at.elapsed().min(CHECK_INTERVAL);
 
         let Ok(Some(reply)) = reply else { return Ok(Vec::new()) };
@@ -234,7 +235,7 @@ impl LogReader {
         let watches = Arc::clone(&self.watches);
         let epoch = self.machine.epoch();
         let started_at = self.started_at;
-        // `wait` is at most `POLL_TIMEOUT`, so it fits.
+        // The cast cannot overflow, because `wait` is at most `POLL_TIMEOUT`.
         let wait_ms = wait.as_millis() as u32;
         let request = ChangesRequest {
             watched: self.filter.clone(),

@@ -43,7 +43,8 @@ pub(super) fn is_recorded(verdict: &Verdict) -> bool {
 
 /// Whether a proposal can be sent to a second proposer even though the first may have executed it.
 pub(super) fn may_retry(ring: &Ring, proposal: &Proposal) -> bool {
-    // With two replicas or fewer, a second proposer would need the same unresponsive node.
+    // With two replicas or fewer, a retry is pointless: a second proposer could not reach a
+    // majority without the unresponsive first one.
     proposal.idempotency.is_some()
         && ring.topology().features >= Features::RESULTS_BY_TIME
         && ring.placement(ring.token(&proposal.key).slot()).home_replicas().len() > 2
@@ -70,8 +71,8 @@ impl ConditionalWrites {
             return Ok((self.propose(proposal, deadline).await?, placement));
         }
 
-        // Try the candidates in order. Propose locally on reaching this node or the end of the
-        // list.
+        // Try the candidate proposers in order. If this node is the next candidate, or there are
+        // none left, propose locally.
         let replicas = placement.home_replicas();
         let may_retry = may_retry(&ring, &proposal);
         let mut proposers = self.proposers(&replicas).into_iter();
@@ -90,8 +91,8 @@ impl ConditionalWrites {
                         break None;
                     }
 
-                    // Use a new ID, so that neither proposer mistakes the other's state for its
-                    // own.
+                    // Give the retry a new operation ID, so that neither proposer mistakes a write
+                    // accepted from the other one for its own.
                     proposal.op = OpId(self.parts.entropy.uuid());
                 }
             }

@@ -9,8 +9,8 @@
 //! Invariants:
 //! - If a forwarded request receives no reply, its outcome is *unknown*. It is sent to a second
 //!   proposer only if it has an `Idempotency-Key`, which makes that as safe as a client retry.
-//! - A rejected request was not executed. It goes to the next home replica, so that all nodes still
-//!   choose the same proposer.
+//! - If a proposer rejects a forwarded request, the request was not executed. It is then sent to
+//!   the next home replica, so that all nodes still choose the same proposer.
 //! - The result is the verdict of the state machine. Every verdict except *unknown* is definite.
 
 mod forward;
@@ -46,8 +46,8 @@ use metrics::Metrics;
 use queue::ProposalQueue;
 use unused_ballots::UnusedBallots;
 
-/// How many batches a proposer decides concurrently. This bounds memory, because a batch may hold a
-/// value from every promise.
+/// How many batches a proposer decides concurrently. This bounds memory use, because each replica's
+/// Paxos promise may contain a copy of the key's value.
 const CONCURRENT_BATCHES: usize = 512;
 
 pub struct ConditionalWrites {
@@ -75,8 +75,9 @@ impl ConditionalWrites {
         })
     }
 
-    /// Makes this node forward its operations to another home replica, so that it does not compete
-    /// with its successor while shutting down. It still proposes if no other home replica can.
+    /// Makes this node forward its operations to another home replica during shutdown, so that it
+    /// does not compete with the proposer that takes over. It still proposes if no other home
+    /// replica can.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Relaxed);
     }
@@ -131,13 +132,14 @@ impl ConditionalWrites {
     }
 
     /// Rejects a proposal that was sent long ago, for example while this node was paused. Another
-    /// proposer may have applied it since, and the record of that may have expired.
+    /// proposer may have applied it since, and if the stored result has expired, we would apply it
+    /// twice.
     pub(crate) fn check_proposal_age(&self, sent_at: Hlc) -> Result<(), PeerError> {
         let age = Duration::from_millis(
             self.parts.clock.conservative_now_ms().saturating_sub(sent_at.ms()),
         );
         if age > self.parts.options.results_kept / 2 {
-            return Err(PeerError::Refused("the proposal is too old".into()));
+            return Err(PeerError::Refused("the proposal was sent too long ago".into()));
         }
         Ok(())
     }
@@ -179,7 +181,7 @@ impl ConditionalWrites {
 }
 
 /// Strips a large value from a verdict that is sent to another node. Few clients need the value,
-/// and every loser of a race would otherwise receive a copy.
+/// and a copy would otherwise be sent for every write whose condition failed.
 fn without_large_value(verdict: Verdict) -> Verdict {
     match verdict {
         Verdict::ConditionFailed { current: Some(record) }

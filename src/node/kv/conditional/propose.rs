@@ -33,13 +33,14 @@ struct ActiveBatch<'a> {
     placement: Arc<Placement>,
     round: Option<Broadcast<'a>>,
     deadline: Instant,
-    /// A ballot that an earlier batch prepared but did not use. It is cleared once it has failed.
+    /// A ballot that an earlier batch prepared but did not use. It is cleared if the attempt to
+    /// reuse it fails.
     unused_ballot: Option<Ballot>,
 }
 
 impl ActiveBatch<'_> {
-    /// Returns the priority of this batch's writes. Its own records count as client traffic, while
-    /// finishing another proposer's record counts as repair.
+    /// Returns the priority of this batch's writes. Storing a record that the batch created counts
+    /// as client traffic, while completing another proposer's write counts as repair.
     fn call_kind(&self) -> CallKind {
         if self.machine.lock().has_made_record() { CallKind::Client } else { CallKind::ReadRepair }
     }
@@ -149,7 +150,8 @@ impl ConditionalWrites {
     /// Decides a key's operations one batch at a time, until its queue is empty.
     async fn decide_batches(self: Arc<Self>, key: Key, mut ring: Arc<Ring>) {
         loop {
-            // Promises contain values, so the number of concurrent batches is limited.
+            // Limit the number of concurrent batches, because each one holds the values that the
+            // replicas return with their promises.
             let _permit = self.permits.acquire().await;
             ring = self.parts.routing.ring().unwrap_or(ring);
             let placement = Arc::clone(ring.placement(ring.token(&key).slot()));
@@ -181,7 +183,8 @@ impl ConditionalWrites {
         ring: &Ring,
         placement: &Arc<Placement>,
     ) -> Option<ProposalBatch> {
-        // Older releases remember only a fixed number of results, which a batch must not exceed.
+        // Older releases store only a fixed number of results per key, so a batch must not contain
+        // more operations than that.
         let topology = ring.topology();
         let (limit, retention_ms) = if topology.features >= Features::RESULTS_BY_TIME {
             (PROPOSALS_PER_BALLOT_MAX, Some(self.parts.options.results_kept.as_millis() as u64))
@@ -201,8 +204,8 @@ impl ConditionalWrites {
     async fn decide<'a>(&'a self, mut batch: ActiveBatch<'a>) -> Vec<ProposalResult> {
         let outcome = self.run_ballots(&mut batch).await;
 
-        // Publish the key's latest state for the failed operations whose responses are being
-        // delayed.
+        // Publish the key's latest record, so that delayed responses to failed conditions can
+        // report the current version.
         let is_chosen = outcome.as_ref().is_ok_and(|verdicts| verdicts.iter().any(proves_chosen));
         let current = if is_chosen { batch.machine.lock().current().cloned() } else { None };
         self.queue.publish(batch.key, current);
@@ -313,7 +316,8 @@ impl ConditionalWrites {
                 Ok(ProposerStep::BackOff { above: Hlc::ZERO })
             }
             Ok(_) if from != self.parts.me && !self.parts.clock.has_peer_sample() => {
-                // This process was suspended, and needs fresh replies to learn the current time.
+                // Our samples of the peers' clocks are stale, probably because this process was
+                // suspended. Start over to get new ones, which are needed to check for expiry.
                 batch.machine.lock().move_to(Arc::clone(&batch.placement));
                 Ok(ProposerStep::BackOff { above: Hlc::ZERO })
             }
@@ -394,8 +398,8 @@ fn results_after_failure(machine: &ProposerMachine, failure: &Failure) -> Vec<Pr
     results
 }
 
-/// Verifies the records in a promise. This node may reuse them in accepts and writes, and its own
-/// replica does not verify local requests.
+/// Verifies the checksums of the records in a promise. The proposer may write these records to the
+/// local replica, which skips the checksum for requests from its own node.
 fn check_intact(key: &Key, reply: ReplicaReply) -> Result<ReplicaReply, PeerError> {
     let ReplicaReply::Promised(promise) = &reply else { return Ok(reply) };
 
@@ -405,7 +409,8 @@ fn check_intact(key: &Key, reply: ReplicaReply) -> Result<ReplicaReply, PeerErro
         return Err(PeerError::Protocol(reason.into()));
     }
 
-    // Older releases do not validate the stubs that they receive in a slot transfer.
+    // An accepted state may be a stub, which omits its value and relies on the stored record. That
+    // record can be missing, because older releases do not check for it during a slot transfer.
     if let Some(state) = &promise.accepted
         && stub::lacks_value(state, promise.record.as_ref(), &promise.floor)
     {

@@ -27,14 +27,14 @@ use crate::trace::{self, TraceContext};
 
 /// The maximum number of running and waiting operations, across all keys.
 const OPERATIONS_MAX: usize = 4096;
-/// The queue counts as busy at this many operations. That leaves enough capacity for three nodes
-/// running their maximum number of batches, at one write per key.
+/// The queue counts as busy at this many operations. It then takes only the first write of each
+/// sequence, which keeps the remaining capacity free for other requests.
 const BUSY_OPERATIONS_MIN: usize = OPERATIONS_MAX / 4;
 /// The interval between responses to failed conditions on one key. It is roughly the duration of a
 /// conditional write.
 const LOSER_INTERVAL: Duration = Duration::from_millis(3);
-/// The longest that a response is delayed. After 50 ms, the forwarding node may suspect that the
-/// proposer is hung.
+/// The longest that the response to a failed condition is delayed. It is below the 50 ms after
+/// which the forwarding node may suspect that the proposer is hung.
 const LOSER_PAUSE_MAX: Duration = Duration::from_millis(40);
 
 /// The verdict of an operation, or why this node must not propose it.
@@ -92,7 +92,7 @@ pub(super) struct QueueTicket<'a> {
     number: u64,
     deadline: Instant,
     result: oneshot::Receiver<ProposalResult>,
-    /// Whether the key has no task, so that the caller must start one.
+    /// Whether the caller must spawn a task to process the key's queue, because none is running.
     pub(super) needs_task: bool,
 }
 

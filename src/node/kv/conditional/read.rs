@@ -1,10 +1,10 @@
 //! Linearizable reads, and other queries of a key's register. A read only needs the register when
 //! it finds an expired value.
 //!
-//! A minority may have accepted a conditional write that builds on this value. If the read returned
-//! the expiry tombstone from the rows alone, another proposer could complete that write and undo
-//! the expiry. The read therefore proposes the tombstone like a write, and returns it once a
-//! majority has accepted it.
+//! A minority of the replicas may have accepted a conditional write that builds on the expired
+//! value. If the read reported the expiry without consulting the register, another proposer could
+//! later complete that write and undo the expiry. The read therefore proposes the expiry tombstone
+//! like a write, and returns it once a majority has accepted it.
 
 use std::sync::Arc;
 
@@ -63,8 +63,9 @@ impl ConditionalWrites {
         }
     }
 
-    /// Asks `proposer` to finish any write that the key's register may have chosen, by accepting it
-    /// again and storing it. The caller has to inspect the replicas to see whether this succeeded.
+    /// Asks `proposer` to complete any unfinished write in the key's register, by repeating the
+    /// accept phase and storing the record. The caller has to inspect the replicas to see whether
+    /// this succeeded.
     pub(crate) async fn settle(self: &Arc<Self>, proposer: NodeNum, key: Key, deadline: Instant) {
         let proposal = Proposal { condition: Condition::settling(), ..self.read_proposal(key) };
         if proposer == self.parts.me {

@@ -3,8 +3,9 @@
 //! Run separately, each write would take several round trips. Instead, they reach the proposer in
 //! one message and enter its queue together, so they share a ballot.
 //!
-//! Admission control counts a sequence as one operation. A busy proposer therefore takes only its
-//! first write, because the others would fill the queue and get admitted requests rejected.
+//! Admission control counts a sequence as one operation. A busy proposer therefore takes only the
+//! first write of a sequence. The remaining writes could fill its queue and force it to reject
+//! requests that were already admitted.
 
 use std::sync::Arc;
 
@@ -81,8 +82,8 @@ impl ConditionalWrites {
         })
     }
 
-    /// Returns the ring, or `None` if `proposals` is empty or some member does not support them
-    /// all.
+    /// Returns the ring, or `None` if `proposals` is empty or contains an operation that some
+    /// member's release does not support.
     fn ring_for_all(&self, proposals: &[Proposal]) -> Option<Arc<Ring>> {
         proposals.iter().map(|proposal| self.ring_for(proposal).ok()).reduce(Option::and)?
     }

@@ -38,17 +38,17 @@ pub(super) fn record_proposer(
 pub(super) fn record_verdict(verdict: &Verdict) {
     let Some(recorder) = trace::recorder() else { return };
     let detail = match verdict {
-        Verdict::Applied { .. } => "the write is applied".into(),
+        Verdict::Applied { .. } => "the write was applied".into(),
         Verdict::ConditionFailed { current: Some(record) } if !record.is_tombstone() => {
-            format!("the condition is false: the key has {}", record.version)
+            format!("the condition is false: the key has version {}", record.version)
         }
         Verdict::ConditionFailed { .. } => "the condition is false: the key has no value".into(),
         Verdict::FailedBefore { .. } => "the condition was false".into(),
         Verdict::Unfit { error, .. } => error.to_string(),
-        Verdict::KeyReused => "the Idempotency-Key belongs to another request".into(),
-        Verdict::Conflict => "other conditional writes kept winning until the timeout".into(),
-        Verdict::Exhausted => "the key cannot take another conditional write".into(),
-        Verdict::Unavailable { .. } => "no majority replied, and nothing was written".into(),
+        Verdict::KeyReused => "the Idempotency-Key was already used for another request".into(),
+        Verdict::Conflict => "timed out competing with other conditional writes".into(),
+        Verdict::Exhausted => "the key's conditional-write counter is at its maximum".into(),
+        Verdict::Unavailable { .. } => "too few replicas replied, so nothing was written".into(),
         Verdict::Unknown { .. } => String::from("unknown: the write may have been applied"),
     };
     recorder.record_note("verdict", &detail);
@@ -74,9 +74,9 @@ pub(super) fn record_proposer_reply(
     let (kind, label, detail) = match reply {
         Ok(PeerReply::Proposed { steps, .. }) if !steps.is_empty() => {
             recorder.include(sent_us, steps.clone());
-            (TraceStepKind::Reply, "verdict", format!("the steps of {from} end here"))
+            (TraceStepKind::Reply, "verdict", format!("end of the trace from {from}"))
         }
-        Ok(_) => (TraceStepKind::Reply, "verdict", format!("{from} reported no steps")),
+        Ok(_) => (TraceStepKind::Reply, "verdict", format!("{from} sent no trace")),
         Err(PeerError::Refused(reason)) => (TraceStepKind::Reply, "rejected", reason.clone()),
         Err(error) => (TraceStepKind::Silence, "no reply", error.to_string()),
     };

@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 /// The memory used per entry, assuming that the B-tree's nodes are half full.
 const ENTRY_BYTES: usize = 2 * size_of::<(Token, Ballot)>();
 
-/// Keys whose tokens collide may receive each other's ballot, which is safe because it is unused.
+/// The cached ballots, indexed by key hash. If two hashes collide, one key may get the other's
+/// ballot. That is safe, because nothing has been proposed under that ballot.
 #[derive(Debug)]
 pub(super) struct UnusedBallots {
     ballots: Mutex<BTreeMap<Token, Ballot>>,
@@ -26,8 +27,8 @@ impl UnusedBallots {
         self.ballots.lock().remove(&key)
     }
 
-    /// Stores a ballot. A full cache evicts the oldest of a small sample, which costs that key one
-    /// extra disk sync.
+    /// Stores a ballot. If the cache is full, it samples a few entries and evicts the oldest. The
+    /// evicted key's next conditional write then needs one extra disk sync.
     pub(super) fn insert(&self, key: Token, ballot: Ballot) {
         let mut ballots = self.ballots.lock();
         if ballots.len() >= self.capacity {

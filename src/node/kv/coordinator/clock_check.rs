@@ -42,7 +42,8 @@ impl Coordinator {
             .map_err(Failure::not_applied)
     }
 
-    /// Samples the peers' clocks until enough of them agree with ours, or too few still can.
+    /// Samples the peers' clocks until enough of them agree with ours to form the write's quorum,
+    /// or until that becomes impossible.
     async fn collect_clocks(
         &self,
         ring: &Ring,

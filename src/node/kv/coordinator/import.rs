@@ -19,9 +19,9 @@
 //!   which continues until the deadline even if the client disconnects.
 //!
 //! Caveats:
-//! - Such copies remain if the node stops before it has overwritten them, or if no attempt reaches
-//!   a result. A tombstone that cannot be written before the deadline is retried only as long as
-//!   the client is waiting.
+//! - The copies of a partly rejected record remain if the node stops before it has overwritten
+//!   them, or if every attempt fails. A tombstone that cannot be written before the deadline is
+//!   retried only as long as the client is waiting.
 //! - A conditional write between the import's read and its write may be assigned the same version
 //!   (see `protocol::quorum::import`).
 
@@ -89,8 +89,8 @@ pub(crate) struct ActiveImport {
 }
 
 impl ActiveImport {
-    /// `written` is the line's original write time. It differs from that of `record` if, for
-    /// example, `record` is the tombstone of an expired value.
+    /// `written` is the write time given in the import file. It differs from `record.written` if,
+    /// for example, `record` is the tombstone of an expired value.
     pub(crate) fn new(key: Key, record: Record, written: Hlc) -> Self {
         Self {
             key,
@@ -104,8 +104,8 @@ impl ActiveImport {
         }
     }
 
-    /// Returns why the record was skipped as outdated, or `None` if skipping it did not lose a
-    /// value.
+    /// Returns why the record was skipped as outdated. Returns `None` if nothing was lost, because
+    /// the record is a tombstone or the key already has the same value.
     pub(crate) fn skip_reason(&self) -> Option<SkipReason> {
         if self.record.is_tombstone() {
             None
@@ -120,7 +120,8 @@ impl ActiveImport {
         let line = &self.record;
         self.skip_reason = match existing.map(|record| (record.version, &record.content)) {
             None if line.version <= purged_up_to => Some(SkipReason::Purged),
-            // An earlier import has already retracted this line.
+            // An earlier import stored this record, found that the key may have been purged, and
+            // overwrote the record with a tombstone.
             Some((version, _)) if version == line.version.expiry() => Some(SkipReason::Purged),
             Some((_, Content::Tombstone)) => Some(SkipReason::Deleted),
             Some((version, Content::Value { bytes, .. }))
@@ -240,7 +241,8 @@ impl Coordinator {
         let ring = self.parts.ring_for(Level::Quorum)?;
         self.check_clock(&ring, &import.key, Level::Quorum, deadline).await?;
 
-        // Skip the write if an earlier attempt has already decided to retract the record.
+        // Skip the write if an earlier attempt has already decided that the record must be
+        // overwritten with a tombstone.
         if import.replacement.is_none() {
             let outcome = match self.check_existing(import, deadline).await? {
                 Some(outcome) => outcome,
@@ -344,8 +346,8 @@ impl Coordinator {
 
             let wall_ms = self.parts.clock.wall_ms();
             let mut terms = ImportOptions::at(import.record.written, wall_ms, may_have_created);
-            // Only recent records may be hinted, and we cannot tell a record's age while the hybrid
-            // clock runs ahead.
+            // Only recent records may be stored as hints, and we cannot tell a record's age while
+            // the hybrid clock is ahead of real time.
             terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();
             let placement = ring.placement(ring.token(&import.key).slot());
             let mut machine = ImportMachine::new(Arc::clone(placement), &import.record, terms);

@@ -35,7 +35,8 @@ impl RequestTag {
     const HINT: u64 = 2;
     const COUNTED_HINT: u64 = 3;
 
-    /// From high to low bits: kind (8), round (8), target (16), node (16).
+    /// Packs the tag into these bit fields, from high to low: kind (8 bits), round (8), target (16)
+    /// and node (16).
     pub(super) fn pack(self) -> u64 {
         let pack = |kind: u64, round: u8, target: u16, from: NodeNum| {
             kind << 40 | u64::from(round) << 32 | u64::from(target) << 16 | u64::from(from.0)
@@ -132,9 +133,7 @@ impl RequestsInFlight {
             }
             None if now >= deadline => {
                 if let Some(round) = inbox.round() {
-                    round
-                        .recorder()
-                        .record_note("deadline", "the timeout of the request has passed");
+                    round.recorder().record_note("deadline", "the request timed out");
                 }
                 RequestEvent::Deadline
             }

@@ -49,7 +49,8 @@ impl LateReplyQueue {
 }
 
 /// A guard that hands a write over to [`LateReplies`] when it is dropped, whether the write
-/// succeeded, failed or lost its client. A write that no replica can have stored is discarded.
+/// succeeded, failed or was abandoned by its client. If it is certain that no replica stored the
+/// write, it is discarded instead.
 pub(super) struct TrackedWrite<'a> {
     write: Option<ActiveWrite>,
     late_replies: &'a LateReplies,
@@ -58,14 +59,14 @@ pub(super) struct TrackedWrite<'a> {
 impl Deref for TrackedWrite<'_> {
     type Target = ActiveWrite;
 
-    #[expect(clippy::expect_used, reason = "taken only by drop")]
+    #[expect(clippy::expect_used, reason = "`write` is `Some` until the guard is dropped")]
     fn deref(&self) -> &ActiveWrite {
         self.write.as_ref().expect("the write is present until the guard is dropped")
     }
 }
 
 impl DerefMut for TrackedWrite<'_> {
-    #[expect(clippy::expect_used, reason = "taken only by drop")]
+    #[expect(clippy::expect_used, reason = "`write` is `Some` until the guard is dropped")]
     fn deref_mut(&mut self) -> &mut ActiveWrite {
         self.write.as_mut().expect("the write is present until the guard is dropped")
     }

@@ -104,7 +104,7 @@ impl Metrics {
         elapsed: Duration,
         failed: bool,
     ) {
-        // The list was built from the same two enums, so every pair has an entry.
+        // `operations` has an entry for every operation and level, so the index is in bounds.
         let handles = &self.operations[operation as usize * Level::VARIANTS.len() + level as usize];
         handles.duration_seconds.record(elapsed.as_secs_f64());
         if failed {

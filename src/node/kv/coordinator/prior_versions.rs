@@ -1,5 +1,5 @@
-//! The first round of a linearizable write, which reads the key's version from a majority of home
-//! replicas so that the new timestamp can exceed all of them.
+//! The first round of a linearizable write. It reads the key's version from a majority of the home
+//! replicas, so that the write can be given a higher version than any of them has.
 //!
 //! Source: Attiya, Bar-Noy, Dolev, "Sharing Memory Robustly in Message-Passing Systems" (JACM
 //! 1995), in its multi-writer variant.

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::Coordinator;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// A slower reply means that the peer was paused, and says nothing about the round-trip time.
+/// How long to wait for a probe's reply. A later reply suggests that the peer was paused, so it
+/// would not be a useful measure of the round-trip time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a starting node waits for its first probes to return.
 const STARTUP_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -40,8 +41,8 @@ impl Coordinator {
                 }
             }
 
-            // Without jitter, the probes could keep missing the stalls of a peer that stalls
-            // periodically.
+            // Add jitter, because probes at a fixed interval could always miss a peer's periodic
+            // stalls.
             let next_tick = Instant::now() + self.parts.with_jitter(PROBE_INTERVAL);
             loop {
                 tokio::select! {

@@ -78,7 +78,8 @@ impl Coordinator {
             let requests = read.machine.start(&self.parts.health.view(), &self.reachability());
 
             match self.drive_read(&mut read, requests).await {
-                // This process was suspended, and needs fresh replies to learn the current time.
+                // Checking for expiry needs recent samples of the peers' clocks. Ours are stale,
+                // probably because this process was suspended, so read again.
                 ReadOutcome::State(QuorumState::Met) if self.needs_peer_clocks(&read) => {}
                 ReadOutcome::State(QuorumState::Met) => {
                     match self.repair_and_finish(read, &ring).await {
@@ -229,7 +230,7 @@ impl Coordinator {
             }
             steps::record_write_back(&read.inbox, &read.machine, record);
 
-            // The replicas returned the value, so none of them is known to have its tombstone.
+            // If the value has just expired, no replica is known to have its tombstone yet.
             let up_to_date =
                 if tombstone.is_some() { SmallVec::new() } else { read.machine.up_to_date_nodes() };
             let level = match read.machine.level() {

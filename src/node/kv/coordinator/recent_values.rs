@@ -14,7 +14,8 @@ use a3_types::{Key, Record};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// An unread value is evicted after at least this long, and at most twice as long.
+/// How long a cached value may go unread. Eviction runs at the same interval, so an idle value can
+/// stay for up to twice as long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]

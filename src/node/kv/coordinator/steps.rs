@@ -70,10 +70,10 @@ impl Coordinator {
 
         for node in skipped {
             let reason = match self.parts.health.reachability(node) {
-                _ if up_to_date.contains(&node) => "has this version: counts",
+                _ if up_to_date.contains(&node) => "already has this version",
                 Reachability::Disconnected => "unreachable",
                 Reachability::LastResort | Reachability::Slow => "has not replied recently",
-                Reachability::Reachable if to.is_empty() => "too few are reachable",
+                Reachability::Reachable if to.is_empty() => "too few replicas are reachable",
                 Reachability::Reachable => "not needed",
             };
             recorder.add(TraceStepKind::Skip, node, "not asked", reason);
@@ -81,7 +81,8 @@ impl Coordinator {
     }
 }
 
-/// Records whether a reply counts, after the state machine has seen it.
+/// Records whether a read's reply counts toward the quorum. Call this after passing the reply to
+/// the state machine.
 pub(super) fn record_read_quorum(inbox: &ReplyInbox, machine: &ReadMachine, tag: RequestTag) {
     let Some(round) = inbox.round() else { return };
     let copies = machine.copies();
@@ -93,7 +94,8 @@ pub(super) fn record_read_quorum(inbox: &ReplyInbox, machine: &ReadMachine, tag:
     }
 }
 
-/// Records whether a reply of the current round counts, after the state machine has seen it.
+/// Records whether a write's reply counts toward the quorum. Call this after passing the reply to
+/// the state machine.
 pub(super) fn record_write_quorum(
     inbox: &ReplyInbox,
     machine: &WriteMachine,

@@ -300,7 +300,8 @@ impl Coordinator {
     }
 
     fn fail_write(&self, write: &mut ActiveWrite, timed_out: bool) -> Failure {
-        // A reply that has already arrived may make the outcome definite.
+        // Process any replies that have already arrived, since they may show whether the write was
+        // applied.
         self.late_replies.drain(write);
 
         let kind = if write.machine.disks_full() {

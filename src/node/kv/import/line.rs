@@ -33,10 +33,11 @@ const CLOCK_TOLERANCE_MS: u64 = 1_000;
 /// exhaust the counter and block further conditional writes to the key.
 const RMW_COUNT_MAX: u32 = u32::MAX / 2;
 
-/// The write that a line results in.
+/// The write to perform for one line of an import.
 enum LineWrite {
     Exact(Arc<Mutex<ActiveImport>>),
-    /// A new record, and what an earlier attempt may have stored.
+    /// Content to write under a new version. The second field holds the record that an earlier
+    /// attempt may have stored, so that a retry reuses its version.
     New(NewContent, Option<Arc<Mutex<ActiveImport>>>),
     /// The expiry tombstone of a value.
     Expired(Arc<Mutex<ActiveImport>>),
@@ -239,16 +240,16 @@ impl Node {
     }
 }
 
-/// Whether the hybrid clock may follow a timestamp more than `CLOCK_SKEW_MAX` ahead. The hybrid
-/// clock of the exporting cluster may have been ahead, so a new cluster follows it. An old cluster
-/// does not, because advancing the clock cannot be undone.
+/// Whether an import may advance the hybrid clock by more than `CLOCK_SKEW_MAX`, which is necessary
+/// if the exporting cluster's clock was ahead. This cannot be undone, so it is allowed only in a
+/// newly created cluster.
 fn may_follow(timestamp: Hlc, founded_s: u32, now: Hlc) -> bool {
     u64::from(founded_s) + NEW_CLUSTER_AGE_S > now.ms() / 1000
         && timestamp.ms() <= now.ms() + AHEAD_MS_MAX
 }
 
-/// Returns an upper bound on when the record was really written. Its hybrid clock may have been
-/// ahead, but no value is written after its expiry time.
+/// Returns an upper bound on when the record was really written. Its timestamp may come from a
+/// clock that was ahead, so the bound is capped at the value's expiry time.
 fn latest_write_time(record: &Record) -> Hlc {
     record.expires_at_ms().map_or(record.written, |at| Hlc::from_ms(at).min(record.written))
 }
@@ -272,8 +273,8 @@ fn new_content(
             return Err(LineResult::Expired);
         }
 
-        // A TTL starts at the latest possible current time, which may be past the expiry time. The
-        // value has not certainly expired, though, so give it the shortest possible TTL.
+        // The TTL counts from the upper bound on the cluster's time, which may be past the expiry
+        // time even though the lower bound is not. In that case, use the shortest possible TTL.
         let remaining_ms = at.saturating_sub(now.later.ms()).max(1);
         *ttl =
             Some(Ttl::from_ms(remaining_ms).ok_or(LineResult::Refused(LineRefusal::ExpiryTooFar))?);

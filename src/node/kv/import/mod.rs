@@ -6,8 +6,8 @@
 //! Invariants:
 //! - Lines with the same key are written in order. Up to `CONCURRENT_KEYS` different keys are
 //!   written concurrently.
-//! - At most `BUFFERED_LINES_MAX` lines and about [`BUFFERED_BYTES_MAX`] bytes of values are in
-//!   memory, or one larger line.
+//! - An import buffers at most `BUFFERED_LINES_MAX` lines and about [`BUFFERED_BYTES_MAX`] bytes of
+//!   values. A single large line may exceed the byte limit.
 //! - If a line cannot be written within [`LINE_TIMEOUT`], the import fails. Lines in progress are
 //!   completed and counted.
 //! - A failed import is safe to retry, because importing a line with a version is idempotent.

@@ -90,8 +90,8 @@ impl Replica {
                 continue;
             };
 
-            // Requests that arrive during the fetch wait for the next one, as they may need an even
-            // newer topology.
+            // Requests that arrive during this fetch wait for another fetch, because they may need
+            // an even newer topology.
             consensus.fetch_from(*newest).await;
 
             // Consecutive requests from the same sender are delivered as one batch.

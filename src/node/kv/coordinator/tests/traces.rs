@@ -66,7 +66,7 @@ async fn trace_is_complete_after_the_last_late_reply() {
     assert!(recorded.is_complete);
     // The step is timed at the reply's arrival, not at the next poll at 250 ms.
     assert!((210_000..220_000).contains(&recorded.steps.last().unwrap().at_us));
-    assert_in_order(&recording, &["2 of 2: enough", "reply n3 on disk: late; 3 now, 2 needed"]);
+    assert_in_order(&recording, &["2 of 2: enough", "reply n3 on disk: late; 3 replies, 2 needed"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,7 +99,7 @@ async fn read_repair_names_the_newest_and_the_older_copy() {
             "reply n2 version: 2 of 2",
             "send n2 get value: its version is the newest",
             "read repair: the newest version is on n2, but not on n1",
-            "skip n2 not asked: has this version",
+            "skip n2 not asked: already has this version",
             "reply n1 on disk: 2 of 2: enough",
         ],
     );
