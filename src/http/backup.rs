@@ -25,7 +25,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(backup))
 }
 
-/// Defined in RFC 9530.
+/// The header that carries the checksum of the whole file (RFC 9530).
 const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");
 
 /// A database file.

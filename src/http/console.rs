@@ -7,7 +7,7 @@
 //! Invariants:
 //! - The page may load only from this node and run only its own modules. Its content security
 //!   policy enforces this.
-//! - A file and its ETag change only when the binary does. Browsers revalidate it on every use.
+//! - A file and its ETag change only when the binary does. Browsers revalidate files on every use.
 //! - The files in `console/dev/` are served only by nodes that `a3 dev` started.
 
 use std::sync::Arc;
@@ -28,8 +28,9 @@ use super::problem::{Code, Problem};
 use super::request::accept::prefers;
 use super::request::query::NoParameters;
 
-/// The page may load its own files and send requests to its own node. Trusted types keep its
-/// scripts from turning text into markup, except for the diagram that `dev/stage.js` shows.
+/// The console's content security policy. The page may only load its own files and send requests to
+/// its own node. Trusted Types keep its scripts from inserting strings as HTML, except for the
+/// timeline diagram that `dev/stage.js` shows.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types timeline";
@@ -80,7 +81,8 @@ const ASSETS: &[Asset] = assets! {
     "events.js": MODULE;
 };
 
-/// Extra views for `a3 dev` clusters. The page loads them if a snapshot contains a `dev` field.
+/// Extra views for `a3 dev` clusters. The page loads them if the cluster snapshot that it receives
+/// from the node has a `dev` field.
 const DEV_ASSETS: &[Asset] = assets! {
     "dev/style.css": STYLE;
     "dev/views.js": MODULE;

@@ -2,8 +2,8 @@
 //! exist on other nodes, and is not part of the documented API.
 //!
 //! Invariants:
-//! - Only this machine may use it, and only under a loopback name.
-//! - Pages of other origins may not use it, even if CORS_ORIGINS lists them.
+//! - Only clients on this machine may use it, and only through `localhost` or a loopback address.
+//! - Pages from other origins may not use it, even if CORS_ORIGINS lists them.
 //! - In a secured cluster, it requires an administrator's token.
 
 use std::sync::Arc;
@@ -51,7 +51,7 @@ async fn forward(
     })
 }
 
-/// Returns the panel if this request may use it.
+/// Returns the connection to `a3 dev`, provided that this request is allowed to use `/dev`.
 fn panel(api: &ApiState, request: &Request) -> Result<Arc<dyn DevPanel>, Problem> {
     if !is_on_loopback(request) {
         let detail = "/dev works only on the machine that runs a3 dev; use localhost or 127.0.0.1";

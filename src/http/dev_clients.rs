@@ -23,7 +23,7 @@ use super::server::sites::{is_from_other_site, is_safe};
 pub const DEV_LOG_TARGET: &str = "a3::dev::advice";
 /// The User-Agent that `a3 dev` sends with its own writes, whose responses are never discarded.
 pub const DEV_USER_AGENT: &str = "a3-dev";
-/// Minimum time between two warnings about an origin.
+/// Minimum time between two warnings about the same blocked origin.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of origins to warn about per [`WARNING_INTERVAL`].
 const WARNINGS_MAX: usize = 8;
@@ -32,7 +32,8 @@ const ORIGIN_BYTES_MAX: usize = 300;
 /// Request logging is rate-limited so that a benchmark cannot fill the disk. On average, one
 /// request is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_millis(100);
-/// The burst allowance of the log rate limiter, which is enough for 10,000 requests.
+/// How far the rate limiter's clock may run ahead of real time. Each logged request advances it by
+/// [`LOG_INTERVAL`], so this allows a burst of 10,000 requests.
 const LOG_BURST: Duration = Duration::from_secs(1000);
 
 /// A request that reads or writes keys, remembered until its response is ready.
@@ -133,7 +134,8 @@ impl DevClients {
 
     /// Logs why an origin is blocked, because the browser hides the reason from the page.
     fn warn_about_origin(&self, origin: &str) {
-        // Users paste the advice into a shell, so it must not contain special characters.
+        // The warning includes the origin in a command that users paste into a shell, so ignore
+        // origins with special characters.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/[]".contains(c);
         if origin.len() > ORIGIN_BYTES_MAX || !origin.chars().all(is_plain) {
             return;
@@ -147,7 +149,8 @@ impl DevClients {
         recent_warnings.insert(origin.to_owned(), Instant::now());
 
         let advice = if origin == "null" {
-            "If it is a file, serve it over HTTP, and add that origin to CORS_ORIGINS".to_owned()
+            "If the page is a local file, serve it over HTTP and add its origin to CORS_ORIGINS"
+                .to_owned()
         } else {
             let all = [&self.origins[..], &[origin.to_owned()]].concat().join(",");
             format!("If the page is yours, restart with: CORS_ORIGINS={all} a3 dev")

@@ -7,10 +7,11 @@
 //! Invariants:
 //! - The key is the raw path, decoded exactly once and not normalized (`request::key`).
 //! - A request that this version does not support is rejected, never ignored.
-//! - The head, the body, connections and concurrent requests all have a limit and a deadline.
+//! - Request headers, request bodies, connections and concurrent requests are all subject to limits
+//!   and timeouts.
 //!
 //! Reading order: this file, `server::middleware`, `kv`, `request`, `response`.
-//! `server::accept` and `server::guard` handle what lies below HTTP.
+//! `server::accept` and `server::guard` manage the underlying connections.
 
 mod backup;
 mod cluster;
@@ -112,7 +113,7 @@ type Api = State<Arc<ApiState>>;
 pub struct Service {
     middleware: Arc<Middleware>,
     api: Arc<ApiState>,
-    /// Whether CORS is enabled. If so, GET and PUT need the router too, because it adds the
+    /// Whether CORS is enabled. If so, GET and PUT cannot bypass the router, which adds the CORS
     /// headers.
     has_cors: bool,
     router: Router,

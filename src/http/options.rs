@@ -44,8 +44,8 @@ pub struct Options {
     pub idle_timeout: Duration,
     /// How long a client may go without reading its response before it is disconnected.
     pub write_timeout: Duration,
-    /// Maximum number of open connections. As with the memory limits, clients that use very little
-    /// may exceed it slightly.
+    /// Maximum number of open connections. This is a soft limit: a client with few connections may
+    /// still connect, so that a greedy one cannot lock it out.
     pub connections_max: usize,
     pub memory: MemoryPlan,
     /// Origins whose pages may use the API from a browser, such as `https://app.example`. Empty if
@@ -63,8 +63,8 @@ pub struct Options {
     /// Whether to accept requests without TLS or a token even though both are configured.
     pub allows_plain: bool,
     /// How long a stopping node keeps serving requests, with `Connection: close` on every response.
-    /// This lets active clients move elsewhere, and readiness probes notice, before anything
-    /// closes.
+    /// This gives clients time to switch to another node, and load balancers time to notice the
+    /// shutdown, before the listener closes.
     pub farewell: Duration,
     /// How long requests in progress may take to finish after `farewell`. The whole shutdown takes
     /// less than 10 s.
@@ -126,6 +126,6 @@ pub trait DevPanel: fmt::Debug + Send + Sync {
 #[derive(Debug)]
 pub enum DevPanelError {
     Refused(String),
-    /// The request may have been executed.
+    /// `a3 dev` did not reply, but may still have executed the request.
     NoReply(String),
 }

@@ -13,9 +13,9 @@ use axum::routing::get;
 use super::ApiState;
 use super::problem::{Code, Problem};
 
-/// The content security policy of Swagger UI. Unlike the console's, it allows inline styles and the
-/// icons in the style sheet. Swagger UI turns the description into markup, which trusted types
-/// would forbid.
+/// The content security policy for Swagger UI. Unlike the console's, it allows inline styles and
+/// embedded icons. It also omits Trusted Types, which would stop Swagger UI from rendering the API
+/// descriptions as HTML.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; \
     style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'";

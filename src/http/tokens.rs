@@ -91,7 +91,7 @@ async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
 /// become valid in this cluster unless either cluster has revoked them.
 #[utoipa::path(
     patch, path = "/tokens", operation_id = "restoreTokens", tag = "tokens",
-    request_body(content = TokensBody, description = "A part of the response to `GET /tokens`."),
+    request_body(content = TokensBody, description = "Up to 100 tokens from `GET /tokens`."),
     responses(
         (
             status = 200,
@@ -213,8 +213,8 @@ fn token_body(AccessId(id): AccessId, ListedToken { token, revoked }: ListedToke
     TokenBody { id, name, read, write, metrics, admin, created_ms, created_by, expires_ms, revoked }
 }
 
-/// The inverse of [`token_body`], which assigns the token to `cluster`. Returns `None` if the token
-/// is invalid.
+/// Converts a token's JSON back to a list entry, reversing [`token_body`], and assigns it to
+/// `cluster`. Returns `None` if the token is invalid.
 fn listed_token(body: TokenBody, cluster: Option<ClusterId>) -> Option<(AccessId, ListedToken)> {
     let TokenBody { read, write, metrics, admin, revoked, .. } = body;
     let token = AccessToken {
@@ -224,8 +224,8 @@ fn listed_token(body: TokenBody, cluster: Option<ClusterId>) -> Option<(AccessId
         expires: body.expires_ms.map(|ms| ms / 1000),
         cluster,
         creator: body.created_by.as_deref().and_then(AccessId::parse),
-        // A revoked token has no permissions left, but `check` requires one. This placeholder is
-        // removed again when the token is added to the list.
+        // A revoked token has no permissions left, but `check` requires at least one, so grant
+        // `metrics` as a placeholder. It is removed again when the token is added to the list.
         grants: Grants { admin, metrics: metrics || revoked, read, write },
     };
 

@@ -125,7 +125,8 @@ fn wants_trace(request: &Request) -> bool {
     uses_key && TraceParameter::read(Some(query)).0.trace == Some(true)
 }
 
-/// Records the response to a traced request, before its problem is rendered.
+/// Adds the response to a request's trace. Call this before the middleware renders an error, which
+/// removes the [`Problem`] from the response.
 pub(super) fn record_response(recorder: &Recorder, response: &Response) {
     let problem = response.extensions().get::<Problem>().map(|problem| problem.code().kind().name);
     let is_sloppy = response.headers().get(&A3_STRICT).is_some_and(|strict| strict == "false");

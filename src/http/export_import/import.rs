@@ -7,7 +7,7 @@
 //!   the import also keeps hashes of the first million keys.
 //! - The body has no size limit and no overall deadline. Instead, the normal body timeout applies
 //!   to each pause in the upload.
-//! - If the node is stopping, it reports the progress so far without waiting for the rest.
+//! - If the node is stopping, it reports the progress so far without reading the rest of the body.
 //! - An invalid line is listed in the result and does not affect the others.
 
 use std::time::Duration;
@@ -115,7 +115,7 @@ parameters! {
     ),
     responses((
         status = 200,
-        description = "The number of lines by result. Some lines may have been refused.",
+        description = "How many lines were stored, skipped or rejected.",
         body = ImportBody
     )),
 )]
@@ -245,14 +245,14 @@ struct ImportSource<'a> {
     client: Requester,
     /// `None` if the cluster does not require tokens.
     holder: Option<TokenHolder>,
-    /// Whether the client is an administrator. Without tokens, every client is.
+    /// Whether the client is an administrator. Always true if the cluster does not require tokens.
     is_admin: bool,
     tally: &'a Mutex<ImportTally>,
     at_eof: bool,
-    /// The longest line that the current value size limits allow for.
+    /// The maximum length of a line whose value is within the current size limits.
     normal_line_bytes: usize,
-    /// Extra memory for longer lines, whose values were stored before `VALUE_BYTES_MAX` was
-    /// lowered.
+    /// Extra memory, reserved once a line exceeds `normal_line_bytes`. An export can contain such
+    /// lines if their values were stored before `VALUE_BYTES_MAX` was lowered.
     long_line_memory: Option<Share>,
 }
 
@@ -307,7 +307,7 @@ impl ImportSource<'_> {
             }
             Ok(ParsedLine::End) => self.tally.lock().mark_end_line(),
             Ok(ParsedLine::Error) => {
-                self.tally.lock().mark_incomplete("the export that created it failed")
+                self.tally.lock().mark_incomplete("the file is from a failed export")
             }
             Err(error) => self.tally.lock().record_rejection(number, error),
         }

@@ -55,8 +55,9 @@ pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
     Err(error)
 }
 
-/// Parses a record in the a3 format only. Neither Consul nor etcd writes NDJSON, so a line with
-/// `flags` must come from another tool, and its value may only happen to look like base64.
+/// Parses an NDJSON line, accepting only the a3 format. Neither Consul nor etcd writes NDJSON, so a
+/// line that resembles their records comes from some other tool, and decoding its value as base64
+/// could corrupt it.
 ///
 /// # Errors
 /// If the line is not a valid record.
@@ -93,7 +94,7 @@ fn lacks_key(text: &[u8]) -> bool {
     serde_json::from_slice(text).is_ok_and(|object: KeyField| object.key.is_none())
 }
 
-/// This check is needed because serde would also deserialize a struct from an array.
+/// Whether `text` starts like a JSON object. serde alone would also accept an array for a struct.
 fn is_object(text: &[u8]) -> bool {
     text.trim_ascii_start().first() == Some(&b'{')
 }

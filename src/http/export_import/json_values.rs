@@ -1,5 +1,5 @@
-//! Incrementally splits JSON into records when there is not one per line: in an array, in
-//! pretty-printed objects, or in an etcd response.
+//! Incrementally splits JSON into records, for input that does not have one record per line: an
+//! array, pretty-printed objects, or an etcd response.
 //!
 //! Invariant: at most one record is buffered. An oversized record is reported and skipped.
 
@@ -27,8 +27,8 @@ pub(super) struct JsonValues {
     key_columns: Option<KeyColumns>,
 }
 
-/// Scans the object around etcd's records for `"more": true`. A file may contain several pages, in
-/// which case only the last one counts.
+/// Scans the object around etcd's records for `"more": true`, which means that etcd left out some
+/// keys. If a file contains several pages of results, only the last page's flag counts.
 #[derive(Clone, Copy, Debug, Default)]
 struct EtcdWrapper {
     /// The number of open braces.
@@ -162,7 +162,7 @@ impl JsonValues {
         self.record.len()
     }
 
-    /// Explains why records seem to be missing, if they do. Call this at the end of the body.
+    /// Returns the reason why the file looks incomplete, if any. Call this at the end of the body.
     pub(super) fn incomplete_reason(&self) -> Option<&'static str> {
         if self.scanner.in_array || self.wrapper.depth > 0 {
             return Some("unexpected end of JSON; the file may be truncated");

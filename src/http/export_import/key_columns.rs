@@ -12,7 +12,8 @@ use crate::http::request::parameter::{ParameterKind, pattern_schema};
 
 /// The size limit for a row, which is needed because all of its fields are parsed into memory.
 pub(super) const ROW_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum number of keys that an import remembers. Their hashes take about 20 MiB.
+/// Maximum number of keys that an import remembers in order to detect duplicates. Their hashes take
+/// about 20 MiB.
 const SEEN_KEYS_MAX: usize = 1_000_000;
 
 pub(super) const KEY_COLUMNS: ParameterKind<KeyColumns> = ParameterKind::new(
@@ -52,7 +53,7 @@ impl KeyColumns {
         for name in self.0.iter() {
             let part = find_field(&fields, name).and_then(key_part).ok_or_else(|| {
                 LineError::invalid(format!(
-                    "{name}: missing or empty; a key needs text or a number"
+                    "{name}: missing or empty; a key column must contain text or a number"
                 ))
             })?;
             key_parts.push(part);

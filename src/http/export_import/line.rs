@@ -1,4 +1,4 @@
-//! Validates the fields of an imported line and converts them to a record. All formats share this.
+//! Validates the fields of an imported line, in any file format, and converts them to a record.
 
 use a3_node::kv::import::ImportEntry;
 use a3_types::limits::{TTL_MS_MAX, VALUE_BYTES_CEILING};
@@ -13,7 +13,8 @@ use crate::http::request::body::BodyBudget;
 use crate::http::request::key;
 use crate::http::request::parameter::{BASE64, ParameterKind, TTL, VALUE_TYPE};
 
-/// Marks a content type that a CSV export encoded in base64 because it looked like a formula.
+/// Marks a content type that a CSV export encoded in base64, so that a spreadsheet would not
+/// evaluate it as a formula.
 pub(super) const BASE64_TYPE_PREFIX: &str = "base64:";
 const CHECKSUM_MISMATCH: &str = "checksum: the row was changed after it was exported. Spreadsheets \
     reformat numbers and dates when they save a file. To store the rows as they are now, import \
@@ -23,7 +24,7 @@ const CHECKSUM_MISMATCH: &str = "checksum: the row was changed after it was expo
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct LineFields {
-    // PowerShell uses its capitalized column names as field names.
+    // The capitalized aliases accept JSON from PowerShell, which writes `Key` and `Value`.
     #[serde(alias = "Key")]
     pub(super) key: Option<String>,
     pub(super) key_base64: Option<String>,
@@ -45,7 +46,8 @@ pub(super) struct LineFields {
     pub(super) error: Option<IgnoredAny>,
 }
 
-/// Deserializes a string as its contents, and any other value as raw JSON so that no digit is lost.
+/// Deserializes a JSON string as its contents. Any other JSON value is kept as its original text,
+/// so that large numbers are not rounded.
 fn text_or_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let Some(json) = Option::<&RawValue>::deserialize(deserializer)?.map(RawValue::get) else {
         return Ok(None);
@@ -121,7 +123,7 @@ impl LineFields {
         let original_key = parse_key(self.key.as_deref(), self.key_base64.as_deref())?;
         let key = key::parse_key(Bytes::from([prefix, original_key.as_bytes()].concat()))?;
 
-        // Only CSV exports, which always have a checksum, encode content types.
+        // Only a CSV export encodes content types in base64, and we recognize one by its checksum.
         let checksum = self.checksum.take();
         if checksum.is_some() {
             self.decode_content_type()?;
@@ -199,7 +201,8 @@ impl LineFields {
             return Err(LineError::invalid("deleted: must not be combined with a value"));
         }
 
-        // A versioned value was stored before, possibly under a higher `VALUE_BYTES_MAX`.
+        // A value with a version comes from an export, so a cluster has already accepted it,
+        // possibly under a higher `VALUE_BYTES_MAX`. Only the hard size limit applies here.
         if has_version && bytes.len() <= VALUE_BYTES_CEILING {
             return Ok(Some(bytes));
         }
@@ -211,7 +214,8 @@ impl LineFields {
         read("content_type", &VALUE_TYPE, self.content_type.as_deref().unwrap_or_default())
     }
 
-    /// Builds a record that keeps its original version. Fails if no node could have written it.
+    /// Builds a record that keeps its original version. Fails if the fields contradict each other,
+    /// which cannot happen in an unedited export.
     fn versioned_entry(
         self,
         version: Version,
@@ -241,7 +245,7 @@ impl LineFields {
         let latest_expiry = written.ms() + TTL_MS_MAX;
         if self.expires_at_ms.is_some_and(|at| at > latest_expiry) {
             return Err(LineError::invalid(
-                "expires_at_ms: must be at most 9999 days after the time in written",
+                "expires_at_ms: must be at most 9999 days after the `written` timestamp",
             ));
         }
 
@@ -272,7 +276,7 @@ impl LineFields {
             is_tombstone && written > version.hlc && version.is_plausible_at(version.hlc);
         if !version.is_plausible_at(written) && !was_imported {
             return Err(LineError::invalid(
-                "version: does not match the time in written; copy both from the same exported \
+                "version: does not match the `written` timestamp; copy both from the same exported \
                  line",
             ));
         }

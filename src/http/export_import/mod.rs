@@ -84,10 +84,10 @@ impl TransferFormat {
             | "application/x-jsonlines"
             | "application/json" => Ok(Some(TransferFormat::Ndjson)),
             CSV | "text/tab-separated-values" => Ok(Some(TransferFormat::Csv)),
-            "multipart/form-data" => Err(
-                "the body is a form; send the file itself, as curl does with -T or --data-binary"
-                    .to_owned(),
-            ),
+            "multipart/form-data" => {
+                Err("the body is a multipart form; send the raw file with curl -T or --data-binary"
+                    .to_owned())
+            }
             _ => Err(format!(
                 "the Content-Type is neither {NDJSON} nor {CSV}; specify the format with ?format="
             )),

@@ -15,8 +15,8 @@ use crate::http::problem::{Code, Problem};
 
 /// How much of the body to buffer, at most, before deciding on its format.
 const DETECTION_BYTES_MAX: usize = 64 * 1024;
-/// How many times format detection is retried as soon as a new line arrives. Retrying eagerly
-/// avoids stalling a client that sends one line at a time.
+/// Until it has been tried this many times, format detection runs again whenever a new line
+/// arrives. Otherwise, a client that sends one line at a time could stall.
 const EAGER_DETECTIONS_MAX: usize = 64;
 /// The fields of an etcd response. Any can come first, since tools such as `jq -S` reorder them.
 const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
@@ -126,7 +126,8 @@ impl BodyLayout {
             Some(Err(error)) if error.to_string().starts_with("EOF while parsing a string") => {
                 Some(BodyLayout::JsonLines)
             }
-            // The object continues on the next line, unless a new one starts there.
+            // The first line holds an unfinished object. If the next line starts a new object, the
+            // first one is just malformed. Otherwise, this is pretty-printed JSON.
             Some(Err(error)) if error.is_eof() => match rest.trim_ascii_start().first() {
                 None if !at_eof => None,
                 None | Some(b'{') => Some(BodyLayout::JsonLines),
@@ -207,7 +208,7 @@ pub(super) struct BodyRecords {
 }
 
 impl BodyRecords {
-    /// `declared_format` is the format from the query or the `Content-Type` header, if any.
+    /// Creates a parser. `declared_format` comes from the query or the `Content-Type` header.
     pub(super) fn new(declared_format: Option<TransferFormat>, line_bytes_max: usize) -> Self {
         Self {
             declared_format,
@@ -223,7 +224,7 @@ impl BodyRecords {
         }
     }
 
-    /// If key columns are given, treats the body as a table.
+    /// If key columns are given, treats the body as a table whose rows are stored as JSON objects.
     pub(super) fn with_key_columns(mut self, key_columns: Option<KeyColumns>) -> Self {
         if key_columns.is_some() {
             self.line_bytes_max = self.line_bytes_max.min(ROW_BYTES_MAX);
@@ -319,7 +320,7 @@ impl BodyRecords {
         matches!(self.splitter, Some(Splitter::Lines(_) | Splitter::Values(_)))
     }
 
-    /// Explains why records seem to be missing, if they do. Call this at the end of the body.
+    /// Returns the reason why the file looks incomplete, if any. Call this at the end of the body.
     pub(super) fn incomplete_reason(&self) -> Option<&'static str> {
         match &self.splitter {
             Some(Splitter::Values(values)) => values.incomplete_reason(),

@@ -8,7 +8,7 @@ use super::line::LineError;
 use crate::http::problem::Code;
 use crate::rest::problem::{ImportBody, LinePreview, LineProblem};
 
-/// Maximum number of rejected lines that are listed.
+/// Maximum number of rejected lines that the response lists individually.
 const PROBLEMS_MAX: usize = 100;
 /// Maximum number of valid lines that a dry run lists.
 const PREVIEW_MAX: usize = 10;
@@ -57,7 +57,7 @@ impl ImportTally {
         }
     }
 
-    /// Records a line that a dry run would write.
+    /// Records a valid line during a dry run. The first few lines are added to the preview.
     pub(super) fn preview(&mut self, line: &ImportLine) {
         self.body.lines += 1;
         self.body.valid = self.body.valid.map(|valid| valid + 1);

@@ -27,7 +27,8 @@ const FORMULA_PREFIXES: [char; 2] = ['=', '\u{ff1d}'];
 const FUNCTION_PREFIXES: [char; 2] = ['@', '\u{ff20}'];
 /// Characters that can start a formula, but also a number or a list item.
 const NUMBER_SIGNS: [char; 4] = ['+', '-', '\u{ff0b}', '\u{ff0d}'];
-/// A formula needs one of these to call a function, or to read another sheet or program.
+/// A spreadsheet formula needs one of these characters to call a function, refer to another sheet
+/// or launch a program.
 const CALL_CHARS: [char; 3] = ['(', '!', '|'];
 
 pub(super) fn format_hlc(written: Hlc) -> String {
@@ -101,7 +102,8 @@ pub(super) fn write_csv_row(item: &ListedKey, rows: &mut Vec<u8>) -> bool {
     true
 }
 
-/// Encodes a content type as prefixed base64 if it could be mistaken for a formula or the prefix.
+/// Encodes a content type as `base64:...` if a spreadsheet could mistake it for a formula, or if it
+/// happens to start with that prefix itself.
 fn escape_content_type(kind: &str) -> Cow<'_, str> {
     if has_formula(kind) || kind.starts_with(BASE64_TYPE_PREFIX) {
         Cow::Owned(format!("{BASE64_TYPE_PREFIX}{}", BASE64_STANDARD.encode(kind)))

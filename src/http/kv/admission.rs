@@ -1,8 +1,8 @@
 //! Admission control: an operation on a key needs a permit before it may run.
 //!
-//! Without a limit, overload slows every operation down until all of them time out after their work
-//! is already done. Instead, excess requests wait, and one that waits too long is rejected before
-//! it has cost anything. The default timeout starts when the permit is granted.
+//! Without a limit, overload would slow every operation down until they all timed out, wasting the
+//! work spent on them. Instead, excess requests wait in a queue, and any that wait too long are
+//! rejected before they start. The default timeout only begins once the permit is granted.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -70,7 +70,7 @@ const AFTER: ParameterKind<Key> = ParameterKind::new(
 );
 
 pub(in crate::http) const CURSOR: ParameterKind<Bytes> = ParameterKind::new(
-    "the `next` of a previous page",
+    "the `next` value from a previous page",
     |text| {
         cursor::decode(CursorKind::Listing, text)
             .filter(|position| position.len() <= KEY_BYTES_MAX + 1)
@@ -120,8 +120,8 @@ const DELIMITER: ParameterKind<Bytes> = ParameterKind::new(
             headers(
                 (
                     "Link" = String,
-                    description = "The address of the next page, with `rel=\"next\"`. Absent on \
-                        the last page and for a stream."
+                    description = "The URL of the next page, with `rel=\"next\"`. Absent on the \
+                        last page and for a stream."
                 ),
             ),
         ),

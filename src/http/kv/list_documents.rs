@@ -1,4 +1,4 @@
-//! Converts listings to documents: a page, the lines of a stream, or a problem.
+//! Converts the results of a listing to JSON: a single page, the lines of a stream, or an error.
 
 use std::borrow::Cow;
 
@@ -91,9 +91,10 @@ pub(super) fn to_problem(failure: ListingFailure) -> Problem {
     let slots = slot_names(slots);
     let detail = match slots.len() {
         0 => format!("{kind}: no key was listed before the timeout"),
-        Slot::COUNT => format!("{kind}: no slot has a majority"),
+        Slot::COUNT => format!("{kind}: no slot has a quorum of replicas available"),
         count => format!(
-            "{kind}: {count} of 256 slots have no majority; GET /kv?partial=true lists the others"
+            "{kind}: {count} of 256 slots lack a quorum of replicas; use GET /kv?partial=true to \
+             list the keys in the other slots"
         ),
     };
     Problem::new(code, detail).with_slots(slots, failed)

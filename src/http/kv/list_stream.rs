@@ -33,8 +33,10 @@ pub(in crate::http) const STREAMS_MAX: usize = 64;
 /// The pause between two attempts to read a page.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Converts pages to lines.
+/// Formats the pages of a listing as the lines of a streamed response.
 pub(in crate::http) trait PageWriter: Send + Sync + 'static {
+    /// Appends the lines for one page.
+    ///
     /// # Errors
     /// If the format cannot represent the page. The stream then ends.
     fn write_page(&mut self, page: &KeyPage, lines: &mut Vec<u8>) -> Result<(), Problem>;
@@ -47,10 +49,10 @@ pub(in crate::http) trait PageWriter: Send + Sync + 'static {
     /// Appends the line that marks the stream as complete.
     fn write_end(&self, lines: &mut Vec<u8>);
 
-    /// Adds the line that contains the error.
+    /// Appends a final line that reports the error to the client.
     ///
     /// # Errors
-    /// If the connection must be closed early instead.
+    /// If the format cannot report errors. The connection is then aborted instead.
     fn write_failure(&self, problem: &Problem, id: &str, lines: &mut Vec<u8>) -> io::Result<()> {
         write_line(&ErrorLine { error: problem.to_document(Some(id)).into() }, lines);
         Ok(())
@@ -74,8 +76,8 @@ struct RemainingPages<W> {
     _permit: Share,
 }
 
-/// Streams all pages. The first page is read before the response begins, so that its error can set
-/// the status.
+/// Streams all pages. The first page is read before the response begins, so that an early failure
+/// can still be reported with an HTTP error status.
 pub(in crate::http) async fn stream_pages(
     api: &Arc<ApiState>,
     client: &Requester,
@@ -127,8 +129,7 @@ pub(in crate::http) async fn stream_pages(
     Ok(response)
 }
 
-/// # Errors
-/// If the node is stopping.
+/// Fails with a `not-ready` problem if the node is stopping.
 pub(in crate::http) fn check_running(node: &Node) -> Result<(), Problem> {
     if node.is_stopping() {
         return Err(Problem::new(Code::NotReady, "the node is stopping"));

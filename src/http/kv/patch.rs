@@ -173,6 +173,8 @@ pub(super) fn parse_addition(
     }
 }
 
+/// Parses a JSON merge patch (RFC 7396) for `key`.
+///
 /// # Errors
 /// If the patch is too long, is not JSON, or is nested too deeply.
 pub(super) fn parse_merge(patch: Bytes, key: &Key, bodies: &BodyBudget) -> Result<Update, Problem> {

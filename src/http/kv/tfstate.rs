@@ -5,8 +5,8 @@
 //! version, check the lock, write if the version is unchanged, and check the lock again.
 //!
 //! Invariants:
-//! - A run whose lock was broken cannot overwrite the next holder's state, because that holder's
-//!   write has changed the version.
+//! - A Terraform run whose lock was forcibly released cannot overwrite the next holder's state,
+//!   because that holder's write has changed the version.
 //! - A successful write finishes before its lock is released, so the next holder sees it.
 
 use std::sync::Arc;
@@ -47,7 +47,7 @@ use crate::http::{Api, ApiState, response};
 use crate::rest::records::ReceiptBody;
 
 const LOCK_SUFFIX: &[u8] = b".tflock";
-/// The timeout for each step. It is generous because states can be large and Terraform is patient.
+/// The timeout for each read or write. It is generous because state files can be large.
 const STEP_TIMEOUT: Option<Duration> = Some(Duration::from_secs(20));
 /// How many attempts a request makes while concurrent requests keep changing the key.
 const ATTEMPTS_MAX: usize = 8;
@@ -60,7 +60,8 @@ parameters! {
     #[expect(non_snake_case, reason = "Terraform's protocol spells it this way")]
     StateParameters {
         ID: String = LOCK_ID,
-            "The ID of the lock that the run holds. Without it, the state must not be locked.";
+            "The ID of the lock that this Terraform run holds. If omitted, the request succeeds \
+             only if the state is unlocked.";
     }
 }
 
@@ -77,7 +78,7 @@ const LOCK_ID: ParameterKind<String> =
     responses(
         (
             status = 200,
-            description = "The state.",
+            description = "The stored Terraform state.",
             content(
                 (Object = "application/json"),
                 (ValueBytes = "application/octet-stream"),
@@ -129,7 +130,7 @@ fn check_state(body: &[u8]) -> Result<(), Problem> {
         Err(_) if body.is_empty() => "the body is empty".to_owned(),
         Err(error) => error.to_string(),
     };
-    Err(Problem::new(Code::BadRequest, format!("a state must be a JSON object: {reason}")))
+    Err(Problem::new(Code::BadRequest, format!("Terraform state must be a JSON object: {reason}")))
 }
 
 /// Delete Terraform or OpenTofu state
@@ -222,7 +223,8 @@ impl<'a> TerraformState<'a> {
     /// Replaces or deletes the state, provided that the client holds the lock throughout.
     async fn write(&self, content: NewContent, message: &'static str) -> Result<Response, Problem> {
         for _ in 0..ATTEMPTS_MAX {
-            // Note the state's version. The block drops the state itself, which may be large.
+            // Keep only the state's version and whether the client's condition holds. The state
+            // itself may be large, so it is dropped at the end of the block.
             let (version, is_met) = {
                 let found = self.read(&self.key).await?;
                 (live_version(&found), self.condition.is_met_by(live_record(&found)))

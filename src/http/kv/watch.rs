@@ -7,7 +7,8 @@
 //!   reconnects with an older `id` receives some changes twice, but misses none.
 //! - A stream that may have missed a change closes with a `gone` event. If it closes for any other
 //!   reason, the client reconnects, so a node that is cut off can simply close its streams.
-//! - At most one update is buffered for a slow client, until the connection's limits disconnect it.
+//! - At most one update is buffered for a slow client. If it stops reading, the write timeout
+//!   eventually disconnects it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -43,8 +44,9 @@ use crate::rest::records::KeyChangeBody;
 
 /// Maximum number of concurrent watches. Any more are rejected with 503.
 pub(in crate::http) const WATCHES_MAX: usize = 10_000;
-/// How long a new watch waits while others are catching up. When a member dies, all of its watchers
-/// resume at the same time, and a browser never retries after a 503.
+/// How long a new watch may wait while the node is busy sending missed changes to other watches.
+/// Waiting is better than failing: when a member dies, all of its clients reconnect at the same
+/// time, and a browser never retries after a 503.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often an idle stream sends its cursor. This is a client's only way to detect a paused node.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
@@ -72,7 +74,7 @@ parameters! {
 }
 
 const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
-    "the id of an event from a watch",
+    "the `id` of an event received from an earlier watch",
     |text| Cursor::from_bytes(&cursor::decode(CursorKind::Watch, text)?).ok(),
     || custom_format("watch-cursor", "^[A-Za-z0-9_-]{20,7000}$"),
 );
@@ -157,7 +159,7 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<Cursor>, Problem> {
     }
 }
 
-/// Starts a watch, retrying while the node is busy with others that are catching up.
+/// Starts a watch, retrying while the node is busy sending missed changes to other watches.
 async fn start_watch(
     api: &ApiState,
     client: &Requester,
@@ -177,9 +179,9 @@ async fn start_watch(
     }
 }
 
-/// Detects version 0.1.0 of `a3 watch`, which treats every event with data as a change but accepts
-/// an `id` without data. It sends none of these headers, whereas even `http.get` in Node.js sends
-/// `Connection`.
+/// Detects version 0.1.0 of `a3 watch`, which would mistake a `cursor` event for a change. We
+/// recognize it because it sends none of the headers below, whereas even a minimal client such as
+/// Node.js's `http.get` sends `Connection`.
 fn is_legacy_client(headers: &HeaderMap) -> bool {
     ![ACCEPT, ACCEPT_ENCODING, CONNECTION, USER_AGENT].iter().any(|name| headers.contains_key(name))
 }
@@ -187,13 +189,19 @@ fn is_legacy_client(headers: &HeaderMap) -> bool {
 fn to_problem(error: WatchError) -> Problem {
     match error {
         WatchError::Gone(gone) => gone_problem(gone),
-        WatchError::Busy => Problem::new(Code::Overloaded, "too many watches are catching up"),
+        WatchError::Busy => Problem::new(
+            Code::Overloaded,
+            "too many watches are catching up on missed changes; try again later",
+        ),
         WatchError::Failed { kind: FailureKind::NotReady, .. } => {
             Problem::new(Code::NotReady, FailureKind::NotReady.to_string())
         }
         WatchError::Failed { kind, slots, failed } => {
             let slots = slot_names(slots);
-            let detail = format!("{kind}: changes in {} of 256 slots could be missed", slots.len());
+            let detail = format!(
+                "{kind}: the watch cannot start because it could miss changes in {} of 256 slots",
+                slots.len()
+            );
             Problem::new(Code::Unavailable, detail).with_slots(slots, failed)
         }
     }
@@ -240,8 +248,8 @@ struct WatchStream {
     _permit: WatchPermit,
 }
 
-/// Events that the connection has not sent yet. The stream pauses until they are dropped, which
-/// keeps the connection from buffering ten times as much data.
+/// Events that the connection has not sent yet. The stream produces no more events until these are
+/// dropped, so that updates for a slow client do not pile up in the connection's buffer.
 struct UnsentEvents {
     text: Bytes,
     _permit: OwnedMutexGuard<()>,
@@ -307,7 +315,7 @@ fn encode_update(update: &WatchUpdate, is_legacy_client: bool) -> Bytes {
     }
 
     if let Some(cursor) = &update.cursor {
-        // These lines go before the empty line that ends the last event.
+        // Insert `retry` and `id` before the blank line that terminates the last event.
         text.pop();
         let id = cursor::encode(CursorKind::Watch, &cursor.to_bytes());
         text.extend(format!("retry: {}\nid: {id}\n\n", RECONNECT_DELAY.as_millis()).as_bytes());

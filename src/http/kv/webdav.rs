@@ -1,6 +1,7 @@
 //! `PROPFIND` (RFC 4918), which WebDAV clients such as sccache send before they write.
 //!
-//! The store has no directories, so any path that ends with a slash is reported as an existing one.
+//! The store has no real directories, so we report any path that ends with a slash as an existing
+//! directory.
 
 use a3_types::{Content, Level, Record};
 use axum::extract::{Request, State};
@@ -61,7 +62,8 @@ fn describe_directory(path: &str, headers: &HeaderMap, now_ms: u64) -> Result<Re
         return Err(Problem::new(Code::BadRequest, detail));
     }
 
-    // Clients require a modification time, and a key in the directory may have changed just now.
+    // Clients require a modification time. We do not track one for directories, so use the current
+    // time.
     Ok(multistatus(path, now_ms, "<resourcetype><collection/></resourcetype>"))
 }
 

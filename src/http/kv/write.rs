@@ -116,8 +116,8 @@ pub(super) async fn execute_write(api: &ApiState, write: Write) -> Result<Receip
     result
 }
 
-/// Prepares a failed condition for `Prefer: return=representation`. Afterward, `failure` contains
-/// the current value only if memory could be reserved for sending it.
+/// Adds the key's current value to a failed conditional write, for a client that sent `Prefer:
+/// return=representation`. The value is left out if there is no memory for sending it.
 async fn include_current_value(
     api: &ApiState,
     client: &Requester,

@@ -38,7 +38,7 @@ impl WriteKind {
         if receipt.created && self != Self::Delete { StatusCode::CREATED } else { StatusCode::OK }
     }
 
-    /// Whether a touch has failed because the key has no value.
+    /// Whether this write is a TTL change (a touch) that failed because the key has no value.
     pub(super) fn lacks_value(self, failure: &Failure) -> bool {
         self == Self::Touch
             && failure.failed_condition.as_ref().is_some_and(|current| current.version.is_none())

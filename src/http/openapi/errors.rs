@@ -31,7 +31,7 @@ const NO_MEMBER: (u16, &str) = (404, "There is no such member.");
 const NO_CA: (u16, &str) = (
     409,
     "`no-cluster-ca`: the cluster has no CA, so clients need no access tokens. `too-many-tokens`: \
-     revoke some first.",
+     the token limit has been reached, so revoke unused tokens first.",
 );
 const NO_CHANGE: (u16, &str) = (404, "No topology change is in progress.");
 const CHANGE_REJECTED: (u16, &str) = (
@@ -71,7 +71,8 @@ const WRITE_CONDITION_FAILED: (u16, &str) = (
 const CONFLICT: (u16, &str) = (
     409,
     "Nothing was written. `conflict`: the request kept losing to concurrent conditional writes, so \
-     retry it. `condition-count-exhausted`: PUT the key once without a condition.",
+     retry it. `condition-count-exhausted`: the key's version counter is at its maximum, so PUT \
+     the key once without a condition.",
 );
 const UPDATE_REJECTED: (u16, &str) = (
     409,
@@ -80,9 +81,9 @@ const UPDATE_REJECTED: (u16, &str) = (
      concurrent writes, so retry it.",
 );
 const BAD_RANGE: (u16, &str) = (416, "The range is malformed or lies outside the value.");
-const LOCK_LOST: (u16, &str) = (409, "`lock-lost`: the run with this ID does not hold the lock.");
+const LOCK_LOST: (u16, &str) = (409, "`lock-lost`: the state is no longer locked with this ID.");
 pub(super) const LOCKED: (u16, &str) =
-    (423, "Another run holds the lock. The body describes the lock.");
+    (423, "Another Terraform run holds the lock. The body describes the lock.");
 const KEY_REUSED: (u16, &str) =
     (422, "The Idempotency-Key was already used for a different request. Nothing was written.");
 const DISK_FULL: (u16, &str) = (507, "The replicas are out of disk space.");
@@ -103,7 +104,7 @@ const UNSUPPORTED_ENCODING: (u16, &str) =
 const UNSUPPORTED_PATCH: (u16, &str) =
     (415, "The body is not of the type `application/merge-patch+json`, or has a Content-Encoding.");
 const STATE_CONDITION_FAILED: (u16, &str) =
-    (412, "A condition, such as If-Match, is false. Nothing was written.");
+    (412, "A condition, such as If-Match, was not met. Nothing was written.");
 
 /// Returns the status and description of each error that an operation can return.
 pub(super) fn errors_for(operation: &str) -> Vec<(u16, &'static str)> {

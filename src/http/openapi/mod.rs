@@ -45,7 +45,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     responses(
         (
             status = 200,
-            description = "The description.",
+            description = "The OpenAPI document.",
             body = Object, content_type = "application/json",
         ),
     ),
@@ -74,7 +74,7 @@ async fn problem_page(_: NoParameters, uri: Uri) -> Result<impl IntoResponse, Pr
         .path()
         .strip_prefix("/problems/")
         .and_then(Code::from_name)
-        .ok_or_else(|| Problem::new(Code::NoSuchPage, "there is no problem with this code"))?;
+        .ok_or_else(|| Problem::new(Code::NoSuchPage, "this error code does not exist"))?;
 
     let kind = code.kind();
     let retry_help = kind.retry_help();
@@ -208,7 +208,8 @@ fn complete_operation(path: &str, operation: &mut Operation, has_body: bool) {
     }
 }
 
-/// Marks bodies and headers as optional. The macro could only do so by making them nullable.
+/// Marks request headers, and any body that is not required, as optional. `utoipa::path` can only
+/// express this by also making them nullable.
 fn mark_optional_inputs(operation: &mut Operation, id: &str) {
     if let Some(RefOr::T(body)) = &mut operation.request_body
         && !OPERATIONS_WITH_REQUIRED_BODY.contains(&id)
@@ -294,7 +295,7 @@ fn describe_route(operation: &mut Operation) {
         {
             let headers = [
                 ("A3-Node", "The node that sent this response. Requires A3-Route."),
-                ("A3-Home", "The best node for similar requests. Requires A3-Route."),
+                ("A3-Home", "The best node to contact for this key. Requires A3-Route."),
             ];
             response
                 .headers

@@ -124,15 +124,15 @@ codes! {
          once without a condition and without an Idempotency-Key.";
     OutOfRange = "out-of-range", CONFLICT, false, "The sum is out of range",
         "The sum would be below min or above max, or would not fit in 64 bits. Nothing was \
-         written. If the counter expires, A3-Expires-At says when.";
+         written. If the counter has a TTL, A3-Expires-At gives its expiration time.";
     NotANumber = "not-a-number", CONFLICT, false, "The value is not a number",
         "To be incremented, a key must be absent or contain a 64-bit integer as decimal text. \
          Nothing was written.";
     NotJson = "not-json", CONFLICT, false, "The value is not JSON",
         "To accept a merge patch, a key must be absent or contain valid JSON. Nothing was written.";
     LockLost = "lock-lost", CONFLICT, false, "The run does not hold the lock of the state",
-        "The lock with this ID was broken or released. Another run may have changed the state \
-         since. Plan again.";
+        "The lock with this ID was released or force-unlocked, so another Terraform run may have \
+         changed the state. Run `terraform plan` or `tofu plan` again.";
     ChangeUnderWay = "change-under-way", CONFLICT, true, "Another topology change is in progress",
         "Only one topology change can be in progress. GET /cluster/change reports its progress, \
          and DELETE /cluster/change aborts it. Nothing was started.";
@@ -197,9 +197,9 @@ codes! {
          `a3 ca cert` on a node to print the certificate that clients must trust. To allow \
          requests without TLS or an access token, set HTTP_INSECURE.";
     UnknownHost = "unknown-host", MISDIRECTED_REQUEST, false, "Unknown host name",
-        "This node does not know the host name in the URL. A web page may have pointed its own \
-         name at the node's address (DNS rebinding). If the name is yours, add it to HTTP_HOSTS. \
-         IP addresses, localhost and names without a dot always work.";
+        "This node does not know the host name in the URL. A malicious web page may have pointed \
+         its own domain at the node's address (DNS rebinding). If the name is yours, add it to \
+         HTTP_HOSTS. IP addresses, localhost and names without a dot always work.";
     KeyReused = "idempotency-key-reused", UNPROCESSABLE_ENTITY, false,
         "The Idempotency-Key belongs to another request",
         "This Idempotency-Key was already used on this key with a different method, condition, \
@@ -220,8 +220,8 @@ codes! {
          replies needed, `acked` lists the home replicas that replied, and `failed` explains why \
          the others did not. While a slot is moving, both its old and its new replicas must reply. \
          With only two copies, both are needed for conditional writes, linearizable requests and \
-         requests with an Idempotency-Key. To let these survive a dead node, run `a3 \
-         replication-factor 3`.";
+         requests with an Idempotency-Key. To keep such requests working while a node is down, run \
+         `a3 replication-factor 3`.";
     NotOkToStop = "not-ok-to-stop", SERVICE_UNAVAILABLE, true, "The member is needed",
         "Requests would fail without this member, or another member has not caught up yet. See \
          `detail` for the reasons. If there is only one copy of each key, or only two members, \

@@ -167,8 +167,8 @@ impl Problem {
         self
     }
 
-    /// Gives a response this problem's status but keeps its body, for cases where that body is more
-    /// useful to the client.
+    /// Gives a response this problem's status but keeps its body. This is for errors that return
+    /// something more useful than a problem document, such as the current value or a lock's holder.
     pub(in crate::http) fn attach_to(mut self, mut response: Response) -> Response {
         *response.status_mut() = self.0.code.kind().status;
         self.0.has_custom_body = true;
@@ -220,8 +220,8 @@ impl Problem {
         ProblemBody { request_id: request_id.map(str::to_owned), ..self.0.body.clone() }
     }
 
-    /// Writes the problem into a response, unless that has a custom body. Unrelated headers are
-    /// kept.
+    /// Sets the response's status, headers and body from this problem, keeping unrelated headers.
+    /// Does nothing if the response has a custom body.
     pub(in crate::http) fn render(&self, request_id: &str, response: &mut Response) {
         if self.0.has_custom_body {
             return;

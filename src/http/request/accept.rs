@@ -43,7 +43,8 @@ fn preference(headers: &HeaderMap, media_type: &str) -> Preference {
     matching.max_by_key(|found| (found.specificity, found.quality)).unwrap_or_default()
 }
 
-/// Returns `None` if the range does not contain the media type.
+/// Returns how closely a media range such as `text/*` matches `media_type`, or `None` if it does
+/// not match.
 fn specificity(range: &str, media_type: &str) -> Option<Specificity> {
     let main_type = media_type.split('/').next().unwrap_or_default();
     if range == "*/*" {

@@ -1,10 +1,10 @@
 //! Reads request bodies, enforcing a maximum size, a minimum upload rate and a shared memory
 //! budget.
 //!
-//! A body is charged for the bytes that have arrived, regardless of its Content-Length. Small
-//! bodies are free, because the limit on concurrent requests already bounds them. When the budget
-//! runs out, large bodies wait, but one of them may overdraw it. Otherwise, they could all be half
-//! read and deadlock.
+//! A body counts against the budget as its bytes arrive, regardless of its Content-Length. Small
+//! bodies are exempt, because the limit on concurrent requests already bounds them. When the budget
+//! runs out, large bodies wait, but one at a time may exceed it (the *overdraft*). Otherwise,
+//! partially read bodies could deadlock, each waiting for memory that the others hold.
 
 use std::error::Error;
 use std::iter::successors;
@@ -43,7 +43,7 @@ pub(in crate::http) struct BodyBudget {
     overdraft: Arc<Mutex<()>>,
 }
 
-/// A body in memory. It counts towards the limit until it is dropped.
+/// A buffered request body. It counts against the memory budget until it is dropped.
 #[derive(Debug, Default)]
 pub(in crate::http) struct BufferedBody {
     pub(in crate::http) bytes: Bytes,
@@ -143,7 +143,7 @@ impl BodyBudget {
         loop {
             let frame = timeout_at(deadline, body.frame()).await.map_err(|_| {
                 let seconds = self.timeout.as_secs_f64();
-                let detail = format!("no data arrived for {seconds} s, or it arrived too slowly");
+                let detail = format!("no data arrived for {seconds} s, or the upload was too slow");
                 Problem::new(Code::BodyTimeout, detail)
             })?;
             let Some(frame) = frame.transpose().map_err(|error| body_error(&error))? else {
@@ -166,8 +166,7 @@ impl BodyBudget {
         self.value_limits.lookup(key).unwrap_or(self.value_bytes_max)
     }
 
-    /// # Errors
-    /// If a new value is too long.
+    /// Fails with `value-too-large` if `value` exceeds the size limit for `key`.
     pub(in crate::http) fn check_value(&self, key: &Key, value: &[u8]) -> Result<(), Problem> {
         if value.len() > self.limit_for(key) { Err(self.too_large_for(key)) } else { Ok(()) }
     }
@@ -195,8 +194,8 @@ impl BodyBudget {
                 return Err(too_large(max));
             }
 
-            // Reserve memory ahead, so that tiny chunks do not each need a share. Time spent
-            // waiting for it does not count against the client.
+            // Reserve more memory than is needed now, to avoid a reservation for every tiny chunk.
+            // The deadline is extended by the time spent waiting for memory.
             if length > allowed_bytes {
                 let extra_bytes = length + SMALL_VALUE_BYTES_MAX - allowed_bytes;
                 let started_at = Instant::now();
@@ -223,7 +222,8 @@ impl BodyBudget {
         Ok(BufferedBody { bytes: buffer.into(), ..buffered })
     }
 
-    /// Reserves more memory for a body, waiting until either the memory or the overdraft is free.
+    /// Reserves more memory for a body. Waits until the memory is available, or until this body
+    /// becomes the one that may exceed the limit.
     async fn grow_reservation(
         &self,
         body: &mut BufferedBody,
@@ -258,7 +258,7 @@ fn append_chunk(buffer: &mut Vec<u8>, chunk: &[u8], expected_bytes: usize) {
     let length = buffer.len() + chunk.len();
     if length > buffer.capacity() {
         // Give a huge body its full capacity right away, because growing again would copy it. The
-        // pages use no memory until they are written.
+        // OS does not commit physical memory until it is written to.
         let capacity = if length >= HUGE_VALUE_BYTES_MIN { expected_bytes } else { 8 * length };
         buffer.reserve_exact(capacity.min(expected_bytes).max(length) - buffer.len());
     }

@@ -76,8 +76,7 @@ headers! {
 }
 
 impl<'a> WriteConditions<'a> {
-    /// # Errors
-    /// A `bad-request` problem. Nothing was written.
+    /// Parses a write's conditional headers. Fails with `bad-request` if any is malformed.
     pub(in crate::http) fn from_headers(headers: &'a HeaderMap) -> Result<Self, Problem> {
         let condition = Condition {
             if_none_match: parse_tags(headers, &IF_NONE_MATCH)?,
@@ -231,8 +230,7 @@ headers! {
 }
 
 impl ReadConditions {
-    /// # Errors
-    /// A `bad-request` problem.
+    /// Parses a read's conditional headers. Fails with `bad-request` if any is malformed.
     pub(in crate::http) fn from_headers(headers: &HeaderMap) -> Result<Self, Problem> {
         let precondition = match_condition(headers)?;
         let if_none_match = parse_tags(headers, &IF_NONE_MATCH)?;
@@ -249,13 +247,14 @@ impl ReadConditions {
         })
     }
 
-    /// Translates the dates; see [`Condition::translate_date`].
+    /// Converts the conditions' HTTP dates to cluster timestamps. See
+    /// [`Condition::translate_date`].
     pub(in crate::http) fn translate_dates(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
         self.precondition.translate_date(&timestamp_at);
         self.unmodified.translate_date(&timestamp_at);
     }
 
-    /// Evaluates the conditions in the order of section 13.2.2.
+    /// Evaluates the conditions in the order that RFC 9110, section 13.2.2, prescribes.
     pub(in crate::http) fn evaluate(&self, record: &Record) -> ReadDecision {
         if !self.precondition.is_met_by(Some(record)) {
             return ReadDecision::Failed;
@@ -270,9 +269,9 @@ impl ReadConditions {
     }
 
     /// Whether this result ends a long poll:
-    /// - A value does, unless the client already has it.
-    /// - A missing value does only if the request has `If-None-Match`. A deletion is reported once,
-    ///   because the client may list the tombstone's version next time.
+    /// - If the key has a value, the poll ends unless the client already has that value.
+    /// - If the key has no value, the poll ends only if the request has an `If-None-Match` header
+    ///   that does not list the tombstone's version. A client can thus wait past a known deletion.
     pub(in crate::http) fn is_change(&self, found: &ReadResult) -> bool {
         match (&found.record, &self.none_match.if_none_match) {
             (Some(record), _) if found.live => self.evaluate(record) != ReadDecision::NotModified,

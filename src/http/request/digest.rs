@@ -18,8 +18,7 @@ static CONTENT_MD5: HeaderName = HeaderName::from_static("content-md5");
 /// Hashing yields to other tasks after this many bytes.
 const BYTES_PER_YIELD: usize = 256 * 1024;
 
-/// # Errors
-/// A `wrong-digest` problem.
+/// Verifies the body against the digests in the headers. Fails with `wrong-digest` on a mismatch.
 pub(in crate::http) async fn check_digests(
     headers: &HeaderMap,
     body: &[u8],
@@ -38,8 +37,8 @@ pub(in crate::http) async fn check_digests(
         if ![actual.as_bytes(), actual.trim_end_matches('=').as_bytes()].contains(&claimed) {
             let name = algorithm.escape_ascii();
             let detail = format!(
-                "the {name} of the body is {actual} in base64, which does not match the request; \
-                 Content-Digest has the form {name}=:base64:"
+                "the {name} of the body is {actual} in base64, which does not match the digest \
+                 that was sent; the Content-Digest header must have the form {name}=:base64:"
             );
             return Err(Problem::new(Code::WrongDigest, detail));
         }
@@ -59,7 +58,7 @@ fn claimed_digests(headers: &HeaderMap) -> Vec<(&[u8], &[u8])> {
     listed.chain(md5).collect()
 }
 
-/// Returns `None` for an unknown algorithm.
+/// Hashes the body with `algorithm`, or returns `None` if the algorithm is unknown.
 async fn digest(algorithm: &[u8], body: &[u8]) -> Option<Vec<u8>> {
     let mut sha = match algorithm {
         b"sha-256" => Context::new(&SHA256),

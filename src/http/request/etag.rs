@@ -48,7 +48,7 @@ const COMPRESSION_SUFFIXES: &[&str] = &["gzip", "br", "zstd", "deflate"];
 /// A `bad-request` problem if the header
 /// - is neither `*` nor a list of tags,
 /// - is empty, which suggests that the client has lost its ETag,
-/// - or lists more than [`CONDITION_TAGS_MAX`].
+/// - or lists more than [`CONDITION_TAGS_MAX`] tags.
 pub(super) fn parse_tags(
     headers: &HeaderMap,
     name: &HeaderName,

@@ -43,8 +43,7 @@ impl IntoParams for KeyInPath {
     }
 }
 
-/// # Errors
-/// A `bad-key` or `key-too-long` problem.
+/// Extracts the key from a request path. Fails with `bad-key` or `key-too-long`.
 pub(in crate::http) fn key_from_path(path: &str) -> Result<Key, Problem> {
     parse_key(Bytes::from(key_bytes(path)?.into_owned()))
 }
@@ -60,8 +59,8 @@ pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
     if raw.is_empty() {
         return Err(Problem::new(
             Code::BadKey,
-            "the key is empty; if it was . or .., the client removed it from the URL: use POST \
-             /batch",
+            "the key is empty; HTTP clients strip `.` and `..` from URLs, so use POST /batch for \
+             those two keys",
         ));
     }
 
@@ -73,8 +72,7 @@ pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
     })
 }
 
-/// # Errors
-/// A `bad-key` or `key-too-long` problem.
+/// Converts decoded bytes to a key. Fails with `bad-key` or `key-too-long`.
 pub(in crate::http) fn parse_key(bytes: Bytes) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| match error {
         KeyError::Empty => Problem::new(Code::BadKey, error.to_string()),
@@ -82,7 +80,8 @@ pub(in crate::http) fn parse_key(bytes: Bytes) -> Result<Key, Problem> {
     })
 }
 
-/// Decodes once. Returns `None` if a `%` is not followed by two hexadecimal digits.
+/// Removes one level of percent-encoding. Returns `None` if a `%` is not followed by two
+/// hexadecimal digits.
 pub(in crate::http) fn percent_decode(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
     let Some(first) = raw.iter().position(|b| *b == b'%') else {
         return Some(Cow::Borrowed(raw));

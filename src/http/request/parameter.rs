@@ -38,8 +38,7 @@ impl<T> ParameterKind<T> {
         Self { required: true, ..self }
     }
 
-    /// # Errors
-    /// Returns the reason why the text is invalid.
+    /// Parses a parameter's text, or returns a message that says what it must be.
     pub(in crate::http) fn read(&self, text: &[u8]) -> Result<T, String> {
         (self.parse)(text).ok_or_else(|| format!("must be {}", self.expected))
     }
@@ -126,7 +125,7 @@ pub(in crate::http) enum PutTtl {
 }
 
 pub(in crate::http) const PUT_TTL: ParameterKind<PutTtl> = ParameterKind::new(
-    "a duration from 1ms to 9999d, such as 60s, 15m, 12h or 30d, or none, or keep",
+    "a duration from 1ms to 9999d, such as 60s, 15m, 12h or 30d, or the word `none` or `keep`",
     |text| {
         if text == b"keep" { Some(PutTtl::Keep) } else { (NEW_TTL.parse)(text).map(PutTtl::New) }
     },

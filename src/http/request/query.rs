@@ -124,14 +124,14 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// # Errors
-    /// A problem that lists all errors, if there are any.
+    /// Fails with a problem that lists all invalid parameters, if there are any.
     pub(in crate::http) fn finish(self) -> Result<(), Problem> {
         if self.errors.is_empty() { Ok(()) } else { Err(Problem::bad_parameters(self.errors)) }
     }
 }
 
-/// Whether `name` is within a few typos of `reserved`, or contains it if it is a long word.
+/// Whether `name` is probably a misspelling of `reserved`. It must either differ by at most one
+/// edit per four characters, or contain a `reserved` name of eight or more characters.
 fn resembles(name: &str, reserved: &str) -> bool {
     let typos_max = reserved.len() / 4;
     strsim::osa_distance(name, reserved) <= typos_max

@@ -42,7 +42,7 @@ pub(in crate::http) fn requested_range(
         None => {
             bad_range("invalid range; use the form bytes=0-99, bytes=100- or bytes=-100".into())
         }
-        // Content-Range cannot describe the end of an empty value.
+        // Content-Range cannot express a suffix range of an empty value, so ignore the range.
         Some(_) if length == 0 && list.trim().starts_with('-') => Ok(None),
         Some(part) if part.is_empty() => {
             bad_range(format!("the range selects nothing; the value is {length} bytes long"))
@@ -62,7 +62,7 @@ fn parse_range(range: &str, length: usize) -> Option<Range<usize>> {
     }
 }
 
-/// Saturates on overflow, because such an offset is past the end of any value.
+/// Parses a byte offset. It saturates on overflow, as such an offset is past the end of any value.
 fn parse_offset(digits: &str) -> Option<usize> {
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| digits.parse().unwrap_or(usize::MAX))

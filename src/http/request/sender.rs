@@ -32,8 +32,7 @@ impl TokenHolder {
         }
     }
 
-    /// # Errors
-    /// If the token does not grant access to the key.
+    /// Fails with `not-allowed` unless the token may read the key or, if `writes` is set, write it.
     pub(in crate::http) fn check(&self, key: &Key, writes: bool) -> Result<(), Problem> {
         let Self(token) = self;
         let grants = &token.grants;

@@ -4,9 +4,9 @@
 //! each client gets only a small allowance, so a greedy client cannot lock the others out. An
 //! administrator gets that allowance even when the headroom is exhausted.
 //!
-//! A *bulk* share, such as a huge value, can overshoot the limit by more than the whole headroom.
-//! When an ordinary share is requested, we therefore ignore both that excess and the client's own
-//! bulk shares.
+//! A reserved amount is called a *share*. A *bulk* share, such as the memory for a huge value, can
+//! overshoot the limit by more than the whole headroom. To keep it from blocking small requests,
+//! the check for an ordinary share ignores both that overshoot and the client's own bulk shares.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -105,7 +105,7 @@ pub(in crate::http) struct SharedLimit {
     /// How far bulk reservations have pushed `used` over the limit.
     excess: AtomicUsize,
     /// Usage per client. Shares are only recorded while more than half of the limit is in use, so a
-    /// lightly loaded node avoids the lock.
+    /// lightly loaded node never has to lock this mutex.
     by_client: Mutex<BTreeMap<Account, usize>>,
     waiting: AtomicUsize,
     /// Keeps waiters in FIFO order. Whoever holds this lock is served next.
@@ -223,7 +223,7 @@ impl SharedLimit {
         }
     }
 
-    /// Returns a share even if the limit is exhausted.
+    /// Reserves `amount` immediately, even if that exceeds the limit.
     pub(in crate::http) fn force_take(
         self: &Arc<Self>,
         client: &Requester,
@@ -243,7 +243,7 @@ impl SharedLimit {
     }
 }
 
-/// Counts a client as waiting until it is dropped.
+/// A guard that counts a request as waiting for as long as the guard exists.
 struct Waiter<'a>(&'a AtomicUsize);
 
 impl<'a> Waiter<'a> {
@@ -271,7 +271,7 @@ pub(in crate::http) struct Share {
 impl Share {
     /// Ties the share to `bytes`, so that it is released when their last clone is dropped.
     pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
-        struct Owner(Bytes, #[expect(dead_code, reason = "it is only dropped")] Share);
+        struct Owner(Bytes, #[expect(dead_code, reason = "held to be released on drop")] Share);
         impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
                 &self.0

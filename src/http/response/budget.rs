@@ -15,12 +15,14 @@ use tokio::time::Instant;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
-/// Responses up to this size need no reservation, because the connection limit accounts for them.
+/// Responses up to this size need no reservation, because the limit on connections already bounds
+/// their total memory.
 const UNCOUNTED_BYTES_MAX: usize = 4096;
 /// The typical size of a record in JSON, excluding its value.
 const RECORD_OVERHEAD_BYTES: usize = 512;
 
-/// Small responses have a limit of their own, so that large ones do not keep them waiting.
+/// The memory limits for responses. Small responses have a separate limit, so that they never wait
+/// behind large ones.
 #[derive(Debug)]
 pub(in crate::http) struct ResponseBudget {
     small: Arc<SharedLimit>,

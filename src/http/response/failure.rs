@@ -6,10 +6,10 @@ use a3_types::{Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Vers
 
 use crate::http::problem::{Code, Problem};
 
-/// Advice for a request that needs a majority of two replicas while one of them is down.
-const THIRD_COPY_ADVICE: &str = "Conditions, linearizable requests and requests with an \
-    Idempotency-Key need three copies on three nodes to survive a dead node. When all nodes are up \
-    again, run: a3 replication-factor 3";
+/// Advice for a request that failed because the key has only two replicas and one of them is down.
+const THIRD_COPY_ADVICE: &str = "Conditional writes, linearizable requests and requests with an \
+    Idempotency-Key need three copies on three nodes to keep working while a node is down. When \
+    all nodes are up again, run: a3 replication-factor 3";
 
 /// Advice for a write that was rejected because of its prefix's disk limit.
 const PREFIX_FULL_ADVICE: &str = "Disk usage has reached the PREFIX_DISK_MAX limit for this key. \
@@ -101,7 +101,8 @@ fn describe_shortage(failure: &Failure) -> String {
     };
     let Some(Shortfall { set_index, available, total }) = find_shortfall(failure, placement) else {
         return format!(
-            "{subject} needs {required} replicas in every phase, but one phase reached fewer"
+            "{subject} needs {required} replicas in every round of messages, but too few replied \
+             in one round"
         );
     };
 
@@ -184,7 +185,8 @@ fn rejection(code: Code, failure: &Failure) -> Problem {
     Problem::new(code, failure.kind.to_string()).with_outcome(outcome_of_rejection(failure.outcome))
 }
 
-/// Defaults to `NotApplied`, because a write can only be rejected before anything is stored.
+/// Returns the outcome of a rejected write. The default is `NotApplied`, because a write can only
+/// be rejected before anything is stored.
 fn outcome_of_rejection(outcome: Option<Outcome>) -> Outcome {
     outcome.unwrap_or(Outcome::NotApplied)
 }
@@ -314,7 +316,8 @@ mod tests {
         );
         assert_eq!(
             of_three(TimedOut, Level::Linearizable, ["", "", &silent]),
-            "this request needs 2 replicas in every phase, but one phase reached fewer"
+            "this request needs 2 replicas in every round of messages, but too few replied in one \
+             round"
         );
 
         // While a slot moves, the total would hide that one write set lacks replicas.

@@ -51,12 +51,13 @@ pub(super) static EXPOSED_HEADERS: [HeaderName; 15] = [
     HeaderName::from_static("x-request-id"),
 ];
 
-/// The last millisecond that an HTTP date can represent: the end of the year 9999.
+/// The latest time that an HTTP date can represent (the end of 9999), in Unix milliseconds.
 const HTTP_DATE_MS_MAX: u64 = 253_402_300_799_000;
 
 /// Sandboxes stored pages: they cannot run scripts, share this node's origin, or be framed.
 const VALUE_POLICY: &str = "sandbox; frame-ancestors 'none'";
-/// Chromium wraps a video in a page that fetches it again, which only works from the same origin.
+/// The sandbox for stored audio and video. Chromium plays a video by generating a page that fetches
+/// it again, which only works if that page keeps the node's origin.
 const MEDIA_POLICY: &str = "sandbox allow-same-origin; frame-ancestors 'none'";
 
 /// Returns the response to a successful write.
@@ -266,8 +267,8 @@ fn value_response(record: &Record) -> Response {
     response
 }
 
-/// Whether every browser treats this type as audio or video. Suffixes and lists do not qualify,
-/// because browsers render `+xml` types as pages and use the last type in a list.
+/// Whether every browser treats this content type as audio or video. Types that contain `+` or `,`
+/// do not qualify, because browsers render `+xml` types as pages and use the last type in a list.
 fn is_media(content_type: &[u8]) -> bool {
     (content_type.starts_with(b"video/") || content_type.starts_with(b"audio/"))
         && !content_type.iter().any(|byte| b"+,".contains(byte))

@@ -97,7 +97,8 @@ impl<'a> Permission<'a> {
             "/kv" | "/watch" | "/export" | "/traces" => {
                 Self::Read(prefix_from_query(query).unwrap_or_default().to_vec().into())
             }
-            // With parameters, the response may reveal any key.
+            // With query parameters, the response may reveal any key, so require access to all
+            // keys.
             "/cluster/convergence" if query.is_some() => Self::Read(Cow::default()),
             "/hints" | "/tombstones" | "/cluster" => Self::AnyToken,
             _ if ["/cluster/", "/operations", "/traces/"].into_iter().any(is_under) => {

@@ -84,7 +84,8 @@ struct RefusalWindow {
 }
 
 impl AuditLog {
-    /// Returns `None` if the request will not be logged, so that most requests cost nothing.
+    /// Starts the audit entry for a request. Returns `None` for routine requests that would not be
+    /// logged, so that they incur no overhead.
     pub(super) fn begin(
         &self,
         request: &Request,

@@ -41,8 +41,8 @@ pub(in crate::http) fn extract_token<B>(
         )),
         Some(token) => Ok(Some(token.into())),
         None => Err(unauthorized(
-            "the Authorization header must be `Bearer` and an access token, or `Basic` with the \
-             token as the password",
+            "the Authorization header must be `Bearer` followed by an access token, or `Basic` \
+             with the token as the password",
         )),
     }
 }

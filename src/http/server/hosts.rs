@@ -1,8 +1,8 @@
 //! Validates the `Host` header as a defense against DNS rebinding.
 //!
-//! A web page can make its own name resolve to 127.0.0.1. To the browser, a node on this machine
-//! then belongs to that page's origin, and only `Host` shows the difference. A name that public DNS
-//! could resolve to this node is therefore rejected, unless the node knows it.
+//! An attacker can make a web page's domain resolve to 127.0.0.1. The browser then treats a node on
+//! this machine as part of that page's origin, and only the `Host` header reveals the attack. We
+//! therefore reject any public DNS name that is neither the node's own nor listed in HTTP_HOSTS.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -87,9 +87,9 @@ impl Hosts {
 
     /// Returns the request's host name if it must be rejected.
     ///
-    /// A page can rebind its name but not its port. A different port therefore indicates a local
-    /// proxy that forwards its own `Host`, which we accept. Connections to a published container
-    /// port do not arrive on loopback, so they are only protected if HTTP_HOSTS is set.
+    /// DNS rebinding cannot change the port, so a port other than ours indicates a local proxy that
+    /// forwards its own `Host`, which we accept. Connections to a published container port do not
+    /// arrive on loopback, so they are only protected if HTTP_HOSTS is set.
     pub(super) fn unknown_host<'a>(
         &self,
         authority: &'a str,

@@ -61,7 +61,7 @@ impl Metrics {
         status: StatusCode,
         latency: Option<Duration>,
     ) {
-        // Both functions return only valid indexes.
+        // This cannot panic, because `method_index` and `class_index` always stay within bounds.
         self.requests[method_index(method)][class_index(status)].increment(1);
         if let Some(latency) = latency {
             self.duration_seconds.record(latency.as_secs_f64());

@@ -110,8 +110,8 @@ impl Middleware {
         Self { traces: Some(Arc::clone(traces)), ..self }
     }
 
-    /// Waits until the client may start another request. Probes have no `client` and need no
-    /// permit.
+    /// Waits until the client may start another request. `client` is `None` for health checks and
+    /// metrics requests, which need no permit.
     async fn acquire_permit(
         &self,
         client: Option<Requester>,
@@ -199,7 +199,8 @@ impl Drop for InFlight<'_> {
 }
 
 /// Returns the trace context to send to other nodes. It is omitted unless the client supplied an ID
-/// or this node logs requests, because two 24-byte IDs would noticeably enlarge every write.
+/// or this node logs requests, because adding the ID to every message would noticeably increase the
+/// traffic for small writes.
 fn request_trace(
     request: &Request,
     id: &HeaderValue,
@@ -236,7 +237,8 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     let method = request.method().clone();
     let context = RequestContext::new(middleware, request.headers());
 
-    // The span adds the request ID to log lines. If they are disabled, it costs one atomic load.
+    // The span adds the request ID to log lines. With logging disabled, it costs only an atomic
+    // load.
     let trace = request_trace(&request, &context.id, context.traceparent.as_ref());
     let span = trace::span(trace.as_deref());
     let trace = trace::within(&span, trace);

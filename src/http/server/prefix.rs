@@ -13,7 +13,8 @@ static X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-pre
 pub(super) struct ProxyPrefix(String);
 
 impl ProxyPrefix {
-    /// Returns `None` unless the header is a plain path. `//host` would lead to another host.
+    /// Reads `X-Forwarded-Prefix`. Returns `None` unless it is a plain path, because a prefix such
+    /// as `//host` would make our links point to another host.
     pub(super) fn from_request(request: &HeaderMap) -> Option<Self> {
         let path = request.get(&X_FORWARDED_PREFIX)?.to_str().ok()?.trim_end_matches('/');
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%:@".contains(&byte);

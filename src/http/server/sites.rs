@@ -74,7 +74,8 @@ pub(in crate::http) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValu
     let is_cheap =
         matches!(request.uri().path(), "/livez" | "/readyz" | "/metrics" | "/cluster/health")
             || (is_value && !query.contains("wait="));
-    // A user who follows a link leaves the other site, and a preflight only asks for permission.
+    // Two more cases are harmless: a user following a link to this node, and a CORS preflight,
+    // which only asks for permission.
     let is_navigation = dest == Some(b"document");
     let is_preflight = request.method() == Method::OPTIONS;
     is_preflight || (is_safe(request.method()) && (is_cheap || is_navigation))

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 /// Maximum number of names that get their own time series, because a series can never be removed.
 const NAMES_MAX: usize = 64;
-/// The label shared by all names beyond that limit.
+/// The label shared by all token names after the first [`NAMES_MAX`].
 const OVERFLOW_LABEL: &str = "(other)";
 
 metrics::table! {

@@ -51,7 +51,7 @@ pub(in crate::http::export_import) struct CsvLayout {
     pub(super) key_columns: Option<KeyColumns>,
     /// The number of lines up to and including the header.
     pub(super) header_lines: u64,
-    /// The offset at which the records start.
+    /// The byte offset of the first record, just after the header.
     pub(super) header_bytes: usize,
 }
 
@@ -192,7 +192,8 @@ fn check_titles(titles: &[(u64, &[u8])], separator: u8, header: u64) -> Result<(
     }
 }
 
-/// Parses the column names in a header. If `is_table` is set, any name is accepted as written.
+/// Parses the column names in a header. `is_table` means that whole rows are stored as JSON
+/// (`?key_column=`), in which case the columns may have any name.
 fn parse_columns(
     cells: &[String],
     line: u64,
@@ -242,13 +243,13 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
     let next_row = lines.next().map(|(_, line)| guess_cells(line)).unwrap_or_default();
     if is_group_heading(&cells, &next_row) {
         return bad_header(format!(
-            "column not found; {actual}, which does not name each column. \
-             {TWO_ROW_HEADER_ADVICE}. Then choose the key with --key-column NAME \
-             (REST: ?key_column=NAME). If there is no header, add the first line key,value"
+            "column not found; {actual}, which does not give each column its own name. \
+             {TWO_ROW_HEADER_ADVICE}. Then choose the key with --key-column NAME (REST: \
+             ?key_column=NAME). If there is no header, add the first line key,value"
         ));
     }
 
-    // Users will paste the suggested option into a shell.
+    // Users will paste the suggested option into a shell, so only suggest a shell-safe name.
     let name = cells.first().filter(|cell| is_shell_safe(cell)).map_or("NAME", String::as_str);
     bad_header(format!(
         "column not found; {actual}. If these are the names of the columns, choose the key with \

@@ -64,15 +64,16 @@ struct CsvRow {
 }
 
 impl CsvRows {
-    /// `start` is the part of the body from which `layout` was detected, including the header.
+    /// Creates a parser. `start` is the part of the body from which `layout` was detected,
+    /// including the header.
     pub(super) fn new(layout: CsvLayout, start: Bytes, line_bytes_max: usize) -> Self {
         let records = start.slice(layout.header_bytes..);
         let mut reader = ReaderBuilder::new().delimiter(layout.separator).build();
         let mut cells = vec![0; INITIAL_ROW_BYTES.min(line_bytes_max)];
         let mut cell_ends = vec![0; CELLS_MAX];
 
-        // The reader strips a byte order mark from its first input, but after the header, one would
-        // be part of a key. Feed it a blank line to get past that check.
+        // The reader strips a byte order mark from the start of its first input. We start after the
+        // header, where those bytes would be part of a key, so feed it a blank line first.
         reader.read_record(b"\n", &mut cells, &mut cell_ends);
 
         let mut rows = Self {
@@ -127,7 +128,7 @@ impl CsvRows {
     /// Reads the next row into `cells` and `cell_ends`, and returns the line on which it starts.
     fn read(&mut self, at_eof: bool) -> Option<(u64, CsvRow)> {
         while !self.is_finished && (at_eof || !self.input.is_empty()) {
-            // Empty input tells the reader that the body is over.
+            // `csv_core` interprets empty input as the end of the file.
             let is_final_read = self.input.is_empty();
             let (result, bytes_read, bytes_written, cells) = self.reader.read_record(
                 &self.input,
@@ -269,7 +270,8 @@ impl CsvRows {
             }
         }
 
-        // Empty value cells mean an empty value, whereas no value column means a missing one.
+        // If the file has a value column, an empty cell stands for an empty value. Without such a
+        // column, the value stays unset, and the row is rejected later.
         if fields.value.is_none() && fields.value_base64.is_none() && !fields.deleted {
             let has_column = |name: &str| columns.iter().flatten().any(|column| column == name);
             fields.value = (has_column("value") || has_column("value_base64")).then(String::new);
@@ -328,13 +330,13 @@ fn set_field(fields: &mut LineFields, column: &str, text: &str) -> Result<(), Li
             let number = text.parse().map_err(|_| {
                 LineError::invalid(
                     "expires_at_ms: must be a whole number of milliseconds since 1970; a \
-                     spreadsheet may have shortened it",
+                     spreadsheet may have reformatted the number",
                 )
             })?;
             fields.expires_at_ms = Some(number);
         }
         _ => {
-            // Only `deleted` is left. Ignore case, because spreadsheets write TRUE.
+            // The only remaining column is `deleted`. Ignore case, because spreadsheets write TRUE.
             let flag = text.to_ascii_lowercase().parse();
             fields.deleted =
                 flag.map_err(|_| LineError::invalid("deleted: must be true or false"))?;

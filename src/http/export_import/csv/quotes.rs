@@ -8,10 +8,11 @@ use bytes::Bytes;
 pub(super) enum QuoteState {
     #[default]
     CellStart,
-    /// In a cell without quotes, or after its closing quote.
+    /// In an unquoted cell, or past the closing quote of a quoted one.
     Unquoted,
     Quoted,
-    /// After a quote in a quoted cell. It either closes the cell or starts an escaped pair.
+    /// Just after a quote inside a quoted cell. That quote either closes the cell or is the first
+    /// half of an escaped quote (`""`).
     AfterQuote,
 }
 

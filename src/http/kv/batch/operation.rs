@@ -33,7 +33,7 @@ pub(super) struct Defaults<'a> {
     pub(super) ttls: &'a PrefixRules<Option<Ttl>>,
 }
 
-/// A valid operation.
+/// A batch operation that has been parsed and validated.
 #[derive(Debug)]
 pub(super) struct ParsedOperation {
     pub(super) key: Key,
@@ -55,6 +55,8 @@ impl Verb {
 }
 
 impl ParsedOperation {
+    /// Parses one element of a batch's `ops` list.
+    ///
     /// # Errors
     /// A problem that lists everything that is wrong with the operation.
     pub(super) fn parse(value: Value, defaults: &Defaults<'_>) -> Result<Self, Problem> {
@@ -253,7 +255,7 @@ impl JsonFields {
     ) {
         match HeaderValue::from_str(&text) {
             Ok(value) => drop(headers.insert(header, value)),
-            Err(_) => self.add_error(name, "must be visible ASCII characters"),
+            Err(_) => self.add_error(name, "must contain only visible ASCII characters"),
         }
     }
 }
@@ -306,13 +308,15 @@ pub(super) struct BatchOperationBody {
 
 fn ttl_schema() -> Schema {
     PUT_TTL.field_schema(
-        "Like `?ttl=` of a PUT or a PATCH. A touch requires it. Only a put accepts `keep`.",
+        "The time to live, in the same format as the `ttl` parameter of PUT and PATCH. Required \
+         for `touch` operations. Only `put` operations accept `keep`.",
     )
 }
 
 fn value_schema() -> Schema {
-    let help = "The value of a put as text. A put requires exactly one of `value` and \
-        `value_base64`. For a merge it is the patch, as an object or as text.";
+    let help = "The text to store. A `put` operation requires exactly one of `value` and \
+        `value_base64`. For a `merge` operation, this field holds the patch, as an object or as \
+        text.";
     let kinds = SchemaType::from_iter([Type::String, Type::Object]);
     ObjectBuilder::new().schema_type(kinds).description(Some(help)).into()
 }
@@ -323,7 +327,7 @@ fn level_schema() -> Schema {
 
 fn idempotency_key_schema() -> Schema {
     idempotency_schema()
-        .description(Some("Like the header `Idempotency-Key`, for any write."))
+        .description(Some("Makes a write safe to retry, like the `Idempotency-Key` header."))
         .into()
 }
 

@@ -14,7 +14,8 @@ use crate::http::response::no_value;
 use crate::rest::records::{BatchBody, ReceiptBody, RecordBody, ResultBody};
 
 impl<'a> BatchBody<'a> {
-    /// `node_results` must contain one result for each valid item, in the same order.
+    /// Builds the response body. `node_results` must contain one result for each valid item, in the
+    /// same order.
     pub(super) fn from_results(
         items: &'a [Result<ParsedOperation, Problem>],
         node_results: &'a [Result<BatchResult, BatchError>],

@@ -78,7 +78,8 @@ impl StreamRules {
         }))
     }
 
-    /// Returns `None` if the client stopped reading before the end of the body.
+    /// Sends the body to the channel piece by piece. Returns `None` if the client stopped reading
+    /// before the end.
     async fn send_all(&self, body: Body, pieces: &mpsc::Sender<ResponsePiece>) -> Option<()> {
         let mut chunks = body.into_data_stream();
         loop {

@@ -55,8 +55,8 @@ const STREAMS_MAX: u32 = 256;
 /// HTTP/2 flow-control windows, large enough to send a typical value without a window update.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// The stream and connection windows for a node with little memory. They must be small because a
-/// body that is waiting for memory fills its window.
+/// The HTTP/2 stream and connection windows for a node with little memory. They must be small
+/// because, while a request waits for memory, hyper buffers up to a full window of its body.
 const SMALL_WINDOWS_BYTES: (u32, u32) = (64 * 1024, 1024 * 1024);
 /// How much unsent data the kernel may buffer for a slow client. The default is several megabytes,
 /// all of which count against the cgroup's memory limit.
@@ -71,7 +71,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of connections to accept just before the listener closes. This covers the
 /// kernel's backlog, plus some that arrive in the meantime.
 const LAST_CONNECTIONS_MAX: usize = 2_048;
-/// How long the last accepted connections may take to send a request before they count as idle.
+/// During shutdown, how long newly accepted connections have to send a request before they are
+/// closed as idle.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
 
 const OVERLOADED_RESPONSE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\n\
@@ -273,8 +274,8 @@ impl<H: Handler> Server<H> {
             )
         });
 
-        // Serve until the connection closes. If we want it closed, let it finish its requests
-        // first.
+        // Serve until the connection closes. On eviction or shutdown, let it finish its current
+        // requests first.
         let mut connection = pin!(self.http.serve_connection(io, service));
         let result = tokio::select! {
             biased;
@@ -417,7 +418,8 @@ fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 fn connection_builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks> {
-    // Bodies pass through the same buffer, so it can reach its full size on every connection.
+    // hyper also reads bodies through its header buffer, so the buffer can reach its full size on
+    // every connection. Use a smaller one if memory is tight.
     let has_ample_memory = options.memory.connections == MemoryPlan::AMPLE.connections;
     let buffer_bytes = if has_ample_memory { HEAD_BUFFER_BYTES } else { HEAD_BUFFER_BYTES / 3 };
     let (stream_window, connection_window) = if has_ample_memory {

@@ -61,7 +61,7 @@ pub(super) struct Traffic {
     requests_finished: AtomicU64,
     /// Whether the connection uses HTTP/2.
     is_multiplexed: AtomicBool,
-    /// The last response may have left a request body unread.
+    /// Whether the last request may have been answered without its body being read in full.
     may_have_unread_body: AtomicBool,
     /// The bytes read since the last request finished: the next request's headers, and possibly
     /// more.
@@ -163,8 +163,8 @@ pub(super) struct GuardedStream<S> {
     expected_input: ExpectedInput,
     /// When the expected input must have arrived.
     read_deadline: Instant,
-    /// Fires at `read_deadline` or earlier. It is reset only after it has fired, so that requests
-    /// do not pay for timers.
+    /// Fires at `read_deadline` or earlier. When the deadline is extended, the timer is not reset
+    /// until it fires, which saves a timer update per request.
     read_timer: Pin<Box<Sleep>>,
     /// The value of `Traffic::requests_started` when the read deadline was last chosen.
     seen_requests: u64,
@@ -233,11 +233,11 @@ impl<S> GuardedStream<S> {
             return Ok(());
         }
 
-        // While a response waits for its client, only the write timeout applies.
+        // There is no read deadline while a request is running or its response is blocked.
         if self.traffic.is_busy() || self.write_timer.is_some() {
             // Keep the timer armed, because hyper may not read again after the response, and
-            // nothing else would notice an idle connection. It then closes within twice the idle
-            // timeout.
+            // nothing else would notice an idle connection. This way, such a connection is closed
+            // after at most twice the idle timeout.
             while self.read_timer.as_mut().poll(cx).is_ready() {
                 self.read_timer.as_mut().reset(Instant::now() + self.deadlines.idle);
             }
@@ -250,8 +250,8 @@ impl<S> GuardedStream<S> {
             self.wait_for(ExpectedInput::NextRequest, self.deadlines.idle);
         }
 
-        // The timer may not match the deadline. The deadline moves up when a request starts to
-        // arrive on an idle connection, and the timer is only reset lazily when it is extended.
+        // Bring the timer in line with the deadline. If the deadline has moved earlier, reset the
+        // timer now. If it has moved later, reset the timer only once it fires.
         if self.read_timer.deadline() > self.read_deadline {
             self.read_timer.as_mut().reset(self.read_deadline);
         }
