@@ -31,10 +31,10 @@ pub fn disable_huge_pages() {
 pub struct SystemClock;
 
 impl Clock for SystemClock {
-    #[expect(clippy::disallowed_methods, reason = "this file owns the wall clock")]
+    #[expect(clippy::disallowed_methods, reason = "`SystemClock` has to read the real system time")]
     fn wall_ms(&self) -> u64 {
-        // A clock before 1970 reads as 1970. The clock-skew check then keeps the node from
-        // coordinating writes.
+        // If the clock is set to before 1970, return 0. The clock-skew check then keeps the node
+        // from coordinating writes.
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
     }
 }
@@ -87,8 +87,8 @@ impl Spawn for Tasks {
     }
 }
 
-/// Signals that arrive this close together count as one request. `timeout(1)` and a closing
-/// terminal signal both the process and its group, so the process receives the signal twice.
+/// Signals that arrive within this interval count as one stop request. A process can receive the
+/// same signal twice, because `timeout(1)` and terminals send it to both the process and its group.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Listens for SIGTERM, SIGINT (Ctrl-C) and SIGHUP (the terminal was closed). SIGHUP stays ignored
@@ -217,7 +217,7 @@ fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
 }
 
 /// Returns the path of this binary. If it was started as `ld-linux.so a3`, the kernel reports the
-/// loader instead, which passes our path as the first argument.
+/// path of the dynamic loader, so we use `argv[0]` instead.
 ///
 /// # Errors
 /// If the path cannot be determined.

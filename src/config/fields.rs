@@ -21,7 +21,7 @@ pub enum Durability {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Text on a terminal, JSON elsewhere.
+    /// Uses text if stderr is a terminal, and JSON otherwise.
     Auto,
     Text,
     Json,
@@ -37,7 +37,7 @@ pub struct Config {
     pub bind: IpAddr,
     /// The address that the REST API listens on.
     pub http_bind: IpAddr,
-    /// IP address or DNS name, without a port.
+    /// The IP address or DNS name, without a port, at which clients and peers reach this node.
     pub advertise: String,
     /// The path to the cluster CA file. If unset, the mesh runs without TLS.
     pub cluster_ca: Option<PathBuf>,
@@ -50,15 +50,17 @@ pub struct Config {
     pub tls_key: Option<PathBuf>,
     /// Mesh addresses as `host:port`. If empty, the node bootstraps a single-node cluster.
     pub seeds: Vec<String>,
-    /// How this node joins the cluster if it is not a member yet. This depends on the subcommand or
-    /// the host name.
+    /// How this node joins the cluster if it is not a member yet. The mode is chosen by the
+    /// subcommand (`a3 serve`, `a3 join` or `a3 replace`), or by `NODE_NUM=hostname`.
     pub place: JoinMode,
     /// Whether a node that has left the cluster idles, and rejoins the next time it starts.
     pub rejoin: bool,
     pub drain_time: Duration,
-    /// 1 to [`REPLICATION_FACTOR_MAX`](a3_types::limits::REPLICATION_FACTOR_MAX).
+    /// The number of replicas per key in a new cluster, from 1 to
+    /// [`REPLICATION_FACTOR_MAX`](a3_types::limits::REPLICATION_FACTOR_MAX).
     pub replication_factor: u8,
-    /// 1 to [`MEMBERS_MAX`](a3_types::limits::MEMBERS_MAX).
+    /// The number of nodes that bootstrap the cluster together, from 1 to
+    /// [`MEMBERS_MAX`](a3_types::limits::MEMBERS_MAX).
     pub cluster_size: u16,
     pub features_max: Option<Features>,
     pub data_dir: PathBuf,
@@ -73,7 +75,8 @@ pub struct Config {
     pub memory_bytes_max: Option<u64>,
     /// If `None`, the cache gets a fixed share of the memory budget.
     pub cache_bytes_max: Option<u64>,
-    /// At most [`VALUE_BYTES_CEILING`](a3_types::limits::VALUE_BYTES_CEILING).
+    /// The size of the largest value that a client may write. It cannot exceed
+    /// [`VALUE_BYTES_CEILING`](a3_types::limits::VALUE_BYTES_CEILING).
     pub value_bytes_max: usize,
     pub value_limits: PrefixRules<usize>,
     /// Per-prefix disk usage limits, as percentages from 1 to 100.
@@ -86,7 +89,8 @@ pub struct Config {
     /// Host names that clients may use for this node, in addition to the built-in ones.
     pub http_hosts: Vec<String>,
     pub zone: Option<String>,
-    /// 0 to [`WEIGHT_MAX`](a3_types::limits::WEIGHT_MAX).
+    /// This node's initial share of the slots relative to the other members, from 0 to
+    /// [`WEIGHT_MAX`](a3_types::limits::WEIGHT_MAX).
     pub weight: u32,
     /// Uses the syntax of `tracing_subscriber`'s `EnvFilter`.
     pub log_filter: String,
@@ -96,12 +100,14 @@ pub struct Config {
 }
 
 impl Config {
-    /// Hashes the prefix rules. The order and units in which they were written do not matter.
+    /// Hashes the per-prefix settings, so that they can be compared across members. The hash does
+    /// not depend on the order of the rules or on the units that they use.
     pub fn prefix_rules_hash(&self) -> u64 {
         let ttls = self.default_ttls.0.iter().map(|(prefix, ttl)| (prefix, ttl.map(Ttl::ms)));
         let rules = serde_json::json!([ttls.collect::<Vec<_>>(), self.value_limits.0]);
 
-        // Without watermarks, the hash must match the one that release 0.3.0 computes.
+        // If `PREFIX_DISK_MAX` is not set, leave it out, so that the hash matches the one computed
+        // by release 0.3.0, which lacks that setting.
         let rules = if self.watermarks.0.is_empty() {
             rules
         } else {
@@ -144,7 +150,7 @@ impl SettingReader<'_> {
         let bind = self.ip(&table::BIND_ADDR).unwrap_or(Ipv4Addr::LOCALHOST.into());
         let advertise = self.text(&table::ADVERTISE_ADDR).unwrap_or_else(|| bind.to_string());
 
-        // This setting has no effect except a warning, but an invalid value is still rejected.
+        // Setting `GOSSIP_PORT` only triggers a warning, but we still reject an invalid value.
         self.value(&table::GOSSIP_PORT);
 
         Config {

@@ -42,7 +42,8 @@ pub(super) fn parse(path: &Path, content: &str) -> Result<Vec<FileSetting>, Conf
         }
     }
 
-    // An env file passed by mistake is valid TOML if all of its values are numeric or quoted.
+    // Uppercase names suggest that an env file was passed by mistake. Such a file parses as TOML if
+    // all of its values are numeric or quoted.
     if table.get_ref().keys().any(|key| TABLE.iter().any(|s| s.name == key.get_ref().as_ref())) {
         problems.push(FORMAT_HELP.to_owned());
     }

@@ -6,8 +6,8 @@
 //! text and origin. [`validate`] turns it into a typed [`Config`], or reports every problem. The
 //! lower layers never see [`Config`], because `server` copies its values into their `Options`.
 //!
-//! Caveat: an environment variable that is set but empty counts as not set. Compose files produce
-//! such variables.
+//! Caveat: an empty environment variable is treated as unset, because Docker Compose files often
+//! produce empty variables.
 
 mod fields;
 mod file;

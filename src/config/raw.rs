@@ -44,7 +44,8 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A setting before it is parsed. `text` is `None` only if the value has to be derived.
+/// A setting before it is parsed. `text` is `None` only if the setting was not specified and its
+/// default has to be derived from other settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawSetting {
     pub setting: &'static Setting,

@@ -11,7 +11,8 @@ use tracing_subscriber::EnvFilter;
 use super::raw::{Origin, RawConfig, RawSetting};
 use super::table::{self, Setting, SettingKind};
 
-/// The maximum number of prefix rules per setting, because every write has to check them all.
+/// The maximum number of prefix rules per setting. It is kept low because every write is checked
+/// against all of the rules.
 const RULES_MAX: usize = 64;
 
 /// A setting's parsed value.
@@ -47,15 +48,15 @@ impl SettingReader<'_> {
         let node = ordinal.and_then(|(_, ordinal)| ordinal.parse::<u16>().ok()?.checked_add(1));
         if node.is_none() {
             self.problems.push(format!(
-                "NODE_NUM is hostname, but {name:?} does not end in a number like \"a3-0\": use a \
-                 StatefulSet, or give each node its own number"
+                "NODE_NUM=hostname is set, but the host name {name:?} does not end in a number \
+                 like \"a3-0\": use a StatefulSet, or give each node its own number"
             ));
         }
         Some(node.unwrap_or(1))
     }
 
-    /// Returns the node number. With SEEDS there is no default: two nodes with the default would
-    /// claim the same number.
+    /// Returns the node number. `NODE_NUM` is required if `SEEDS` is set, because otherwise several
+    /// nodes in the cluster could default to the same number.
     pub(super) fn node(&mut self, seeds: &[String]) -> u16 {
         if let Some(number) = self.optional_number(&table::NODE_NUM) {
             return narrow(number);
@@ -242,8 +243,8 @@ fn in_range<T: PartialOrd>(value: Option<T>, min: T, max: T) -> Option<T> {
     value.filter(|v| (min..=max).contains(v))
 }
 
-/// Converts a checked number to the type of its field. The limits in the table fit that type, and
-/// [`parse`] has already rejected numbers outside them.
+/// Converts a validated number to the type of its `Config` field. This cannot overflow, because
+/// [`parse`] has already checked the number against the setting's range, which fits that type.
 pub(super) fn narrow<T: TryFrom<u64> + Default>(number: u64) -> T {
     T::try_from(number).unwrap_or_default()
 }

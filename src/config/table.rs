@@ -17,7 +17,7 @@ pub enum SettingKind {
         min: u64,
         max: u64,
     },
-    /// `true` or `false`; the flag alone means `true`.
+    /// `true` or `false`. Passing the flag without a value means `true`.
     Switch,
     /// One of a fixed set of keywords.
     Choice(&'static [&'static str]),
@@ -124,7 +124,7 @@ pub enum SettingDefault {
     Derived(&'static str),
 }
 
-/// One row of the table.
+/// The definition of one setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
     /// The environment variable. The flag and the key in the file are derived from it.

@@ -223,7 +223,7 @@ fn node_off_loopback_needs_an_address_and_a_ca_or_mesh_insecure() {
     let anywhere = ("BIND_ADDR", "0.0.0.0");
     let insecure = ("MESH_INSECURE", "true");
 
-    assert!(load_error(&environment(&[anywhere, insecure])).contains("is not reachable"));
+    assert!(load_error(&environment(&[anywhere, insecure])).contains("a wildcard address"));
     assert!(
         load_error(&environment(&[anywhere, insecure, ("ADVERTISE_ADDR", "127.0.0.1")]))
             .contains("cannot reach")

@@ -77,7 +77,7 @@ fn check_reachability(config: &Config, problems: &mut Vec<String>) {
     let Config { bind, advertise, .. } = config;
     if advertise.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
         problems.push(format!(
-            "ADVERTISE_ADDR would be {advertise}, which is not reachable: set it to the address at \
+            "ADVERTISE_ADDR is {advertise}, which is a wildcard address: set it to the address at \
              which others reach this node"
         ));
     }
@@ -100,8 +100,8 @@ fn check_reachability(config: &Config, problems: &mut Vec<String>) {
     }
 }
 
-/// Whether a seed is an IP address other than loopback. DNS names are not resolved here, so they
-/// return false.
+/// Whether a seed is a non-loopback IP address. Returns false for a DNS name, because validation
+/// does not resolve names.
 fn is_remote(seed: &str) -> bool {
     seed.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback())
 }
@@ -141,7 +141,7 @@ fn warnings(raw: &RawConfig, config: &Config) -> Vec<String> {
         warnings.push(format!("the mesh on {} {exposure}: {risk}", config.mesh_listen()));
     }
     if config.http_insecure && config.cluster_ca.is_some() && !config.http_bind.is_loopback() {
-        let exposure = "REST needs no access token, because HTTP_INSECURE is true";
+        let exposure = "the REST API requires no access token, because HTTP_INSECURE is true";
         warnings.push(format!("{exposure}: {risk}"));
     }
 
@@ -149,8 +149,8 @@ fn warnings(raw: &RawConfig, config: &Config) -> Vec<String> {
         Duration::from_millis(seal_age_ms(u64::MAX, config.clock_skew_max.as_millis() as u64));
     if config.gc_grace < safe_grace {
         warnings.push(format!(
-            "GC_GRACE is {}, less than {}: a deleted value may reappear after a slow write or with \
-             skewed clocks",
+            "GC_GRACE is {}, less than {} (the safe minimum): a deleted value may reappear after a \
+             slow write or with skewed clocks",
             format_duration(config.gc_grace),
             format_duration(safe_grace)
         ));

@@ -35,7 +35,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// after the preface, so it needs its own timeout.
 const PREFACE_BYTES: usize = 24;
 /// Maximum number of unfinished handshakes per IP address, so that a single host cannot use up all
-/// connections and lock out the members. A member opens fewer than ten.
+/// connections and lock out the members. A legitimate member opens fewer than ten connections.
 const HANDSHAKES_MAX: usize = 128;
 /// Minimum time between two warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,12 +43,12 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// `INADEQUATE_SECURITY` (RFC 9113, sections 6.8 and 7).
 const TLS_REQUIRED: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0c";
 
-/// A connection, with its permit for the connection limit.
+/// An incoming connection, which counts toward the connection limit until it is dropped.
 pub(super) struct AcceptedConnection {
     stream: MeshStream,
     caller: CertifiedInstance,
-    /// How many bytes of the preface are still missing, and the timer that limits the wait for
-    /// them.
+    /// How many bytes of the HTTP/2 preface have yet to arrive, and the timer that closes the
+    /// connection if they are late. `None` once the preface is complete.
     pending_preface: Option<(usize, Pin<Box<Sleep>>)>,
     _permit: OwnedSemaphorePermit,
 }
@@ -58,7 +58,7 @@ pub(super) struct AcceptedConnection {
 pub(super) struct CertifiedInstance(Option<InstanceId>);
 
 impl CertifiedInstance {
-    /// Returns the caller of a request.
+    /// Returns the caller's identity, which tonic stores in the request's extensions.
     pub(super) fn from_extensions(extensions: &Extensions) -> Self {
         extensions.get().copied().unwrap_or_default()
     }
@@ -68,7 +68,7 @@ impl CertifiedInstance {
         if self.0.is_none_or(|instance| instance == header.instance) {
             return Ok(());
         }
-        Err(PeerError::Refused("the sender's certificate names another instance".into()))
+        Err(PeerError::Refused("the sender's instance ID does not match its certificate".into()))
     }
 }
 
@@ -157,7 +157,7 @@ fn accept_sockets(
                         }
                         Err(_) => warnings.warn(&format!(
                             "refused a connection from {peer}: \
-                             {max} connections are open on the mesh port"
+                             the mesh port has reached its limit of {max} connections"
                         )),
                     },
                     Err(error) => {
@@ -190,7 +190,7 @@ async fn negotiate_tls(
 
 /// Sends an HTTP/2 error to tell a plaintext caller that this port requires TLS.
 async fn reject_plaintext(mut stream: TcpStream) {
-    // The caller may be gone already.
+    // Write errors are ignored, because the caller may have disconnected already.
     if stream.write_all(TLS_REQUIRED).await.is_ok() && stream.shutdown().await.is_ok() {
         // Closing a connection with unread bytes resets it, and the caller could miss the reply.
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
@@ -201,7 +201,7 @@ async fn reject_plaintext(mut stream: TcpStream) {
 #[derive(Debug, Default)]
 struct Handshakes(Mutex<BTreeMap<IpAddr, usize>>);
 
-/// A handshake that is counted until it is dropped.
+/// A guard that counts one handshake toward its IP address's limit until it is dropped.
 struct CountedHandshake {
     handshakes: Arc<Handshakes>,
     address: IpAddr,

@@ -4,10 +4,10 @@
 //! Repair, listings and watches each have their own connections too, because repair can transfer a
 //! lot of data and watches use long polls.
 //!
-//! Proposals that cannot be sent on a link's stream may be large, so they also use separate
-//! connections. A proposal is sent once and never retried, whether here or by tonic or hyper. Once
-//! any reply has arrived, even an invalid one, the result never claims that the proposal was not
-//! executed.
+//! Proposals (forwarded conditional writes) that cannot be sent on a stream may be large, so they
+//! also use separate connections. A proposal is sent once and never retried, whether here or by
+//! tonic or hyper. If the reply is invalid, the peer may still have executed the proposal, so the
+//! outcome is reported as unknown.
 
 use std::sync::Arc;
 
@@ -71,8 +71,8 @@ impl UnaryCalls {
         let header = Some(wire::write_header(&handler.header(instance), instance));
         let metrics = &self.shared.metrics;
 
-        /// Makes one call. Repair calls also pass the `Metrics` methods that count the request and
-        /// the reply.
+        /// Makes one unary gRPC call. For repair calls, the two extra arguments name the `Metrics`
+        /// methods that record the sizes of the request and the reply.
         macro_rules! send {
             ($call:ident($message:ident) $(, $sent:ident, $received:ident)?) => {{
                 let mut message: proto::$message = CallMessage::write(request.clone())?;

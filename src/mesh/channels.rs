@@ -26,7 +26,7 @@ pub(super) struct Channels(Mutex<OpenChannels>);
 #[derive(Default)]
 struct OpenChannels {
     by_address: BTreeMap<String, (u64, PooledChannel)>,
-    /// Counts uses, to find the least recently used connection.
+    /// A counter that is incremented on every lookup and serves as the timestamp for LRU eviction.
     uses: u64,
 }
 
@@ -105,7 +105,7 @@ impl PooledChannel {
     /// [`PeerError::Overloaded`] if the connection is at its limit. Nothing was sent.
     pub(super) fn reserve(&self, bytes: usize) -> Result<[SemaphorePermit<'_>; 2], PeerError> {
         let limits = &*self.limits;
-        // No message is longer than 4 GiB.
+        // The count fits in a `u32`, because no message is longer than 4 GiB.
         let bytes = u32::try_from(bytes.min(limits.bytes_max)).unwrap_or(u32::MAX);
         match (limits.calls.try_acquire(), limits.bytes.try_acquire_many(bytes)) {
             (Ok(call), Ok(bytes)) => Ok([call, bytes]),

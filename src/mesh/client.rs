@@ -28,9 +28,9 @@ use super::stream::{forwards, link};
 /// How often deadlines are checked, and therefore how late a timeout may be reported.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The production implementation of [`Peers`]. It and the node refer to each other, so create it
-/// first, pass it to the node, and then call [`MeshPeers::bind`]. The reference to the node is
-/// weak, so dropping the node frees both.
+/// The production implementation of [`Peers`]. The mesh and the node refer to each other, so create
+/// the mesh first, pass it to the node, and then call [`MeshPeers::bind`]. The reference to the
+/// node is weak, so dropping the node frees both.
 pub struct MeshPeers {
     shared: Arc<MeshContext>,
     peers: RwLock<BTreeMap<NodeNum, Arc<Peer>>>,
@@ -198,14 +198,15 @@ impl MeshPeers {
             let (overdue, is_up) = peer.take_overdue(now);
             self.shared.fail(overdue.sent, &PeerError::TimedOut);
 
-            // Callers rely on the error to tell that these requests were never sent.
+            // Do not report `TimedOut` for queued requests: callers need to know that they were
+            // never sent.
             let unsent = if is_up { PeerError::Overloaded } else { PeerError::Unreachable };
             self.shared.fail(overdue.queued, &unsent);
         }
     }
 }
 
-/// Times out requests whose deadline has passed, until the peers are dropped.
+/// Periodically fails requests whose deadline has passed. Exits once `MeshPeers` is dropped.
 async fn sweep(peers: Weak<MeshPeers>) {
     let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -28,8 +28,9 @@ impl MeshContext {
         self.handler.get()?.upgrade()
     }
 
-    /// Validates a reply's header and observes its hybrid logical clock. Rejects a reply that comes
-    /// from another cluster or an unexpected instance, or is addressed to another recipient.
+    /// Validates a reply's header, and updates this node's hybrid logical clock from it. Rejects a
+    /// reply that comes from another cluster or an unexpected instance, or is addressed to another
+    /// recipient.
     pub(super) fn admit(
         &self,
         header: Option<proto::Header>,

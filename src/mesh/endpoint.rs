@@ -35,7 +35,7 @@ pub(super) const STREAMS_MAX: u32 = 1024;
 /// A plaintext or TLS connection between two nodes.
 pub(super) type MeshStream = Either<TcpStream, TlsStream>;
 
-/// Spawns a connection's background tasks on the node, so that they stop when the node does.
+/// Runs a connection's background tasks as part of the node, so that they stop when the node does.
 struct ConnectionExecutor {
     spawn: Arc<dyn Spawn>,
     /// Stops the tasks early. Otherwise, an idle stream would keep its connection open forever.
@@ -127,7 +127,8 @@ async fn connect(uri: Uri, timeout: Duration) -> Result<TcpStream, BoxError> {
 /// megabytes of buffered values. On a slow link, a delayed ping would time out and close the
 /// connection.
 pub(super) fn set_low_latency(stream: &TcpStream) {
-    // These fail only if the connection is already closed, which its reader will notice.
+    // Setting these options fails only if the connection is already closed, in which case the next
+    // read reports the error.
     let _ = stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 * 1024);

@@ -20,33 +20,36 @@ use super::wire::register::is_as_stored;
 /// Per-request overhead in addition to the key and content: IDs, versions, checksum, framing and
 /// local bookkeeping.
 const REQUEST_BYTES: usize = 128;
-/// Size of a reply without its content.
+/// Per-reply overhead, in addition to the content of any records in the reply.
 const REPLY_BYTES: usize = 160;
-/// Size of a register's state without the record's content and the idempotency records.
+/// Size of the state that a Paxos register has accepted, excluding the record's content and the
+/// idempotency records.
 const STATE_BYTES: usize = 128;
 /// Size of one idempotency record.
 const IDEMPOTENCY_RECORD_BYTES: usize = 96;
-/// Size of a trace, excluding its strings.
+/// Size of a request's tracing context, excluding the request ID and the `traceparent` string.
 const TRACE_BYTES: usize = 12;
 /// Size of a proposal without its key, content and entity tags.
 const PROPOSAL_BYTES: usize = 296;
-/// Size of one version in a list.
+/// Size of one version in an `If-Match` or `If-None-Match` condition.
 const VERSION_BYTES: usize = 24;
-/// Size of a comparison, excluding its lists. This leaves ample space for a key.
+/// Size of the fixed part of a repair, scan or watch call, with ample space for one key.
 const COMPARISON_BYTES: usize = 4 * KEY_BYTES_MAX;
-/// Size of one span and its sixteen digests.
+/// Size of one span (a node of the Merkle tree) plus the digests of its sixteen children.
 const SPAN_BYTES: usize = 3 + Span::FANOUT * 8;
-/// Size of one leaf in a list.
+/// Size of one Merkle tree leaf number in a repair request.
 const LEAF_BYTES: usize = 3;
-/// Size of one token in a reply.
+/// Size of one token (the hash of a key) in a repair reply.
 const TOKEN_BYTES: usize = 8;
-/// Maximum size of a reply that lists keys. Each key has a tag and a length.
+/// Maximum size of a reply that lists the keys on which two replicas differ. Each key needs up to 4
+/// extra bytes for its protobuf tag and length.
 const NAMES_BYTES: usize = DIFFERING_KEYS_BYTES_MAX + 4 * DIFFERING_KEYS_MAX;
-/// Size of a scan and its reply. The reply is the larger part.
+/// Maximum combined size of a scan request and its reply.
 pub(super) const SCAN_BYTES: usize = COMPARISON_BYTES + SCAN_BYTES_MAX;
 /// Size of one change in a reply, excluding its key. This covers a version and a timestamp.
 const CHANGE_BYTES: usize = 64;
-/// Approximate size of a topology. It only has to be good enough to limit a batch.
+/// Approximate size of an encoded topology. An estimate is enough, because it is only used for
+/// batching and buffering replies.
 const TOPOLOGY_BYTES: usize = 32 * 1024;
 
 /// The size of one request or reply, in bytes.
@@ -122,8 +125,8 @@ fn trace_size(trace: Option<&Trace>) -> usize {
     trace.map_or(0, |t| TRACE_BYTES + t.request_id().len() + t.traceparent().map_or(0, str::len))
 }
 
-/// Returns the size of a repair call and its reply, in bytes. The reply is the larger part. Returns
-/// 0 for any other call.
+/// Returns the maximum combined size of a repair request and its reply, in bytes. Returns 0 for any
+/// other kind of request.
 pub(super) fn repair_size(request: &PeerRequest) -> usize {
     let extra = match request {
         PeerRequest::GetChunkHash { spans, .. } => spans.len() * SPAN_BYTES,

@@ -6,7 +6,7 @@ use a3_ports::PeerError;
 use a3_ports::metrics::{self, Counter, DIRECTIONS, Histogram};
 use prost::Message;
 
-/// gRPC puts a flag and a length before each message.
+/// The size of the compression flag and length that gRPC puts before each message.
 const PREFIX_BYTES: usize = 5;
 
 metrics::table! {
@@ -26,7 +26,7 @@ metrics::table! {
         direction: DIRECTIONS;
 }
 
-/// Counters for the hot path and for repair messages. Clients and servers both use them.
+/// Metric handles for stream and repair traffic, used by both the mesh client and the server.
 pub(super) struct Metrics {
     messages_sent: Counter,
     messages_received: Counter,

@@ -23,7 +23,7 @@
 //! Invariants:
 //! - Each request gets exactly one result, at most 0.1 s after its deadline. Background work is
 //!   allowed extra time, so that a large transfer can finish on a slow link.
-//! - A connection never outlives the attempt that opened it.
+//! - A link's connection is always closed before the next connection attempt starts.
 //! - [`Unreachable`](a3_ports::PeerError::Unreachable), `Overloaded`, `WrongRecipient` and
 //!   `ForeignCluster` mean that the request was never executed. Other requests without a reply fail
 //!   with `TimedOut` or `Lost`.
@@ -75,8 +75,8 @@ pub const METRIC_TABLES: &[&[Metric]] = &[metrics::METRICS, stream::peer::METRIC
 /// Timeouts and limits for the mesh. The defaults are suitable for production.
 #[derive(Clone)]
 pub struct Options {
-    /// The TCP connect timeout, which also limits how long requests wait for the first link to a
-    /// peer.
+    /// The TCP connect timeout. It also limits how long requests stay queued while the first
+    /// connection to a peer is being established.
     pub connect_timeout: Duration,
     /// The initial reconnect delay. It doubles with each failure and is jittered.
     pub reconnect_min: Duration,
@@ -86,12 +86,12 @@ pub struct Options {
     pub keep_alive_interval: Duration,
     /// How long a ping may stay unanswered before the connection is closed.
     pub keep_alive_timeout: Duration,
-    /// The timeout of a request without a deadline.
+    /// The timeout for requests that do not have their own deadline.
     pub request_timeout: Duration,
-    /// Maximum bytes of requests that are queued for or sent to one peer. Small and large requests
-    /// are counted separately. A single request always fits. Further requests fail with
-    /// `Overloaded`. This is also the maximum size of queued replies to a peer: above it, the
-    /// peer's streams are not read.
+    /// Maximum total size of the requests to one peer that are queued or awaiting a reply. Small
+    /// and large requests are counted separately. Requests beyond the limit fail with `Overloaded`,
+    /// but a lone request is accepted whatever its size. The same limit applies to the replies
+    /// queued for a peer: once it is reached, this node stops reading that peer's requests.
     pub bytes_in_flight_max: usize,
     /// Memory budget for reassembling huge values. It applies to requests and replies separately.
     pub arriving_bytes_max: usize,
@@ -111,11 +111,11 @@ pub struct Options {
     pub connections_max: usize,
     /// The timeout for a new connection's TLS handshake, and for the exchange of greetings.
     pub greeting_timeout: Duration,
-    /// HTTP/2's flow-control window for one stream, in bytes. It must fit several messages;
-    /// otherwise the sender waits for the window instead of the network.
+    /// The HTTP/2 flow-control window for one stream, in bytes. It must be large enough for several
+    /// messages, or flow control would keep the sender from using the full bandwidth.
     pub stream_window_bytes: u32,
-    /// HTTP/2's flow-control window for one connection, in bytes. It fits several streams, so that
-    /// a stalled stream does not block the others.
+    /// The HTTP/2 flow-control window for one connection, in bytes. It is several times the stream
+    /// window, so that a stalled stream does not block the others.
     pub connection_window_bytes: u32,
     /// How long the server waits for unfinished requests during shutdown.
     pub drain_timeout: Duration,

@@ -1,8 +1,9 @@
 //! Splits huge values into pieces, which are sent ahead of the message that they belong to.
 //!
-//! tonic copies each message into a per-stream buffer that never shrinks, so sending a value whole
-//! would tie up four times its size for each peer. Pieces also tell the receiver the length up
-//! front, which lets it wait for memory. Peers that run an older release are sent whole messages.
+//! tonic copies each message into a per-stream buffer that never shrinks, so sending a huge value
+//! in one message would permanently tie up several times its size for each peer. The first piece
+//! also tells the receiver the value's total length, so the receiver can wait until it has enough
+//! memory. Peers that run an older release are sent whole messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,12 @@ use crate::mesh::wire::proto::{self, Piece, reply, request};
 /// The metadata key with which each side of a stream advertises that it supports pieces.
 pub(super) const PIECES_HEADER: &str = "a3-pieces";
 const PIECE_BYTES: usize = 256 * 1024;
-/// A peer that sends no piece for this long loses its permit, so that it cannot block other peers.
+/// If a peer stalls in the middle of a value for this long, its share of the memory budget is
+/// released, so that it cannot block other peers.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of huge values per message. Normally there is only one, but a promise may carry
-/// two. If they are equal, as they usually are, the second is sent as a single empty piece.
+/// Maximum number of huge values per message. Normally there is only one, but a Paxos promise may
+/// carry both an accepted and a stored value. If the two are equal, an empty piece is sent in place
+/// of the second.
 const VALUES_MAX: usize = 2;
 
 /// A stream message whose values can be split into pieces.
@@ -132,7 +135,8 @@ impl Reassembler {
         let mut permit: Option<SemaphorePermit<'_>> = None;
 
         loop {
-            // If the sender stalls, release its permit but keep waiting.
+            // If the sender stalls, release its share of the memory budget, but keep waiting for
+            // the next piece.
             let mut next = None;
             if permit.is_some() {
                 next = timeout(STALL_TIMEOUT, incoming.next()).await.ok();

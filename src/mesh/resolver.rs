@@ -147,7 +147,7 @@ impl CacheEntry {
         if self.last_problem.is_none()
             && let Some(trouble) = &trouble
         {
-            tracing::warn!(name, trouble, "a DNS look-up failed or was slow");
+            tracing::warn!(name, trouble, "a DNS lookup failed or was slow");
         }
         self.last_problem = trouble;
         self.is_running = false;

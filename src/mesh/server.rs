@@ -90,7 +90,7 @@ struct MeshService {
 }
 
 impl MeshService {
-    /// Registers a stream with its link, according to its metadata.
+    /// Registers a new stream under the link and lane given in its gRPC metadata.
     fn register_stream(&self, metadata: &MetadataMap) -> StreamGuard {
         let text = |key: &str| metadata.get(key).and_then(|v| v.to_str().ok());
         let lane = if text(LANE_HEADER) == Some(lane_name(Lane::Large)) {
@@ -101,7 +101,7 @@ impl MeshService {
         self.links.join(text(LINK_HEADER), lane, self.bounds)
     }
 
-    /// Serves the requests of a stream.
+    /// Starts handling the requests on an incoming stream, and returns the stream of replies.
     fn serve_stream(&self, request: Request<Streaming<proto::Requests>>) -> Response<ReplyStream> {
         let reads_pieces = request.metadata().contains_key(PIECES_HEADER);
         let proposals_max =
@@ -128,7 +128,8 @@ impl MeshService {
         response
     }
 
-    /// Admits and handles a request. Returns the reply's header and body.
+    /// Verifies the sender of a unary request, then passes the request to the handler. Returns the
+    /// reply's header and body.
     async fn handle<M: CallMessage<Value = PeerReply>>(
         &self,
         caller: CertifiedInstance,

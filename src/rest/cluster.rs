@@ -130,8 +130,8 @@ struct HealthBody {
     /// acknowledged. Watches and backups fail unless this is 0.
     #[serde(default)]
     slots_uncovered: usize,
-    /// The command to run if the members that are down have lost their disks: `leave` (or
-    /// `replace`), `replace` or `recover`.
+    /// The `a3` command to run if the members that are down have lost their disks: `leave`,
+    /// `replace` or `recover`. If it is `leave`, you can also use `replace`.
     #[serde(default, skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     if_lost: Option<String>,
     /// The members that are reachable but degraded.
@@ -195,7 +195,7 @@ struct SlotBody {
     before: Option<Vec<NodeName>>,
 }
 
-/// A member's share of all copies.
+/// A member's share of the data stored in the cluster.
 #[schema(as = Share)]
 struct ShareBody {
     node: NodeName,
@@ -203,7 +203,7 @@ struct ShareBody {
     weight: u32,
     /// The number of slots (out of 256) for which the member is a home replica.
     slots: usize,
-    /// The share of all copies, between 0 and 1.
+    /// The fraction of all slot replicas that the member holds, between 0 and 1.
     share: f64,
     /// The number of slots that the member would hold based on its weight alone.
     slots_by_weight: usize,
@@ -335,7 +335,7 @@ struct EventBody {
     /// `membership`, `topology`, `repair`, `hints` or `damage`.
     #[schema(example = "membership")]
     kind: String,
-    /// A description of the event, worded to follow the name in `node`.
+    /// A description of the event. It forms a sentence when appended to `node`, as in `n2 is down`.
     #[schema(example = "is down")]
     text: String,
 }

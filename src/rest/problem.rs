@@ -3,7 +3,8 @@
 use super::NodeName;
 use super::states::WriteOutcome;
 
-/// The header that is equivalent to `/readyz?majority`. Nodes that predate the check ignore it.
+/// Sending this header to `/readyz` is equivalent to adding `?majority`, except that older nodes
+/// that lack the majority check simply ignore the header.
 pub const A3_MAJORITY: &str = "a3-majority";
 
 documents! {
@@ -60,7 +61,7 @@ struct ProblemBody {
     /// For a listing, the slots without a quorum.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unreachable_slots: Vec<String>,
-    /// The line counts at the point where an import failed.
+    /// For a failed import, the results for the lines that were processed before the failure.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     import: Option<ImportBody>,
 }
@@ -112,8 +113,8 @@ struct ImportBody {
     /// The number of lines that were superseded by a newer version, a deletion or a purged
     /// tombstone.
     older: u64,
-    /// The number of lines whose value has already expired. For those with a version, a tombstone
-    /// was written instead.
+    /// The number of lines whose value has already expired. If such a line includes a version, a
+    /// tombstone is written in place of the value.
     expired: u64,
     /// The number of lines that were invalid or could not be written. See `problems` for the
     /// reasons.
@@ -121,7 +122,8 @@ struct ImportBody {
     /// How many of the `stored` lines were assigned a new version and overwrote an existing value.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     replaced: Option<u64>,
-    /// The keys of the `older` lines whose value is not in the cluster. Absent if `older` is 0.
+    /// The keys that were not imported because their lines were counted as `older`, and whose
+    /// imported value is therefore missing from the cluster. Absent if `older` is 0.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     left_out: Option<LeftOutKeys>,
     /// Whether the file is complete. False if an export lacks its `end` line or contains an `error`
@@ -151,10 +153,11 @@ struct ImportBody {
 struct LeftOutKeys {
     /// Keys that have a newer value.
     changed: SomeKeys,
-    /// Keys that were deleted later, or whose newer value has expired.
+    /// Keys that were deleted after the imported version was written, or whose newer value has
+    /// expired.
     deleted: SomeKeys,
-    /// Keys that may have been deleted later. There is no way to tell, because the tombstones from
-    /// that time have been purged.
+    /// Keys that may have been deleted after the imported version was written. There is no way to
+    /// tell, because the tombstones from that time have been purged.
     purged: SomeKeys,
 }
 

@@ -100,8 +100,8 @@ struct ExportEndBody {
     damaged: u64,
     /// False if a quorum relied on a fallback, in which case the export may be missing writes.
     strict: bool,
-    /// Whether the responding replicas are still guaranteed to hold every strict write. Present
-    /// only if `strict` is false.
+    /// Whether the export is nevertheless guaranteed to include every write that a majority of the
+    /// home replicas acknowledged. Present only if `strict` is false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     covered: Option<bool>,
@@ -155,7 +155,8 @@ pub struct RecordBody<'a> {
 }
 
 impl<'a> RecordBody<'a> {
-    /// Describes a record, but not its copies. Returns `None` for a tombstone.
+    /// Builds the document for a record, leaving `replicas` and `copies` empty. Returns `None` for
+    /// a tombstone.
     pub fn without_copies(key: &'a Key, record: &'a Record) -> Option<Self> {
         let Content::Value { bytes, content_type, .. } = &record.content else { return None };
         let text = a3_types::text::json_text(bytes);
@@ -190,8 +191,8 @@ pub struct PageBody<'a> {
     pub next: Option<String>,
     /// False if a quorum relied on a fallback, in which case the page may be missing writes.
     pub strict: bool,
-    /// Whether the responding replicas are still guaranteed to hold every strict write. Present
-    /// only if `strict` is false.
+    /// Whether the page is nevertheless guaranteed to reflect every write that a majority of the
+    /// home replicas acknowledged. Present only if `strict` is false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub covered: Option<bool>,

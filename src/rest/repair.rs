@@ -113,7 +113,7 @@ struct OperationBody {
     started_ms: u64,
     /// When the operation finished, in milliseconds since 1970. Null while it is running.
     ended_ms: Option<u64>,
-    /// Whether the operation only counts differences.
+    /// Whether the operation only counts differences, without repairing them.
     dry_run: bool,
     /// The number of Merkle tree leaves compared so far.
     done: u64,
@@ -126,8 +126,9 @@ struct OperationBody {
     sent: u64,
     /// The number of records received from peers.
     received: u64,
-    /// The size of the transferred records and comparison lists, in bytes. In a dry run, record
-    /// sizes are estimated from the mean record size of this node.
+    /// The number of bytes transferred, including both the records and the version lists that the
+    /// replicas compare. In a dry run, record sizes are estimated from this node's mean record
+    /// size.
     bytes: u64,
     /// The average number of Merkle tree leaves compared per second.
     per_second: f64,

@@ -88,8 +88,8 @@ struct ChangeBody {
     /// The estimated remaining time in milliseconds. Null if it is unknown or if nothing is left to
     /// fetch.
     eta_ms: Option<u64>,
-    /// The members that have data to fetch. Empty if the change has just started or finished,
-    /// because progress has not been collected.
+    /// The progress of each member that has data to fetch. Empty if the change has only just
+    /// started or finished, in which case the members were not asked for their progress.
     members: Vec<ChangeMemberBody>,
     /// The members that did not report their progress. See each member's `error` field for the
     /// reason.
@@ -151,8 +151,8 @@ struct RecoverySlotsBody {
     safe: usize,
     /// Slots with so few copies left that acknowledged writes may be missing.
     at_risk: usize,
-    /// Slots without a complete copy. Their keys are lost, except those that another member has
-    /// already transferred.
+    /// Slots without a complete copy. Their keys are lost, except for any that a surviving member
+    /// had already fetched.
     lost: usize,
 }
 

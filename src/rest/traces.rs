@@ -44,8 +44,8 @@ struct TraceBody {
 /// One step of a request.
 #[schema(as = TraceStep)]
 struct TraceStepBody {
-    /// Microseconds since the start of the request. Steps on a remote proposer are timed from when
-    /// the coordinator forwarded the request.
+    /// Microseconds since the start of the request. If a conditional write was forwarded to another
+    /// node, that node's steps are timed as if it had received the request instantly.
     at_us: u64,
     /// The node that recorded the step: the coordinator, or the proposer of a conditional write.
     node: NodeName,
@@ -60,7 +60,8 @@ struct TraceStepBody {
     /// A short human-readable label, which may change between releases.
     #[schema(example = "on disk")]
     label: String,
-    /// A human-readable reason or count. May be empty.
+    /// Human-readable details, such as why the step failed or how many replies have arrived. May be
+    /// empty.
     #[schema(example = "2 of 2: enough")]
     detail: String,
 }

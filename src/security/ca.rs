@@ -31,7 +31,8 @@ const ID_BYTES: usize = 4;
 /// A CA's common name is this prefix followed by its ID.
 const COMMON_NAME_PREFIX: &str = "a3 cluster CA";
 
-/// All clients support this algorithm, and it signs ten times faster than `rcgen`'s default.
+/// The algorithm for new keys. All clients support it, and it signs ten times faster than `rcgen`'s
+/// default.
 const KEY_ALGORITHM: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
 /// The PEM label of an RFC 5915 key.
 const BARE_KEY_LABEL: &str = "EC PRIVATE KEY";
@@ -73,10 +74,11 @@ impl CaError {
 /// A certificate's validity period.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Validity {
-    /// Member certificates never expire. They die with their process, and clocks may be wrong.
+    /// Never expires. Used between members, so that a wrong clock cannot break the mesh. This is
+    /// safe because the private key exists only in the memory of one process.
     Always,
-    /// Clients check the dates, and some reject certificates that are valid for years. The period
-    /// starts a day early in case a client's clock is behind.
+    /// Valid for 90 days, because some clients reject certificates that are valid for years. The
+    /// period starts a day early in case a client's clock is behind.
     ForClients { now_ms: u64 },
 }
 
@@ -201,7 +203,8 @@ impl ClusterCa {
         // Python 3.13 and later require this extension.
         parameters.use_authority_key_identifier_extension = true;
         if let Validity::ForClients { .. } = validity {
-            // Apple platforms require this. Members omit it, as they act as both client and server.
+            // Apple platforms require this extension. Mesh certificates omit it, because a member
+            // acts as both client and server.
             parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         }
         validity.apply(&mut parameters);

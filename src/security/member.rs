@@ -19,7 +19,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::ca::Validity;
 use super::{CaError, ClusterCa, TlsStream, node_provider};
 
-/// The name that all members share. `.localhost` is reserved, so it is never public (RFC 6761).
+/// The DNS name in every member's certificate. `.localhost` is reserved (RFC 6761), so it cannot
+/// collide with a public name.
 const SHARED_NAME: &str = "mesh.localhost";
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE_RECORD_TYPE: u8 = 22;
@@ -63,7 +64,7 @@ impl MemberTls {
     /// becomes useless when the process exits.
     ///
     /// # Errors
-    /// The CA cannot sign.
+    /// If the certificate cannot be issued because the CA is damaged.
     pub fn new(ca: &ClusterCa, instance: InstanceId, allows_plain: bool) -> Result<Self, CaError> {
         let names = vec![SHARED_NAME.to_owned(), instance_dns_name(instance)];
         let (certificate, key) = ca.issue(names, Validity::Always)?;

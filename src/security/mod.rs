@@ -69,10 +69,11 @@ pub fn client_config_from_pem(file: &Path) -> io::Result<ClientConfig> {
 /// Returns the CLI's crypto provider. It includes P-384, which a proxy may require.
 #[expect(
     deprecated,
-    reason = "ring has no post-quantum key exchange; the alternative takes a minute more to build"
+    reason = "ring lacks post-quantum key exchange, but replacing it adds a minute to the build"
 )]
 pub fn provider() -> CryptoProvider {
-    // A client proposes the first entry of each list, and the defaults put slower ones first.
+    // List the fastest algorithms first, because a client prefers the first entry of each list. The
+    // default order starts with slower ones.
     let kx_groups = vec![X25519, SECP256R1, SECP384R1];
     let cipher_suites =
         vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];

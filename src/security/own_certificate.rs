@@ -179,8 +179,8 @@ fn read_file(setting: &'static str, path: &Path) -> Result<Vec<u8>, CertificateE
     read().map_err(|error| CertificateError::Unreadable { setting, path: path.to_owned(), error })
 }
 
-/// Whether a certificate covers any DNS name or IP address. `webpki` only lists both kinds in its
-/// name mismatch error, so we provoke one.
+/// Whether a certificate covers any DNS name or IP address. `webpki` exposes the full list only in
+/// its name mismatch error, so we trigger that error by verifying a dummy address.
 fn has_names(certificate: &EndEntityCert<'_>) -> bool {
     let address = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
     let error = certificate.verify_is_valid_for_subject_name(&address);

@@ -11,7 +11,8 @@ use ring::hmac;
 /// `{"alg":"HS256","typ":"JWT"}` in base64. Any other header is rejected, so that a token cannot
 /// choose its own verification algorithm.
 const HEADER: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9";
-/// Separates the token keys from all other uses of the CA's key.
+/// The label used to derive the token signing key, which keeps that key independent of any other
+/// use of the CA's private key.
 const DERIVATION_LABEL: &[u8] = b"a3.store access tokens";
 
 /// Signs and checks access tokens.

@@ -1,5 +1,5 @@
-//! Wraps the ports of a node that `a3 dev` started, to inject faults and to record timelines. Any
-//! other node uses the real ports directly.
+//! Wraps the clock, network and store of a node that `a3 dev` started, in order to inject faults
+//! and record timelines. Other nodes run without these wrappers.
 
 use std::sync::Arc;
 

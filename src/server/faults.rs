@@ -5,7 +5,7 @@
 //! has such a wrapper, so both directions of a link are covered.
 //!
 //! Invariants:
-//! - A node that was not started by `a3 dev` uses the real ports directly.
+//! - A node that was not started by `a3 dev` uses the real network and clock directly.
 //! - Each request gets exactly one result. A lost message causes a timeout at the deadline.
 //! - `Unreachable` still means that nothing was sent.
 
@@ -60,14 +60,14 @@ impl InjectedFaults {
         }
     }
 
-    /// Replaces all faults, and the mesh addresses of the nodes.
+    /// Replaces the active faults and the map from mesh addresses to nodes.
     pub fn set(&self, faults: &FaultSet, addresses: BTreeMap<String, NodeNum>) {
         *self.addresses.write() = addresses;
         self.network.write().set_faults(faults, self.started_at.elapsed());
         self.clock_offset_ms.store(faults.clock_ms(self.me), Ordering::Relaxed);
 
-        // Only pass on changes. A node that is shutting down clears its own disk fault, and we must
-        // not inject it again.
+        // Update the store only if the disk fault has changed. A node that is shutting down clears
+        // its own disk fault, and we must not inject it again.
         let mut disk = self.disk.lock();
         let fault = faults.disk(self.me);
         if disk.fault != fault {
@@ -93,7 +93,8 @@ impl InjectedFaults {
         self.network.read().is_disconnected(self.me, peer, self.started_at.elapsed())
     }
 
-    /// Waits until a message to or from a peer arrives. Never returns if it is lost.
+    /// Simulates the network delay of a message to or from `peer`. Never returns if an injected
+    /// fault drops the message.
     async fn wait_for_delivery(&self, peer: NodeNum) {
         if let MessageFate::Late(delay) = self.fate(peer) {
             if !delay.is_zero() {
@@ -168,7 +169,8 @@ impl Peers for FaultyPeers {
                 let MessageFate::Late(delay) = fate else { return };
                 sleep(delay).await;
                 if pending.faults.fate(to) != MessageFate::Lost {
-                    // A delayed request is still delivered if its sender has stopped waiting.
+                    // Extend the deadline, so that a delayed request is delivered even if its
+                    // sender has stopped waiting.
                     let call = ReplicaCall { deadline: Some(deadline + delay), ..call };
                     real.send(to, call, ReplyTo::new(pending.clone(), 0));
                 }

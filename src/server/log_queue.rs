@@ -1,7 +1,7 @@
 //! Writes the log from a dedicated thread, so that the node keeps running if nobody reads stderr.
 //!
-//! `tracing-appender` has such a queue, but prints to stdout when its last flush times out. That is
-//! often the same blocked pipe, in which case the process would never exit.
+//! `tracing-appender` does the same, but prints to stdout when its final flush times out. If stdout
+//! and stderr are the same blocked pipe, that would keep the process from ever exiting.
 
 use std::io::{self, Write};
 use std::sync::Arc;

@@ -17,10 +17,12 @@ const DEFAULT_BUDGET_BYTES: u64 = 2 << 30;
 /// speed.
 const LOW_MEMORY_VARIABLES: [(&str, &str); 2] =
     [("MIMALLOC_PURGE_DELAY", "0"), ("MALLOC_MMAP_THRESHOLD_", "2097152")];
-/// A node can afford the allocators' defaults if it has this many times the memory it needs.
+/// The allocators keep their faster default settings if the memory budget is at least this many
+/// times what the node needs to handle its largest value.
 const HEADROOM_FACTOR: u64 = 4;
 
-/// Returns the allocator variables that still need to be set for the node to fit its budget.
+/// Returns the environment variables that still need to be set to keep the allocators within the
+/// node's memory budget.
 pub(crate) fn missing_allocator_variables(config: &Config) -> Vec<(&'static str, &'static str)> {
     let required = (MEMORY_PER_VALUE * largest_value(config)) as u64;
     if memory_budget(config) >= HEADROOM_FACTOR * required {
@@ -62,8 +64,8 @@ pub(super) fn memory_plan(config: &Config) -> MemoryPlan {
     plan
 }
 
-/// Returns the plan and the number of bytes that the settings require. A cache that is larger than
-/// the default leaves less for everything else.
+/// Divides `memory` among the node's components, and also returns the minimum budget that the
+/// settings require. If the cache is larger than its default, the other components get less.
 fn divide_budget(config: &Config, memory: u64) -> (MemoryPlan, u64) {
     let to_usize = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
     let default_cache = MemoryPlan::from_budget(to_usize(memory)).cache_bytes as u64;

@@ -8,7 +8,8 @@
 //! 4. Bootstrap the cluster, join it, or reconnect to it.
 //!
 //! Shutdown:
-//! 1. The node stops reporting itself as ready. After `DRAIN_TIME`, it tells its peers (up to 1 s).
+//! 1. The node stops reporting itself as ready. After `DRAIN_TIME`, it tells its peers that it is
+//!    stopping (up to 1 s).
 //! 2. The REST API finishes its requests and closes its connections (up to 5.6 s). Then the mesh
 //!    does the same (up to 2 s).
 //! 3. Background tasks are canceled. The store finishes its writes, saves its Merkle tree and
@@ -258,7 +259,8 @@ struct StopRequests {
 }
 
 impl StopRequests {
-    /// Listens for signals in a separate task, which keeps running while the store blocks startup.
+    /// Listens for signals in a separate task, so that they are handled even while startup is
+    /// blocked on opening the store.
     fn listen() -> Result<Self, ServeError> {
         let signals = StopSignals::install()
             .map_err(|e| ServeError::Install(format!("a signal handler: {e}")))?;
@@ -268,7 +270,8 @@ impl StopRequests {
         Ok(requests)
     }
 
-    /// Goes one step further with each signal: graceful shutdown, forced shutdown, immediate exit.
+    /// Escalates with each signal: the first starts a graceful shutdown, the second forces the
+    /// shutdown, and the third exits the process immediately.
     async fn escalate(self, mut signals: StopSignals) {
         signals.next().await;
         self.graceful.cancel();
@@ -292,7 +295,8 @@ impl StopRequests {
 
 fn notify_manager_of_shutdown(config: &Config, outcome: &Result<ShutdownReason, ServeError>) {
     notify_manager(match outcome {
-        // No `STOPPING=1` here: a service manager would kill the process that replaces this one.
+        // Do not send `STOPPING=1` before a restart, or the service manager would kill the
+        // restarted node.
         Ok(ShutdownReason::Restart) => {
             "STATUS=restarting to fetch the lost data from the other members"
         }

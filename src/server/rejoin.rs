@@ -1,9 +1,9 @@
 //! Implements `REJOIN`, for nodes that run under an orchestrator.
 //!
 //! An orchestrator restarts any process that exits, and keeps its data directory for a later
-//! scale-up. A node that has just left its cluster therefore idles until it is stopped. If it is
-//! started again, it must be needed, so it joins as a new node. The same goes for a node that was
-//! removed while it was down.
+//! scale-up. A node that has just left its cluster therefore idles until it is stopped. If the
+//! orchestrator starts it again later, we assume that the cluster is being scaled up, and the node
+//! joins as a new member. So does a node that was removed while it was down.
 
 use a3_node::Node;
 use tokio_util::sync::CancellationToken;
@@ -49,7 +49,7 @@ async fn idle(config: &Config, stop: &CancellationToken) -> Result<ShutdownReaso
 fn restart_as_new_node(config: &Config) -> Result<ShutdownReason, ServeError> {
     let old_database = a3_storage::forget_cluster(&config.data_dir, &SystemEntropy::default())?;
     tracing::warn!(
-        "{} had left its cluster and is joining as a new node. If it was removed while it was \
+        "{} is no longer a member, so it is joining as a new node. If it was removed while it was \
          down, its old database may hold the only copies of some keys. To read them: a3 export \
          --backup {}",
         config.node,

@@ -86,8 +86,9 @@ fn load_ca(path: &Path) -> Result<ClusterCa, CaError> {
     Ok(ca)
 }
 
-/// Logs an error if the CA was replaced outright. In a proper rotation, each step shares a CA with
-/// the previous one. The node starts anyway, because the old file may have been lost.
+/// Logs an error if the CA file contains none of the CAs that this node used before, which never
+/// happens in a correct rotation. The node starts anyway, because the operator may have lost the
+/// old file and replaced it on purpose.
 async fn check_ca_rotation(ids: Vec<String>, data_dir: PathBuf, node: Arc<Node>) {
     let path = data_dir.join(CA_IDS_FILE);
     let current_ids = ids.join(" ");

@@ -87,13 +87,13 @@ async fn convergence(State(api): Api, uri: Uri) -> Result<Json<ConvergenceBody>,
     tag = "cluster",
     request_body(
         content = RepairBody,
-        description = "The options of the repair. Without a body, everything is repaired."
+        description = "Repair options. If the body is omitted, all chunks are repaired."
     ),
     responses((
         status = 202,
         description = "The repair has started.",
         body = OperationBody,
-        headers(("Location" = String, description = "The path of the operation."))
+        headers(("Location" = String, description = "The path that reports the repair's progress."))
     )),
 )]
 async fn repair(
@@ -227,7 +227,7 @@ fn copy_status(agreement: Agreement) -> CopyStatus {
     }
 }
 
-/// Combines several statuses into the worst of them.
+/// Returns the worst of several statuses: `Differs`, then `Unknown`, then `Equal`.
 fn overall_status(parts: impl Iterator<Item = CopyStatus> + Clone) -> CopyStatus {
     let contains = |expected: CopyStatus| parts.clone().any(|status| status == expected);
     if contains(CopyStatus::Differs) {

@@ -99,7 +99,8 @@ async fn events(
     Ok((vary, event_stream(events)).into_response())
 }
 
-/// Identifies this run of the node, because event numbers start over at 1 after each restart.
+/// Returns an ID that changes whenever the node restarts. Event IDs include it, because event
+/// numbers start over at 1 after each restart.
 fn run_id(identity: &Identity) -> String {
     format!("{:08x}-{}", identity.instance.0.as_fields().0, identity.generation)
 }
@@ -110,7 +111,8 @@ fn event_number(id: &str, run_id: &str) -> Option<u64> {
     if run == run_id { number.parse().ok() } else { None }
 }
 
-/// A snapshot, plus the state of `a3 dev` if it started this node. `dev` is not part of the API.
+/// A cluster snapshot. If `a3 dev` started this node, the `dev` field adds the state of the
+/// development cluster. That field is not part of the public API.
 #[derive(Serialize)]
 struct LiveSnapshot {
     #[serde(flatten)]
@@ -156,7 +158,7 @@ fn live_events(
 }
 
 impl LiveStream {
-    /// Returns a snapshot and the new events.
+    /// Returns a fresh cluster snapshot, followed by any events that have not been sent yet.
     async fn next_events(&mut self) -> Vec<Result<Event, axum::Error>> {
         self.node.refresh_members();
 

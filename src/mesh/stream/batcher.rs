@@ -22,7 +22,7 @@ impl<T> Default for Batcher<T> {
 }
 
 impl<T> Batcher<T> {
-    /// Queues an item that adds up to `bytes` to a message.
+    /// Queues an item whose encoded size is at most `bytes`.
     pub(super) fn push(&mut self, bytes: usize, item: T) {
         self.bytes += bytes;
         self.queue.push_back((bytes, item));
@@ -37,8 +37,8 @@ impl<T> Batcher<T> {
         self.bytes
     }
 
-    /// Takes the next message: as many items as fit into [`MESH_MESSAGE_BYTES_MAX`], or a single
-    /// larger one. Empty if nothing is queued.
+    /// Dequeues the items for the next message: as many as fit into [`MESH_MESSAGE_BYTES_MAX`], or
+    /// a single item that exceeds that limit. Yields nothing if the queue is empty.
     pub(super) fn drain_batch(&mut self) -> Drain<'_, (usize, T)> {
         let mut items = 0;
         let mut bytes = 0;

@@ -1,8 +1,9 @@
-//! Tracks the proposals that this node forwards to one peer over the small lane.
+//! Tracks the proposals (conditional writes) that this node forwards to one peer over the stream
+//! for small messages.
 //!
 //! Invariants:
 //! - A proposal is sent at most once, and is never carried over to a new link.
-//! - Proposals have their own limits, so they take no capacity from requests to the replica.
+//! - Proposals have their own limits, so they cannot crowd out ordinary replica reads and writes.
 //! - If the caller stops waiting, the proposal is removed from the queue. If it has already been
 //!   sent, the peer is told to abandon it.
 
@@ -24,7 +25,8 @@ const FORWARD_BYTES_MAX: usize = 16 * 1024;
 
 pub(super) type ProposerResult = Result<PeerReply, PeerError>;
 
-/// Returns the size of a request if it is a small proposal whose reply is small, too.
+/// Returns the request's size if it can be sent on a stream, or `None` if it needs a unary call.
+/// Only small proposals that expect a small reply are sent on a stream.
 pub(in crate::mesh) fn size_on_stream(request: &PeerRequest) -> Option<usize> {
     let PeerRequest::Propose { proposal, trace, wants_steps: false, followers, .. } = request
     else {

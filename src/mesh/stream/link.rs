@@ -77,8 +77,9 @@ fn log_failure(peer: &Peer, attempt: &Attempt, was_up: bool, failures: u32, erro
     }
 }
 
-/// Returns a random wait between half and all of `min * 2^failures`, at most `max`. The jitter
-/// keeps peers that lost the same node from reconnecting all at once.
+/// Returns the delay before the next connection attempt: `min * 2^failures`, capped at `max`, and
+/// then randomly reduced by up to half. The jitter keeps a node's peers from all reconnecting to it
+/// at the same time.
 fn backoff(failures: u32, min: Duration, max: Duration, entropy: &dyn Entropy) -> Duration {
     let full = min.saturating_mul(2u32.saturating_pow(failures)).min(max);
     let half_us = u64::try_from(full.as_micros() / 2).unwrap_or(u64::MAX);
@@ -112,7 +113,7 @@ async fn run(peer: &Arc<Peer>, shared: &Arc<MeshContext>, attempt: &Attempt) -> 
 /// An item from a stream of replies. `None` if the peer ended the stream normally.
 type Incoming = Result<Option<proto::Replies>, Status>;
 
-/// Connects and exchanges greetings on both streams. Sends nothing else.
+/// Connects to the peer and exchanges greetings on both streams. No requests are sent yet.
 async fn open(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
@@ -133,7 +134,8 @@ async fn open(
     Ok(stream::select_all(lanes.unwrap_or(Err(PeerError::Unreachable))?))
 }
 
-/// Opens one stream of a link, and returns its replies after the greeting.
+/// Opens one of a link's two streams, waits for the peer's greeting, and returns the replies that
+/// follow.
 async fn open_stream(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
@@ -246,7 +248,8 @@ fn complete_requests(
 ) {
     peer.match_requests(matched);
 
-    // The peer created the header after it received the last of these requests.
+    // Sample the peer's clock. The peer read it after receiving all of these requests, so the most
+    // recent request gives the tightest bound on when that happened.
     let requests = matched.iter().filter_map(|reply| reply.request.as_ref());
     let sent_at = requests.map(|request| request.queued_at).max();
     if let Some(sent_at) = sent_at

@@ -12,7 +12,7 @@ use super::reply_queues::{Bounds, ReplyQueues};
 /// Maximum length of a link's name, in bytes. Nodes use UUIDs.
 const NAME_BYTES_MAX: usize = 64;
 
-/// The links with an open stream, by name.
+/// The incoming links that have at least one open stream, keyed by the name that the peer chose.
 #[derive(Debug, Default)]
 pub(in crate::mesh) struct LinkRegistry(Mutex<BTreeMap<String, Weak<ReplyQueues>>>);
 
@@ -25,8 +25,9 @@ pub(in crate::mesh) struct StreamGuard {
 }
 
 impl LinkRegistry {
-    /// Registers a stream with the link of this name. A stream without a name gets reply queues of
-    /// its own. So does a stream whose lane is already in use.
+    /// Registers a stream with the link called `name`, so that it shares that link's reply queues.
+    /// The stream gets separate queues if `name` is missing, or if the link already has a stream
+    /// for `lane`.
     pub(in crate::mesh) fn join(
         self: &Arc<Self>,
         name: Option<&str>,

@@ -1,4 +1,4 @@
-//! The hot path: requests and replies in batches.
+//! The mesh's hot path, which sends batches of requests and replies over long-lived gRPC streams.
 
 pub(super) mod batcher;
 pub(super) mod forwards;

@@ -46,7 +46,7 @@ pub(super) struct Attempt {
 enum ConnectionState {
     /// The first attempt to reach the current address is in progress. Requests are queued.
     Connecting,
-    /// Both sides have exchanged greetings. Requests are sent.
+    /// Both sides have exchanged greetings, so requests can be sent.
     Up,
     /// The last attempt or link failed. New requests fail immediately with the same error.
     Down(PeerError),
@@ -56,7 +56,8 @@ enum ConnectionState {
 struct PeerState {
     pending: PendingRequests,
     forwards: PendingForwards,
-    /// The attempt during which the peer advertised that it accepts proposals on its stream.
+    /// The number of the connection attempt in which the peer advertised that it accepts proposals
+    /// on its stream. The peer has to advertise this again after every reconnect.
     proposals_attempt: Option<u64>,
     target: PeerAddress,
     attempt: u64,
@@ -192,7 +193,8 @@ impl Peer {
             return result.unwrap_or(Err(PeerError::Lost));
         }
 
-        // Abandoning the proposal completes it with an error that tells whether it was sent.
+        // Dropping the guard cancels the proposal, which then fails with `TimedOut` if it was
+        // already sent, or with `Overloaded` if it was still queued.
         drop(guard);
         result.try_recv().unwrap_or(Err(PeerError::TimedOut))
     }
@@ -206,7 +208,8 @@ impl Peer {
         self.state.lock().forwards.remove(id)
     }
 
-    /// Fails the pending proposals as not executed, because the peer will never read them.
+    /// Fails all pending proposals with `Unreachable`. Called when the peer closes its stream
+    /// without reading them, so they are known not to have been executed.
     pub(super) fn fail_unread_proposals(&self, attempt: &Attempt) {
         let mut state = self.state.lock();
         if state.attempt == attempt.number {
@@ -271,8 +274,8 @@ impl Peer {
         state.pending.take_queued()
     }
 
-    /// Returns the sent requests, which can no longer get a reply, and fails sent proposals with
-    /// `Lost`.
+    /// Cleans up after a lost link. Removes and returns the requests that were awaiting a reply,
+    /// and fails the proposals that were already sent with `Lost`.
     pub(super) fn take_sent_requests(&self, attempt: &Attempt) -> Vec<ReplyTo> {
         let mut state = self.state.lock();
         if state.attempt != attempt.number {
@@ -339,7 +342,7 @@ pub(super) struct MatchedReply {
     pub(super) request: Option<PendingRequest>,
 }
 
-/// Lets an idle stream yield once before it forms its first message.
+/// Makes a stream that was idle yield to the scheduler once before it builds its next batch.
 ///
 /// Tokio runs a newly woken task ahead of the other ready tasks on its thread. Without the yield,
 /// the first of many concurrent requests would therefore be sent before the others are queued. With
@@ -405,7 +408,7 @@ impl Stream for Outbox {
             proto::Requests::default()
         };
 
-        // Without a handler the node has been dropped, and the stream ends.
+        // The handler is gone once the node has been dropped, so close the stream.
         let Some(handler) = this.shared.handler() else { return Poll::Ready(None) };
         let recipient = Some(this.attempt.target.instance);
         message.header = Some(wire::write_header(&handler.header(recipient), recipient));

@@ -1,15 +1,16 @@
 //! The requests to one peer that have no reply yet. This state machine is synchronous and does no
 //! I/O.
 //!
-//! A request is *queued* until a message takes it. Then it is *sent* until its reply arrives, its
-//! deadline passes or the link is lost.
+//! A request starts out *queued*, and becomes *sent* when it is added to an outgoing message. It
+//! stays in that state until its reply arrives, its deadline passes or the link is lost.
 //!
 //! Invariants:
 //! - Every pushed request is returned exactly once: by [`PendingRequests::take_by_id`],
 //!   [`PendingRequests::take_overdue`], [`PendingRequests::take_sent`] or
 //!   [`PendingRequests::take_queued`].
-//! - An id is used once, so a late reply never matches another request.
-//! - The queued and sent bytes of a lane stay within the limit, except for a single larger request.
+//! - IDs are never reused, so a late reply cannot be matched to the wrong request.
+//! - The total size of a lane's requests stays within the limit, except that an empty lane accepts
+//!   one request of any size.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -35,7 +36,7 @@ pub(in crate::mesh) enum Lane {
 impl Lane {
     pub(in crate::mesh) const BOTH: [Lane; 2] = [Lane::Small, Lane::Large];
 
-    /// Returns the lane for records with this much content.
+    /// Chooses the lane for a request or reply, given the size of the values that it carries.
     pub(in crate::mesh) fn for_size(content_bytes: usize) -> Self {
         if content_bytes > SMALL_VALUE_BYTES_MAX { Lane::Large } else { Lane::Small }
     }
@@ -83,8 +84,8 @@ pub(in crate::mesh) struct PendingRequests {
 }
 
 impl PendingRequests {
-    /// `bytes_max` is the limit of each lane. `request_timeout` applies to calls without a
-    /// deadline.
+    /// `bytes_max` limits the total size of the pending requests in each lane. `request_timeout`
+    /// applies to requests that have no deadline.
     pub(in crate::mesh) fn new(bytes_max: usize, request_timeout: Duration) -> Self {
         Self {
             queues: Default::default(),
@@ -175,7 +176,7 @@ impl PendingRequests {
         overdue
     }
 
-    /// Removes and returns all sent requests, because the link is lost.
+    /// Removes and returns all sent requests. Called when the link is lost.
     pub(in crate::mesh) fn take_sent(&mut self) -> Vec<ReplyTo> {
         let mut out = Vec::new();
         for request in self.sent.take(|_| true) {
@@ -185,7 +186,7 @@ impl PendingRequests {
         out
     }
 
-    /// Removes and returns all queued requests, because there is no link.
+    /// Removes and returns all queued requests. Called when there is no link to send them on.
     pub(in crate::mesh) fn take_queued(&mut self) -> Vec<ReplyTo> {
         let mut out = Vec::new();
         for lane in Lane::BOTH {
@@ -198,8 +199,9 @@ impl PendingRequests {
     }
 }
 
-/// The sent requests, indexed by ID. Because IDs are sequential, a queue with gaps is enough, which
-/// avoids hashing and per-request allocation. The longest timeout bounds its length.
+/// The requests that were sent and are awaiting a reply. IDs are sequential, so they can index into
+/// a `VecDeque`, which avoids hashing and per-request allocation. The queue cannot grow forever,
+/// because its oldest request eventually times out.
 #[derive(Debug, Default)]
 struct SentRequests {
     first_id: u64,

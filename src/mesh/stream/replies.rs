@@ -2,8 +2,8 @@
 //! in the same way as requests.
 //!
 //! Invariants:
-//! - A message is admitted before any of its content is used. If it is rejected, the stream closes
-//!   with an error that gives the reason.
+//! - A message's header is validated before any of its content is used. If the header is rejected,
+//!   the stream closes with an error that gives the reason.
 //! - An invalid request gets an error as its reply and does not affect other requests.
 //! - A stream is not read while the link has too many unfinished requests or too many bytes of
 //!   queued replies. HTTP/2 then stops the sender.
@@ -43,7 +43,7 @@ pub(in crate::mesh) struct ServedStream {
 
 #[derive(Default)]
 pub(in crate::mesh) struct StreamState {
-    /// The calling instance. `None` until a message is admitted.
+    /// The peer's instance ID, or `None` until its first valid message arrives.
     from: Option<InstanceId>,
     /// Whether the peer's greeting still needs a reply.
     owes_greeting: bool,
@@ -110,8 +110,8 @@ impl ServedStream {
         message
     }
 
-    /// Builds the final message, which tells the peer that it can safely retry its unread proposals
-    /// on another node. Returns it at most once.
+    /// Builds the stream's final message. It tells the peer that its unanswered proposals were
+    /// never read, and can safely be retried on another node. Returns `None` on later calls.
     fn last_message(&mut self) -> Option<proto::Replies> {
         let is_due = self.proposals.close() && self.state.from.is_some();
         is_due.then(|| proto::Replies { is_last: true, ..self.build_message(Vec::new()) })
@@ -167,8 +167,8 @@ impl Stream for ServedStream {
             }
         }
 
-        // Start proposals only after reading all available input, so that a node resuming from a
-        // pause first learns which of them have been abandoned.
+        // Start proposals only after reading all available input. If this process was paused, the
+        // input may show that the sender has already abandoned some of them.
         this.proposals.start(&this.handler);
         this.proposals.advance(context);
         if this.proposals.has_verdicts() {

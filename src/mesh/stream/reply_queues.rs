@@ -22,7 +22,7 @@ pub(super) struct ReplyQueues {
 /// Limits on the requests and replies that this node buffers for one link.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::mesh) struct Bounds {
-    /// Maximum number of requests that were delivered and have no reply yet.
+    /// Maximum number of requests that have been passed to the node but not yet answered.
     pub(in crate::mesh) in_flight_max: usize,
     /// Maximum total size of the queued replies.
     pub(in crate::mesh) bytes_max: usize,
@@ -31,13 +31,13 @@ pub(in crate::mesh) struct Bounds {
 #[derive(Debug, Default)]
 struct ReplyQueuesState {
     lanes: [LaneState; 2],
-    /// Requests that were delivered and have no reply yet.
+    /// The number of requests that have been passed to the node but not yet answered.
     in_flight: usize,
 }
 
 #[derive(Debug, Default)]
 struct LaneState {
-    /// Whether a stream takes replies from this lane.
+    /// Whether there is an open stream that sends this lane's replies.
     attached: bool,
     /// Whether the stream has stopped reading requests and is only waiting to send its remaining
     /// replies.
@@ -120,7 +120,8 @@ impl ReplyQueuesState {
 #[derive(Debug)]
 pub(super) enum Outgoing {
     Batch(Vec<(u64, ReplicaResult)>),
-    /// Replies are queued. The stream yields first, so that more replies can join them.
+    /// Replies are queued, but the stream should yield to other tasks first, so that the batch can
+    /// grow.
     Yield,
     /// No reply is queued. If `idle` is set, no request is in flight either.
     Empty {

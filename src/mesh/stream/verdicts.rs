@@ -2,8 +2,8 @@
 //! when the stream closes.
 //!
 //! Invariants:
-//! - A proposal over the limit is rejected rather than pausing the stream. Otherwise proposals
-//!   would block the prepare requests behind them, and two nodes could deadlock.
+//! - If too many proposals are running, new ones are rejected. Pausing the stream instead would
+//!   block the Paxos requests that it also carries, and two nodes could deadlock.
 //! - Each proposal gets one reply, unless its sender has abandoned it.
 
 use std::collections::BTreeMap;
@@ -36,7 +36,8 @@ impl ServedProposals {
         Self { count_max, ..Self::default() }
     }
 
-    /// Queues the proposals from an admitted message until [`Self::start`] is called.
+    /// Queues the proposals from a received message. They do not run until [`Self::start`] is
+    /// called.
     pub(super) fn receive(&mut self, from: &Header, proposals: Vec<proto::Forward>) {
         for proto::Forward { id, request } in proposals {
             let has_capacity = self.queued.len() + self.running.len() < self.count_max;
@@ -52,7 +53,7 @@ impl ServedProposals {
         }
     }
 
-    /// Cancels the given proposals, just as resetting a unary call would.
+    /// Cancels the given proposals, because their sender has stopped waiting for the results.
     pub(super) fn abandon(&mut self, ids: &[u64]) {
         for id in ids {
             match self.abort_handles.remove(id) {

@@ -1,4 +1,4 @@
-//! Messages with which a watch fetches a replica's recent changes.
+//! Messages that a watch uses to fetch a replica's recent changes.
 
 use a3_ports::{PeerReply, PeerRequest};
 use a3_types::limits::{CHANGES_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};

@@ -33,7 +33,7 @@ pub(in crate::mesh) fn read_reply(wire: proto::Forwarded) -> Result<PeerReply, P
     }
 }
 
-/// Even an invalid reply shows that the proposal was handled, so its outcome is unknown.
+/// Logs an invalid reply and returns `Lost`, because the proposal may have been executed.
 fn invalid_reply_error(error: Malformed) -> PeerError {
     tracing::warn!(%error, "the reply to a proposal is invalid");
     PeerError::Lost

@@ -38,10 +38,10 @@ fn check_spans(spans: Vec<Span>) -> Result<Vec<Span>, Malformed> {
 
     let digits = spans.first().map(|span| span.digits());
     if spans.iter().any(|span| Some(span.digits()) != digits) {
-        return Err("the spans have different sizes".into());
+        return Err("the requested spans are on different Merkle tree levels".into());
     }
     if digits == Some(Span::DIGITS_MAX) {
-        return Err("a leaf has no parts to compare".into());
+        return Err("cannot request the child digests of a Merkle tree leaf".into());
     }
     Ok(spans)
 }
@@ -53,8 +53,8 @@ pub(super) fn check_hashes(spans: &[Span], hashes: &ChunkHashes) -> Result<(), M
     Ok(())
 }
 
-/// Encodes a span as a marker bit followed by its hex digits, so the highest set bit gives its
-/// length.
+/// Encodes a span as a 1 bit followed by its hex digits. The position of that leading bit tells the
+/// decoder how many digits there are.
 fn write_span(span: Span) -> u32 {
     1 << (4 * span.digits()) | u32::from(span.bits())
 }
@@ -136,10 +136,10 @@ impl CallMessage for proto::RangeRequest {
         let LeafComparison { slot, leaves, held, .. } = &comparison;
 
         if leaves.iter().any(|leaf| leaf.slot() != *slot) {
-            return Err("a leaf belongs to another slot".into());
+            return Err("a Merkle tree leaf is outside the requested slot".into());
         }
         if held.len() > EXCHANGE_ENTRIES_MAX && leaves.len() > 1 {
-            return Err("the list has too many entries".into());
+            return Err("the repair request lists too many records".into());
         }
         if !held.is_sorted_by_key(|entry| entry.token) {
             return Err("the entries are not in order".into());
@@ -158,13 +158,13 @@ pub(super) fn check_difference(
 ) -> Result<(), Malformed> {
     let is_listed = |token| request.held.binary_search_by_key(token, |entry| entry.token).is_ok();
     if !reply.wanted.iter().all(is_listed) {
-        return Err("the peer requests a record that was not listed".into());
+        return Err("the peer asked for a record that this node did not offer".into());
     }
 
     let unexpected =
         if request.names_only { !reply.records.is_empty() } else { !reply.names.is_empty() };
     if unexpected {
-        return Err("the reply has records instead of names, or names instead of records".into());
+        return Err("the peer sent full records when asked for keys only, or vice versa".into());
     }
     Ok(())
 }
@@ -249,8 +249,8 @@ impl CallMessage for proto::SlotReply {
     }
 }
 
-/// Checks that a page's keys and `next` ascend from `after`, which guarantees that paging makes
-/// progress.
+/// Checks that the page's keys are sorted and greater than `after`, and that the `next` cursor
+/// moves forward. Otherwise, a faulty peer could keep us fetching pages forever.
 pub(super) fn check_page(
     after: Option<&Key>,
     entries: &[SlotEntry],

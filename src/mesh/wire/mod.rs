@@ -38,7 +38,8 @@ pub(super) mod proto {
     tonic::include_proto!("a3.mesh.v1");
 }
 
-/// A received message violates the protocol or exceeds a limit, and was not executed.
+/// The error for a received message that violates the protocol or exceeds a limit. Such a message
+/// is never executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Malformed(pub(super) Cow<'static, str>);

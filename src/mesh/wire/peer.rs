@@ -64,7 +64,7 @@ impl WireValue<Option<proto::Health>> for HealthReport {
     fn from_wire(wire: Option<proto::Health>) -> Result<Self, Malformed> {
         let proto::Health { sicknesses, distances } = wire.unwrap_or_default();
         if distances.len() > MEMBERS_MAX {
-            return Err("there are more distances than members".into());
+            return Err("the health report lists round-trip times for too many peers".into());
         }
 
         let is_reported =

@@ -109,7 +109,9 @@ fn read_edit(
 
     Ok(match content {
         None => update.map_or(Edit::Touch { ttl }, |update| Edit::Update { update, ttl }),
-        Some(_) if update.is_some() => return Err("the proposal has two edits".into()),
+        Some(_) if update.is_some() => {
+            return Err("the proposal contains both a write and an update".into());
+        }
         Some(Content::Value { expires_at_ms: Some(_), .. }) => {
             return Err("the proposal has an expiry time instead of a time to live".into());
         }
@@ -222,7 +224,7 @@ impl WireValue<Option<propose_reply::UpdateError>> for UpdateError {
         let wire = wire.unwrap_or_default();
         match read("answer", (wire.answer, wire.number))? {
             IdempotentResult::Unfit(error) => Ok(error),
-            _ => Err("expected an update error".into()),
+            _ => Err("the reply rejects the update without a valid reason".into()),
         }
     }
 }

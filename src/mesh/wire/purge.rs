@@ -13,7 +13,8 @@ use super::value::{
     CallMessage, WireValue, calls, convert, message, oneof, read, wrong_call_error,
 };
 
-/// Maximum length of a reason, in characters. Longer ones are truncated.
+/// Maximum length, in characters, of the explanation of why a member is blocking the purge. Longer
+/// explanations are truncated.
 const REASON_CHARS_MAX: usize = 200;
 
 oneof!(purge_request::Step = PurgeStep {
@@ -36,7 +37,7 @@ oneof!(purge_reply::Said = PurgeReply {
     Raised(true) = Raised {},
     Dropped(result) = Dropped(result),
     Status(status) = Status(status),
-} else "the reply to the purge step is unknown");
+} else "the purge reply is of an unknown kind");
 message!(
     purge_reply::Survey { slot, floor, tombstones, orphans, promised, oldest, oldest_orphan } =
         SlotSurvey

@@ -83,7 +83,7 @@ impl WireValue<proto::Content> for Content {
         }
 
         if !value.is_empty() || !content_type.is_empty() || expires_at_ms.is_some() {
-            return Err("a tombstone has a value".into());
+            return Err("a tombstone must not have a value, content type or expiry time".into());
         }
         Ok(Content::Tombstone)
     }

@@ -1,7 +1,8 @@
 //! Messages for Paxos registers: accepted states, promises and idempotency records.
 //!
-//! A replica that accepts a state usually goes on to store its record. In a promise or a slot page,
-//! the accepted and stored records are therefore often identical, in which case only one is sent.
+//! A replica that accepts a proposed record usually goes on to store it. When a message contains
+//! both the accepted and the stored record, they are therefore often identical, in which case only
+//! one is sent.
 
 use a3_ports::{PeerReply, PeerRequest};
 use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX, RESULTS_PAGE_MAX};
@@ -65,7 +66,7 @@ impl WireValue<(i32, i64)> for IdempotentResult {
 
     fn from_wire((kind, number): (i32, i64)) -> Result<Self, Malformed> {
         let result = kind.try_into().ok().and_then(|kind| Self::from_parts(kind, number));
-        result.ok_or_else(|| "the value is unknown".into())
+        result.ok_or_else(|| "unknown enum value".into())
     }
 }
 
@@ -142,6 +143,6 @@ fn read_accepted_with_record(
         (true, None, Some(stored)) => {
             Ok(Accepted { record: Some(stored.clone()), ..Accepted::from_wire(state)? })
         }
-        (true, ..) => Err("the register's record is missing or was sent twice".into()),
+        (true, ..) => Err("the accepted record is missing or was sent twice".into()),
     }
 }

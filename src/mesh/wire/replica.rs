@@ -84,20 +84,22 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
             counted,
         },
         Request::Prepare(_) if request.results_of.len() > PROPOSALS_PER_BALLOT_MAX => {
-            return Err("the prepare asks for too many results".into());
+            return Err("the prepare request asks for too many idempotency records".into());
         }
         Request::Prepare(ballot) => {
             let results_of = read("results_of", request.results_of)?;
             ReplicaRequest::Prepare { key, ballot: read("prepare", ballot)?, results_of }
         }
         Request::Remember(remember) if remember.results.len() > REGISTER_RESULTS_MAX => {
-            return Err("the request has too many results".into());
+            return Err("the request contains too many idempotency records".into());
         }
         Request::Remember(remember) => {
             ReplicaRequest::Remember { key, results: read("results", remember.results)? }
         }
         Request::Accept(state) if state.as_stored => {
-            return Err("the register refers to a stored record that was not sent".into());
+            return Err(
+                "the accept request must include its record, not refer to a stored one".into()
+            );
         }
         Request::Accept(mut state) => {
             let next: Option<Ballot> = read("next", state.next.take())?;
@@ -185,7 +187,8 @@ impl WireValue<proto::Refused> for Refusal {
         use refused::Reason;
         let (reason, amount) = match self {
             Refusal::ClockSkew { ahead_ms } => (Reason::ClockSkew, ahead_ms),
-            // Releases up to 0.3.0 would treat an unknown reason as a malformed reply.
+            // `PrefixFull` is sent as `DiskFull` plus a flag, because releases up to 0.3.0 would
+            // treat an unknown reason as a malformed reply.
             Refusal::DiskFull | Refusal::PrefixFull => (Reason::DiskFull, 0),
             Refusal::NotWriting => (Reason::NotWriting, 0),
             Refusal::HintsFull => (Reason::HintsFull, 0),

@@ -1,4 +1,4 @@
-//! Messages with which a listing fetches a replica's keys in order.
+//! Messages that a key listing uses to fetch a replica's keys in order.
 
 use a3_ports::{PeerReply, PeerRequest};
 use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, SCAN_ROWS_MAX};
@@ -7,7 +7,7 @@ use a3_types::{Epoch, RecordInfo, ScanEntry, ScanPage, ScanRequest, Version};
 use super::value::{CallMessage, WireValue, message, read, replica_replies, wrong_call_error};
 use super::{Malformed, proto};
 
-/// A position may be one byte longer than a key.
+/// Maximum length of a scan position. To resume just after a key, a scan appends one byte to it.
 const POSITION_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
 message!(proto::ScanRequest {
@@ -59,8 +59,8 @@ impl CallMessage for proto::ScanRequest {
     }
 }
 
-/// Checks that the keys and `next` ascend from the requested position, which guarantees that paging
-/// makes progress.
+/// Checks that the page's keys are sorted and do not precede the requested position, and that the
+/// `next` cursor moves forward. Otherwise, a faulty peer could keep us fetching pages forever.
 pub(super) fn check_page(request: &ScanRequest, page: &ScanPage) -> Result<(), Malformed> {
     let keys = page.entries.iter().map(|entry| entry.key.bytes());
     if !keys.clone().is_sorted_by(|a, b| a < b)

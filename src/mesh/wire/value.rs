@@ -114,7 +114,8 @@ macro_rules! oneof {
     };
 }
 
-/// Converts the fields of one variant: a constant, a single field, or those of a message.
+/// Converts the payload of one `oneof` variant, which may be a constant, a single field, or a
+/// nested message with several fields.
 macro_rules! convert {
     ($direction:ident ($constant:literal)) => {};
     (into ($field:ident)) => { let $field = $field.into_wire(); };
@@ -152,8 +153,9 @@ macro_rules! calls {
     )+};
 }
 
-/// Converts replies that carry either a value or, if the replica has a different topology, its
-/// epoch. `after f` applies `f` to the value before it is encoded.
+/// Implements `CallMessage` for replies that carry either a value or a `WrongEpoch` error, which a
+/// replica sends if its topology differs from the caller's. `after f` applies `f` to the value
+/// before it is encoded.
 macro_rules! replica_replies {
     ($($message:ident = $variant:ident $(after $prepare:ident)?;)+) => {$(
         impl CallMessage for proto::$message {
@@ -190,7 +192,7 @@ macro_rules! enumeration {
             fn from_wire(wire: i32) -> Result<Self, Malformed> {
                 match <$message>::try_from(wire) {
                     $(Ok(<$message>::$variant) => Ok(Self::$variant),)+
-                    _ => Err("the value is unknown".into()),
+                    _ => Err("unknown enum value".into()),
                 }
             }
         }

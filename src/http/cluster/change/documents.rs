@@ -40,8 +40,8 @@ impl From<PlanView> for PlanBody {
         });
 
         let parts = view.transfer.parts.iter().zip(&view.bytes);
-        // Every member of the current topology is also a member of the planned one. A leaving
-        // member stays until the change is complete.
+        // These lists line up, because the planned topology contains every current member. Even a
+        // leaving member stays in it until the change is complete.
         let members = parts.zip(&view.spread.shares).map(|((part, bytes), share)| PlanMemberBody {
             node: part.node.into(),
             zone: share.zone.clone(),

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct ProgressEstimate {
     pub(super) per_second: f64,
-    /// `None` if a member does not report its progress, or if nothing is left.
+    /// `None` if a member did not report its progress, or if no slots are left to transfer.
     pub(super) remaining: Option<Duration>,
 }
 
@@ -31,7 +31,8 @@ struct ProgressSample {
 pub(in crate::http) struct ProgressEstimator(Mutex<Option<ProgressSample>>);
 
 impl ProgressEstimator {
-    /// Estimates the progress of a change. Returns `None` until it has advanced past the baseline.
+    /// Estimates the transfer rate and the remaining time of a change. Returns `None` until at
+    /// least one slot has been transferred since the first sample was taken.
     pub(super) fn estimate(&self, view: &ChangeView, now: Instant) -> Option<ProgressEstimate> {
         let done: u64 = view.members.iter().map(|member| member.done).sum();
         let total: u64 = view.members.iter().map(|member| member.slots).sum();
@@ -54,11 +55,12 @@ impl ProgressEstimator {
         })
     }
 
-    /// Returns the sample to measure from, starting over with `current` if the old one is unusable.
+    /// Returns the sample that progress is measured against. `current` becomes the new baseline if
+    /// a different change has started, or if the number of transferred slots has gone down.
     fn baseline(&self, current: ProgressSample) -> ProgressSample {
         let mut baseline = self.0.lock();
         match *baseline {
-            // The count goes down if a member stops reporting its finished slots.
+            // `slots_done` can decrease, because it omits members that have stopped responding.
             Some(old) if old.epoch == current.epoch && old.slots_done <= current.slots_done => old,
             _ => *baseline.insert(current),
         }

@@ -29,7 +29,7 @@ pub(super) use documents::change_kind;
 pub(in crate::http) use estimate::ProgressEstimator;
 use request_schema::{CopiesBody, MemberChangeBody, NodeText};
 
-/// The path that reports the current change.
+/// The endpoint at which clients can track the current topology change.
 const CHANGE_PATH: &str = "/cluster/change";
 
 type AcceptedResponse = (StatusCode, [(HeaderName, &'static str); 1], Json<ChangeBody>);

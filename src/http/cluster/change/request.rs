@@ -17,7 +17,7 @@ const JSON_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;
 /// Parses a node name such as `n4`.
 pub(super) fn parse_node(name: &str) -> Option<NodeNum> {
     let number = name.strip_prefix('n')?.parse().ok().map(NodeNum)?;
-    // Each node has only one name, so `n04` and `n+4` are invalid.
+    // Accept only the canonical spelling, so that `n04` and `n+4` are rejected.
     (number.0 > 0 && number.to_string() == name).then_some(number)
 }
 
@@ -138,7 +138,7 @@ impl JsonFields {
         self.number("rf", None, 1, REPLICATION_FACTOR_MAX as u32).and_then(|rf| rf.try_into().ok())
     }
 
-    /// `null` means no zone.
+    /// Reads the `zone` field, where `null` means that the member has no zone.
     fn zone(&mut self, default: Option<Option<String>>) -> Option<Option<String>> {
         let expected = format!("a name of 1 to {ZONE_BYTES_MAX} bytes, or null for no zone");
         self.take("zone", default, &expected, |value| match value {
@@ -148,8 +148,8 @@ impl JsonFields {
         })
     }
 
-    /// Returns the announcement that a joining node would send. Its addresses do not matter to the
-    /// plan.
+    /// Builds the request that a joining node would send. The addresses are left empty, because
+    /// they do not affect the plan.
     fn join(&mut self) -> Option<TopologyRequest> {
         let node = self.node();
         let weight = self.weight(Some(1));

@@ -108,7 +108,7 @@ pub(super) struct RecoverBody {
     /// The current epoch, from `GET /cluster/recovery`.
     #[schema(minimum = 1)]
     epoch: u64,
-    /// The instances of all members that are permanently lost.
+    /// The instance IDs of all members that are permanently lost.
     #[schema(max_items = 256)]
     lost: Vec<InstanceText>,
 }

@@ -179,8 +179,14 @@ fn malformed_digest_requests_are_rejected() {
     for no_span in [0, 2, 0x20, 0x8000_0000, 0x0010_0000, u32::MAX] {
         assert_rejected(read(vec![no_span], b""), "spans: a span is invalid");
     }
-    assert_rejected(read(vec![0x10, 0x100], b""), "the spans have different sizes");
-    assert_rejected(read(vec![0x1_3f00], b""), "a leaf has no parts to compare");
+    assert_rejected(
+        read(vec![0x10, 0x100], b""),
+        "the requested spans are on different Merkle tree levels",
+    );
+    assert_rejected(
+        read(vec![0x1_3f00], b""),
+        "cannot request the child digests of a Merkle tree leaf",
+    );
     assert_rejected(read(vec![1], &[0; 31]), "left_out: expected 32 bytes");
 
     let short = proto::ChunkHashReply { digests: vec![0; 31], ..Default::default() };
@@ -219,7 +225,10 @@ fn malformed_leaf_comparisons_are_rejected() {
     let order = "validation failed: leaves.is_sorted_by(|a, b| a < b)";
     assert_rejected(read(vec![two, one], vec![]), order);
     assert_rejected(read(vec![one, one], vec![]), order);
-    assert_rejected(read(vec![Leaf(0x4000)], vec![]), "a leaf belongs to another slot");
+    assert_rejected(
+        read(vec![Leaf(0x4000)], vec![]),
+        "a Merkle tree leaf is outside the requested slot",
+    );
     assert_rejected(read(vec![one, two], vec![last, first]), "the entries are not in order");
     assert_rejected(read(vec![one], vec![last]), "an entry is outside the requested leaves");
 
@@ -229,7 +238,7 @@ fn malformed_leaf_comparisons_are_rejected() {
     );
     assert!(read(vec![one, two], vec![first; EXCHANGE_ENTRIES_MAX]).is_ok());
     let long = read(vec![one, two], vec![first; EXCHANGE_ENTRIES_MAX + 1]);
-    assert_rejected(long, "the list has too many entries");
+    assert_rejected(long, "the repair request lists too many records");
 
     let request = PeerRequest::FetchRange(list(vec![one], vec![first]));
     let wire = proto::RangeRequest::write(request).unwrap();
@@ -253,10 +262,10 @@ fn replies_outside_their_request_are_rejected() {
     let unknown = proto::RangeReply { wanted: vec![0x3f00 << 48 | 1], ..Default::default() };
     assert_rejected(
         read_reply(&comparison, unknown),
-        "the peer requests a record that was not listed",
+        "the peer asked for a record that this node did not offer",
     );
 
-    let mixed = "the reply has records instead of names, or names instead of records";
+    let mixed = "the peer sent full records when asked for keys only, or vice versa";
     let names = proto::RangeReply { names: vec!["k".into()], ..Default::default() };
     assert_rejected(read_reply(&comparison, names.clone()), mixed);
     assert!(read_reply(&names_only, names).is_ok());
@@ -321,7 +330,7 @@ fn pages_must_advance() {
         ..Default::default()
     };
     let page = proto::SlotReply { entries: vec![bare], ..Default::default() };
-    assert_rejected(page.read(), "entries: the register's record is missing or was sent twice");
+    assert_rejected(page.read(), "entries: the accepted record is missing or was sent twice");
 }
 
 #[test]
@@ -332,8 +341,8 @@ fn malformed_convergence_is_rejected() {
         read(vec![state(16, 1)]),
         "chunks: validation failed: chunk < Span::FANOUT as u32",
     );
-    assert_rejected(read(vec![state(1, 0)]), "chunks: agreement: the value is unknown");
-    assert_rejected(read(vec![state(1, 9)]), "chunks: agreement: the value is unknown");
+    assert_rejected(read(vec![state(1, 0)]), "chunks: agreement: unknown enum value");
+    assert_rejected(read(vec![state(1, 9)]), "chunks: agreement: unknown enum value");
     assert_rejected(
         read(vec![state(2, 1), state(2, 1)]),
         "validation failed: chunks.is_sorted_by(|a, b| a.chunk < b.chunk)",
@@ -345,7 +354,7 @@ fn malformed_convergence_is_rejected() {
     };
     assert_rejected(many.read(), "validation failed: keys.len() <= DIFFERING_KEYS_MAX");
     let vague = proto::ConvergeRequest { look: 7, with: 1, header: None };
-    assert_rejected(vague.read(), "look: the value is unknown");
+    assert_rejected(vague.read(), "look: unknown enum value");
 }
 
 /// Measures an anti-entropy round between two replicas that are in sync, using large numbers and
