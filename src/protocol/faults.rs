@@ -23,7 +23,7 @@ pub enum MessageFate {
 }
 
 impl MessageFate {
-    /// The fate of a message on a link without faults.
+    /// The message arrives without any extra delay.
     pub const ON_TIME: Self = Self::Late(Duration::ZERO);
 }
 
@@ -108,7 +108,7 @@ impl NetworkFaults<NodeNum> {
 /// The faults that the user has injected. Injecting the same fault twice has no further effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultSet {
-    /// The links that are cut in both directions, each with the smaller number first.
+    /// The links that are cut in both directions, each with the lower node number first.
     cuts: BTreeSet<(NodeNum, NodeNum)>,
     slow_ms: BTreeSet<(NodeNum, u64)>,
     clock_ms: BTreeSet<(NodeNum, i64)>,

@@ -43,7 +43,7 @@ pub fn may_replace_damaged(readable: Option<Version>, record: &Record) -> bool {
     readable.is_none_or(|version| record.version >= version)
 }
 
-/// The effect of a `Hint` on the hint that is stored for the same home replica and key.
+/// What to do with an incoming hint, given any stored hint for the same home replica and key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HintRule {
     /// Store the hint, replacing any older one. If the older hint counted toward a quorum, the new

@@ -87,7 +87,7 @@ async fn invalid_changes_are_rejected_with_the_reason() {
     let detail = refused(json!({"change": "leave", "node": "n1"}), 409, "change-unfit").await;
     assert_eq!(
         detail,
-        "2 copies of each key need 2 members that can hold slots, but there would be 1"
+        "2 copies of each key need 2 members that can hold slots, but the cluster would have only 1"
     );
 
     refused(json!({"change": "join", "node": "n2"}), 409, "change-unfit").await;

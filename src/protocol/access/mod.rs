@@ -30,7 +30,7 @@ pub enum TokenRejection {
     Expired,
     #[error("was revoked")]
     Revoked,
-    #[error("belongs to another cluster with the same CA, or to an earlier one")]
+    #[error("belongs to another cluster with the same CA, possibly one that no longer exists")]
     OtherCluster,
     #[error("cannot be checked until this node has fetched the revocations from the other members")]
     ListIncomplete,
@@ -129,8 +129,9 @@ impl AccessList {
         self.digest
     }
 
-    /// Checks a token, and returns whether it should be added to the list. `complete_for` is this
-    /// node's cluster, or `None` while the list may still be missing revocations.
+    /// Checks whether a correctly signed token may be used. Returns `Ok(true)` if the caller should
+    /// also add it to the list. `complete_for` is the ID of this node's cluster, or `None` while
+    /// the list may still be missing revocations.
     ///
     /// # Errors
     /// Fails if the token is revoked, expired or from another cluster, or cannot be checked yet.
@@ -164,8 +165,8 @@ impl AccessList {
         if is_ours { Ok(listed.is_none()) } else { Err(TokenRejection::OtherCluster) }
     }
 
-    /// Checks that the list can take a new token. Tokens with a TTL have a separate limit, so that
-    /// permanent revocations cannot block all new tokens.
+    /// Checks that the list has space for a new token. Revoked tokens without a TTL stay listed
+    /// forever, so tokens with a TTL have a separate limit and can still be created.
     ///
     /// # Errors
     /// Returns a message that explains which limit was reached and what to do about it.
@@ -184,13 +185,13 @@ impl AccessList {
             Ok(())
         } else if has_ttl {
             Err(format!(
-                "the list already has {ACCESS_LIST_MAX} tokens with a ttl; each is removed one day \
-                 after it expires"
+                "the token list already has the maximum of {ACCESS_LIST_MAX} tokens with a ttl; \
+                 each is removed one day after it expires"
             ))
         } else {
             Err(format!(
-                "the list already has {ACCESS_LIST_MAX} tokens without a ttl, which are kept even \
-                 after they are revoked; create this token with a ttl"
+                "the token list already has the maximum of {ACCESS_LIST_MAX} tokens without a ttl, \
+                 which are kept even after they are revoked; create this token with a ttl"
             ))
         }
     }

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use a3_types::{InstanceId, Topology, majority};
 
-/// The instances that have replied, including the requester, and whether each one's list is
-/// reliable. A replacement instance is unreliable until it has fetched all revocations.
+/// Maps each instance that has replied, including the requester, to whether its token list is
+/// complete. An instance that replaced a member must first fetch all revocations.
 pub type Replies = BTreeMap<InstanceId, bool>;
 
 /// Whether these instances are a majority of the members.
@@ -26,8 +26,8 @@ pub fn has_every_revocation(topology: &Topology, replies: &Replies) -> bool {
         || tallies.into_iter().all(|(counted, members)| 2 * counted >= members)
 }
 
-/// Counts the matching members and all members. It does so twice: once including any member that is
-/// joining or leaving, and once excluding it.
+/// Returns how many members satisfy `counts`, paired with the total number of members. The first
+/// pair includes any member that is joining or leaving, and the second excludes it.
 fn tally(topology: &Topology, counts: impl Fn(&InstanceId) -> bool) -> [(usize, usize); 2] {
     [None, topology.transient_member()].map(|excluded| {
         let members = || topology.members.iter().filter(|member| Some(member.node) != excluded);

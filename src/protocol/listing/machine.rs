@@ -16,7 +16,8 @@
 //! missing from such a reply may have been deleted, so it is also read at quorum. A lagging replica
 //! would cause many such reads, so omission stops once the walk sees a live copy of a deleted key.
 //!
-//! A listing repairs nothing else: an unacknowledged write may be on one page and not on the next.
+//! A listing performs no other read repair, so an unacknowledged write may appear in one listing
+//! and be missing from the next.
 
 use std::sync::Arc;
 
@@ -30,7 +31,8 @@ use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::ReachabilityOf;
 use crate::topology::ring::Ring;
 
-/// Once a page has passed this many deleted keys, replicas may omit tombstones.
+/// Once this many deleted keys have been skipped for one page, replicas may omit tombstones from
+/// their replies.
 const OMIT_TOMBSTONES_THRESHOLD: usize = 1_000;
 /// The initial limit on how many tombstones a scan may omit per slot. Omitted tombstones still cost
 /// disk reads, so the limit starts small and grows with each scan.
@@ -48,7 +50,7 @@ pub struct ListRequest {
     /// The maximum number of keys and common prefixes, at least 1.
     pub limit: usize,
     pub values: bool,
-    /// Whether to continue without unavailable slots.
+    /// Whether to skip unavailable slots instead of failing the listing.
     pub partial: bool,
 }
 
@@ -93,7 +95,7 @@ pub struct KeyPage {
     pub common_prefixes: Vec<Bytes>,
     /// The position at which the next page starts; `None` on the last page.
     pub next: Option<Bytes>,
-    /// Whether only home replicas were counted.
+    /// Whether a majority of the home replicas replied for every listed slot.
     pub strict: bool,
     /// Whether the page is guaranteed to reflect every write that a majority of the home replicas
     /// acknowledged.
@@ -138,8 +140,8 @@ pub struct ListingMachine {
     has_seen_lag: bool,
     /// How many more quorum reads this page may use to check for deleted keys.
     checks_left: usize,
-    /// The weakest guarantee among this page's quorum reads and the scans that were made before a
-    /// topology change.
+    /// The weakest coverage among the reads that `sources` does not track: quorum reads of single
+    /// keys, and scans made before a topology change.
     coverage: Coverage,
     bytes: usize,
 }
@@ -262,7 +264,8 @@ impl ListingMachine {
         let Some(unsure_key) =
             self.unsure_key.take_if(|unsure_key| unsure_key.is_damaged || result.is_ok())
         else {
-            // The key may have been deleted, so end the page before it.
+            // The read failed, so we cannot tell whether the key was deleted. End the page before
+            // this key.
             self.checks_left = 0;
             return Vec::new();
         };
@@ -299,7 +302,8 @@ impl ListingMachine {
         }
     }
 
-    /// Whether the walk has made progress, in which case the listing can return a short page.
+    /// Whether the listing has moved past its start position. If so, it can return a short page,
+    /// and the client still makes progress.
     pub fn has_advanced(&self) -> bool {
         self.position.as_ref().is_none_or(|position| {
             *position > self.request.from.clone().max(self.request.prefix.clone())

@@ -2,7 +2,8 @@
 //!
 //! [`ScanPageBuilder`] selects the keys that one replica returns, and [`ListingMachine`] merges the
 //! replies of many replicas into one page. Both start at a *position*, which is an inclusive lower
-//! bound on the remaining keys. It need not be a valid key, and may be one byte longer than any.
+//! bound on the remaining keys. A position need not be a valid key, and may exceed the maximum key
+//! length by one byte.
 
 mod machine;
 mod scan_page;
@@ -58,8 +59,9 @@ pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     Some(end.into())
 }
 
-/// Returns the common prefix of a key that begins with `prefix`. It ends with the first delimiter
-/// after `prefix`. `None` if there is no such delimiter, or `delimiter` is empty.
+/// Returns the key up to and including the first delimiter after `prefix`, such as `a/b/` for the
+/// key `a/b/c` and the prefix `a/`. Returns `None` if there is no such delimiter or `delimiter` is
+/// empty. The key must begin with `prefix`.
 pub fn common_prefix<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Option<&'a [u8]> {
     if delimiter.is_empty() {
         return None;

@@ -1,8 +1,8 @@
 //! Chooses the nodes that a listing scans, replaces those that fail, and buffers their entries.
 //!
 //! Invariants:
-//! - For every slot that is not missing, a majority of every write set is counted. Fallbacks may
-//!   replace unavailable home replicas, but at least one home replica of each set is counted.
+//! - Every available slot is scanned on a majority of each write set. Fallbacks may replace
+//!   unavailable home replicas, but at least one home replica of each set is scanned.
 //! - A source's entries are complete from the walk's position up to `next`, except for the keys
 //!   that were skipped after an entry marked `skips`. If such an entry is dropped, all later ones
 //!   are dropped too, and the source is scanned again from there.
@@ -117,7 +117,7 @@ impl ScanSource {
         self.samples = self.samples.saturating_mul(2);
     }
 
-    /// Drops the entries before this position; `None` drops all.
+    /// Drops the buffered entries before `position`, or all of them if it is `None`.
     pub(super) fn advance(&mut self, position: Option<&Bytes>) {
         let Some(position) = position else {
             self.entries.clear();

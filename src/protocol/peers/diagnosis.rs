@@ -1,8 +1,8 @@
 //! Turns a node's measurements into a health report that lists its degradations and slow peers.
 //!
-//! A peer is *slow* if its round trip is far above that of the other peers. A peer in another zone
-//! may be *far* instead, so it is also compared with its own best round trip. Distance is not a
-//! degradation.
+//! A peer is *slow* if its round-trip time is much longer than that of the other peers. A peer in
+//! another zone may simply be far away, so it counts as slow only if it is also much slower than
+//! its own best round-trip time.
 //!
 //! When this process stalls, it looks as if its disk or all of its peers had stalled. Such symptoms
 //! are therefore reported only if they persist.
@@ -14,7 +14,7 @@ use a3_types::{Degradation, HealthReport, NodeNum, PeerDistance, Vitals};
 
 /// A commit that takes this long is considered stuck. Even a busy disk needs at most a second.
 const STUCK_COMMIT_THRESHOLD: Duration = Duration::from_secs(2);
-/// Peers with a shorter round-trip time are left out of the report.
+/// Peers whose round-trip time is below this threshold are left out of the health report.
 const REPORTED_ROUND_TRIP_MS_MIN: u32 = 10;
 
 #[derive(Clone, Copy, Debug)]

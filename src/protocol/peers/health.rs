@@ -37,11 +37,12 @@ pub enum Reachability {
 
 /// The shortest timeout, in microseconds. An ordinary disk sync must not look like a hang.
 const TIMEOUT_MIN_US: u64 = 50_000;
-/// The longest timeout, in microseconds. A longer wait costs clients more than a fallback does.
+/// The longest timeout, in microseconds. Beyond this, asking a fallback is better than keeping the
+/// client waiting.
 const TIMEOUT_MAX_US: u64 = 1_000_000;
 /// The timeout is this multiple of the peer's p99 latency.
 const TIMEOUT_P99_FACTOR: u64 = 4;
-/// Number of hangs in a row that make a peer unreachable.
+/// A peer is considered unreachable after this many consecutive hangs.
 const HANGS_MAX: u32 = 3;
 /// How many consecutive probes a peer must answer to overrule gossip that says it is down.
 const PROBES_TO_OVERRULE: u32 = 4;
@@ -55,7 +56,8 @@ pub struct PeerHealth {
     is_slow: bool,
     round_trip: RoundTrip,
     hang_count: u32,
-    /// Timeouts before this time are attributed to the previous hang.
+    /// Requests that time out before this time are part of the same stall, and do not increase
+    /// `hang_count`.
     same_hang_until_us: u64,
     /// The estimated p99 latency, clamped so that the resulting timeout stays within its limits.
     p99_us: u64,
@@ -103,8 +105,8 @@ impl PeerHealth {
         self.hang_count > 0 || self.is_down() || self.round_trip.is_in_doubt()
     }
 
-    /// Records a probe's round-trip time, or `None` if it went unanswered. Returns true if this
-    /// probe overruled gossip.
+    /// Records a probe's round-trip time, or `None` if it went unanswered. Returns true if the peer
+    /// has just answered enough probes to count as alive, although gossip reports it as down.
     pub fn on_probe(&mut self, took_ms: Option<u32>) -> bool {
         let was_down = self.is_down();
         match took_ms {
@@ -162,8 +164,8 @@ impl PeerHealth {
         self.hang_count == HANGS_MAX
     }
 
-    /// Records whether gossip reports the peer as down. Returns true if the peer came back; its
-    /// hangs are then reset.
+    /// Records whether gossip reports the peer as down. If the peer has just come back, this resets
+    /// its hang count and returns true.
     pub fn set_down(&mut self, down: bool) -> bool {
         let has_recovered = self.is_down() && !down;
         if down != self.down {

@@ -90,7 +90,8 @@ impl ClusterHealthView {
             .any(|degradation| self.has_degradation(node, degradation))
     }
 
-    /// Orders replicas for a read: this node, then the nearest. Those that lag come last.
+    /// Orders replicas for a read: this node first, then the others by round-trip time. Replicas
+    /// that are missing writes come last.
     pub fn order_for_reads(&self, nodes: &mut [NodeNum]) {
         if let Some(index) = nodes.iter().position(|node| *node == self.me) {
             nodes[..=index].rotate_right(1);

@@ -34,7 +34,8 @@ fn upper_bound_us(bucket: usize) -> u64 {
     first_of_next - 1
 }
 
-/// Returns the p99 in microseconds, at most an eighth too high. `None` if there were no operations.
+/// Returns the p99 latency in microseconds, or `None` if there were no operations. The result is a
+/// bucket's upper bound, so it may be up to 12.5% too high.
 fn p99_us(counts: impl Iterator<Item = u64> + Clone) -> Option<u64> {
     let total: u64 = counts.clone().sum();
     if total == 0 {

@@ -36,7 +36,8 @@ const SAMPLE_TTL_MS: u64 = 30_000;
 const SAMPLE_REFRESH_AGE_MS: u64 = SAMPLE_TTL_MS / 2;
 /// Clock readings from replies that took this long are ignored.
 const REPLY_MS_MAX: u64 = 1_000;
-/// Every reply carries a clock reading, so each peer is sampled at most once per interval.
+/// The minimum time between two samples of a peer's clock. Every reply carries a clock reading, and
+/// recording all of them would be wasteful.
 const SAMPLE_INTERVAL_MS: u64 = 100;
 /// Clock readings are capped at about the year 6400, so that a bogus one cannot cause an overflow.
 pub const WALL_MS_CEILING: u64 = 1 << 47;
@@ -66,8 +67,8 @@ impl Median {
         self.distances(wall_ms)[1]
     }
 
-    /// Like [`Self::skew_ms`], but uses the nearer value. With only two clocks, nobody can tell
-    /// which one is wrong, so the result is 0 for both.
+    /// Like [`Self::skew_ms`], but uses the middle value that is closer to `wall_ms`. With only two
+    /// clocks, it is impossible to tell which one is wrong, so both nodes get a result of 0.
     pub fn min_skew_ms(&self, wall_ms: u64) -> i64 {
         self.distances(wall_ms)[0]
     }
@@ -105,8 +106,8 @@ impl MedianClock {
         self.rebuild_cache(now_ms);
     }
 
-    /// Records another node's wall clock from a reply that took `took_ms`. Most calls change
-    /// nothing, and are cheap.
+    /// Records another node's wall clock from a reply that took `took_ms`. The reading is ignored
+    /// if the reply was too slow or the node was sampled recently.
     pub fn record_sample(&mut self, node: NodeNum, wall_ms: u64, took_ms: u64, now_ms: u64) {
         let previous = self.samples.get(&node).copied();
         if took_ms >= REPLY_MS_MAX
@@ -150,8 +151,9 @@ impl MedianClock {
         self.samples.get(&node).map(|sample| clock_offset_ms(wall_ms, now_ms) - sample.offset_ms)
     }
 
-    /// Returns the members without a recent clock sample, including this node, or an empty list if
-    /// most samples are fresh. They must be polled because gossip may be too slow to refresh them.
+    /// Returns the members to ask for their clocks, since gossip may be too slow to keep the
+    /// samples fresh. The list is empty if a majority of the clocks were sampled recently.
+    /// Otherwise it contains every member without a recent sample, including this node.
     pub fn members_to_poll(&self, now_ms: u64) -> Vec<NodeNum> {
         let is_recent = |node: &NodeNum| {
             self.samples
@@ -169,8 +171,8 @@ impl MedianClock {
     pub fn time(&mut self, wall_ms: u64, now_ms: u64) -> MedianTime {
         self.refresh(now_ms);
 
-        // Count half of the members from each end of the sorted clocks. Unknown clocks widen the
-        // gap between the two results, which can only make a value live longer.
+        // `earlier` is a time that a majority of the clocks have reached, and `later` is one that a
+        // majority have not passed. Unknown clocks widen the gap, which can only delay expiry.
         let last = self.offsets_ms.len();
         let members = self.members.len();
         let half = last.min(members / 2);

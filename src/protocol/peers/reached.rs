@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use a3_types::NodeNum;
 
-/// After this long, connections from half of the live members are enough. The rest are probably at
-/// fault themselves, and one degraded member must not keep every restarted node from serving.
+/// After this long, a restarted node is ready even if only half of the live members have connected
+/// to it. Otherwise one faulty member could keep every restarted node from serving.
 const ALL_MEMBERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the members that this node is still waiting for. `reachable` lists the members that it

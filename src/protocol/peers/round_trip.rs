@@ -12,7 +12,7 @@ const PROBES_TO_FALL: usize = 6;
 /// An estimated round-trip time, in milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RoundTrip {
-    /// The last probes, newest first.
+    /// The round-trip times of the most recent probes, newest first.
     probes: [u32; PROBES_TO_FALL],
     count: usize,
     ms: u32,

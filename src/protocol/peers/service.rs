@@ -36,7 +36,7 @@ impl Ability {
         if ring.topology().transient_member() == Some(node) { Self::Writes } else { Self::Hints }
     }
 
-    /// Like [`Self::compute`], but does not rely on a slow member, which may not respond in time.
+    /// Like [`Self::for_node`], but treats a slow member as down, since it may not respond in time.
     pub fn unless_slow(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         if health_view.has_degradation(node, Degradation::Slow) {
             Self::Nothing
@@ -99,7 +99,7 @@ impl StopCost {
     }
 }
 
-/// What a topology change would cost while members are down or cannot write.
+/// How a topology change would affect availability while members are down or cannot write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangeCost {
     /// Slots that would stop serving plain or conditional writes.

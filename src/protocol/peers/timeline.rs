@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use a3_types::Hlc;
 
-/// Enough for a whole day at one reading per second.
+/// The maximum number of clock readings to keep: one day's worth at one reading per second.
 const READINGS_MAX: usize = 86_400;
 
 /// Readings of the hybrid clock in chronological order. The caller chooses the unit of time.

@@ -80,8 +80,8 @@ impl<T> Replies<T> {
         Self { placement, by_node: SmallVec::new() }
     }
 
-    /// Starts a round that needs a majority of the home replicas. Returns all connected replicas as
-    /// recipients, or nobody if they are too few for a majority.
+    /// Starts a round that needs a majority of the home replicas. Returns the connected replicas to
+    /// send the request to, or an empty list if they cannot form a majority.
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[NodeNum; 4]> {
         let mut recipients = self.send_to_home_replicas(reachability);
         if self.state() == QuorumState::Failed {

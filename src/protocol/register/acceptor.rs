@@ -27,7 +27,7 @@
 //! assert_eq!(accept(promised, floor, bob), Ok(()));
 //! ```
 //!
-//! An acceptor must not forget in a crash. The store therefore checks the rule and saves the
+//! An acceptor's state must survive a crash. The store therefore checks the rule and saves the
 //! promise or state in one transaction, and replies only when that transaction is on disk.
 
 use a3_types::Ballot;

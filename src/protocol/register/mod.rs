@@ -20,7 +20,7 @@
 //! Invariants:
 //! - A state that a majority has accepted is never lost: every later prepare finds it, and either
 //!   builds on it or writes it.
-//! - A conditional write reaches a row only after a majority has accepted it.
+//! - A conditional write becomes visible to ordinary reads only after a majority has accepted it.
 //! - Every verdict except `Unknown` is definite.
 
 mod acceptor;

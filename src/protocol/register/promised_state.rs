@@ -14,7 +14,7 @@ pub(super) struct PromisedState<'a> {
     pub(super) accepted: Option<&'a Accepted>,
     /// The results recorded under idempotency keys, which are returned to retried requests.
     recent_results: Cow<'a, IdempotencyHistory>,
-    /// The newest record in any replica's row.
+    /// The newest record that any of these replicas has stored for the key.
     pub(super) row: Option<&'a Record>,
     pub(super) floor_version: Version,
     pub(super) floor_ballot: Ballot,
@@ -39,9 +39,9 @@ impl<'a> PromisedState<'a> {
             // The state predates the purge floor, so trust its results only if it is known to have
             // been chosen.
             Some(state) if is_written_everywhere(state, replies) => {
-                // If the key has been purged, a later state that replaced this one may be gone too.
-                // The purge waits until these results expire, so the unexpired ones can still be
-                // trusted.
+                // If the key has been purged, this state may have been replaced by a later one that
+                // is now gone. Its unexpired results are still valid, because a purge keeps a
+                // register until the results that it may have overruled have expired.
                 let is_current_row = row.is_some() && state.record.as_ref() == row;
                 if state.version() > floor_version || is_current_row {
                     Cow::Borrowed(&state.recent)

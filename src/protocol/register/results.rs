@@ -67,7 +67,7 @@ impl<'s, 'a> NextResults<'s, 'a> {
         all.filter(|result| result.request.key == key).max_by_key(|result| result.until_ms).copied()
     }
 
-    /// Returns how many more results the state can take.
+    /// Returns how many more idempotency results fit into the register's state.
     pub(super) fn capacity_left(&self) -> usize {
         let is_full = self.promises().any(|promise| promise.results.is_full);
         let limit =

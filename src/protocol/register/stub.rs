@@ -1,16 +1,16 @@
 //! Stubs save space by removing a value from the Paxos register once it has been stored in the
 //! key's row.
 //!
-//! A proposer uses the value of an accepted state only if the state is newer than every row. So a
-//! replica whose row has reached that version needs no copy. It keeps a *stub*: a record with the
-//! same version, and with the checksum of the original as its value. A proposer can still find its
-//! own state by ballot, operation and version.
+//! A proposer needs the value of an accepted state only if no replica has stored that version or a
+//! newer one. Once a replica has, its register keeps just a *stub*: a record with the same version,
+//! whose value is the checksum of the original. A proposer can still recognize its own state by the
+//! ballot, operation ID and version.
 //!
 //! A stub is encoded as an ordinary record that expired in 1970, so every release can store and
 //! transmit it.
 //!
-//! Invariant: a stub never becomes the base of a ballot. A replica that has lost the row makes no
-//! promises until the row has been repaired ([`lacks_value`]).
+//! Invariant: a condition is never evaluated against a stub. A replica that has lost the row makes
+//! no promises until the row has been repaired ([`lacks_value`]).
 
 use a3_types::{Accepted, Content, Floor, Key, Record, Version};
 
@@ -23,7 +23,8 @@ pub fn is_stub(record: &Record) -> bool {
 /// Replaces the accepted value with a stub if the stored row makes it redundant. Returns `None` if
 /// the value should be kept.
 ///
-/// Duplicates of up to `copy_bytes_max` bytes, including the key, are not worth rewriting.
+/// A value that matches the row is kept if it takes at most `copy_bytes_max` bytes including the
+/// key, because the space saved would not justify rewriting the register.
 pub fn replace_if_redundant(
     key: &Key,
     accepted: &Accepted,

@@ -94,7 +94,7 @@ impl HandoffSchedule {
         let mut started = Vec::new();
         for &(node, route) in routes {
             let target = self.targets.entry(node).or_default();
-            // A better route has opened, so the earlier failures no longer matter.
+            // The hints now have a better route, so retry without waiting for the backoff to end.
             if route > target.route {
                 target.reset_backoff();
             }

@@ -43,13 +43,13 @@
 //! therefore update the tree by subtracting the old record and adding the new one.
 //!
 //! Invariants:
-//! - Both sides sum over the same slots: those that they share in one epoch, without slots that
-//!   either side cannot sum at the moment.
+//! - Both replicas hash the same slots: those that both own in the same epoch, except for any whose
+//!   hashes are being recomputed on either side.
 //! - A comparison only suggests records to send. The receiver applies the normal write rule to each
 //!   of them, so a wrong or outdated comparison wastes bandwidth but does no harm.
 //!
-//! Replicas that differ in most leaves need no special case. The descent then costs at most 0.6 MB,
-//! which is small compared with the records that follow.
+//! Replicas that differ in most leaves need no special handling. Even comparing the whole tree
+//! transfers at most 0.6 MB of digests, which is little compared with the records to be repaired.
 
 use std::cmp::Ordering;
 
@@ -71,7 +71,7 @@ pub fn shared_slots(ring: &Ring, one: NodeNum, other: NodeNum) -> SlotSet {
     Slot::all().filter(is_shared).collect()
 }
 
-/// One side's Merkle tree.
+/// Provides the hashes in one replica's Merkle tree.
 pub trait SlotSums {
     /// Returns the combined hash of a slot's records, or `None` while it is being recomputed.
     fn slot(&self, slot: Slot) -> Option<HashSum>;
@@ -118,7 +118,7 @@ fn slots_in_span(part: Span) -> impl Iterator<Item = Slot> {
     Slot::all().filter(is_in_span)
 }
 
-/// Returns the parts of these spans whose digests differ, in order.
+/// Returns the children of `spans` whose digests differ between the two replicas, in order.
 pub fn differing_spans(spans: &[Span], ours: &[Digest], theirs: &[Digest]) -> Vec<Span> {
     let parts = spans.iter().flat_map(|span| span.children());
     let pairs = ours.iter().zip(theirs);

@@ -1,9 +1,10 @@
 //! Finds the slots in which a replica has missed a purge floor.
 //!
-//! A floor certifies that all home replicas had the same records up to its time. A replica can miss
-//! a floor if its disk is rolled back, or if a recovery cuts its catch-up short. It may then lack
-//! some records and still hold values that were deleted and purged. If it simply adopted the floor,
-//! it would reject the missing records forever. If it ignored the floor, deleted keys would return.
+//! A purge floor guarantees that all home replicas agreed on the records written before it. A
+//! replica can miss a floor if its disk is rolled back, or if a recovery interrupts its slot
+//! transfer. It may then lack some records and still hold values that were deleted and purged. If
+//! it simply adopted the floor, it would reject the missing records forever. If it ignored the
+//! floor, deleted keys would return.
 //!
 //! **The rule.** All replicas seal a slot before any of them stores the floor, so a replica whose
 //! seal is below a floor must have missed it. That replica rejects requests for the slot, copies
@@ -42,7 +43,7 @@ pub struct ReportedFloors(BTreeMap<InstanceId, (Epoch, BTreeMap<Slot, Hlc>)>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MissedFloors {
     pub slots: SlotSet,
-    /// For each of these slots, the members that it can be copied from.
+    /// Pairs of an affected slot and a member from which that slot can be copied.
     pub sources: Vec<(Slot, NodeNum)>,
 }
 
@@ -62,7 +63,8 @@ impl ReportedFloors {
         }
     }
 
-    /// Compares this node's `own` floors with the reported ones, and returns the slots that lag.
+    /// Returns the slots in which this node has missed a purge floor that a peer has reported.
+    /// `own` returns this node's purge state for a slot.
     pub fn missed_floors(
         &self,
         topology: &Topology,

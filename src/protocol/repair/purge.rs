@@ -2,32 +2,35 @@
 //!
 //! If a tombstone is dropped too early, an old copy of the value can come back: from a replica that
 //! was down, from a hint, or from a write in flight. The home replicas of a slot therefore first
-//! agree on a *purge floor* {G, V, L}. If a key has no record, its replicas reject writes up to
-//! time G with a version up to V, and ballots up to L. The lowest-numbered home replica raises the
-//! floor. Each step is on disk everywhere before the next one starts:
+//! agree on a *purge floor*, which consists of a time, a version and a ballot ([`Floor`]). If a key
+//! has no record, its replicas reject writes that exceed neither that time nor that version. They
+//! also reject Paxos ballots up to the floor's ballot.
 //!
-//! 1. *Survey*: check that all floors are equal. If not, first store their componentwise maximum on
-//!    all replicas, except those that [missed](super::missed_floors) it. The next G must be at
-//!    least the highest clock in the replies, because until the floor was complete, a replica may
-//!    have accepted a write based on an old value. Any such write predates that clock reading.
-//! 2. *Seal* G', some minutes in the past: replicas now reject ballots up to (G', max). A record
-//!    that was accepted under such a ballot may be chosen. If it is newer than the stored record,
-//!    it is settled: proposed again, accepted and written.
-//! 3. *Hints*: no member has a hint written up to G', so every write acknowledged up to then is on
-//!    a home replica. This step comes before the comparison, because a hint may be delivered during
-//!    it.
-//! 4. *Exchange*: the raising replica syncs with each of the others twice, and the second pass must
-//!    find no difference up to G'. One pass is not enough, because the first replica would still
+//! The lowest-numbered home replica raises the floor to a new *cutoff* time, a few minutes in the
+//! past. Each step is on disk on every replica before the next one starts:
+//!
+//! 1. *Survey*: check that all replicas have the same floor. If not, first store the maximum of
+//!    each field on all replicas, except those that [missed](super::missed_floors) a purge. Until
+//!    the floors were equal, a replica could still accept a write based on an old value. To cover
+//!    such writes, the cutoff must not be earlier than any clock reading in the replies.
+//! 2. *Seal*: replicas start to reject all ballots up to the cutoff. A record that was accepted
+//!    under such a ballot may already have been chosen. If it is newer than the stored record, it
+//!    is proposed again, accepted and written.
+//! 3. *Hints*: check that no member holds a hint written up to the cutoff, so that every write
+//!    acknowledged by then is on a home replica. This must come before the exchange, which could
+//!    otherwise miss a hint that is delivered while it runs.
+//! 4. *Exchange*: sync with each of the other replicas twice. The second pass must find no
+//!    difference up to the cutoff. One pass is not enough, because the first replica would still
 //!    lack whatever the last one contributes.
-//! 5. *Floor*: every home replica stores {G', V, (G', max)}. V is the greatest version that will be
-//!    dropped.
-//! 6. *Drop*: replicas drop tombstones written up to the *previous* G. A tombstone stays if its
-//!    register promised a ballot above L. Registers of keys without a record are dropped too, once
-//!    no retry can need them ([`RegisterAge`]).
+//! 5. *Floor*: every home replica stores the new floor, which consists of the cutoff, the greatest
+//!    version that will be dropped, and the highest sealed ballot.
+//! 6. *Drop*: replicas drop tombstones written up to the *previous* cutoff. A tombstone stays if
+//!    its register has promised a ballot above the floor. Registers of keys without a record are
+//!    dropped too, once no retry can need them ([`RegisterAge`]).
 //!
-//! The last step uses the previous G because a conditional write may have been evaluated against a
-//! value that is older than the tombstone. Its ballot predates the completion of the previous
-//! floor, so it is below the next floor, and is rejected even after the tombstone is gone.
+//! The last step uses the previous cutoff because a conditional write may have been evaluated
+//! against a value that is older than the tombstone. Such a write began before all replicas had the
+//! previous floor, so the new floor rejects its ballot even after the tombstone is gone.
 //!
 //! If a step fails, the attempt is abandoned, and the next one starts with a new survey. Any seals
 //! and floors left behind are safe, because they merely reject more than necessary. The epoch must
@@ -48,9 +51,10 @@ const SEAL_AGE_MS: u64 = 120_000;
 /// The maximum number of keys with unfinished Paxos writes that a replica reports per slot.
 pub const UNSETTLED_MAX: usize = 256;
 
-/// Returns how far in the past a seal must lie. This covers the longest time that a write can be in
-/// flight, plus the clock skew of both the writer and the raising replica. A shorter grace period
-/// takes precedence: by setting it, the operator promises that writes take less time.
+/// Returns how old a ballot must be before a purge may seal it. This covers the longest time that a
+/// write can be in flight, plus the clock skew of both the writer and the purging replica. The
+/// result is capped at the grace period, since an operator who shortens that period asserts that no
+/// write takes longer.
 pub fn seal_age_ms(grace_ms: u64, skew_max_ms: u64) -> u64 {
     SEAL_AGE_MS.saturating_add(skew_max_ms.saturating_mul(2)).min(grace_ms)
 }
@@ -90,10 +94,9 @@ pub fn may_drop_orphan(floor: &Floor, up_to: Hlc, promised: Ballot) -> bool {
 
 /// Decides when a register is so old that no retry can need its accepted state.
 ///
-/// An accepted state must outlive the states that it overruled. Another replica may still hold one
-/// of those, with a result that was never chosen, and a retry would return that result if the later
-/// state were gone. A replica cannot know what it overruled, so it keeps every state for as long as
-/// such a result could be valid.
+/// Another replica may still hold an older state with an idempotency result that was never chosen.
+/// If the newer state were dropped, a retry would find that result and wrongly return it. A replica
+/// cannot know whether such a state exists, so it keeps its own until any such result has expired.
 #[derive(Clone, Copy, Debug)]
 pub struct RegisterAge {
     pub now: Hlc,
@@ -138,7 +141,7 @@ pub enum PurgeAction {
     Nothing,
     /// Resend this floor, because some home replica has not stored it yet.
     Complete(Floor),
-    /// Wait, because the previous floor was completed too recently.
+    /// Wait, because the current floor reached all replicas too recently to be raised again.
     Wait,
     /// Raise the floor above this one.
     Raise(Floor),
@@ -160,9 +163,9 @@ impl CompleteFloors {
     /// is the cutoff for a new floor. Tombstones written up to `grace_cutoff` are past the grace
     /// period.
     ///
-    /// A floor is raised only if some tombstone is past the grace period. If the last floor covers
-    /// the tombstone, it is dropped now. Otherwise the new floor covers it, because a seal is never
-    /// before the cutoff, and the tombstone is dropped with the floor after that.
+    /// The floor is raised only if some tombstone is past the grace period. If the current floor
+    /// already covers that tombstone, this purge drops it. Otherwise the next purge does: `seal` is
+    /// never earlier than `grace_cutoff`, so the new floor will cover the tombstone.
     pub fn next(
         &mut self,
         epoch: Epoch,

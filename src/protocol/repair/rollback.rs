@@ -1,15 +1,16 @@
 //! Detects a disk that went back in time: an older copy was restored, or the disk lost writes.
 //!
-//! The database contains a counter called the *mark*. In every second with a commit, the writer
-//! increments it as part of that transaction. A node includes its mark in every message, and each
-//! member keeps the highest mark of every instance in memory. Every message also echoes the mark
-//! that the sender remembers for the recipient.
+//! The database contains a counter called the *mark*, which is incremented as part of a commit, at
+//! most once per second. A node includes its mark in every message, and each member keeps the
+//! highest mark of every instance in memory. Every message also echoes the mark that the sender
+//! remembers for the recipient.
 //!
 //! **The rule.** A member can never remember a higher mark than the one on the node's disk, unless
 //! that disk has been *rolled back*.
 //!
-//! Members also relay the marks that they know, so that a restarted member relearns them. A relayed
-//! mark may stem from the node's current run, so it is stored separately from direct ones.
+//! Members also relay the marks that they know, so that a restarted member relearns them. Relayed
+//! marks are stored separately and never echoed: a node may have issued one since its last start,
+//! so comparing it with the node's mark at startup would falsely indicate a rollback.
 //!
 //! Invariants:
 //! - A mark is on disk before it is sent.
@@ -148,9 +149,9 @@ impl Marks {
     }
 }
 
-/// Whether the other serving members can restore what a rolled-back node lost. A new instance needs
-/// the votes of a majority, and each of its slots needs enough sources. With two voters, the other
-/// one is enough, because it is part of every majority.
+/// Whether the `serving` members can restore what this node lost in a rollback. A majority must be
+/// available to vote in its new instance, and each of its slots needs enough replicas to copy from.
+/// If there are only two voters, the other one is enough, because it is part of every majority.
 pub fn can_be_renewed(ring: &Ring, me: NodeNum, serving: &BTreeSet<NodeNum>) -> bool {
     let others = || other_voters(ring, me);
     let votes_needed = majority(ring.topology().voters().count()).min(others().count());
@@ -181,7 +182,8 @@ pub fn renewal(ring: &Ring, me: NodeNum, rollback: RolledBack) -> Renewal {
     }
 }
 
-/// Returns the slots that exist only on this node. No other member relies on its promises for them.
+/// Returns the slots for which this node is the only replica. No other member relies on its Paxos
+/// promises for these slots.
 pub fn only_copies(ring: &Ring, me: NodeNum) -> Vec<Slot> {
     let is_only_copy = |slot: &Slot| {
         let placement = ring.placement(*slot);

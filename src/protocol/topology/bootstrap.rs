@@ -1,4 +1,4 @@
-//! Bootstrap: how nodes without a topology become one cluster, and never two.
+//! Bootstrap: how new nodes agree to form exactly one cluster.
 //!
 //! Every node keeps announcing itself to its seeds and to the nodes that it learns of. Once exactly
 //! `CLUSTER_SIZE` instances have all received each other's announcements, the lowest number among
@@ -38,10 +38,11 @@ const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(5);
 const CLUSTER_EVIDENCE_TTL: Duration = Duration::from_secs(15);
 /// How long a node that is its own only seed waits for a member to contact it.
 const SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_secs(8);
-/// The delay is longer if the seed is a DNS name, because members may keep resolving that name to
-/// the node's previous address for 30 s.
+/// Replaces [`SOLO_BOOTSTRAP_DELAY`] if the seed is a DNS name, because members may keep resolving
+/// that name to the node's previous address for 30 s.
 const SOLO_BOOTSTRAP_DNS_DELAY: Duration = Duration::from_secs(45);
-/// With at least this many peers, most replies omit the list of peers.
+/// Once a node knows this many peers, it saves traffic by leaving the peer list out of most replies
+/// (see [`BootstrapMachine::reply_to`]).
 const LARGE_CLUSTER_PEERS_MIN: usize = 8;
 
 type NodeInstance = (NodeNum, InstanceId);
@@ -288,9 +289,9 @@ impl BootstrapMachine {
         Some(if uses_dns { SOLO_BOOTSTRAP_DNS_DELAY } else { SOLO_BOOTSTRAP_DELAY })
     }
 
-    /// Returns the first members of a new cluster, if this node must propose it. This node must
-    /// have the lowest number, and exactly `CLUSTER_SIZE` instances must have received each other's
-    /// announcements. A node never bootstraps alone this way.
+    /// Returns the founding members if this node should now propose a new cluster. It must have the
+    /// lowest node number, and exactly `CLUSTER_SIZE` instances must have received each other's
+    /// announcements. For single-node clusters, see [`Self::solo_bootstrap_delay`].
     pub fn founders_to_propose(&self, now: Duration) -> Option<Vec<Announcement>> {
         let instances: BTreeSet<NodeInstance> =
             self.peers.keys().copied().chain([self.me.node_instance()]).collect();
@@ -361,7 +362,7 @@ impl BootstrapMachine {
         } else if by_number.len() < size {
             format!("is waiting for {} more of {size} nodes, found {names}", size - by_number.len())
         } else {
-            format!("is waiting for {names} to find each other and agree")
+            format!("is waiting for {names} to find each other and agree to form a cluster")
         }
     }
 }
@@ -431,7 +432,7 @@ pub fn may_accept(
 ) -> Result<(), String> {
     proposal.check().map_err(|e| e.to_string())?;
     if proposer(proposal) != Some(from) || proposal.epoch != Epoch::FIRST {
-        return Err("only the node with the lowest number may propose, and only epoch 1".into());
+        return Err("a proposal must come from the lowest-numbered node and be for epoch 1".into());
     }
     if !has_member(proposal, me) {
         return Err(format!(

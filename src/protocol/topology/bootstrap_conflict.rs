@@ -59,8 +59,8 @@ pub enum BootstrapConflict {
     )]
     NumberFree { cluster: ClusterId, node: NodeNum, members: String },
     #[error(
-        "this data directory belongs to cluster {mine}, and {there} to cluster {theirs}; check \
-         SEEDS and DATA_DIR. To join that cluster, this node needs an empty data directory"
+        "this data directory belongs to cluster {mine}, but {there} belongs to cluster {theirs}; \
+         check SEEDS and DATA_DIR. To join that cluster, this node needs an empty data directory"
     )]
     Foreign { mine: ClusterId, theirs: ClusterId, there: String },
     #[error(

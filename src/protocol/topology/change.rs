@@ -1,9 +1,10 @@
 //! The steps of a topology change: start, complete and abort.
 //!
 //! A topology change takes two epochs. [`begin`] adds the new home replicas of each slot to the
-//! current ones, and both write sets count until the change ends (`Topology::moving`). [`complete`]
-//! drops the old write sets, once every new replica has caught up. [`abort`] drops the new write
-//! sets, at any time: the old ones have counted all along, so they miss nothing.
+//! current ones, and requests need a quorum in both write sets until the change ends
+//! (`Topology::moving`). [`complete`] drops the old write sets once every new replica has caught
+//! up. [`abort`] drops the new write sets instead. That is safe at any time, because the old ones
+//! have kept receiving every write.
 //!
 //! Invariant: the same topology and the same request give the same step on every node, so a voter
 //! can check a proposal. Different releases must therefore produce identical plans.
@@ -40,12 +41,13 @@ pub enum InvalidChange {
     #[error("another topology change is in progress: {0}")]
     UnderWay(String),
     #[error(
-        "{rf} copies of each key need {rf} members that can hold slots, but there would be {left}"
+        "{rf} copies of each key need {rf} members that can hold slots, but the cluster would have \
+         only {left}"
     )]
     TooFew { rf: u8, left: usize },
     #[error(
         "{rf} copies of each key need {rf} members, so {node} cannot leave: start it again. \
-         If its disk is lost: {command}"
+         If its disk is lost, run {command}"
     )]
     TooFewWithout { rf: u8, node: NodeNum, command: String },
     #[error(
@@ -64,8 +66,8 @@ pub enum InvalidChange {
     )]
     MembersNotReady { slots: usize, members: String },
     #[error(
-        "the change cannot finish while {0} are down: start them again. If their disks are lost: \
-         a3 recover"
+        "the change cannot finish while {0} are down: start them again. If their disks are lost, \
+         run a3 recover"
     )]
     NeedsRecovery(String),
     #[error("{what} must be between {low} and {high}")]
@@ -78,7 +80,7 @@ pub enum InvalidChange {
     Recovery,
 }
 
-/// Returns the topology in which the change is pending.
+/// Starts a topology change, and returns the next topology, in which that change is pending.
 ///
 /// # Errors
 /// Fails if another change is pending, the request is invalid, or too few members would remain.
@@ -224,8 +226,8 @@ pub fn complete(topology: &Topology) -> Option<Topology> {
     Some(next)
 }
 
-/// Returns the topology without the pending change. A member that was replaced meanwhile stays
-/// replaced. `None` if no change is pending.
+/// Returns the topology with the pending change undone, or `None` if no change is pending. Any
+/// member replacements made during the change are kept.
 pub fn abort(topology: &Topology) -> Option<Topology> {
     let mut next = topology.clone();
     let PendingChange { change, rf, ring, .. } = next.moving.take()?;

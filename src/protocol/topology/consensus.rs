@@ -1,4 +1,4 @@
-//! The vote on the next topology: the members of epoch e decide epoch e+1 once, without gossip.
+//! Consensus on the topology: the members of each epoch vote on the topology of the next one.
 //!
 //! Each epoch is one single-decree Paxos, and the members are its acceptors. Any member may
 //! propose:
@@ -6,9 +6,10 @@
 //! 2. If a majority's promises show an accepted topology, the proposer adopts that one.
 //! 3. The proposer asks all members to accept the topology.
 //!
-//! A topology is chosen once a majority *of all members* accepted it under one ballot. Every member
-//! that learns of it stores it. A member that is being replaced counts, though it cannot vote:
-//! otherwise replacements of two members could both be chosen. Only joining members do not count.
+//! A topology is chosen once a majority *of all members* has accepted it under one ballot, and each
+//! member stores it upon learning of it. Only joining members are left out when the size of that
+//! majority is computed. A member that is being replaced is included even though it cannot vote,
+//! because two conflicting replacements could otherwise both be chosen.
 //!
 //! Invariants:
 //! - A vote is on disk before it is sent. It belongs to one instance: a new instance has no votes.
@@ -121,9 +122,10 @@ fn is_data_loss_step(topology: &Topology, proposal: &Topology) -> bool {
 /// new vote, which must be saved to disk before it is sent.
 ///
 /// # Errors
-/// - The saved vote, if it is for a higher ballot, or for the same one and the request is a
-///   prepare.
-/// - `None`, if the request is not for the next epoch, or the proposal is not one step away.
+/// - Returns the saved vote if it has promised a higher ballot. A prepare request also fails if the
+///   ballots are equal.
+/// - Returns `None` if the request is not for the next epoch, or if the proposal is not a valid
+///   successor of the current topology.
 pub fn vote(
     topology: &Topology,
     saved: Option<Vote>,

@@ -6,9 +6,9 @@
 //! them until it is fully replicated again.
 //!
 //! Invariants:
-//! - The epoch of a recovery is the wall clock in milliseconds. Lost members cannot reach so high
-//!   an epoch by topology changes, so they are fenced if they return. If both sides of a network
-//!   partition recover, the later recovery is kept.
+//! - A recovery uses the wall clock in milliseconds as its epoch. Ordinary topology changes never
+//!   reach such a high epoch, so lost members are fenced off if they return. If both sides of a
+//!   network partition recover, the later recovery wins.
 //! - The last surviving rows of a slot are kept, whichever member holds them. A member drops its
 //!   rows only if the slot has an intact replica.
 //! - A recovery cancels pending rebuilds ([`happened_between`]), because two rebuilding members

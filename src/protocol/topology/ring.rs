@@ -100,7 +100,7 @@ impl Ring {
     }
 }
 
-/// Moves the home replicas to the front, in their order.
+/// Moves `homes` to the front of `members`, in the order in which `homes` lists them.
 fn put_first(members: &mut [NodeNum], homes: &[NodeNum]) {
     members.sort_by_key(|node| homes.iter().position(|home| home == node).unwrap_or(homes.len()));
 }
@@ -169,8 +169,7 @@ impl Placement {
         self.write_sets.iter().map(|set| level.required(set.len())).max().unwrap_or(0)
     }
 
-    /// Whether the nodes for which `counts` is true meet the level in every write set. All quorums
-    /// are counted here.
+    /// Whether the nodes for which `counts` is true meet the consistency level in every write set.
     pub fn meets(&self, level: Level, counts: impl Fn(NodeNum) -> bool) -> bool {
         self.meets_with(level, counts, |_| 0)
     }

@@ -3,8 +3,8 @@
 //! A slot moves if its home replicas change. A copy moves for each new home replica. Only a node
 //! can estimate the cost in bytes (`a3_node::topology::change::plan`).
 //!
-//! Caveat: [`SlotMoves::ideal`] is a lower bound. No ring with the same shares and an equal spread
-//! over zones moves fewer copies, but there may be no ring that moves so few.
+//! Caveat: [`SlotMoves::ideal`] is a lower bound for rings with the same shares and the same spread
+//! over zones. It is not always achievable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ pub struct MemberMoves {
     pub before: usize,
     /// Number of slots that the member owns after the change.
     pub after: usize,
-    /// Both `gained` and `given_up` are sorted.
+    /// The slots that the member gains. Like `given_up`, this list is sorted.
     pub gained: Vec<Slot>,
     pub given_up: Vec<Slot>,
 }
@@ -52,7 +52,7 @@ pub struct SlotMoves {
     pub slots: usize,
     /// Number of slot copies that members gain.
     pub copies: usize,
-    /// The fewest copies that must move: a lower bound.
+    /// A lower bound on the number of copies that the change must move.
     pub ideal: usize,
 }
 
@@ -70,7 +70,8 @@ impl SlotMoves {
             .collect();
         let copies = parts.iter().map(|part| part.gained.len()).sum();
 
-        // Each of these is a lower bound on the number of copies that must move.
+        // Members whose share grows must receive copies, and copies that cannot stay must move.
+        // Both counts are lower bounds, so take the larger one.
         let share_growth: usize =
             parts.iter().map(|part| part.after.saturating_sub(part.before)).sum();
         let ideal = share_growth.max(displaced_copies(before, after));

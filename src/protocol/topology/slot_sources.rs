@@ -1,7 +1,7 @@
 //! Decides which replicas a slot transfer must copy from before the slot is complete.
 //!
-//! Each acknowledged write, and each chosen register value, is on a majority of some write set. Any
-//! majority of that set therefore has all of them together.
+//! Every acknowledged write and every chosen Paxos value is stored on a majority of some write set.
+//! Majorities overlap, so copying from any majority of that set finds all of them.
 //!
 //! - A replica that *catches up* for a topology change fetches from the write set before the
 //!   change. Later writes reach a majority of the new write set anyway.
@@ -9,8 +9,8 @@
 //!   acknowledged. In each of its write sets, it fetches from a majority of the other replicas,
 //!   because every such write is on at least one of them.
 //!
-//! A catch-up may need fewer sources if the leaving member is long dead. If a majority is m of n
-//! replicas, any n - m + 1 replicas overlap every majority, so one of two is enough. In all other
+//! A catch-up may use fewer sources if the leaving member has been down for a long time. The
+//! sources only have to overlap every majority, so one replica out of two is enough. In all other
 //! cases the catch-up waits for a majority, because a write at level `one` may exist only on the
 //! replicas that have not replied.
 //!
@@ -115,8 +115,8 @@ impl SlotSources {
         &self.all
     }
 
-    /// Whether enough sources have replied. `dead_leaver` is the leaving member, if it is long
-    /// dead.
+    /// Whether enough sources have replied. `dead_leaver` is the leaving member, if it has been
+    /// down for so long that the transfer should not wait for it.
     pub fn is_satisfied(&self, replied: &BTreeSet<NodeNum>, dead_leaver: Option<NodeNum>) -> bool {
         self.sets.iter().all(|quorum| {
             let has_dead_replica =

@@ -29,11 +29,11 @@ pub struct MemberShare {
 pub struct Spread {
     /// One entry per member, sorted by node number.
     pub shares: Vec<MemberShare>,
-    /// Whether every member owns as many slots as its weight gives it, to within one.
+    /// Whether every member is within one slot of the share that its weight calls for.
     pub even: bool,
     /// Number of slots whose replicas are in fewer zones than possible.
     pub narrow: usize,
-    /// Self-contained warnings for the operator.
+    /// Warnings about the placement, ready to be shown to the operator.
     pub warnings: Vec<String>,
 }
 
@@ -51,7 +51,7 @@ impl<'a> ZoneKey<'a> {
 }
 
 impl Spread {
-    /// Evaluates the topology's ring, which during a change is the ring that the change leads to.
+    /// Evaluates the topology's ring. During a topology change, this is the new ring.
     pub fn from_topology(topology: &Topology) -> Self {
         let eligible: Vec<&Member> = topology.slot_owners().collect();
         let zones: BTreeSet<ZoneKey<'_>> =

@@ -4,19 +4,20 @@
 //! machine follows the logs of the members that own the watched slots. It reports a version of a
 //! key if it is newer than the last one that it reported.
 //!
-//! **Guarantee.** A watch reports every write that a majority of home replicas acknowledged and
-//! that began after the watch. It reports this version or a later one, or it ends with
-//! [`WatchGone`]. A watch that resumes from a cursor reports every such write that was not reported
-//! before the cursor.
+//! **Guarantee.** If a write starts after the watch does, and a majority of the home replicas
+//! acknowledge it, the watch reports that version of the key or a later one. If it cannot, it ends
+//! with [`WatchGone`]. A watch that resumes from a cursor reports every such write that was not
+//! reported before the cursor.
 //!
 //! Such a write is in the logs of a majority of the key's home replicas. A slot is *covered* while
-//! `RF - majority + 1` of these logs are followed without a gap, because every majority then
-//! includes one of them. A watch ends as soon as one of its slots is no longer covered.
+//! the watch follows enough logs without a gap to overlap every majority, for example two out of
+//! three. A watch ends as soon as one of its slots is no longer covered.
 //!
-//! **Weaker writes.** A write at level `one` or with a counted hint may reach fewer replicas. Those
-//! replicas report it, as do the ones that receive it later through handoff or repair. It takes two
-//! restarts for a watch to miss such a write silently: its only replica must restart and be trusted
-//! again, and then the next replica to receive the write must restart before reporting it.
+//! **Weaker writes.** A write at level `one` or with a sloppy quorum may reach fewer replicas. It
+//! appears in their logs, and in those of replicas that receive it later through handoff or repair.
+//! A watch can miss it silently only after two restarts. First, the only replica with the write
+//! restarts. Then, once that replica counts toward coverage again, the next one to receive the
+//! write also restarts before the watch has read it.
 //!
 //! **Restarts.** A restarted member is followed from the end of its new log. Its old log may have
 //! held changes that the watch never saw, so the member counts toward coverage again only after the
@@ -39,10 +40,10 @@
 //!
 //! **Shared feeds.** The watches on a node can share a single watch of all keys, called the *feed*.
 //! A new watch first subscribes to the feed, and then reads the logs to the end. At that point it
-//! has seen everything that the feed reported earlier, and can rely on the feed alone. When another
-//! replica reports the same change, the feed suppresses the duplicate only for watches that were
-//! subscribed the first time. The others receive the key's newest change once, so that versions
-//! never go backward.
+//! has seen everything that the feed reported earlier, and can rely on the feed alone. When a
+//! second replica reports a change, the feed hides the duplicate from watches that received the
+//! original. Watches that subscribed later are sent the key's newest change once, so that they
+//! neither miss the write nor see versions go backward.
 //!
 //! Invariants:
 //! - A key's versions are reported in ascending order for as long as [`ReportedVersions`] remembers
@@ -70,8 +71,8 @@ use super::topology::consensus;
 use super::topology::ring::{Ring, WriteSet};
 pub use reported::{REPORTED_BYTES_MAX, ReportedVersions};
 
-/// Once one replica has stored a write, it is assumed to reach the others within this time or
-/// never.
+/// The longest time that a write is assumed to be in flight to the other replicas after the first
+/// one has stored it.
 pub const IN_FLIGHT_MS: u64 = 5_000;
 
 /// Why a watch may have missed a change and cannot continue. The client must reread the keys and
@@ -234,7 +235,7 @@ impl WatchMachine {
         self.members.values().any(|member| !member.has_replied)
     }
 
-    /// Activates the watch. From now on, its guarantee holds.
+    /// Marks the watch as started. From now on, it must report every strict write or fail.
     pub fn activate(&mut self) {
         self.active = true;
     }
@@ -250,8 +251,9 @@ impl WatchMachine {
     /// Whether the responsive members alone are enough to report every strict write.
     ///
     /// # Errors
-    /// Fails if they would be enough for a new watch, but have lost changes that only the silent
-    /// members could report. Resuming on another node would not help, and might never succeed.
+    /// Fails if enough members respond, but their logs have lost changes that only the unresponsive
+    /// members could still report. The client must then start a new watch, because resuming on
+    /// another node would run into the same gap.
     pub fn can_continue_with(
         &self,
         is_responsive: impl Fn(NodeNum) -> bool,
@@ -264,7 +266,7 @@ impl WatchMachine {
     }
 
     /// Handles a page from a member's log, and returns the changes to report. `sent_ms` is when the
-    /// page was requested. Both times must come from the same monotonic clock.
+    /// page was requested, and must come from the same monotonic clock as `now_ms`.
     ///
     /// # Errors
     /// Fails if the log has a gap that the other members cannot cover.
@@ -332,7 +334,8 @@ impl WatchMachine {
         new_changes
     }
 
-    /// Turns this watch into a feed, which must collect duplicates for [`Self::take_duplicates`].
+    /// Starts collecting duplicate changes for [`Self::take_duplicates`], as a shared feed
+    /// requires.
     pub fn track_duplicates(&mut self) {
         self.duplicates = Some(Vec::new());
     }
@@ -356,9 +359,10 @@ impl WatchMachine {
         self.members.iter().filter(|(_, log)| is_busy(log)).map(|(node, _)| *node).collect()
     }
 
-    /// Whether this watch has seen everything that the feed had reported before `since_ms`. `busy`
-    /// lists the feed's [busy members](Self::busy_members) at that time. Other members' logs are
-    /// optional, because their writes have also reached the logs that cover their slots.
+    /// Whether this watch has seen everything that the shared feed had reported before `since_ms`.
+    /// Since then, it must have read to the end of enough logs to cover every slot. It must also
+    /// have read the logs of `busy`, the feed's [busy members](Self::busy_members) at that time,
+    /// because their latest writes may not have reached any other replica yet.
     pub fn has_caught_up(&self, since_ms: u64, busy: &[NodeNum]) -> bool {
         let is_read = |log: &FollowedLog| log.read_to_end_ms.is_some_and(|at| at > since_ms);
         busy.iter().all(|node| self.members.get(node).is_some_and(is_read))

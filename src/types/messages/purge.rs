@@ -12,11 +12,11 @@ use crate::version::{Ballot, Hlc, Version};
 /// rejected if their key has no record, so that deleted values cannot come back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Floor {
-    /// Writes up to this time may have been purged. The purge algorithm calls this G.
+    /// Writes up to this time may have been purged.
     pub written: Hlc,
-    /// The greatest version that was purged. The purge algorithm calls this V.
+    /// The greatest version that was purged.
     pub version: Version,
-    /// Ballots up to this one are rejected. The purge algorithm calls this L.
+    /// Ballots up to this one are rejected.
     pub ballot: Ballot,
 }
 

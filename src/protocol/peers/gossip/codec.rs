@@ -9,9 +9,9 @@
 //! Numbers are big-endian. An all-zero instance in `to` addresses whichever node receives the
 //! packet, and the decoder replaces it with that node's identity.
 //!
-//! A member's info version travels with its identity, but is hidden from `foca`. The encoder takes
-//! the newest known version from a table, and the decoder updates that table. It is in an `Arc`
-//! because both `foca` and [`super::Membership`] need access to it.
+//! Each identity in a packet carries the member's [`InfoVersion`], which is hidden from `foca`. The
+//! encoder takes the newest known version from a table, and the decoder updates that table. The
+//! table is in an `Arc` because both `foca` and [`super::Membership`] need access to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ use super::id::GossipId;
 const FORMAT: u8 = 1;
 const TURN_UNDEAD: u8 = 10;
 const ID_BYTES: usize = 2 + 16 + 8 + 4 + 8 + 1;
-/// How many info versions are remembered. The headroom is for members that come and go.
+/// The maximum number of instances whose [`InfoVersion`] is remembered. It exceeds the member limit
+/// because instances that have left or been replaced stay in the table.
 const INFOS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// Whether the packet tells its recipient that it has been declared down.
@@ -63,7 +64,7 @@ struct InfoTable {
 /// What the decoder has learned since the last call to [`GossipCodec::take_received`].
 #[derive(Default)]
 pub(super) struct ReceivedInfo {
-    /// Info versions that are newer than any seen before.
+    /// The versions of member information that are newer than any seen before.
     pub(super) new_versions: Vec<InfoVersion>,
     /// Whether a packet reported the state of any member, apart from its sender.
     pub(super) has_member_updates: bool,
@@ -170,7 +171,8 @@ fn get_id(buf: &mut impl Buf) -> Result<(GossipId, InfoVersion), WireError> {
     Ok((GossipId { node, instance, generation, renewal, address }, version))
 }
 
-/// Returns a message's code, its probe number and, for an indirect probe, the third member.
+/// Returns a message's type code and probe number. For an indirect probe, it also returns the
+/// member that is being probed or that requested the probe.
 fn message_fields(message: &Message<GossipId>) -> (u8, u8, Option<&GossipId>) {
     match message {
         Message::Ping(n) => (0, *n, None),

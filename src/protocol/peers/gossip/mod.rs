@@ -11,9 +11,9 @@
 //!
 //! Sources: Das, Gupta, Motivala, "SWIM" (DSN 2002), with infection-style spreading and suspicion.
 //!
-//! A member is identified by its instance. It increments its generation on every start, and its
-//! renewal whenever it is wrongly declared down. The identity with the higher numbers wins, so
-//! members may change their addresses and even swap them.
+//! A member is identified by its instance. It increments its `generation` counter on every start,
+//! and its `renewal` counter whenever it is wrongly declared down. The identity with the higher
+//! counters wins, so members may change their addresses and even swap them.
 //!
 //! This module adds some rules to `foca`:
 //! - Packets may be up to 64 KiB, because they travel over the mesh. A single packet can therefore
@@ -26,7 +26,7 @@
 //! - Any other information about a member is fetched on demand, and packets carry only its version.
 //!   That version is not part of the identity, or `foca` would mistake every update for a restart.
 //!
-//! Caveat: "alive" and "down" are opinions here. They never change the ring.
+//! Caveat: "alive" and "down" reflect only this node's view, and never change the ring.
 
 mod codec;
 mod id;
@@ -60,9 +60,11 @@ const FANOUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(GOSSIP_PACKET_BYTES_MAX).unwrap();
 /// How long a member that is down is remembered, so that stale news about it is recognized.
 const DOWN_MEMBER_RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// The node whose probe failed declares the suspect down after this many probe intervals.
+/// After a failed probe, the probing node waits this many intervals before declaring the suspect
+/// down.
 const SUSPICION_INTERVALS: u32 = 3;
-/// Every other node declares the suspect down after this many intervals, as a backstop.
+/// A node that learns of a suspicion declares the suspect down after this many probe intervals, in
+/// case the node that raised the suspicion has stopped.
 const SUSPICION_INTERVALS_MAX: u32 = 2 * SUSPICION_INTERVALS;
 
 /// A timer for the driver to set. It never needs canceling, because a stale timer has no effect.
@@ -75,7 +77,7 @@ enum GossipTimerKind {
     SuspicionDeadline(Member<GossipId>),
 }
 
-/// The results of a step, which the driver must carry out.
+/// What the driver must do after [`Membership`] has handled an event.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// The packets to send, each with its address.
@@ -84,7 +86,7 @@ pub struct Effects {
     pub timers: Vec<(Duration, Timer)>,
     /// Members with a new state or a new address.
     pub changes: Vec<(GossipId, State)>,
-    /// Info versions that are newer than any seen before.
+    /// The versions of member information that are newer than any seen before.
     pub news: Vec<InfoVersion>,
     /// Whether this node renewed its identity, because others reported it as down.
     pub renewed: bool,
@@ -209,7 +211,8 @@ impl Membership {
         let received = self.codec.take_received();
         effects.news = received.new_versions;
 
-        // Look for members whose state has changed. Most packets bring no news, and skip this.
+        // Look for members whose state has changed. Most packets carry no membership updates, so
+        // this scan is usually skipped.
         if out.notified || received.has_member_updates || !self.suspects.is_empty() {
             self.collect_changes(&mut effects);
         }

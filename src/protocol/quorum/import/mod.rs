@@ -1,32 +1,33 @@
 //! An import writes an exported record to all home replicas under its original version.
 //!
-//! An import is never restamped, so newer rows and purge floors decide whether it is stored.
-//! Because the record may be years old, some extra rules apply:
+//! Unlike an ordinary write, an import is never retried with a newer timestamp. The record may be
+//! years old, so the key may since have been overwritten, or deleted and purged. The following
+//! rules handle these cases:
 //!
 //! - **The same version with different content stops the import.** If two clusters start from the
 //!   same export, conditional writes can produce the same version in both. The higher checksum
 //!   would win, so an import could replace an acknowledged write without changing its ETag. The
 //!   driver therefore reads at quorum first, and writes only if the record is newer. If a home
-//!   replica still turns out to have different content, the result is *differs* (unless it is
-//!   *older*), and no hints are sent.
+//!   replica still turns out to have different content, no hints are sent. The result is then
+//!   [`ImportState::Differs`], unless another replica shows that the record is outdated.
 //! - **A newer version stops the import.** If one replica stored the record and another has a newer
-//!   version, the result is *older*. Anti-entropy later spreads the newer version.
-//! - **Home replicas check their floors before any hint is sent.** Reads trust hints without
-//!   checking a floor. A hint is therefore sent only once a home replica has the record, and none
-//!   has reported a floor or a newer version. Hints are used only to complete a quorum, so they
-//!   always count. Any other missing copies are left to anti-entropy.
-//! - **Old records get no hints** ([`ImportOptions::hints`]). A floor is raised only after all
-//!   hints below it have been delivered, and ordinary writes are too recent to add any afterwards.
-//!   A hint for an old record could, however, appear later and be rejected, which would lose a
-//!   counted copy. An old record therefore needs a majority of the home replicas.
+//!   version, the result is [`ImportVerdict::Older`]. Anti-entropy later spreads the newer version.
+//! - **Home replicas check their purge floors before any hint is sent.** Reads do not check hints
+//!   against a purge floor. A hint is therefore sent only if a home replica has the record and none
+//!   has rejected it as purged or outdated. Hints are sent only when the quorum needs them. Any
+//!   other missing copies are left to anti-entropy.
+//! - **Old records get no hints** ([`ImportOptions::hints`]). A purge waits until all old hints
+//!   have been delivered, and assumes that no more will appear. If an import added one afterwards,
+//!   its target could reject it, and a copy that counted toward the quorum would be lost. An old
+//!   record therefore needs a majority of the home replicas.
 //! - **Purged records stay deleted.** While a floor is being raised, some replicas may store the
 //!   record and others reject it, and anti-entropy cannot repair that difference. The import
-//!   therefore waits until *every* home replica has replied or timed out. If one of them rejects a
-//!   record that another has just stored where it had no value, the result is
-//!   [`ImportVerdict::Older`] with `take_back`, and the driver overwrites the record with a newer
-//!   tombstone. No floor covers that tombstone, and every later write supersedes it. Records that
-//!   predate the import are never removed, but those from its earlier attempts are
-//!   ([`ImportOptions::planted`]).
+//!   therefore waits until *every* home replica has replied or timed out. If one replica rejects
+//!   the record while another has just recreated the key from it, the result is
+//!   [`ImportVerdict::Older`] with `take_back`. The driver then undoes the import by writing a
+//!   tombstone that is above the floor but older than any later write. This also removes copies
+//!   left by earlier attempts ([`ImportOptions::planted`]), but never a record that predates the
+//!   import.
 //! - **A record that a majority already had is kept.** A replica that rejects it as below the floor
 //!   must have lost its row.
 //!
@@ -41,8 +42,8 @@
 //! - A home replica that times out while a floor is raised may later reject a record that the
 //!   others stored. Their copies then differ until the key is written again.
 //! - A conditional write between the driver's read and the import may produce the same version with
-//!   different content. The copies converge by checksum, and the import reports *differs* if it
-//!   notices.
+//!   different content. The copy with the higher checksum wins on all replicas. The import reports
+//!   [`ImportState::Differs`] only if a reply reveals the conflict.
 
 #[cfg(test)]
 mod tests;
@@ -87,7 +88,7 @@ pub struct ImportOptions {
 }
 
 impl ImportOptions {
-    /// Decides from the record's age whether it may be hinted.
+    /// Creates the options for a record written at `written`, allowing hints only if it is recent.
     pub fn at(written: Hlc, now_ms: u64, planted: bool) -> Self {
         Self { hints: written.ms().saturating_add(HINTED_AGE_MS_MAX) >= now_ms, planted }
     }

@@ -66,7 +66,7 @@ pub struct ReadMachine {
     fetching_from: Option<NodeNum>,
     /// Every home replica is asked, because the client wants to see all copies.
     wants_all_copies: bool,
-    /// The greatest version that a home replica reported as purged in the slot.
+    /// The highest purged version that any home replica has reported for the key's slot.
     purged_up_to: Version,
 }
 
@@ -170,7 +170,7 @@ impl ReadMachine {
         self.follow_up_requests(reachability)
     }
 
-    /// Whether a reachable home replica has not been asked.
+    /// Whether there is a reachable home replica that has not been asked yet.
     pub fn has_spare_replica(&self) -> bool {
         self.candidates.iter().any(|node| self.replies.get(*node).is_none())
     }
@@ -258,7 +258,7 @@ impl ReadMachine {
         self.replies.meets(self.level.min(Level::Quorum), |reply| matches!(reply, Reply::Given(_)))
     }
 
-    /// Returns the nodes whose replies count, with their copies.
+    /// Returns the nodes that count toward the quorum, each with a summary of its copy.
     pub fn copies(&self) -> Vec<(NodeNum, Option<RecordSummary>)> {
         let has_result = self.has_result();
         let copies = self

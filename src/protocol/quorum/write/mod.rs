@@ -151,7 +151,7 @@ impl WriteMachine {
         }
     }
 
-    /// Creates a write of an existing record. The replicas in `have` have it already.
+    /// Creates a write that copies an existing record to the home replicas not listed in `have`.
     pub fn write_back(
         placement: Arc<Placement>,
         level: Level,
@@ -357,7 +357,8 @@ impl WriteMachine {
         self.start(reachability)
     }
 
-    /// Whether to wait for the remaining rejections, which would prove that nothing was written.
+    /// Whether a write that has run into full disks should wait for the remaining replicas. If they
+    /// reject it too, the client can be told that nothing was written.
     fn awaits_last_rejections(&self) -> bool {
         self.disks_full()
             && self.is_open()

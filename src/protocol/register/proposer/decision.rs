@@ -85,7 +85,7 @@ impl ProposerMachine {
         }
     }
 
-    /// Evaluates the operation's condition, and replaces `current` if it holds.
+    /// Evaluates the operation's condition. If it holds, replaces `current` with the new record.
     fn apply(
         &self,
         proposal: &Proposal,

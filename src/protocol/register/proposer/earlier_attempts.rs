@@ -1,4 +1,5 @@
-//! Recognizes this proposer's earlier accepts in the promises, so that nothing is applied twice.
+//! Detects whether a proposer's earlier ballots took effect, so that a retry never applies an
+//! operation twice.
 
 use a3_types::{Ballot, OpId, Verdict, Version};
 
@@ -16,8 +17,8 @@ pub(super) struct SentAccept {
 }
 
 impl ProposerMachine {
-    /// Returns the first ballot in which this operation's write or idempotent result was proposed.
-    /// Once it has been proposed, its outcome is unknown until a ballot completes.
+    /// Returns the first ballot that proposed this operation's write, or a result for its
+    /// idempotency key. From then on, the operation's outcome is unknown until a ballot completes.
     pub(super) fn first_proposed_in(&self, index: usize) -> Option<Ballot> {
         let has_key = self.proposals[index].idempotency.is_some();
         let decides = |sent: &&SentAccept| match sent.verdicts[index] {

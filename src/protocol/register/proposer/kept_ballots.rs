@@ -1,8 +1,8 @@
 //! Reuses an already promised ballot for the proposer's next operation on the same key.
 //!
-//! With each accept, the replicas also promise the proposer's next ballot. A ballot that needed no
-//! accept is still unused as well. Preparing such a ballot changes nothing on the replicas, so it
-//! does not have to wait for their disks.
+//! When replicas accept a state, they also promise the proposer's next ballot. Likewise, a ballot
+//! that finishes without an accept round remains promised but unused. Preparing either kind of
+//! ballot changes nothing on the replicas, so they can reply without waiting for their disks.
 
 use a3_types::Ballot;
 
@@ -34,8 +34,8 @@ impl ProposerMachine {
 
     /// Whether the reused ballot is older than the key's current record, and must be abandoned.
     ///
-    /// The purge assumes that a ballot below its floor never carries a record from after that
-    /// floor, because it has compared only the older records.
+    /// A purge synchronizes only the records that are older than its floor. It therefore relies on
+    /// ballots below the floor never proposing a record that is newer than the floor.
     pub(super) fn is_outdated(&self, state: &PromisedState<'_>) -> bool {
         self.is_ballot_reused && state.base().is_some_and(|base| base.version.hlc > self.ballot.hlc)
     }

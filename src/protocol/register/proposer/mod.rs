@@ -1,7 +1,7 @@
 //! The Paxos proposer: it turns "check the condition, then write" into one atomic step.
 //!
 //! Each attempt has a unique *ballot* and three rounds, each of which needs a majority:
-//! 1. **Prepare.** Replicas promise to reject lower ballots, and return what they have.
+//! 1. **Prepare.** Replicas promise to reject lower ballots, and return their state of the key.
 //! 2. **Accept.** The proposer evaluates the condition and sends the new state. Once a majority has
 //!    accepted it, the state is *chosen*.
 //! 3. **Write.** Replicas store the record in their rows, where ordinary reads see it.
@@ -14,22 +14,24 @@
 //! Operations that wait for the same key share a ballot, and take effect in order (`decision`).
 //! Each gets its own result, its *verdict*.
 //!
-//! Conditions are evaluated against the *base*, which is the newest record in the promises. A newer
-//! state that was accepted under the highest ballot takes precedence, because it may be chosen but
-//! not yet written. An expired value is replaced by its tombstone.
+//! Conditions are evaluated against the *base*, which is normally the newest record that the
+//! replicas have stored. If the state accepted under the highest ballot has a newer record, that
+//! record is the base instead, because it may have been chosen without being written yet. An
+//! expired value is replaced by its tombstone.
 //!
 //! Invariants:
-//! - An operation takes effect at most once. If a proposer finds its own accepted state, it
-//!   completes it. Any other state with a ballot above the proposer's *first* accept may have been
-//!   built on that accept. The verdict is then [`Verdict::Unknown`], unless an `Idempotency-Key`
-//!   shows what happened. Comparing with the last accept would be unsafe, because a state built on
-//!   the first one can go unnoticed for a while and then reappear.
-//! - `ConditionFailed` and `Unfit` are returned only for a durable base. Either a majority has it
-//!   in their rows, or it is accepted again under this ballot and then written. The latter is
-//!   required if the operation has already sent an accept, in order to cancel it. It is also
-//!   required for an expired value, whose tombstone can reach the rows before it is chosen.
-//! - Until an accept has been sent, every verdict other than success means that nothing was
-//!   written. An accept that every replica has rejected does not count as sent.
+//! - An operation takes effect at most once. If a retry finds the proposer's own accepted state, it
+//!   finishes writing that state. If it finds another state, with a ballot above the proposer's
+//!   *first* accept request, that state may already include the operation. The verdict is then
+//!   [`Verdict::Unknown`], unless an `Idempotency-Key` shows what happened. Comparing with the last
+//!   accept request would be unsafe, because one majority may miss a state that a later one finds.
+//! - `ConditionFailed` and `Unfit` are reported only once the base can no longer be lost. Usually
+//!   it is enough that a majority stores the base. In two cases, it must first be accepted under
+//!   the current ballot: to override an accept request that this operation sent earlier, and to
+//!   confirm an expiry, because replicas may store an expired value's tombstone before it is
+//!   chosen.
+//! - Until an accept request has been sent, every verdict other than success means that nothing was
+//!   written. A request that every replica has rejected does not count as sent.
 
 mod decision;
 mod earlier_attempts;
@@ -54,7 +56,7 @@ use crate::topology::ring::Placement;
 use decision::Decision;
 use earlier_attempts::SentAccept;
 
-/// An operation gives up after this many ballots, unless it has already sent an accept.
+/// An operation gives up after this many ballots, unless one of them may still take effect.
 const BALLOTS_MAX: u32 = 12;
 
 /// The placeholder operation ID for a proposal that leaves the current record unchanged.
@@ -105,7 +107,7 @@ pub struct ProposerMachine {
     /// A replica whose promise we wait for even after a majority has replied.
     required_replica: Option<NodeNum>,
     ballot: Ballot,
-    /// The ballot reserved for our next operation. Replicas promise it when they accept this one.
+    /// The ballot reserved for our next operation. Replicas promise it when they accept `ballot`.
     spare_ballot: Ballot,
     /// Whether `ballot` is from an earlier operation.
     is_ballot_reused: bool,
@@ -122,7 +124,7 @@ pub struct ProposerMachine {
     current: Option<Option<Record>>,
     /// The highest competing ballot that a replica has reported.
     preempted_by: Option<Ballot>,
-    /// The replies of the last round that failed.
+    /// The replicas that acknowledged the last failed round, for use in error reports.
     acked: Vec<NodeNum>,
     failures: Vec<(NodeNum, ReplyError)>,
 }
@@ -162,15 +164,16 @@ impl ProposerMachine {
         }
     }
 
-    /// Sets the proposing node. To settle its own register, a node must wait for its own promise.
-    /// Otherwise, a node with a slow disk would always be left out of the majority.
+    /// Sets the proposing node. A node that is finishing an incomplete write in its own register
+    /// must wait for its own promise. If its disk is slow, the other replicas would otherwise
+    /// always form a majority first, and the write would never be found.
     #[must_use]
     pub fn proposed_by(self, node: NodeNum) -> Self {
         let settles = self.proposals.iter().any(|p| p.condition == Condition::settling());
         Self { required_replica: settles.then_some(node), ..self }
     }
 
-    /// Makes new versions start above `base`, because versions up to there may have been lost.
+    /// Makes new versions start above `base`, so that the versions of lost writes are not reused.
     pub fn continue_above(&mut self, base: Version) {
         self.base_after_loss = base;
     }
@@ -347,7 +350,7 @@ impl ProposerMachine {
         }
     }
 
-    // ------------------------------------------------------------------------------------- judging
+    // ------------------------------------------------------------------------- evaluating promises
 
     /// Decides what to propose, once a majority has promised.
     fn evaluate_replies(
@@ -476,8 +479,8 @@ impl ProposerMachine {
         self.send_or_fail(to, request)
     }
 
-    /// Continues once a majority has accepted the state. Older idempotent results are first sent to
-    /// the replicas' results tables.
+    /// Starts the write round once a majority has accepted the state. If the state holds too many
+    /// idempotency results, the replicas are first asked to store the older ones separately.
     fn on_chosen(&mut self, reachability: ReachabilityOf<'_>) -> ProposerStep {
         match &self.round {
             ProposerPhase::Accept { accepted, .. } if !accepted.recent.overflow().is_empty() => {

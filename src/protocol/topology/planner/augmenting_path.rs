@@ -22,7 +22,7 @@ enum PathStep {
     Member(usize),
 }
 
-/// The known paths from the start of the search.
+/// The state of a shortest-path search: the cheapest paths found so far, and the steps to expand.
 struct Paths {
     /// For each step, the cost of the cheapest path to it, and the step before it.
     cheapest: Vec<Option<(i32, Option<PathStep>)>>,
@@ -71,8 +71,8 @@ impl Paths {
 }
 
 impl Layout {
-    /// Tries to keep one more of the slot's copies on a previous owner, rearranging other slots if
-    /// that moves no data. Returns whether it succeeded.
+    /// Tries to assign one missing copy of any slot to a member that already has the slot's data.
+    /// Other slots may be reassigned too, as long as no data moves. Returns whether it succeeded.
     pub(super) fn keep_one_more(&mut self) -> bool {
         let incomplete_slots: Vec<usize> =
             (0..self.homes.len()).filter(|slot| self.homes[*slot].len() < self.copies).collect();

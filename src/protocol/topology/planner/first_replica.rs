@@ -45,9 +45,10 @@ impl Layout {
         false
     }
 
-    /// Searches breadth-first for a chain of shared slots from `donor` to a suitable recipient, and
-    /// passes the first position along it. `first_in` lists the slots in which each member is
-    /// first.
+    /// Makes `donor` the first replica of one slot fewer, and a suitable member the first replica
+    /// of one more. The role is passed along a chain of shared slots, found by breadth-first
+    /// search. `first_in` lists the slots in which each member is first. Returns whether a chain
+    /// was found.
     fn shift_from(
         &mut self,
         donor: usize,

@@ -2,8 +2,8 @@
 //!
 //! Its input is the members, the replication factor and the current ring. The next ring follows
 //! these rules. If two rules conflict, the first one wins:
-//! - The home replicas of a slot are distinct members: as many as the replication factor, or all
-//!   members with weight if there are fewer.
+//! - Each slot has as many distinct home replicas as the replication factor requires. If there are
+//!   too few members, it is stored on every member with a nonzero weight.
 //! - The home replicas of a slot are in as many zones as possible. A member without a zone is a
 //!   zone of its own.
 //! - Every member owns its share by weight, to within one slot.
@@ -15,9 +15,9 @@
 //! the quotas stay. Each missing copy is placed directly or by the cheapest chain of moves
 //! (`augmenting_path`), so the result is the cheapest flow.
 //!
-//! Such a chain exists whenever the quotas can be met, and they always can. Proof: lay the members
-//! zone by zone on a line, and wind the line around the slots. This meets the quotas, and puts no
-//! more copies of a zone on a slot than the flow allows.
+//! Such a chain exists whenever the quotas can be met, and they always can. To see why, sort the
+//! members by zone, and give each its quota of consecutive slots, wrapping around after the last
+//! slot. This meets every quota without exceeding any zone's limit on copies of one slot.
 //!
 //! The same input gives the same ring on every node.
 
@@ -223,9 +223,10 @@ impl Layout {
         }
     }
 
-    /// Places a copy on a member with free quota. The choice is pseudo-random, and favors members
-    /// with more free quota. Always choosing the emptiest member would give the same members many
-    /// common slots. The load of a member that is down would then fall on few others.
+    /// Places a copy of the slot on a member that is below its quota, and returns whether there was
+    /// one. The choice is pseudo-random, and favors emptier members. Always choosing the emptiest
+    /// would make the same members share many slots, so that only a few would absorb the load when
+    /// one of them fails.
     fn place(&mut self, slot: usize) -> bool {
         let fits = |m: &usize| {
             self.load[*m] < self.quota[*m]

@@ -162,7 +162,8 @@ struct ExtraSlots {
     max: u64,
 }
 
-/// A member with a fractional share. The field order sorts the best candidates first.
+/// A member whose share could be rounded up. The fields are ordered so that the derived `Ord` sorts
+/// the best candidates first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RoundUpCandidate {
     needs_move: bool,
