@@ -16,7 +16,7 @@ const CLI_TOKEN_NAME: &str = "a3";
 /// How long the CLI's own token is valid, in seconds. It must outlast long exports and watches.
 const CLI_TOKEN_LIFETIME_S: u64 = 7 * 24 * 3600;
 
-/// The id of an access token, by which it is revoked.
+/// The unique ID of an access token, used to revoke it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct AccessId(pub String);
@@ -94,7 +94,7 @@ impl Grants {
 }
 
 impl AccessToken {
-    /// The placeholder for a token that is signed before its cluster exists, as in `a3 dev`.
+    /// The cluster ID used in a token that is signed before its cluster exists, as in `a3 dev`.
     pub const ANY_CLUSTER: ClusterId = ClusterId(Uuid::nil());
 
     /// Creates the token that the CLI signs for itself with the CA. It is never saved or printed,

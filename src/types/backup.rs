@@ -1,4 +1,4 @@
-//! The description of a backup, which is stored in its file.
+//! The metadata stored in a backup file.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use super::id::{ClusterId, Epoch, InstanceId, NodeNum};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupMetadata {
     pub node: NodeNum,
-    /// The instance that acknowledged these writes. A node restored from them is a new instance.
+    /// The instance that was backed up. A node restored from the backup gets a new instance ID.
     pub instance: InstanceId,
     pub cluster: ClusterId,
     pub epoch: Epoch,

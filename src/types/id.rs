@@ -76,7 +76,7 @@ impl ClusterId {
         if self.0.get_version_num() == 8 { u32::from_be_bytes([a, b, c, d]) } else { 0 }
     }
 
-    /// Returns a part of the id that is long enough to distinguish clusters.
+    /// Returns the first 32 bits of the ID, which are enough to tell clusters apart.
     pub fn digest(self) -> u32 {
         let [a, b, c, d, ..] = self.0.into_bytes();
         u32::from_be_bytes([a, b, c, d])
@@ -102,7 +102,7 @@ uuid_id! {
 #[serde(transparent)]
 pub struct Writer(pub u32);
 
-/// The number of a topology. Each new topology has a higher one.
+/// The version number of the topology, which increases with every change.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -32,8 +32,8 @@ pub struct Identity {
     /// The instance is new and has not yet stored the cluster's token revocations.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_tokens: bool,
-    /// The disk mark found at startup, until a member confirms that it is current. See
-    /// `a3_protocol::repair::rollback`.
+    /// The disk mark found at startup. It is kept here until another member confirms that the disk
+    /// was not rolled back. See `a3_protocol::repair::rollback`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unconfirmed_mark: Option<u64>,
     /// An earlier run detected data loss, so the node must not serve until a member has checked
@@ -55,8 +55,8 @@ pub enum Renewal {
     /// Discard the node's Paxos promises at the next startup, and recover the lost data from the
     /// other members.
     Forget {
-        /// If set, the node keeps its instance ID and continues its disk marks above this one.
-        /// Otherwise it becomes a new instance.
+        /// If set, the node keeps its instance ID, and its future disk marks must exceed this
+        /// value. Otherwise, it becomes a new instance.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         keeps_instance_above: Option<u64>,
         /// Slots whose registers and purge floors are kept, because no other node has a copy.

@@ -8,10 +8,10 @@ use std::str::FromStr;
 pub enum Level {
     /// One replica.
     One,
-    /// A majority of the home replicas. Fallbacks may count.
+    /// A majority of the home replicas. Fallbacks may stand in for unreachable ones.
     #[default]
     Quorum,
-    /// Every home replica. Fallbacks do not count.
+    /// Every home replica. Fallbacks cannot stand in for them.
     All,
     /// Like `quorum`, but without fallbacks. The request is also ordered after every write that was
     /// acknowledged before it began.
@@ -36,7 +36,7 @@ impl Level {
         }
     }
 
-    /// Whether a fallback may count instead of a home replica.
+    /// Whether a fallback's reply counts toward this consistency level.
     pub fn counts_fallbacks(self) -> bool {
         match self {
             Level::One | Level::Quorum => true,

@@ -12,7 +12,7 @@ pub fn transfer_time(bytes: usize) -> Duration {
 pub const KEY_BYTES_MAX: usize = 1024;
 /// Longest content type that is stored with a value, in bytes.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
-/// Longest time to live of a value, in milliseconds (about 31 years). The shortest is one.
+/// Maximum TTL of a value, in milliseconds (about 31 years). The minimum is 1 ms.
 pub const TTL_MS_MAX: u64 = 999_999_999_999;
 /// Upper limit of the setting `VALUE_BYTES_MAX`, in bytes. Its default is 1 MiB.
 pub const VALUE_BYTES_CEILING: usize = 64 * 1024 * 1024;
@@ -40,13 +40,14 @@ pub const ZONE_BYTES_MAX: usize = 64;
 pub const ADDRESS_BYTES_MAX: usize = 255;
 /// Largest weight of a member.
 pub const WEIGHT_MAX: u32 = 1000;
-/// Time for which the result of a request with an `Idempotency-Key` is kept, in milliseconds.
+/// How long the result of a request with an `Idempotency-Key` is kept, in milliseconds.
 pub const RESULT_RETENTION_MS: u64 = 600_000;
-/// How many of a key's most recent results its register keeps, regardless of their age.
+/// How many recent results of idempotent writes a key's register keeps, regardless of their age.
 pub const RECENT_RESULTS_MAX: usize = 8;
 /// Maximum number of results in a register, including those waiting to move to the results table.
 pub const REGISTER_RESULTS_MAX: usize = RECENT_RESULTS_MAX + 4 * PROPOSALS_PER_BALLOT_MAX;
-/// How many results a node stores outside of registers before it rejects new requests.
+/// Maximum number of rows in a node's table of idempotent results. When it is full, new requests
+/// with an `Idempotency-Key` are rejected.
 pub const STORED_RESULTS_MAX: u64 = 10_000_000;
 /// Maximum number of results per page of a slot transfer.
 pub const RESULTS_PAGE_MAX: usize = 4096;
@@ -85,7 +86,7 @@ pub const DIFFERING_KEYS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of keys per `Scan` reply. Reading them takes a millisecond or two, about as long
 /// as any other job on a database connection.
 pub const SCAN_ROWS_MAX: usize = 2048;
-/// Approximate limit of the reply to one `Scan`, in bytes. A single value may be larger.
+/// Approximate maximum size of a `Scan` reply, in bytes. A single value may be larger.
 pub const SCAN_BYTES_MAX: usize = 512 * 1024;
 /// Longest delimiter of a listing, in bytes.
 pub const DELIMITER_BYTES_MAX: usize = 64;
@@ -94,11 +95,11 @@ pub const LISTING_ITEMS_MAX: usize = 1000;
 /// Maximum number of keys examined per listing page, including deleted keys and those grouped under
 /// a common prefix.
 pub const LISTING_ROWS_MAX: usize = 10_000;
-/// Approximate limit of one page of a listing, in bytes. A single value may be larger.
+/// Approximate maximum size of a listing page, in bytes. A single value may be larger.
 pub const LISTING_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of changes per `Changes` reply.
 pub const CHANGES_PAGE_MAX: usize = 500;
-/// Approximate limit of the keys in one reply to `Changes`, in bytes.
+/// Approximate maximum total size of the keys in a `Changes` reply, in bytes.
 pub const CHANGES_BYTES_MAX: usize = 64 * 1024;
 /// Longest time that a replica may wait before it replies to `Changes`, in milliseconds.
 pub const CHANGES_WAIT_MS_MAX: u32 = 10_000;

@@ -25,7 +25,7 @@ pub struct MemoryPlan {
     pub pages: usize,
     /// Memory for large request bodies.
     pub body_bytes: usize,
-    /// The part of `body_bytes` that may be in the process of being written.
+    /// How much of `body_bytes` may be used by values that are being written to their replicas.
     pub writing_bytes: usize,
     /// Memory for writes that are awaiting a peer's reply. They share their buffers with the
     /// request bodies.
@@ -50,7 +50,7 @@ pub struct MemoryPlan {
 }
 
 impl MemoryPlan {
-    /// The plan of a node with plenty of memory.
+    /// The limits for an unlimited memory budget, with every share at its cap.
     pub const AMPLE: Self = Self::from_budget(usize::MAX);
 
     /// Divides a budget of `memory` bytes. Each share is capped at the size beyond which it would

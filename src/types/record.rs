@@ -21,7 +21,7 @@ use super::version::{Hlc, Version};
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct ContentType(Bytes);
 
-/// The bytes are not a content type. Nothing was written.
+/// The error returned for an invalid content type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a content type must be 1 to {CONTENT_TYPE_BYTES_MAX} visible ASCII characters")]
 pub struct ContentTypeError;
@@ -60,7 +60,7 @@ pub enum Content {
         bytes: Bytes,
         /// `None` means `application/octet-stream`.
         content_type: Option<ContentType>,
-        /// The expiry time in Unix milliseconds, from which the key reads as absent.
+        /// The expiry time in Unix milliseconds. From then on, reads treat the key as absent.
         expires_at_ms: Option<u64>,
     },
     Tombstone,
@@ -107,7 +107,7 @@ pub struct Record {
     /// time.
     pub written: Hlc,
     pub content: Content,
-    /// xxh3-64 over key and record.
+    /// The xxh3-64 hash of the key and all other fields of the record.
     pub checksum: u64,
 }
 
@@ -170,7 +170,8 @@ impl Record {
         if self.is_expired(now) { self.expiry_tombstone(key) } else { None }
     }
 
-    /// Returns the same plain write with a new version and an unchanged expiry time.
+    /// Returns a copy of this record with a new version and write time. The expiry time is
+    /// unchanged.
     pub fn with_version(&self, key: &Key, version: Version) -> Record {
         Self::new(key, version, version.hlc, self.content.clone())
     }

@@ -5,7 +5,7 @@ use super::id::NodeNum;
 /// Longest request id that a client may send, in bytes.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
-/// A request's id and, if the client is traced, the position in its trace (W3C Trace Context).
+/// A request's ID, and the W3C `traceparent` header if the client sent one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Trace {
     request_id: Box<str>,
@@ -50,13 +50,13 @@ pub struct TraceStep {
 pub enum TraceStepKind {
     /// The node sends a request to the peer.
     Send,
-    /// The reply of the peer arrives.
+    /// The peer's reply arrives.
     Reply,
     /// The node sends no request to the peer.
     Skip,
     /// The peer does not reply.
     Silence,
-    /// The node decides something.
+    /// The node records a local decision.
     Note,
     /// The client gets its response.
     Response,

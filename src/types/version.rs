@@ -72,7 +72,7 @@ impl HybridClock {
         self.last
     }
 
-    /// Records the timestamp of another node.
+    /// Advances the clock to a timestamp received from another node, if that timestamp is later.
     pub fn observe(&mut self, seen: Hlc) {
         self.last = self.last.max(seen);
     }
@@ -83,7 +83,7 @@ impl HybridClock {
     }
 }
 
-/// The order of writes, and the ETag of a value. A greater version supersedes a smaller one.
+/// The version of a record, which orders writes and serves as the ETag. The higher version wins.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
     pub hlc: Hlc,
@@ -105,7 +105,8 @@ impl Version {
         Self::plain(Hlc::ZERO, Writer(cluster.created_at_s()))
     }
 
-    /// Returns the version of a conditional write on top of this one: the next even count.
+    /// Returns the version for a conditional write that follows this one, by raising `rmw` to the
+    /// next even number.
     ///
     /// If the count overflows, it carries into the writer number. This can overtake only that
     /// writer's plain write with the same timestamp, which is two billion writes old by then.
@@ -161,7 +162,7 @@ impl fmt::Debug for Version {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a version looks like 018f3c5a1b2c0000-1-0: clock, writer and conditional count in hexadecimal"
+    "expected a version such as 018f3c5a1b2c0000-1-0 (timestamp-writer-counter, in hexadecimal)"
 )]
 pub struct VersionParseError;
 

@@ -1,5 +1,6 @@
-//! Tracks which members have connected to this node since startup, because it is not ready until
-//! they can reach it. Once [`reached`] is satisfied, tracking stops and the check passes for good.
+//! Tracks which members have connected to this node since startup, because the node is not ready
+//! until they can reach it. Once enough have connected (see [`reached`]), tracking stops and this
+//! readiness check always passes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

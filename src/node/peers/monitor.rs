@@ -15,8 +15,8 @@ use crate::parts::NodeParts;
 use crate::shared::event_log::EventKind;
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
-/// A reachable node is contacted about once per gossip interval. After this many silent intervals,
-/// it suspects that its peers cannot reach it.
+/// A node normally receives a request about once per gossip interval. After this many intervals
+/// without one, it suspects that its peers cannot reach it.
 const SILENT_INTERVALS_MAX: u32 = 3;
 
 const CAUSES: [&str; Degradation::ALL.len()] = {
@@ -72,7 +72,7 @@ fn measure(parts: &NodeParts, members: &[Member]) -> Measurements {
         Some(PeerLatency { node, ms: trip.ms()?, best_ms: trip.best_ms(), is_in_other_zone })
     };
 
-    // Silence means nothing until the node has found its cluster and started gossiping.
+    // No incoming requests are expected until the node has joined and started gossiping.
     let is_gossiping = parts.directory.info(parts.me).is_some();
     let silence_max = parts.options.gossip_interval * SILENT_INTERVALS_MAX;
     Measurements {

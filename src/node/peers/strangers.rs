@@ -9,7 +9,8 @@ use a3_types::{InstanceId, NodeNum};
 
 use crate::shared::routing::Routing;
 
-/// If the sender is a stranger, rejects its requests and removes them from the batch.
+/// If the sender is not a member, rejects its requests for the current epoch and removes them from
+/// the batch.
 pub(crate) fn refuse_deliveries(
     routing: &Routing,
     from: NodeNum,
@@ -29,14 +30,14 @@ pub(crate) fn refuse_deliveries(
 /// Checks that the sender is allowed to make this request.
 ///
 /// # Errors
-/// Returns `Refused` if a stranger tries to read or write records.
+/// Returns `Refused` if an instance that is not a member tries to read or write records.
 pub(crate) fn check_request(
     routing: &Routing,
     from: &Header,
     request: &PeerRequest,
 ) -> Result<(), PeerError> {
     let request_epoch = match request {
-        // A node needs these to become a member, or to learn that it is not one.
+        // Always allow the requests that a node needs in order to join, or to learn of its removal.
         PeerRequest::Gossip(_)
         | PeerRequest::NodeInfo { .. }
         | PeerRequest::Topology
@@ -63,7 +64,7 @@ pub(crate) fn check_request(
 
     match routing.epoch_if_unlisted(from.node, from.instance) {
         Some(current) if request_epoch.is_none_or(|epoch| epoch == current) => {
-            Err(PeerError::Refused("the sender is not a member of the topology".into()))
+            Err(PeerError::Refused("the sender is not a member of the cluster".into()))
         }
         _ => Ok(()),
     }

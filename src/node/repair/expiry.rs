@@ -63,12 +63,13 @@ async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Replaces all expired values. After each transaction, it pauses for as long as that one took.
+/// Replaces all expired values with tombstones. To leave time for client writes, each transaction
+/// is followed by an equally long pause.
 pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
 
-    // After a missed purge we may hold values that the other replicas have already purged. Expiring
-    // one would create a tombstone that no floor covers.
+    // If this node missed a purge, it may hold values that the other replicas have already purged.
+    // Expiring one would create a tombstone above the purge floor, which they would accept as new.
     let topology = parts.routing.topology();
     let has_missed_purge =
         topology.is_some_and(|topology| !parts.missed_slots(&topology).is_empty());

@@ -14,8 +14,8 @@ use uuid::Uuid;
 /// How many operations are kept. Beyond that, the oldest finished one is dropped.
 const OPERATIONS_MAX: usize = 100;
 
-/// The progress of rounds with one or several peers, shared by the worker and its observers.
-/// Counters only grow.
+/// The progress of a repair, shared between the task that runs it and those that report on it. The
+/// counters never decrease.
 #[derive(Debug, Default)]
 pub struct OperationProgress {
     /// The number of leaves that have been synced.
@@ -38,7 +38,8 @@ impl OperationProgress {
         self.peers.store(peers, Ordering::Relaxed);
     }
 
-    /// Counts a peer as compared, with this many leaves to sync (zero if it was unreachable).
+    /// Records that one more peer has been compared, and adds its differing `leaves` to the total
+    /// work.
     pub(crate) fn add_peer(&self, leaves: u64) {
         self.total.fetch_add(leaves, Ordering::Relaxed);
         self.compared_peers.fetch_add(1, Ordering::Relaxed);
@@ -252,7 +253,7 @@ pub struct OperationView {
     pub bytes: u64,
     /// Leaves compared per second since the start.
     pub per_second: f64,
-    /// The remaining time at that rate, in milliseconds. `None` if unknown.
+    /// The estimated time until completion in milliseconds, or `None` if unknown.
     pub eta_ms: Option<u64>,
 }
 

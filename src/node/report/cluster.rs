@@ -72,7 +72,8 @@ impl Node {
         }
     }
 
-    /// Like [`Self::health`], but first asks the reachable peers that are not known to be serving.
+    /// Like [`Self::health`], but first fetches the current state of each reachable peer that
+    /// gossip reports as down or not ready, since that report may be outdated.
     pub async fn confirmed_health(&self) -> Option<HealthView> {
         let parts = &self.parts;
         let topology = parts.routing.topology()?;
@@ -211,7 +212,8 @@ impl Node {
         self.parts.clock.median_time().later.ms()
     }
 
-    /// Returns a time that is guaranteed not to be in the future, in Unix milliseconds.
+    /// Returns a conservative estimate of the current time that is never too late, in Unix
+    /// milliseconds.
     pub fn present_ms(&self) -> u64 {
         self.parts.clock.conservative_now_ms()
     }

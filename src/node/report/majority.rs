@@ -25,8 +25,8 @@ pub(crate) type LastMajorityCheck = Mutex<Option<(Instant, Check)>>;
 impl Node {
     /// Checks that a majority of the members, counting this node, is reachable right now.
     ///
-    /// Exactly half of them are enough, as in a cluster of two with a dead node. The other half has
-    /// no majority either, so clients would gain nothing by leaving this node.
+    /// Reaching exactly half also passes, as when one of two nodes is down. The other half has no
+    /// majority either, so clients would gain nothing by switching nodes.
     pub async fn check_majority(&self) -> Check {
         let called_at = Instant::now();
         let mut last = self.last_majority_check.lock().await;
@@ -51,7 +51,7 @@ impl Node {
         } else if replies < required {
             (false, format!("reaches only {replies} of {total} members"))
         } else if is_stuck {
-            (false, "is waiting for its own disk".to_owned())
+            (false, "is waiting for a stalled disk write".to_owned())
         } else {
             (true, format!("reaches at least {required} of {total} members"))
         };

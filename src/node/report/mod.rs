@@ -24,12 +24,12 @@ pub struct MemberView {
     pub node: NodeNum,
     pub instance: InstanceId,
     pub liveness: Liveness,
-    /// Whether this node's coordinator would currently send it requests.
+    /// Whether this node's coordinator would currently send requests to the member.
     pub reachable: bool,
     /// The round-trip time from this node. `None` for this node itself or an unresponsive member.
     pub round_trip_ms: Option<u32>,
     pub sicknesses: Vec<Degradation>,
-    /// The number of slots for which it is a home replica.
+    /// The number of slots for which the member is a home replica.
     pub slots: usize,
     /// The address that the member last reported, falling back to the one in the topology.
     pub mesh_address: String,
@@ -84,7 +84,8 @@ pub struct HealthView {
     /// Slots that cannot accept unconditional writes, because members are down or degraded.
     pub slots_without_writes: usize,
     pub slots_without_conditions: usize,
-    /// Slots whose reachable replicas may lack a strict write, so that watches and backups fail.
+    /// Slots with too few reachable replicas to be sure of seeing every strict quorum write.
+    /// Watches and backups fail for these slots.
     pub slots_uncovered: usize,
     /// Whether the cluster would need `a3 recover` if the members that are down never came back.
     pub needs_recovery: bool,

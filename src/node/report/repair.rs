@@ -163,7 +163,7 @@ async fn run_repair(
             Err(error) => failures.push(format!("{peer}: {error}")),
         }
 
-        // A round that failed early has not counted its peer, which would skew the estimate.
+        // Count the peer even if its round failed early, to keep the progress estimate accurate.
         if progress.compared_peers() < peers_tried {
             progress.add_peer(0);
         }

@@ -82,7 +82,7 @@ impl Node {
         for node in others().filter(|node| reports.ability(*node) >= Ability::Writes) {
             let hints = reports.hints_owed_to(node);
             if hints > 0 {
-                reasons.push(format!("{node} is still waiting for {}", pluralize(hints, "hint")));
+                reasons.push(format!("{node} has yet to receive {}", pluralize(hints, "hint")));
             }
         }
 

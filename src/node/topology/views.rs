@@ -28,7 +28,7 @@ pub struct PlanView {
 /// The pending topology change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeView {
-    /// The epoch in which it started, which identifies the change.
+    /// The epoch in which the change started. It also serves as the change's ID.
     pub since: Epoch,
     /// The current epoch.
     pub epoch: Epoch,
@@ -60,7 +60,7 @@ pub struct MemberProgress {
 /// What a recovery would do if it were run now, and whether it is allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryView {
-    /// The node that was asked.
+    /// The node that produced this report.
     pub asked: NodeNum,
     pub epoch: Epoch,
     /// Why a recovery would be refused, or `None` if it would not be.
@@ -73,7 +73,7 @@ pub struct RecoveryView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberProbe {
     pub member: Member,
-    /// `None` if it is not known yet.
+    /// Whether the member is intact, rebuilding or lost, or `None` if that is not known yet.
     pub condition: Option<MemberCondition>,
     /// Why the condition is unknown, or why the member is considered lost or rebuilding.
     pub reason: Option<String>,

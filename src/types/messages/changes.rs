@@ -1,4 +1,4 @@
-//! Changes: the versions of keys that a replica stored, in the order in which it stored them.
+//! Messages for reading a replica's change log, which lists its writes in the order it stored them.
 //!
 //! A replica numbers its changes from 1 after each start, so a [`LogPosition`] is valid only until
 //! the replica restarts.
@@ -9,7 +9,7 @@ use crate::key::Key;
 use crate::record::Record;
 use crate::version::Version;
 
-/// A stored version of a key.
+/// A change log entry, which records that a replica stored a new version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
     pub key: Key,
@@ -69,7 +69,7 @@ impl WatchFilter {
     }
 }
 
-/// A request for the changes of a replica after a position.
+/// A request for the entries in a replica's change log after a given position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangesRequest {
     pub watched: WatchFilter,
@@ -82,7 +82,7 @@ pub struct ChangesRequest {
 /// The reply to a [`ChangesRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangesPage {
-    /// In the order in which they were stored.
+    /// The matching changes, in the order in which the replica stored them.
     pub changes: Vec<KeyChange>,
     /// The log position up to which this page is complete.
     pub at: LogPosition,

@@ -20,7 +20,8 @@ use crate::key::{Slot, Token};
 use crate::record::Record;
 use crate::version::Version;
 
-/// All tokens that begin with these hexadecimal digits, 0 to [`Span::DIGITS_MAX`] of them.
+/// A node of the Merkle tree. It covers all tokens that share a prefix of up to
+/// [`Span::DIGITS_MAX`] hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Span {
     digits: u8,
@@ -28,7 +29,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// Every token.
+    /// The root of the tree, which covers every token.
     pub const ALL: Span = Span { digits: 0, bits: 0 };
     /// The length of a leaf's token prefix, in hexadecimal digits.
     pub const DIGITS_MAX: u8 = 4;
@@ -135,7 +136,7 @@ impl HashSum {
     pub const BYTES: usize = 24;
 
     pub fn for_record(token: Token, version: &Version, checksum: u64) -> Self {
-        // The checksum covers the key and all fields of the record.
+        // The key and value need not be hashed again, because the checksum already covers them.
         let mut bytes = [0u8; 32];
         bytes[..8].copy_from_slice(&token.0.to_le_bytes());
         bytes[8..16].copy_from_slice(&version.hlc.0.to_le_bytes());

@@ -47,14 +47,14 @@ impl Degradation {
         match self {
             Self::DiskFrozen => format!("the disk of {node} does not finish its writes"),
             Self::DiskFull => format!("the disk of {node} is full"),
-            Self::Unreached => format!("the others cannot reach {node}"),
+            Self::Unreached => format!("the other nodes cannot reach {node}"),
             Self::Slow => format!("{node} is slow"),
             Self::HintsFull => format!("{node} has no space for more hints"),
             Self::FewDescriptors => format!("{node} is running out of open files"),
         }
     }
 
-    /// Returns what an operator can do.
+    /// Returns advice on how an operator can fix the problem.
     pub fn advice(self, node: NodeNum) -> String {
         match self {
             Self::DiskFrozen => {
@@ -77,7 +77,7 @@ impl Degradation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskFault {
-    /// Only the reserved space is left.
+    /// The disk appears full, except for the store's reserved space.
     Full,
     /// Commits hang.
     Frozen,
@@ -88,7 +88,8 @@ pub enum DiskFault {
 pub struct Vitals {
     /// Whether the store rejects values for lack of space.
     pub is_full: bool,
-    /// Whether the store has rejected a hint and has not freed much hint space since.
+    /// Whether hint storage is full. Set when a hint is rejected, and cleared once enough space is
+    /// free.
     pub has_full_hints: bool,
     pub has_few_descriptors: bool,
     /// How much longer the current commit has taken than expected for its size.

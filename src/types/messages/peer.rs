@@ -54,7 +54,8 @@ pub enum PeerRequest {
         timeout_ms: u64,
         trace: Option<Arc<Trace>>,
         wants_steps: bool,
-        /// Further writes of the key, to be decided in order. Nodes up to 0.4.0 ignore them.
+        /// Additional writes to the same key, to be decided in order. Releases up to 0.4.0 ignore
+        /// them.
         followers: Vec<Proposal>,
     },
     /// Requests the digests of each span's sixteen children. They cover the slots that both nodes
@@ -65,17 +66,17 @@ pub enum PeerRequest {
     FetchRange(LeafComparison),
     /// Asks the receiver to compare its data with the given member's.
     Converge { with: NodeNum, look: CompareDepth },
-    /// Requests the leaves of a slot that differ from these 256 digests, in order. A node that has
-    /// some of the slot already sends this before it fetches pages.
+    /// Sends the digests of a slot's 256 leaves, and asks which of them differ on the receiver. A
+    /// node that already has part of the slot uses this to fetch only what it lacks.
     CompareSlot { epoch: Epoch, slot: Slot, digests: Vec<Digest> },
     /// Requests a page of a slot, in key order: all registers, and the records of these leaves.
     FetchSlot { epoch: Epoch, slot: Slot, leaves: LeafSet, after: Option<Key> },
     /// Requests a page of the slot's results table. It must be sent after the last `FetchSlot`,
     /// because results move from the registers into the table.
     FetchResults { epoch: Epoch, slot: Slot, after: Option<ResultId> },
-    /// Requests the receiver's progress with the topology change of that epoch.
+    /// Asks how far the receiver has progressed with the topology change pending in `epoch`.
     CatchUp { epoch: Epoch },
-    /// Requests one step of the purge of tombstones.
+    /// Asks the receiver to run one step of a tombstone purge.
     Purge { epoch: Epoch, step: PurgeStep },
     /// Requests the keys of some slots, for a listing.
     Scan { epoch: Epoch, scan: ScanRequest },
@@ -83,7 +84,7 @@ pub enum PeerRequest {
     /// differs. Both lists are opaque and may be empty. With `partial`, the reply contains only
     /// those entries of `list` for which the receiver knows a different state.
     Access { digest: u64, list: Bytes, partial: bool },
-    /// Sends this node's report, and requests the receiver's.
+    /// Exchanges disk reports, which let both nodes detect a disk rollback or a missed purge.
     DiskReport(DiskReport),
     /// Requests recent changes, for a watch.
     Changes { epoch: Epoch, ask: ChangesRequest },
@@ -160,18 +161,19 @@ pub struct CatchUpStatus {
     /// The number of keys fetched since the change started. `bytes` is the size of their contents.
     pub keys: u64,
     pub bytes: u64,
-    /// Hints that the member stores for others.
+    /// The number of undelivered hints stored on the member.
     pub hints: u64,
     /// A human-readable explanation, if the transfer of a slot is making no progress.
     pub stuck: Option<String>,
 }
 
-/// One side's records in some leaves of one slot.
+/// The versions of the sender's records in selected leaves of a slot, for the receiver to compare
+/// with its own.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LeafComparison {
     pub epoch: Epoch,
     pub slot: Slot,
-    /// Sorted, without duplicates.
+    /// The leaves to compare, sorted and without duplicates.
     pub leaves: Vec<Leaf>,
     /// The sender's records, sorted by token. There are at most
     /// [`limits::EXCHANGE_ENTRIES_MAX`](crate::limits::EXCHANGE_ENTRIES_MAX), unless they all
@@ -272,10 +274,10 @@ pub struct LeafDifference {
     pub wanted: Vec<Token>,
     /// Records that are missing or outdated on the requesting node, as many as fit in one message.
     pub records: Vec<(Key, Record)>,
-    /// The keys of those records, sent instead of them if the request set `names_only`.
+    /// The differing keys, sent instead of `records` if the request set `names_only`.
     pub names: Vec<Key>,
-    /// Whether `records` was truncated, in which case the requester stores them and asks again.
-    /// Excess names are simply omitted.
+    /// Whether the reply was truncated. The requester asks again for any remaining `records`, but
+    /// not for remaining `names`.
     pub more: bool,
     /// Whether the replying node has client traffic, in which case the requester should slow down.
     pub serving: bool,
@@ -314,7 +316,7 @@ impl Announcement {
     }
 }
 
-/// The version of the information about a node. A higher (generation, info) is newer.
+/// The version of a node's status report. Versions are ordered by `generation`, then by `info`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InfoVersion {
     pub node: NodeNum,

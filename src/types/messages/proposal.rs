@@ -25,7 +25,8 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Whether the condition holds for the live record. A touch also requires that a value exists.
+    /// Whether the condition holds for the live record. Changing a TTL also requires an existing
+    /// value.
     pub fn applies_to(&self, live: Option<&Record>) -> bool {
         let needs_value = matches!(self.edit, Edit::Touch { .. });
         self.condition.is_met_by(live) && (live.is_some() || !needs_value)
@@ -40,9 +41,10 @@ pub enum Verdict {
         version: Version,
         /// Whether there was no live value before.
         created: bool,
-        /// When the written value expires, in Unix milliseconds. Not reported to a retry.
+        /// When the written value expires, in Unix milliseconds. Omitted when replying to a retry.
         expires_at_ms: Option<u64>,
-        /// See [`Edit::value_to_report`]. A retry learns the value only if it was an increment.
+        /// The computed value (see [`Edit::value_to_report`]). The reply to a retried request
+        /// includes it only for increments.
         value: Option<Bytes>,
         /// Home replicas that have the write on disk.
         acked: Vec<NodeNum>,

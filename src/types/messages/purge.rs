@@ -21,8 +21,8 @@ pub struct Floor {
 }
 
 impl Floor {
-    /// Whether such a record may already have been purged. If so, a replica without a record for
-    /// the key rejects it.
+    /// Whether a record with this version and write time may already have been purged. If so, a
+    /// replica that has no record of the key rejects it.
     pub fn covers(&self, version: &Version, written: Hlc) -> bool {
         *version <= self.version && written <= self.written
     }
@@ -42,8 +42,8 @@ impl Floor {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SlotFloor {
     pub floor: Floor,
-    /// Ballots up to [`Ballot::sealing`] of this time are rejected, but states that were already
-    /// accepted remain valid.
+    /// The replica rejects ballots with a timestamp up to this one (see [`Ballot::sealing`]).
+    /// Writes that it has already accepted remain valid.
     pub sealed: Hlc,
 }
 
@@ -97,7 +97,8 @@ pub struct DropRequest {
     pub up_to: Hlc,
 }
 
-/// The state of one slot on a replica, for the purge.
+/// A replica's report on one slot, from which the purge decides whether there is anything to
+/// remove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotSurvey {
     pub slot: Slot,

@@ -18,7 +18,7 @@ use crate::write::update::UpdateError;
 /// ballots that a purge has ruled out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Register {
-    /// Lower ballots are rejected.
+    /// The highest ballot that this replica has promised. It rejects lower ones.
     pub promised: Ballot,
     pub accepted: Option<Accepted>,
 }
@@ -30,7 +30,7 @@ pub struct Accepted {
     /// The operation that created this state. It is preserved if another node proposes the state
     /// again.
     pub op: OpId,
-    /// `None` if the key has no record.
+    /// The proposed record, or `None` if the key has no record.
     pub record: Option<Record>,
     pub recent: IdempotencyHistory,
 }
@@ -84,7 +84,7 @@ pub type StoredResult = (ResultId, IdempotencyRecord);
 pub struct IdempotencyId {
     /// Hash of the `Idempotency-Key`, as the client sent it.
     pub key: u128,
-    /// Hash of everything that decides what the request does.
+    /// A hash of all parts of the request that affect its outcome.
     pub request: u128,
 }
 
@@ -156,8 +156,8 @@ impl IdempotentResult {
     }
 }
 
-/// The results held in a register's state, oldest first. Every accept carries them. See
-/// `a3_protocol::register::results` for the rules.
+/// The results of a key's recent idempotent writes, oldest first. They are part of the register's
+/// state, so every `Accept` request includes them. See `a3_protocol::register::results`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct IdempotencyHistory(Vec<IdempotencyRecord>);
 

@@ -15,7 +15,7 @@ use crate::version::{Ballot, Hlc, Version};
 pub enum ReadPart {
     /// The whole record.
     Record,
-    /// Only its version, and whether it is live, for comparing copies.
+    /// Only the record's version and metadata, which are enough to compare copies.
     Version,
     /// Like `Version`, but the sender already holds the record with this checksum. If the replica
     /// stores the same record, it need not read and verify the value.
@@ -28,7 +28,8 @@ pub enum ReplicaRequest {
     Read {
         key: Key,
         part: ReadPart,
-        /// Whether to read this node's hints for the key, too. Set for a fallback.
+        /// Whether the replica should also look for the key in its hints. Set when reading from a
+        /// fallback.
         hints: bool,
     },
     Write {
@@ -60,7 +61,7 @@ pub enum ReplicaRequest {
         /// needs no disk write. The default ballot makes no extra promise.
         next: Ballot,
     },
-    /// Stores the results of a chosen state in the results table.
+    /// Stores the results of idempotent writes in the results table, once Paxos has decided them.
     Remember {
         key: Key,
         results: Vec<IdempotencyRecord>,
@@ -151,7 +152,7 @@ pub enum Refusal {
     /// The key's prefix has reached its disk limit. Other keys can still be written.
     #[error("the disk has no more space for this prefix (PREFIX_DISK_MAX)")]
     PrefixFull,
-    #[error("the store has stopped writing")]
+    #[error("the node's database no longer accepts writes")]
     NotWriting,
     #[error("the node has no space for more hints (HINT_BYTES_MAX)")]
     HintsFull,
@@ -190,13 +191,13 @@ pub enum PeerError {
     /// A different instance is listening at the peer's address. Nothing was done.
     #[error("another instance answers at that address")]
     WrongRecipient,
-    /// The peer belongs to this other cluster. Nothing was done.
+    /// The peer belongs to a different cluster, whose ID is given. Nothing was done.
     #[error("the peer belongs to another cluster, {0}")]
     ForeignCluster(ClusterId),
     /// The peer's reply, or this node's request, was not understood. Nothing was done.
     #[error("protocol error: {0}")]
     Protocol(String),
-    /// The peer understood the request and rejects it. Nothing was done.
+    /// The peer understood the request but rejected it. Nothing was done.
     #[error("refused: {0}")]
     Refused(String),
     /// A node may not join, because a live member has its number. Nothing was done.
@@ -219,7 +220,7 @@ pub enum ReplyError {
     NotAsked,
     #[error("no reply yet")]
     NoReply,
-    #[error("a fallback without a hint for the key")]
+    #[error("is a fallback and holds no hint for the key")]
     NoHint,
     #[error("has a newer version")]
     NewerVersion,
@@ -229,7 +230,7 @@ pub enum ReplyError {
     BelowFloor,
     #[error("has promised a higher ballot")]
     Preempted,
-    #[error("uses the newer epoch {0}")]
+    #[error("has a newer topology (epoch {0})")]
     WrongEpoch(Epoch),
     #[error("sent an unexpected reply")]
     WrongKind,
@@ -237,7 +238,7 @@ pub enum ReplyError {
     Refused(Refusal),
     #[error(transparent)]
     Peer(PeerError),
-    #[error("stores too many results for requests with an Idempotency-Key")]
+    #[error("has reached its limit of stored results for requests with an Idempotency-Key")]
     TooManyResults,
     /// A reason reported by another node that this release does not recognize.
     #[error("{0}")]

@@ -8,7 +8,7 @@ use crate::limits::HUGE_VALUE_BYTES_MIN;
 use crate::record::{Content, ContentType, CopyOrder, Record};
 use crate::version::{Hlc, Version};
 
-/// A request for the keys of some slots, in order.
+/// A request to list the keys in the given slots, in sorted order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanRequest {
     pub slots: SlotSet,
@@ -33,7 +33,7 @@ pub struct ScanRequest {
     pub omitted_max: u32,
 }
 
-/// A record without its value, unless the value was requested.
+/// A record's metadata, plus its value if the scan requested values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordInfo {
     pub version: Version,
@@ -100,7 +100,7 @@ pub struct ScanEntry {
     pub key: Key,
     /// `None` if the row is damaged.
     pub copy: Option<RecordInfo>,
-    /// Whether the rest of this key's common prefix is skipped.
+    /// Whether the scan skipped the remaining keys that share this key's common prefix.
     pub skips: bool,
 }
 
@@ -110,7 +110,7 @@ pub struct ScanEntry {
 pub struct ScanPage {
     /// Unique entries in key order, including tombstones and expired values.
     pub entries: Vec<ScanEntry>,
-    /// The page ends before this position; `None` at the end of the prefix.
+    /// The position at which the next page starts, or `None` if this is the last page.
     pub next: Option<Bytes>,
     /// Slots that contain a damaged row with an unreadable key. The page may be missing keys from
     /// them.

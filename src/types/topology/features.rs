@@ -27,7 +27,8 @@ impl Features {
     /// Tombstones can be purged while the hybrid clock runs ahead. This is unsafe with older nodes,
     /// which date imported tombstones by the wall clock and would place them below the purge floor.
     pub const PURGE_WHILE_AHEAD: Self = Self(1);
-    /// Proposals may be updates, and stored results may include a number such as a counter's value.
+    /// Atomic updates such as increments and merges are supported, and the stored result of an
+    /// idempotent write may include the counter's value.
     pub const UPDATES: Self = Self(1);
     /// The highest level that this release supports.
     pub const SUPPORTED: Self = Self::RESULTS_BY_TIME;

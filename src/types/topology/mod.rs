@@ -68,7 +68,8 @@ pub struct Topology {
 /// previous one, so without this record it could reuse the version of a lost write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataLoss {
-    /// A version above all lost ones. Conditional writes build on it if the key has nothing newer.
+    /// A version higher than that of any lost write. A conditional write derives its version from
+    /// this one, unless the key has a newer version.
     pub base: Version,
     pub slots: BTreeSet<Slot>,
 }
@@ -89,7 +90,7 @@ pub struct PendingChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum TopologyChange {
-    /// The member is new.
+    /// A new member is joining the cluster.
     Join { node: NodeNum },
     /// The member owns no slots, and is removed when the change completes.
     Leave { node: NodeNum },
@@ -106,9 +107,9 @@ impl fmt::Display for TopologyChange {
         match self {
             TopologyChange::Join { node } => write!(f, "{node} joins"),
             TopologyChange::Leave { node } => write!(f, "{node} leaves"),
-            TopologyChange::Weight { node, .. } => write!(f, "{node} gets another weight"),
-            TopologyChange::Zone { node, .. } => write!(f, "{node} gets another zone"),
-            TopologyChange::ReplicationFactor => f.write_str("another replication factor"),
+            TopologyChange::Weight { node, .. } => write!(f, "{node} changes its weight"),
+            TopologyChange::Zone { node, .. } => write!(f, "{node} moves to another zone"),
+            TopologyChange::ReplicationFactor => f.write_str("the replication factor changes"),
         }
     }
 }
@@ -119,7 +120,7 @@ impl fmt::Display for TopologyChange {
 pub struct Vote {
     /// The epoch to be decided.
     pub epoch: Epoch,
-    /// Lower ballots are rejected.
+    /// The highest ballot that this member has promised. It rejects lower ones.
     pub promised: Ballot,
     pub accepted: Option<(Ballot, Topology)>,
 }
@@ -171,7 +172,7 @@ impl Topology {
     pub fn change_text(&self) -> Option<String> {
         let moving = self.moving.as_ref()?;
         Some(if self.is_recovery() {
-            "copies are made again after a recovery".into()
+            "lost copies are being restored after a recovery".into()
         } else {
             moving.change.to_string()
         })
@@ -211,14 +212,15 @@ impl Topology {
         self.leaving_member().or(self.joining_member())
     }
 
-    /// Returns the members that vote on the next epoch: all except a joining one. Its loss must not
-    /// keep the others from aborting the change.
+    /// Returns the members that vote on the next topology. A joining member is excluded, so that
+    /// the others can still abort the change if it fails.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         let joiner = self.joining_member();
         self.members.iter().filter(move |m| Some(m.node) != joiner)
     }
 
-    /// Returns the members that may own slots: those with weight, except a leaving one.
+    /// Returns the members that may own slots: those that have a nonzero weight and are not
+    /// leaving.
     pub fn slot_owners(&self) -> impl Iterator<Item = &Member> {
         let leaver = self.leaving_member();
         self.members.iter().filter(move |m| m.weight > 0 && Some(m.node) != leaver)
@@ -268,7 +270,7 @@ impl Topology {
             return invalid(format!("expected 1 to {MEMBERS_MAX} members, found {count}"));
         }
         if !self.members.is_sorted_by(|a, b| a.node < b.node) {
-            return invalid("members are not in order, or one is listed twice");
+            return invalid("the member list is unsorted or contains a duplicate");
         }
 
         let rf = usize::from(self.rf);
@@ -330,7 +332,11 @@ impl Topology {
         copies: RangeInclusive<usize>,
     ) -> Result<(), TopologyError> {
         if ring.len() != Slot::COUNT {
-            return invalid(format!("{} slots instead of {}", ring.len(), Slot::COUNT));
+            return invalid(format!(
+                "the ring has {} slots instead of {}",
+                ring.len(),
+                Slot::COUNT
+            ));
         }
 
         for (slot, homes) in ring.iter().enumerate() {

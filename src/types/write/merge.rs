@@ -27,7 +27,7 @@ pub enum MergePatchError {
 
 impl MergePatch {
     /// # Errors
-    /// If the bytes are not JSON, or are nested too deeply.
+    /// Fails if the bytes are not valid JSON or are nested too deeply.
     pub fn new(bytes: Bytes) -> Result<Self, MergePatchError> {
         if is_too_deep(&bytes) {
             return Err(MergePatchError::TooDeep);
@@ -81,7 +81,7 @@ type Fields<'a> = BTreeMap<String, Patch<'a>>;
 
 enum Patch<'a> {
     Fields(Fields<'a>),
-    /// Anything but an object. Setting a field to `null` removes it.
+    /// A non-object value, which replaces the target. Setting a field to `null` removes it.
     Replacement(&'a RawValue),
 }
 

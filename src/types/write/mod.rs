@@ -55,7 +55,7 @@ impl NewContent {
         }
     }
 
-    /// Returns the content without an expiry time, and its time to live.
+    /// Splits this into the content, with no expiry time set, and the TTL.
     pub fn into_parts(self) -> (Content, Option<Ttl>) {
         match self {
             NewContent::Value { bytes, content_type, ttl } => {
@@ -85,7 +85,7 @@ pub enum Edit {
     Write(NewContent),
     /// Keeps the value, but replaces or removes its TTL.
     Touch { ttl: Option<Ttl> },
-    /// `ttl` applies only if the update creates the key.
+    /// Computes the new value from the current one. `ttl` applies only if this creates the key.
     Update { update: Update, ttl: Option<Ttl> },
 }
 

@@ -14,7 +14,7 @@ pub enum Update {
         content_type: Option<ContentType>,
     },
     Add(Addition),
-    /// `bytes_max` limits the value before and after the merge.
+    /// Applies a JSON merge patch. The value must not exceed `bytes_max` before or after the merge.
     Merge {
         patch: MergePatch,
         bytes_max: usize,
@@ -36,7 +36,7 @@ pub struct Addition {
 pub enum UpdateError {
     #[error("the counter is {counter}, and the sum would be out of range")]
     OutOfRange { counter: i64 },
-    #[error("the value is not a whole number of at most 64 bits")]
+    #[error("the value is not a signed 64-bit integer")]
     NotANumber,
     #[error("the value is not JSON")]
     NotJson,

@@ -143,7 +143,7 @@ def firewall(_options: argparse.Namespace) -> None:
     with Network() as network, Cluster(rf=3) as cluster:
         victim = cluster.nodes[2]
         network.firewall(f"table inet wall {{ chain in {{ type filter hook input priority 0; tcp dport {victim.grpc} drop; }}; }}")
-        wait_until("n3 says it", lambda: "the others cannot reach n3" in status_of(victim)[1], 30)
+        wait_until("n3 says it", lambda: "the other nodes cannot reach n3" in status_of(victim)[1], 30)
         wait_until("n3 says what works", lambda: "works: plain reads and writes of all" in status_of(victim)[1], 10)
         check("a3 recover" not in status_of(victim)[1] and victim.put("k", b"v").ok, "n3 names the firewall, and serves")
 

@@ -1,4 +1,4 @@
-//! Announces this node at the addresses where members may be, and saves them for the next startup.
+//! Announces this node to its seeds and peers, and saves the peers' addresses for the next startup.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -12,7 +12,7 @@ use crate::shared::directory::Liveness;
 
 /// The time between two announcements in a small cluster.
 pub(super) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
-/// In larger clusters than this, announcements slow down so that they do not overload the seeds.
+/// Clusters with more members than this announce less often, to avoid overloading the seeds.
 const SMALL_CLUSTER_SIZE: usize = 10;
 
 impl Gossip {

@@ -18,7 +18,8 @@ use super::Gossip;
 use super::announce::ANNOUNCE_INTERVAL;
 use crate::shared::directory::Liveness;
 
-/// The addresses that we have already warned about, each with the reason if it is still untrusted.
+/// The addresses that we have already warned about. While an address keeps failing authentication,
+/// its entry holds the error message.
 #[derive(Debug, Default)]
 pub(super) struct ForeignAddresses(Mutex<BTreeMap<String, Option<String>>>);
 
@@ -46,7 +47,8 @@ impl ForeignAddresses {
                 self.0.lock().remove(address);
             }
             Err(_) => {
-                // The reason may no longer apply, but keep the entry so as not to warn again.
+                // The stored authentication error may be outdated, so clear it. Keep the entry to
+                // avoid repeating the warning.
                 if let Some(reason) = self.0.lock().get_mut(address) {
                     *reason = None;
                 }

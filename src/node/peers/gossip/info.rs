@@ -15,16 +15,16 @@ use crate::shared::directory::Liveness;
 
 /// How often to compare status report versions with a random peer.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum time between two reports of changed counters.
+/// The minimum time between two status reports that differ only in their counters.
 const COUNTER_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum time between counter updates when a peer requests them. It is shorter because an
-/// operator may be watching.
+/// Replaces `COUNTER_INTERVAL` when a peer requests our status report. It is shorter because an
+/// operator may be watching the numbers.
 const ON_DEMAND_COUNTER_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to fetch every member's info while an operator is watching the member list.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// This node's own info, as last published.
+/// The status report that this node last published.
 pub(super) struct PublishedInfo {
     info: NodeInfo,
     published_at: Instant,
@@ -51,7 +51,8 @@ impl Gossip {
         let now = Instant::now();
         let mut info = (self.own_info)(stamp);
 
-        // An important change jumps to the next multiple of `CHANGE`, which makes peers fetch it.
+        // For an important change, raise the version to the next multiple of `CHANGE`. That tells
+        // peers to fetch the report immediately.
         stamp.info = match &*published {
             None => InfoVersion::CHANGE,
             Some(last) if info.differs_significantly(&last.info) => {
@@ -100,7 +101,7 @@ impl Gossip {
         PeerReply::NodeInfo { infos, digest: self.parts.directory.digest() }
     }
 
-    /// Whether `stamp` belongs to another member and is newer than the info that we have.
+    /// Whether `stamp` refers to another member's status report that is newer than our copy.
     fn lacks_version(&self, stamp: &InfoVersion) -> bool {
         if stamp.node == self.identity.node || !self.is_from_member(stamp) {
             return false;
@@ -120,7 +121,8 @@ impl Gossip {
         })
     }
 
-    /// Queues a fetch for each member whose info has changed in more than its counters.
+    /// Schedules a fetch from each member whose status report has changed, ignoring counter
+    /// updates.
     pub(super) fn queue_pull(&self, stamps: impl Iterator<Item = InfoVersion>) {
         let mut pull_queue = self.pull_queue.lock();
         let len_before = pull_queue.len();
@@ -149,7 +151,8 @@ impl Gossip {
         }
     }
 
-    /// Pulls from the queued nodes one at a time, because one reply often covers the others too.
+    /// Fetches status reports from the queued nodes one at a time. A reply often includes the
+    /// reports of other queued nodes, which can then be skipped.
     async fn drain_pull_queue(&self) {
         loop {
             let next = self.pull_queue.lock().pop_first();

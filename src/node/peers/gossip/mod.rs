@@ -55,7 +55,7 @@ metrics::table! {
         "Number of times that peers wrongly declared this node down.";
 }
 
-/// Builds this node's current info with the given version. Must not block or call into [`Gossip`].
+/// Builds this node's status report with the given version. Must not block or call into [`Gossip`].
 pub type OwnInfo = Box<dyn Fn(InfoVersion) -> NodeInfo + Send + Sync>;
 
 struct GossipState {
@@ -63,7 +63,8 @@ struct GossipState {
     timers: BTreeMap<(Instant, u64), Timer>,
     /// Breaks ties between timers that are due at the same instant.
     timer_count: u64,
-    /// Set by [`Gossip::leave`]. Otherwise the state machine would rejoin at the next packet.
+    /// Set by [`Gossip::leave`] so that later packets are ignored. Handling one would make the
+    /// state machine rejoin the cluster.
     has_left: bool,
     /// The members that gossip has not seen yet, and when we started waiting for each.
     unseen_members: BTreeMap<NodeNum, Instant>,
@@ -294,7 +295,7 @@ impl Gossip {
         let moved =
             old_entry.as_ref().and_then(|e| e.mesh_address.as_deref()) != Some(&*id.address);
         if moved && liveness != Liveness::Down {
-            // `introduce` checks the instance again, in case the topology has just replaced it.
+            // This call rechecks the instance ID, in case the member has just been replaced.
             self.parts.routing.set_member_address(
                 &*self.parts.peers,
                 (id.node, id.instance),
@@ -314,7 +315,7 @@ impl Gossip {
                 target: "a3::events",
                 node = %id.node,
                 address = %id.address,
-                "member moved"
+                "a member's address changed"
             );
             self.parts.events.record(
                 id.node,
@@ -328,7 +329,8 @@ impl Gossip {
         }
     }
 
-    /// Queues a fetch of the member's info, unless we already have one from its current run.
+    /// Schedules a fetch of the member's status report, unless we have one from after its last
+    /// restart.
     fn pull_if_restarted(&self, id: &GossipId) {
         let stamp = InfoVersion {
             node: id.node,
@@ -417,13 +419,14 @@ impl Gossip {
 
     fn fire_timers(&self) {
         loop {
-            // This is not a `while let`, which would still hold the lock when `step` takes it.
+            // A `while let` would hold the lock throughout the loop body, and deadlock in `step`.
             let Some(timer) = self.machine.lock().pop_due_timer() else { return };
             self.step(|membership| membership.on_timer(timer));
         }
     }
 
-    /// Adjusts to a new topology, whose members gossip may or may not have seen already.
+    /// Updates the member states after a topology change, and starts a timeout for each member that
+    /// gossip has not seen yet.
     fn apply_topology(&self) {
         let mut machine = self.machine.lock();
         let other_members = self.other_members();
@@ -437,7 +440,8 @@ impl Gossip {
             machine.unseen_members.insert(member.node, since);
         }
 
-        // Replay what gossip knows, because we ignored these instances until they became members.
+        // Reapply every state that gossip knows, because updates about a new member were ignored
+        // until the topology listed it.
         let members: Vec<(GossipId, State)> = machine.membership.members().cloned().collect();
         for (id, state) in members {
             self.on_member_change(&mut machine.unseen_members, &id, state);

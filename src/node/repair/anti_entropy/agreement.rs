@@ -67,7 +67,7 @@ impl AgreementHistory {
 #[derive(Clone, Debug)]
 pub struct ConvergenceView {
     pub asked: NodeNum,
-    /// The pairs that share slots, in order. An error means that neither could run the comparison.
+    /// The comparison result for each pair of members that share slots, sorted by node number.
     pub pairs: Vec<(NodeNum, NodeNum, Result<PairConvergence, String>)>,
     /// How many slots were skipped because they are moving to other members.
     pub moving: usize,

@@ -53,7 +53,7 @@ use crate::shared::event_log::EventKind;
 use agreement::AgreementHistory;
 use task::RoundTask;
 
-/// Bounds for the delay between a peer's return and our round with it. The delay lets hinted
+/// Bounds for how long to wait before syncing with a peer that has come back. The delay lets hinted
 /// handoff go first, and its jitter keeps several nodes from sending the peer the same records.
 const PEER_RETURN_DELAY_MIN: Duration = Duration::from_secs(5);
 const PEER_RETURN_DELAY_MAX: Duration = Duration::from_secs(15);
@@ -88,7 +88,7 @@ pub enum RoundError {
 /// Runs rounds, comparisons and scrubs.
 pub struct AntiEntropy {
     parts: NodeParts,
-    /// Held by the round that changes data.
+    /// Ensures that only one round at a time modifies data.
     repair_lock: AsyncMutex<()>,
     comparison_permits: Semaphore,
     /// When the last scrub finished, in Unix milliseconds, or 0 if none has.
@@ -137,8 +137,8 @@ impl AntiEntropy {
                 () = returns.changed() => {
                     sleep(self.peer_return_delay()).await;
                     let current = returns.get();
-                    // Include lower-numbered peers. One that has just restarted never saw us go
-                    // away, so it will not start this round itself.
+                    // Include lower-numbered peers, which normally start the round. A peer that has
+                    // just restarted never saw us as down, so it has no reason to sync early.
                     self.run_rounds(|peer| current.get(&peer) != handled_returns.get(&peer)).await;
                     handled_returns = current;
                 }
@@ -146,7 +146,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Runs one round with each reachable partner that matches `include`.
+    /// Runs one round with each reachable peer that shares slots with us and matches `include`.
     async fn run_rounds(&self, include: impl Fn(NodeNum) -> bool) {
         let Some(ring) = self.parts.routing.ring() else { return };
         for peer in self.repair_peers(&ring).into_iter().filter(|peer| include(*peer)) {
@@ -302,7 +302,7 @@ impl AntiEntropy {
         let mut budget = KeyBudget::default();
         while let Some((one, other, mut result)) = results.next().await {
             if let Ok(result) = &mut result {
-                // The `differing` count still tells the client that keys were omitted.
+                // Truncate the key list. Clients can detect this by comparing it with `differing`.
                 result.keys.retain(|key| budget.try_add(key));
             }
             pairs.push((one, other, result));

@@ -39,7 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// The shorter interval after a scrub that ran into problems, since its repairs may have failed.
 const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(300);
-/// The pause after a slot, as a multiple of the time that the slot took. At least [`PAUSE_MIN`].
+/// After scrubbing a slot, pause for this many times as long as it took, and at least
+/// [`PAUSE_MIN`].
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
@@ -49,7 +50,7 @@ struct DamagedRows {
     leaves: BTreeSet<Leaf>,
     /// The raw slot and key columns of the damaged rows.
     rows: Vec<(i64, Vec<u8>)>,
-    /// Whether a register is damaged, so that its promise is unknown.
+    /// Whether a Paxos register is damaged, in which case its promised ballot is unknown.
     has_damaged_register: bool,
 }
 
@@ -129,7 +130,7 @@ impl AntiEntropy {
                     self.repair_damage(&ring, slot, damage).await;
                 }
                 Err(error @ StoreError::Damaged(_)) => {
-                    log::error!(%slot, %error, "cannot read a slot");
+                    log::error!(%slot, %error, "the scrub cannot read a damaged slot");
                     result.damaged_leaves += Leaf::PER_SLOT;
                 }
                 Err(error) => result.read_error = Some(error),
@@ -228,7 +229,7 @@ impl AntiEntropy {
             match self.exchange_leaves(*peer, slot, leaves, newest).await {
                 Ok(()) => successes += 1,
                 Err(error) => {
-                    log::warn!(%slot, %peer, stop = %error, "cannot fetch damaged rows from a peer")
+                    log::warn!(%slot, %peer, stop = %error, "cannot repair damaged rows via a peer")
                 }
             }
         }
@@ -297,7 +298,8 @@ impl DamagedRows {
         let mut leaves: BTreeSet<Leaf> =
             contents.damaged.iter().map(|key| Leaf::from_token(ring.token(key))).collect();
         if !contents.strays.is_empty() {
-            // If a stray row's key is corrupt, the row may have come from any leaf in the slot.
+            // A key that does not hash to this slot may be corrupt, so its row could belong to any
+            // of the slot's leaves.
             leaves.extend(Span::from_slot(slot).leaves());
         }
         leaves.extend(contents.suspects().map(|key| Leaf::from_token(ring.token(&key))));

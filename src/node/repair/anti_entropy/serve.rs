@@ -1,4 +1,4 @@
-//! The passive side of a round: replies to the peer that started it.
+//! Handles the requests of an anti-entropy round that a peer has started.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,7 +42,7 @@ impl AntiEntropy {
         Ok(PeerReply::ChunkHashes(ChunkHashes { left_out: unhashed, digests }))
     }
 
-    /// Returns the differences between the peer's list and this node's rows.
+    /// Compares the record versions that the peer sent with our own, and returns the differences.
     ///
     /// # Errors
     /// Returns `Refused` if this node is not ready for a round or cannot read its rows.

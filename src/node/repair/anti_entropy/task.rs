@@ -1,4 +1,4 @@
-//! The settings of one round.
+//! The parameters of one anti-entropy round.
 
 use std::collections::BTreeMap;
 

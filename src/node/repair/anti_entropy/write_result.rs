@@ -44,7 +44,7 @@ pub(super) enum RepairWriteResult {
     BelowFloor,
     /// The replica has a damaged row with a newer version.
     Damaged,
-    /// The replica rejected this record only.
+    /// The replica rejected this record, but may still accept others.
     Refused,
 }
 

@@ -1,5 +1,5 @@
-//! One delivery of hinted handoff: read a page of hints, send them as ordinary writes, and delete
-//! those that were acknowledged. If the node crashes in between, it merely sends a hint twice.
+//! Delivers the hints for one target. Each page of hints is sent as ordinary writes, and deleted
+//! once acknowledged. A crash before the deletion merely causes the hints to be sent again.
 //!
 //! All hints of a slot take the same route (`protocol::repair::handoff`). Slots whose hints cannot
 //! be sent are skipped without reading them.
@@ -39,7 +39,8 @@ pub(super) struct DeliveryResult {
     pub(super) undelivered: u64,
     /// Whether a replica stopped accepting writes, or the local store failed.
     pub(super) interrupted: bool,
-    /// Whether there may be hints to reroute whose home replicas are unreachable.
+    /// Whether a slot was skipped because its hints must be rerouted to replicas that are
+    /// unreachable.
     pub(super) blocked: bool,
 }
 
@@ -105,7 +106,7 @@ impl<'a> HintDelivery<'a> {
         let mut has_more = true;
 
         loop {
-            // Read and send ahead, so that this node's disk and the target's work in parallel.
+            // Keep several pages in flight, so that we read hints while the target stores them.
             while has_more && in_flight.len() < CONCURRENT_PAGES {
                 let Some(from) = self.skip_blocked_slots(cursor.take()) else {
                     has_more = false;
@@ -278,8 +279,8 @@ pub(super) fn classify_reply(reply: &ReplicaResult) -> HintWriteResult {
             | ReplicaReply::Superseded { .. }
             | ReplicaReply::BelowFloor { .. },
         ) => HintWriteResult::Delivered,
-        // These concern only this hint. `NotMember` means that the replica has a newer topology in
-        // which it is not a home replica, and that topology will soon reach us too.
+        // These errors affect only this hint. `NotMember` means that the recipient no longer owns
+        // the slot in a newer topology, which we will soon receive too.
         Ok(ReplicaReply::Refused(
             Refusal::ClockSkew { .. }
             | Refusal::PrefixFull

@@ -67,7 +67,7 @@ pub struct Handoff {
     delivered: Counter,
 }
 
-/// When each target's reroutable hints were last fully delivered in this epoch.
+/// For each target, the last time in this epoch that a delivery left no hints to reroute.
 #[derive(Default)]
 struct LastSweeps {
     epoch: Epoch,

@@ -48,8 +48,8 @@ impl Purge {
         }
     }
 
-    /// Returns the cutoff for purging registers. A register is kept as long as a stored result,
-    /// plus the time that a request may spend in flight.
+    /// Returns the cutoff for purging registers. A register is kept for the retention period of
+    /// idempotent results, plus the time that a request may spend in flight.
     pub(super) fn register_age(&self) -> RegisterAge {
         let retention_ms = self.parts.options.results_kept.as_millis() as u64;
         let in_flight_ms = seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());
@@ -69,7 +69,8 @@ impl Purge {
             return;
         }
 
-        // Each floor needs a higher timestamp than the last, so tick even if no client is writing.
+        // Each purge floor needs a higher timestamp than the previous one, so advance the clock
+        // even if no client is writing.
         let Some(mut lowest_clock) = clock.issue_confirmed(Hlc::ZERO).await else { return };
 
         // Each member advances its clock to the one in our request, and replies with the result.

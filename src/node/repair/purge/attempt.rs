@@ -16,13 +16,14 @@ use tokio::time::Instant;
 
 use super::{PendingDrops, Purge, STEP_TIMEOUT, UNEXPECTED_REPLY, UNREACHABLE};
 
-/// Small enough for a replica to finish a step within [`STEP_TIMEOUT`].
+/// How many slots one request covers. A replica must be able to process them within
+/// [`STEP_TIMEOUT`].
 const SLOTS_PER_REQUEST: usize = 16;
 /// How many times an attempt compares a slot's replicas before it gives up on the slot.
 const COMPARISON_PASSES_MAX: usize = 4;
-/// How many registers are settled concurrently.
+/// How many unfinished Paxos writes are completed concurrently.
 const CONCURRENT_SETTLES: usize = 8;
-/// Timeout for settling one register.
+/// Timeout for completing one unfinished Paxos write.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The members that block the purge, and why.
@@ -38,7 +39,7 @@ struct Attempt<'a> {
     blockers: Blockers,
 }
 
-/// The combined replies of the home replicas to a survey.
+/// What the home replicas reported about their purge floors and tombstones.
 #[derive(Default)]
 struct Survey {
     replies: BTreeMap<Slot, Vec<purge::SurveyReply>>,
@@ -69,7 +70,8 @@ impl Purge {
         // Block old Paxos ballots, so that a delayed write cannot add a record below the new floor.
         attempt.seal_old_ballots(seal_cutoff).await;
 
-        // Check the hints first, because one could be delivered during the comparison.
+        // Check for hints before comparing the replicas. In the opposite order, a hint delivered
+        // between the two steps would go unnoticed.
         attempt.skip_slots_with_old_hints(seal_cutoff).await;
         attempt.compare_replicas(seal_cutoff).await;
 
@@ -168,7 +170,8 @@ impl<'a> Attempt<'a> {
         survey
     }
 
-    /// A single unreachable member blocks every slot, because it may hold hints for any of them.
+    /// Whether the attempt can continue. A single unreachable member blocks the purge of every
+    /// slot, because it may hold hints for any of them.
     fn can_raise_any_floor(&self) -> bool {
         !self.candidates.is_empty()
             && !self.blockers.keys().any(|node| self.purge.is_unreachable_peer(*node))
@@ -219,7 +222,8 @@ impl<'a> Attempt<'a> {
             let PurgeReply::Sealed(results) = reply else { continue };
             for result in results {
                 if result.more {
-                    // We settle the reported registers now, and the rest in the next attempt.
+                    // The list was truncated, so the remaining writes must wait for the next
+                    // attempt.
                     let reason =
                         "it has more unfinished conditional writes than one attempt can finish";
                     self.candidates.remove(&result.slot);
@@ -235,7 +239,8 @@ impl<'a> Attempt<'a> {
         unsettled
     }
 
-    /// Removes the candidates for which some member may hold a hint written up to `cutoff`.
+    /// Excludes a slot from this purge if any member may hold a hint for it from `cutoff` or
+    /// earlier.
     async fn skip_slots_with_old_hints(&mut self, cutoff: Hlc) {
         if self.candidates.is_empty() {
             return;
@@ -272,8 +277,8 @@ impl<'a> Attempt<'a> {
     async fn compare_replicas(&mut self, cutoff: Hlc) {
         let mut unverified = std::mem::take(&mut self.candidates);
 
-        // The first pass proves nothing, because afterward the first peer still lacks the records
-        // that came from the last one.
+        // Always run at least two passes. After the first, a peer that was synced early may still
+        // lack records that we received from a later peer.
         let mut differences = self.compare_once(&mut unverified, cutoff).await;
         for _ in 1..COMPARISON_PASSES_MAX {
             differences = self.compare_once(&mut unverified, cutoff).await;
@@ -318,7 +323,7 @@ impl<'a> Attempt<'a> {
         differences
     }
 
-    /// Records a blocker for each slot that still differs after the last pass.
+    /// For each slot that is still out of sync, records which member is blocking its purge and why.
     fn report_differences(&mut self, differences: BTreeMap<Slot, NodeNum>) {
         let own_hashes = self.purge.parts.store.slot_sums();
         for (slot, peer) in differences {

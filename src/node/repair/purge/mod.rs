@@ -76,7 +76,7 @@ pub struct Purge {
 /// The requests to drop tombstones that some replica has not confirmed yet.
 #[derive(Default)]
 struct PendingDrops {
-    /// The epoch in which the floors were raised. The requests are void in any other.
+    /// The epoch in which the purge floors were raised. The requests are valid only in this epoch.
     epoch: Epoch,
     requests: BTreeMap<Slot, DropRequest>,
 }
@@ -159,7 +159,7 @@ impl Purge {
         reason == UNREACHABLE && self.parts.health.is_reachable(blocker)
     }
 
-    /// Makes one attempt, and publishes the members that blocked it.
+    /// Runs one purge attempt, and records which members blocked it in the status and metrics.
     async fn run_once(&self) {
         let _guard = self.attempt_lock.lock().await;
         let blocked_reason = self.blocked_reason();
@@ -178,7 +178,7 @@ impl Purge {
         self.status.lock().waiting_for = waiting_for.into_iter().collect();
     }
 
-    /// Returns the reason why this node cannot raise any floor now.
+    /// Returns why this node currently cannot start a purge, or `None` if it can.
     fn blocked_reason(&self) -> Option<String> {
         if self.parts.clock.skewed_by_ms().is_some() {
             // With a fast clock, the purge cutoff could lie in the future and block current writes.
@@ -243,7 +243,7 @@ impl Purge {
 
         match reply {
             Ok(PeerReply::Purge(PurgeReply::WrongEpoch { epoch: theirs })) => {
-                Err(format!("it is at epoch {theirs}"))
+                Err(format!("it has a different topology (epoch {theirs})"))
             }
             Ok(PeerReply::Purge(reply)) => Ok(reply),
             Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),

@@ -44,7 +44,7 @@ impl Purge {
         let queued = {
             let _epoch_guard = self.replica.hold_epoch();
             let Some(ring) = self.parts.routing.ring() else {
-                return Err(PeerError::Refused("it has no topology".into()));
+                return Err(PeerError::Refused("it has not joined a cluster".into()));
             };
             if ring.epoch() != epoch {
                 return Ok(PurgeReply::WrongEpoch { epoch: ring.epoch() });
@@ -83,7 +83,8 @@ impl Purge {
         Ok(match queued {
             QueuedStep::Survey(survey) => {
                 let slots = survey.await?;
-                // A promise from before a restart may be ahead of the clock.
+                // A ballot that was promised before a restart may be ahead of our clock, so report
+                // whichever is later.
                 let promised = slots.iter().map(|survey| survey.promised).max().unwrap_or_default();
                 PurgeReply::Surveyed { now: self.parts.clock.now().max(promised), slots }
             }

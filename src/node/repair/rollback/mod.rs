@@ -37,7 +37,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait before contacting the members again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Compares the marks that members remember with this node's disk.
+/// Detects a disk rollback by comparing this node's disk mark, a counter that only increases, with
+/// the highest value that other members have seen.
 pub(crate) struct RollbackDetector {
     parts: NodeParts,
     me: Identity,
@@ -68,7 +69,7 @@ impl RollbackDetector {
         })
     }
 
-    /// Returns the marks for an outgoing header: our own, and the last one received from `to`.
+    /// Returns the disk marks for an outgoing header: our own, and the last one received from `to`.
     pub(crate) fn marks_for(&self, to: Option<InstanceId>) -> (Option<u64>, Option<u64>) {
         let Some(to) = to else { return (None, None) };
         let marks = self.marks.lock();
@@ -76,7 +77,8 @@ impl RollbackDetector {
         (may_send.then(|| self.parts.store.mark()), Some(marks.remembered_mark(to)))
     }
 
-    /// Checks the marks in an incoming header. Call this before processing the message.
+    /// Checks an incoming header for evidence of a disk rollback. Call this before processing the
+    /// message.
     ///
     /// # Errors
     /// Fails if the disk has been rolled back, in which case the node is about to restart.
@@ -119,8 +121,8 @@ impl RollbackDetector {
         let is_first = {
             let mut known = self.rolled_back.lock();
             let before = *known;
-            // Remember the highest mark. If the node keeps its instance ID, it must continue above
-            // that mark.
+            // Keep the highest disk mark that any member has seen from us. If the node keeps its
+            // instance ID, its future marks must be higher still.
             *known =
                 before.into_iter().chain([rollback]).max_by_key(|rollback| rollback.remembered);
             before.is_none()
@@ -173,7 +175,7 @@ impl RollbackDetector {
         let mut has_logged = false;
 
         loop {
-            // No member can remember an instance that is starting for the first time.
+            // Skip the check on the first startup, when no member can have seen our disk mark yet.
             if self.me.generation > 1 {
                 let reports = self.exchange_startup_reports(topology.as_deref());
                 let newest = self.newest_topology(topology.clone());
@@ -244,7 +246,7 @@ impl RollbackDetector {
             let result = self.parts.store.update_identity(update).await;
             if let Err(error) = &result {
                 // The next message triggers a retry, or the next startup rediscovers the rollback.
-                log::warn!(%error, "cannot replace the identity file");
+                log::warn!(%error, "cannot update the identity file");
             }
 
             if rollback.is_some() {

@@ -66,7 +66,8 @@ impl RollbackDetector {
         PeerReply::DiskReport(self.report(topology.as_deref()))
     }
 
-    /// Exchanges reports with all known addresses, before a topology is active.
+    /// Exchanges disk reports at startup. No topology is active yet, so it tries every known
+    /// address.
     pub(super) async fn exchange_startup_reports(&self, stored: Option<&Topology>) {
         let request = PeerRequest::DiskReport(self.report(stored));
         for reply in self.broadcast(stored, request).await {

@@ -11,7 +11,8 @@ use futures_util::future::join_all;
 use super::{Bootstrap, BootstrapError, BootstrapState, REQUEST_TIMEOUT};
 
 impl Bootstrap {
-    /// Announces the node, collects replies and proposes, until a topology exists.
+    /// Repeatedly announces this node until it either finds an existing cluster or bootstraps a new
+    /// one.
     pub(super) async fn discover(&self, mode: JoinMode) -> Result<(), BootstrapError> {
         let mut last_logged = String::new();
         while self.parts.routing.ring().is_none() {
@@ -64,8 +65,8 @@ impl Bootstrap {
 
         for (reply, address) in join_all(requests).await {
             let Some(topology) = self.handle_reply(&address, reply)? else { continue };
-            // A node that contacted us may just be looking for the previous owner of our address,
-            // so we believe it only if its topology lists our number.
+            // A node that contacted us may belong to an unrelated cluster that once used our
+            // address. Accept its topology only if that lists our node number.
             if trusted.contains(&address) || topology.member(self.me.node).is_some() {
                 return Ok(Some((topology, address)));
             }
@@ -118,7 +119,7 @@ impl Bootstrap {
             (JoinMode::JoinOnly, _) => format!(
                 "is waiting for a seed that already belongs to a cluster. Former members cannot \
                  bootstrap a cluster. With NODE_NUM=hostname, only the first {} nodes \
-                 (CLUSTER_SIZE) can",
+                 (CLUSTER_SIZE) may bootstrap one",
                 self.me.cluster_size
             ),
             (JoinMode::Any, Some(after)) => format!(

@@ -16,18 +16,18 @@ use tokio::time::Instant;
 
 use super::{Bootstrap, BootstrapError};
 
-/// This is generous, because the member may need several ballots to decide on the request.
+/// Timeout for a join request. It is long because admitting a node may take several Paxos ballots.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a majority must deny that this node is a member before it accepts its removal. The
-/// topology that lists it may still be on its way to some of them.
+/// How long a majority must keep reporting that this node is not a member before it concludes that
+/// it was removed. A newer topology that lists the node may not have reached them yet.
 const REMOVAL_CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 
 /// The members' combined reply to a join request.
 enum JoinReply {
     /// The topology lists this instance.
     Admitted(Arc<Topology>),
-    /// The member with this number is alive.
+    /// A live member already uses this node's number.
     NumberInUse(String),
     /// There is no decision yet, so the request should be retried.
     Undecided(String),
@@ -42,9 +42,9 @@ struct Rejections {
     retry_reason: Option<String>,
     /// The topology of each member that no longer lists this node.
     removals: Vec<Arc<Topology>>,
-    /// The newest epoch that allows our join mode.
+    /// The epoch of the newest topology that permits joining in the requested `JoinMode`.
     allowed_epoch: Option<Epoch>,
-    /// The newest epoch that does not allow our join mode, and why.
+    /// The epoch of the newest topology that forbids joining in the requested `JoinMode`, and why.
     conflict: Option<(Epoch, BootstrapConflict)>,
 }
 
@@ -77,7 +77,7 @@ impl Rejections {
         let members = newest.members.len();
         if reporters < majority(members) {
             return Ok(JoinReply::Undecided(format!(
-                "{reporters} of {members} members report that it is not a member in epoch {}",
+                "{reporters} of {members} members do not list this node as a member in epoch {}",
                 newest.epoch
             )));
         }
@@ -116,7 +116,7 @@ impl Bootstrap {
                     if since.elapsed() >= REMOVAL_CONFIRMATION_DELAY {
                         self.check_listed(&topology)?;
                     }
-                    format!("it is not a member in epoch {}", topology.epoch)
+                    format!("this node is not listed as a member in epoch {}", topology.epoch)
                 }
             };
 
@@ -182,7 +182,7 @@ impl Bootstrap {
                 JoinReply::Admitted(topology) => return self.start_as_member(topology).await,
                 JoinReply::NumberInUse(reason) | JoinReply::Undecided(reason) => reason,
                 JoinReply::Removed(topology) => {
-                    format!("it is not a member in epoch {}", topology.epoch)
+                    format!("this node is not listed as a member in epoch {}", topology.epoch)
                 }
             };
 
@@ -253,7 +253,7 @@ impl Bootstrap {
             }
             rejections.allowed_epoch = rejections.allowed_epoch.max(Some(epoch));
 
-            // A removed member must not send the request, because it would be added as a new one.
+            // A removed node must not ask to join, because it would be readmitted as a new member.
             if identity.cluster.is_some() && topology.member(self.me.node).is_none() {
                 rejections.removals.push(topology);
                 continue;

@@ -73,8 +73,8 @@ impl Bootstrap {
                     );
                 }
                 Ok(_) => return SearchResult::OwnCluster(None),
-                // A remembered address may have been reused since, so it proves nothing. A seed
-                // does count, because an operator configured it.
+                // Only a seed in another cluster indicates a misconfiguration. An address saved
+                // from an earlier run may simply have been reassigned.
                 Err(PeerError::ForeignCluster(theirs))
                     if self.parts.seed_addresses().contains(&address) =>
                 {

@@ -209,7 +209,8 @@ impl Bootstrap {
     fn new_cluster(&self, founders: &[Announcement], now_ms: u64) -> Topology {
         let id = ClusterId::generate(self.parts.entropy.uuid(), self.parts.clock.wall_ms());
         let mut topology = bootstrap::first_topology(founders, id);
-        // This cluster may replace a lost one, whose ETags and fencing tokens clients still hold.
+        // Start versions above the current time. This cluster may replace a lost one, and must not
+        // reuse ETags or fencing tokens that clients still hold.
         topology.record_loss(Slot::all().collect(), Hlc::from_ms(now_ms));
         topology
     }
@@ -285,7 +286,7 @@ impl Bootstrap {
         }
         self.commit(proposal.clone()).await?;
 
-        // There is no need to retry, because a founder that misses this will ask for the topology.
+        // No retry is needed, because a node that misses this message will request the topology.
         let notices = self.peers_in(&proposal).map(|member| {
             let request = PeerRequest::Founded { topology: proposal.clone() };
             self.parts.call_address(&member.mesh_address, request, REQUEST_TIMEOUT)
@@ -334,8 +335,9 @@ impl Bootstrap {
         topology.members.iter().filter(|member| member.node != self.me.node)
     }
 
-    /// Creates our own proposal and saves it as accepted. Returns `None` if we are bound by another
-    /// node's proposal, or know too few of the founders' clocks.
+    /// Creates our own proposal and saves it as accepted. Returns `None` if we have already
+    /// accepted a conflicting proposal, or have clock readings from too few of the founding
+    /// members.
     async fn accept_own_proposal(
         &self,
         founders: &[Announcement],

@@ -26,8 +26,8 @@ impl ChangeDriver {
         }
     }
 
-    /// Asks the member directly, because an older binary may have relayed its gossiped info and
-    /// dropped the feature level.
+    /// Asks a member for its feature level. Gossip is unreliable for this, because older releases
+    /// drop the field when they relay a status report.
     async fn fetch_features(&self, member: &Member) -> Option<Features> {
         let request = PeerRequest::NodeInfo { digest: self.parts.directory.digest() };
         let reply = self.parts.call_member(member.node, request, REQUEST_TIMEOUT).await.ok()?;

@@ -65,7 +65,7 @@ impl DownMember {
 #[derive(Clone, Copy)]
 struct OpenVote {
     epoch: Epoch,
-    /// How many checks have passed since we first saw it.
+    /// How many periodic checks have found the proposal still undecided since it was first seen.
     checks: u32,
 }
 
@@ -195,7 +195,8 @@ impl TopologyConsensus {
             Some(previous) if previous.epoch == vote.epoch => previous.checks + 1,
             _ => 0,
         };
-        // Flip a coin, so that the acceptors do not keep preempting each other.
+        // Proceed only half of the time, so that members do not keep preempting each other's
+        // ballots.
         if checks >= OPEN_VOTE_CHECKS_MAX && self.parts.entropy.below(2) == 0 {
             self.finish_stale_proposal().await;
         }
@@ -256,7 +257,7 @@ impl TopologyConsensus {
         join_all(requests).await.into_iter().filter(|stored| *stored).count()
     }
 
-    /// Votes on the epoch after the current one.
+    /// Handles a Paxos prepare or accept request for the next topology.
     ///
     /// # Errors
     /// Returns `Refused`, without promising anything, if `epoch` does not follow our current one or
@@ -270,7 +271,11 @@ impl TopologyConsensus {
         let refused = PeerError::Refused;
         let _guard = self.vote_lock.lock().await;
         let stored = self.parts.store.vote().await.map_err(|e| refused(e.to_string()))?;
-        let ring = self.parts.routing.ring().ok_or_else(|| refused("it has no topology".into()))?;
+        let ring = self
+            .parts
+            .routing
+            .ring()
+            .ok_or_else(|| refused("it has not joined a cluster".into()))?;
 
         match consensus::vote(ring.topology(), stored, epoch, ballot, proposal.as_deref()) {
             Ok(vote) => {
@@ -282,9 +287,10 @@ impl TopologyConsensus {
                 Ok(PeerReply::Voted(Box::new(vote)))
             }
             Err(Some(current)) => Ok(PeerReply::Voted(current)),
-            Err(None) => {
-                Err(refused(format!("epoch {epoch} does not follow epoch {}", ring.epoch())))
-            }
+            Err(None) => Err(refused(format!(
+                "cannot vote on epoch {epoch} while at epoch {}",
+                ring.epoch()
+            ))),
         }
     }
 

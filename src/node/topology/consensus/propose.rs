@@ -39,7 +39,7 @@ impl TopologyConsensus {
             .parts
             .routing
             .ring()
-            .ok_or_else(|| PeerError::Refused("it has no topology".into()))?;
+            .ok_or_else(|| PeerError::Refused("it has not joined a cluster".into()))?;
         let current = ring.topology();
         let incumbent = current.member(newcomer.node);
 
@@ -182,7 +182,8 @@ impl TopologyConsensus {
             let own_proposal = match step(topology) {
                 Ok(own_proposal) => own_proposal,
                 Err(error) => {
-                    // We may have completed another member's proposal in an earlier ballot.
+                    // An earlier ballot may have decided another member's proposal, so publish the
+                    // current topology before failing.
                     self.publish(recipients.into_iter()).await;
                     return Err(error);
                 }
@@ -304,7 +305,7 @@ impl TopologyConsensus {
             }
         }
 
-        // A member that lacks the current topology cannot vote on the next one.
+        // A voter may have refused because it lacks the current topology, so send it a copy.
         self.publish(refusing_voters.into_iter()).await;
         round
     }

@@ -19,7 +19,7 @@ const DROPS_PER_TRANSACTION: usize = 256;
 
 impl SlotTransfer {
     /// Inspects the rows that the slot already contains. `floor` is the highest purge floor seen in
-    /// earlier attempts, which keeps the same floor from restarting the transfer again.
+    /// earlier attempts; only a higher one will restart the transfer.
     pub(super) async fn inspect_existing_rows(
         &self,
         ring: &Ring,
@@ -213,8 +213,8 @@ impl SlotTransfer {
             None => LeafSet::ALL,
         };
 
-        // Read the floor after the hashes, so that it accounts for every tombstone already purged
-        // from them.
+        // Read the purge floor after the hashes, so that it covers every tombstone that had been
+        // purged when the hashes were read.
         let slots: SlotSet = std::iter::once(slot).collect();
         let surveys =
             self.parts.store.survey(slots).await.map_err(|e| refusal_error(e.to_string()))?;

@@ -53,7 +53,7 @@ use a3_types::{Digest, Floor, LeafSet, NodeNum, Token};
 pub(super) struct ExistingRows {
     /// The digests of the existing rows, leaf by leaf. `None` if there were no rows.
     pub(super) digests: Option<Vec<Digest>>,
-    /// Whether this member owned the slot before, so that the rows are its own.
+    /// Whether this member was already a replica of the slot, in which case its rows must be kept.
     pub(super) owns_rows: bool,
     /// Whether this member serves the slot during the transfer.
     pub(super) is_serving: bool,
@@ -69,7 +69,7 @@ pub(super) struct ExistingRows {
     pub(super) has_fetched: bool,
     /// The leaves that we requested from every source.
     pub(super) requested_from_all: LeafSet,
-    /// The records that any source sent. Only tracked if rows are dropped after the fetch.
+    /// The tokens of all records received so far. Only tracked if rows are dropped after the fetch.
     pub(super) received_tokens: BTreeSet<Token>,
 }
 
@@ -78,12 +78,12 @@ impl ExistingRows {
         self.digests.is_some()
     }
 
-    /// Whether existing rows may have to be dropped before the others are fetched.
+    /// Whether obsolete local rows must be dropped before fetching from the sources.
     pub(super) fn drops_before_fetch(&self) -> bool {
         self.has_rows() && !self.is_serving
     }
 
-    /// Whether existing rows may have to be dropped after the others are fetched.
+    /// Whether obsolete local rows must be dropped after fetching from the sources.
     pub(super) fn drops_after_fetch(&self) -> bool {
         self.has_rows() && self.is_serving && !self.owns_rows
     }

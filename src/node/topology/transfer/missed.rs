@@ -18,12 +18,12 @@ use super::existing_rows::ExistingRows;
 use super::{FetchError, RETRY_DELAY_MS, SlotTransfer};
 use crate::shared::event_log::EventKind;
 
-/// Missed slots, each paired with a replica that has the floor.
+/// The slots in which this node missed a purge, each paired with a replica to fetch it from.
 type MissedSources = Vec<(Slot, NodeNum)>;
 
 impl SlotTransfer {
-    /// Fetches slots whenever we find that we have missed their floors. Runs from the time the node
-    /// starts serving until it shuts down.
+    /// Refetches any slot in which this node turns out to have missed a purge. Runs from the time
+    /// the node starts serving until it shuts down.
     pub(crate) async fn follow_floors(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
@@ -44,7 +44,7 @@ impl SlotTransfer {
         }
     }
 
-    /// Returns the missed slots with their sources, if there are any.
+    /// Returns the slots in which this node missed a purge, and the replicas to fetch them from.
     fn missed_sources(&self) -> Option<(Arc<Ring>, MissedSources)> {
         let ring = self.parts.routing.ring()?;
         let sources = self.parts.missed.check(ring.topology(), &*self.parts.store).sources;
@@ -61,7 +61,7 @@ impl SlotTransfer {
         self.parts.events.record(me, EventKind::Damage, text);
     }
 
-    /// Tries each source of each missed slot once.
+    /// Makes one attempt to refetch each slot in which this node missed a purge.
     async fn fetch_missed_slots(&self, ring: &Ring, sources: Vec<(Slot, NodeNum)>) {
         let mut failed_sources = BTreeSet::new();
         for (slot, source) in sources {
@@ -77,7 +77,8 @@ impl SlotTransfer {
                     .parts
                     .missed
                     .update(|floors| floors.on_slot_transferred(slot, member.instance)),
-                // The source may itself have missed a floor for this slot, but can serve others.
+                // The source may have missed a purge of this slot too. Keep using it for other
+                // slots.
                 Err(FetchError::Peer(PeerError::Refused(_))) => {}
                 Err(_) => {
                     failed_sources.insert(source);

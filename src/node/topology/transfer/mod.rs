@@ -79,7 +79,7 @@ metrics::table! {
          deleted after the backup was taken.";
 }
 
-/// Transfers slots from other members, and serves them to others.
+/// Fetches slots from other members, and handles their requests for this node's slots.
 pub(crate) struct SlotTransfer {
     parts: NodeParts,
     /// Waits until the replica has passed all requests from older epochs to the store.
@@ -368,7 +368,7 @@ impl SlotTransfer {
                     } else {
                         self.consensus.publish(std::iter::once(source)).await;
                     }
-                    format!("it is at epoch {theirs}")
+                    format!("it has a different topology, with epoch {theirs}")
                 }
                 Err(FetchError::Peer(error)) => error.to_string(),
             };
@@ -476,7 +476,7 @@ impl SlotTransfer {
         Ok(highest_floor)
     }
 
-    /// Fetches all stored results of a slot from one source.
+    /// Fetches the slot's stored results of idempotent writes from one source.
     async fn fetch_results(
         &self,
         ring: &Ring,

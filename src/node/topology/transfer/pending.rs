@@ -31,7 +31,7 @@ impl TransferStatus {
         self.slots - self.done
     }
 
-    /// Returns our progress in `epoch`, which is empty if this transfer belongs to another one.
+    /// Returns the transfer's progress, or an empty report if the transfer is not for `epoch`.
     pub(super) fn report_for(&self, epoch: Epoch) -> CatchUpStatus {
         if self.epoch != epoch {
             return CatchUpStatus::default();

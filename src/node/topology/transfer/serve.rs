@@ -16,8 +16,11 @@ impl SlotTransfer {
     /// # Errors
     /// Returns `Refused` if this member has no topology or is being rebuilt.
     pub(crate) async fn handle_catch_up(&self, epoch: Epoch) -> Result<PeerReply, PeerError> {
-        let ring =
-            self.parts.routing.ring().ok_or_else(|| refusal_error("it has no topology".into()))?;
+        let ring = self
+            .parts
+            .routing
+            .ring()
+            .ok_or_else(|| refusal_error("it has not joined a cluster".into()))?;
         if ring.epoch() != epoch {
             return Ok(PeerReply::WrongEpoch { epoch: ring.epoch() });
         }
@@ -123,8 +126,11 @@ impl SlotTransfer {
         epoch: Epoch,
         slot: Slot,
     ) -> Result<Result<Arc<Ring>, PeerReply>, PeerError> {
-        let ring =
-            self.parts.routing.ring().ok_or_else(|| refusal_error("it has no topology".into()))?;
+        let ring = self
+            .parts
+            .routing
+            .ring()
+            .ok_or_else(|| refusal_error("it has not joined a cluster".into()))?;
         if ring.epoch() != epoch {
             return Ok(Err(PeerReply::WrongEpoch { epoch: ring.epoch() }));
         }
@@ -133,11 +139,11 @@ impl SlotTransfer {
             return Err(refusal_error("it is being rebuilt itself".into()));
         }
         if !ring.placement(slot).is_home(self.parts.me) {
-            return Err(refusal_error("it is not a replica of that slot".into()));
+            return Err(refusal_error("it is not a replica of the requested slot".into()));
         }
         if self.parts.missed_slots(ring.topology()).contains(slot) {
             return Err(refusal_error(
-                "it has missed a purge and is fetching that slot itself".into(),
+                "it has missed a purge and must refetch the requested slot first".into(),
             ));
         }
         Ok(Ok(ring))

@@ -1,4 +1,4 @@
-//! Copies records to whichever side of a round lacks them.
+//! Copies records to whichever of the two replicas is missing them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ impl Round<'_> {
             |key: &Key| leaves.binary_search(&Leaf::from_token(self.ring.token(key))).is_ok();
         if !records.iter().all(|(key, record)| was_requested(key) && record.is_intact(key)) {
             return Err(
-                PeerError::Protocol("a record is damaged or was not requested".into()).into()
+                PeerError::Protocol("received a damaged or unrequested record".into()).into()
             );
         }
 
@@ -159,7 +159,8 @@ impl Round<'_> {
         replies
     }
 
-    /// Stores values locally, bypassing the purge floor, and returns their number.
+    /// Stores values locally even though they are below the purge floor. Returns how many it
+    /// stored.
     async fn replace_lost_rows(&self, values: &[(&Key, &Record)]) -> Result<u64, RoundError> {
         let entries: Vec<_> = values
             .iter()

@@ -34,7 +34,8 @@ use crate::shared::throttle::BackgroundThrottle;
 /// The timeout for each request. Listing a slot takes only about 100 ms, even with ten million
 /// keys.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Once the tree comparison is this old, a slot's hashes are compared again before it is synced.
+/// If the Merkle trees were compared longer ago than this, a slot's hashes are rechecked before the
+/// slot is synced.
 const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
 /// See [`Round::leaves_per_list`].
 const INITIAL_LEAVES_PER_LIST: usize = 32;
@@ -47,13 +48,14 @@ struct Round<'a> {
     slots: SlotSet,
     /// The subset of `slots` whose hashes either side is currently recomputing.
     unhashed_slots: SlotSet,
-    /// The slots that differed in a record written up to the purge cutoff.
+    /// The slots in which the replicas disagreed on a record written at or before the purge cutoff.
     unequal_slots: SlotSet,
     /// Which chunks have a difference that this round did not repair.
     differing_chunks: [bool; Span::FANOUT],
     /// Which chunks had records to copy.
     repaired_chunks: [bool; Span::FANOUT],
-    /// How many leaves to list at a time. It shrinks when a reply overflows, and doubles otherwise.
+    /// How many leaves to compare at a time. The number shrinks when the peer has to truncate its
+    /// reply, and doubles otherwise.
     leaves_per_list: usize,
     throttle: BackgroundThrottle<'a>,
     /// The keys that a dry run reports, truncated to fit into one reply.
@@ -70,7 +72,8 @@ impl AntiEntropy {
         self.new_round(task)?.run().await
     }
 
-    /// Repairs all differences, and returns the slots that had none up to the task's cutoff.
+    /// Repairs all differences, and returns the slots that were already in sync up to the purge
+    /// cutoff.
     pub(super) async fn purge_round(&self, task: &RoundTask<'_>) -> Result<SlotSet, RoundError> {
         let mut round = self.new_round(task)?;
         let leaves = round.descend_tree().await?;
@@ -302,8 +305,8 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Exchanges one batch of leaves, and returns the length of the prefix that is now in sync. The
-    /// rest must be listed again, because the peer's records did not fit into one reply.
+    /// Syncs one batch of leaves, and returns how many of them, counting from the first, are now in
+    /// sync. The caller must retry the rest, whose records did not fit into the peer's reply.
     async fn exchange(
         &mut self,
         slot: Slot,
@@ -349,7 +352,8 @@ impl Round<'_> {
         let stored = self.store_records(slot, leaves, records).await?;
         self.send_records(slot, wanted).await?;
 
-        // Records arrive in token order, so a truncated reply covers all leaves before its last.
+        // Records arrive in token order, so even a truncated reply is complete for every leaf
+        // before the one that contains its last record.
         let synced_count = match last_leaf {
             Some(last_leaf) if more => match leaves.partition_point(|leaf| *leaf < last_leaf) {
                 // We made no progress and would get the same reply again, so skip the batch.

@@ -114,11 +114,11 @@ impl TopologyConsensus {
             Ok(PeerReply::Topology { topology: Some(theirs) }) if theirs.epoch > ring.epoch() => {
                 let epoch = theirs.epoch;
                 self.adopt(theirs).await;
-                return Err(format!("it is at epoch {epoch}"));
+                return Err(format!("it has a newer topology (epoch {epoch})"));
             }
             Ok(PeerReply::Topology { topology: Some(theirs) }) if theirs.epoch < ring.epoch() => {
                 self.publish(std::iter::once(node)).await;
-                return Err(format!("it is at epoch {}", theirs.epoch));
+                return Err(format!("it has an older topology (epoch {})", theirs.epoch));
             }
             Ok(PeerReply::Topology { topology: Some(_) }) => {}
             Ok(_) => return Err("it is starting".to_owned()),
@@ -149,7 +149,7 @@ impl TopologyConsensus {
         let downtime = self.downtime(member.instance);
         if downtime < DEAD_MEMBER_TIMEOUT {
             return Err(format!(
-                "{error}, down for {} s; a member is considered lost after {} s",
+                "{error}; it has been down for {} s, and a member is considered lost after {} s",
                 downtime.as_secs(),
                 DEAD_MEMBER_TIMEOUT.as_secs()
             ));
@@ -196,7 +196,7 @@ impl TopologyConsensus {
             "{} recovered the cluster at a client's request",
             self.parts.me
         );
-        let text = format!("recovered the cluster: epoch {} continues without {names}", next.epoch);
+        let text = format!("recovered the cluster in epoch {} by removing {names}", next.epoch);
         self.parts.events.record(self.parts.me, EventKind::Topology, text);
         self.publish(next.members.iter().map(|m| m.node)).await;
         Ok(next)
