@@ -1,4 +1,4 @@
-//! A backup: a copy of this node's store, to be kept elsewhere.
+//! Types for streaming a backup, which is a verified copy of this node's database.
 
 use std::io;
 
@@ -11,7 +11,7 @@ pub struct Backup {
     pub about: BackupMetadata,
     pub bytes: u64,
     pub sha256: Vec<u8>,
-    /// The whole file, in order.
+    /// The contents of the backup file, as a stream of consecutive chunks.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }
 

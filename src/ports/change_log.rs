@@ -1,4 +1,4 @@
-//! The change log: the recent changes of a store, in memory, numbered in the order of its commits.
+//! An in-memory log of a store's recent changes, numbered in commit order. Watches read from it.
 //!
 //! The store adds changes, and the node reads them; both share one log.
 //!
@@ -26,7 +26,7 @@ const SCANNED_CHANGES_MAX: usize = 4_096;
 struct ChangeBuffer {
     changes: VecDeque<KeyChange>,
     bytes: usize,
-    /// Set by the node at startup.
+    /// The memory limit. It is `None` until the node calls [`ChangeLog::limit_to`] at startup.
     bytes_max: Option<usize>,
     /// The sequence number of the newest change.
     head: u64,
@@ -80,7 +80,7 @@ impl ChangeLog {
         }
     }
 
-    /// Discards all changes, for when no watch needs to hear of them.
+    /// Discards all buffered changes. Call this only if no watch needs them.
     pub fn clear(&self) {
         let mut buffer = self.buffer.lock();
         buffer.changes = VecDeque::new();
@@ -148,7 +148,7 @@ impl ChangeLog {
         loop {
             let added = self.added.notified();
             tokio::pin!(added);
-            // A change that is added from here on wakes this task.
+            // Register for notifications before checking the log, so that no change is missed.
             added.as_mut().enable();
             if self.buffer.lock().head > beyond {
                 return;

@@ -1,4 +1,4 @@
-//! The hook through which a node of `a3 dev` records the changes on its disk.
+//! The hook that lets `a3 dev` record every change to a node's records and hints.
 
 use a3_types::{Key, NodeNum, Record};
 
@@ -6,16 +6,16 @@ use a3_types::{Key, NodeNum, Record};
 pub trait CommitObserver: Send + Sync {
     fn before_commit(&self, changes: &[DiskChange]);
 
-    /// Not called if the commit fails.
+    /// Called once the transaction has committed. It is not called if the commit fails.
     fn after_commit(&self);
 }
 
 #[derive(Clone, Debug)]
 pub struct DiskChange {
     pub key: Key,
-    /// `None` if the key's own record changes, rather than a hint.
+    /// The hint's target node if a hint changed, or `None` if the key's own record changed.
     pub hint_for: Option<NodeNum>,
-    /// `None` if the record or hint is removed.
+    /// The new record, or `None` if the record or hint was removed.
     pub record: Option<Record>,
     pub reason: DiskChangeReason,
 }

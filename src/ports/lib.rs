@@ -1,4 +1,4 @@
-//! The interfaces between a node and the outside: disk, peers, clock, tasks.
+//! The interfaces through which a node uses its disk, its peers, the clock and the task runtime.
 //!
 //! In production these are SQLite, gRPC, the system clock and tokio. Tests use a simulated disk and
 //! network. On the hot path, [`Peers::send`] and [`RecordStore::submit`] only enqueue requests, so
@@ -9,7 +9,7 @@
 //!   [`PeerError::Lost`].
 //! - **Persist before you reply**: a [`ReplicaReply`] that acknowledges a change leaves the store
 //!   only after the change is on disk. `DURABILITY` defines what that means.
-//! - All changes of one request are one transaction.
+//! - All changes made by one request are committed in a single transaction.
 //!
 //! Begin with [`Peers`] and [`RecordStore`].
 
@@ -51,7 +51,7 @@ pub use a3_types::{
 
 /// The wall clock. Timers use `tokio::time` instead, which tests can pause and advance.
 pub trait Clock: Send + Sync {
-    /// Returns the milliseconds since 1970. The clock may jump either way.
+    /// Returns the Unix time in milliseconds. The clock may jump forward or backward.
     fn wall_ms(&self) -> u64;
 }
 
@@ -59,7 +59,8 @@ pub trait Clock: Send + Sync {
 pub trait Entropy: Send + Sync {
     fn u64(&self) -> u64;
 
-    /// Returns a uniform number below `bound` (0 when `bound` is 0). Not for secrets.
+    /// Returns a uniformly distributed random number below `bound`, or 0 if `bound` is 0. Do not
+    /// use it to generate secrets.
     fn below(&self, bound: u64) -> u64 {
         ((u128::from(self.u64()) * u128::from(bound)) >> 64) as u64
     }

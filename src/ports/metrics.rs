@@ -1,4 +1,4 @@
-//! Metrics. A [`table`] in each file describes the metrics that this file records.
+//! Helpers for defining and registering metrics. Each file declares its metrics in a [`table`].
 //!
 //! [`register`] describes a metric and sets it to zero. Dashboards therefore never miss a metric
 //! because nothing has happened yet. Labels have few values and never contain a key. Each layer
@@ -14,18 +14,19 @@ pub enum MetricKind {
     Histogram,
 }
 
-/// The description of a metric. The unit is part of the name: `_seconds`, `_bytes`, otherwise a
-/// count.
+/// The definition of a metric. Its name includes the unit, such as `_seconds` or `_bytes`, unless
+/// the metric is a plain count.
 #[derive(Clone, Copy, Debug)]
 pub struct Metric {
     pub name: &'static str,
     pub kind: MetricKind,
     pub help: &'static str,
-    /// The labels with all their values, or with [`AT_RUNTIME`].
+    /// Each label's name and possible values, or [`AT_RUNTIME`] if the values are not known in
+    /// advance.
     pub labels: &'static [(&'static str, &'static [&'static str])],
 }
 
-/// For a label whose values only a running node knows, such as the names of other nodes.
+/// Marks a label whose values are known only at runtime, such as the names of other nodes.
 pub const AT_RUNTIME: &[&str] = &[];
 pub const DIRECTIONS: &[&str] = &["sent", "received"];
 

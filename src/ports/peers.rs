@@ -1,4 +1,4 @@
-//! The interface between a node and the other nodes, in both directions.
+//! The interfaces for sending requests to other nodes, and for handling requests from them.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use super::reply::ReplyTo;
 
-/// The header of every message between nodes, in both directions.
+/// The header carried by every request and reply between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// `None` only before the sender belongs to a cluster.
+    /// The sender's cluster, or `None` if it has not joined one yet.
     pub cluster: Option<ClusterId>,
     pub node: NodeNum,
     pub instance: InstanceId,
@@ -35,7 +35,7 @@ pub enum CallKind {
     Client,
     /// A repair that a client is waiting for. It may use some of the reserved space on a full disk.
     ReadRepair,
-    /// No client waits for it, so other requests go first.
+    /// Work that no client is waiting for, and that therefore has a low priority.
     Background,
     /// Background work that delivers a hint. The receiver treats it as `Background`.
     Handoff,
@@ -47,16 +47,17 @@ impl CallKind {
     }
 }
 
-/// A request on the hot path.
+/// A request to a replica about one key, along with its routing and scheduling information.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaCall {
     /// The epoch of the topology that was used to route the request.
     pub epoch: Epoch,
     pub request: ReplicaRequest,
-    /// When the caller stops waiting. Absent on the receiving side, which does not know it.
+    /// When the caller will stop waiting for the reply. The deadline is not sent over the network,
+    /// so it is `None` on the receiving node.
     pub deadline: Option<Instant>,
     pub kind: CallKind,
-    /// The trace of the client's request, for log lines.
+    /// The trace of the client request that caused this call. It is used for logging.
     pub trace: Option<Arc<Trace>>,
 }
 
@@ -76,13 +77,13 @@ pub enum Destination {
     /// A member registered with [`Peers::set_peer`], or this node itself, which bypasses the
     /// network.
     Member(NodeNum),
-    /// Any node that listens at `host:port` (seeds, gossip, first start).
+    /// Whichever node listens at this `host:port`. Used for seeds, gossip and bootstrapping.
     Address(String),
 }
 
 /// Sends requests to other nodes.
 pub trait Peers: Send + Sync {
-    /// Queues one request. The local replica gets its requests the same way, without a network.
+    /// Queues a request for a replica. A request to this node itself bypasses the network.
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo);
 
     /// Sends an individual request outside the hot path.
@@ -93,10 +94,11 @@ pub trait Peers: Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>>;
 
-    /// Sets a member's current address, and the instance that must reply there.
+    /// Sets a member's current address, and the instance that is expected at that address.
     fn set_peer(&self, node: NodeNum, instance: InstanceId, mesh_address: &str);
 
-    /// Whether there is a connection, as far as is known. True for a peer that was never tried.
+    /// Whether the peer is believed to be connected. Also returns `true` if no connection has been
+    /// attempted yet.
     fn is_connected(&self, to: NodeNum) -> bool;
 
     /// Returns the addresses that a seed's name last resolved to, or else the seed itself. Each
@@ -106,17 +108,19 @@ pub trait Peers: Send + Sync {
     }
 }
 
-/// The node as its peers see it: the counterpart of [`Peers`].
+/// Handles incoming messages from other nodes. This is the receiving side of [`Peers`].
 pub trait PeerHandler: Send + Sync {
     /// Returns the header for the next message. `to` is `None` if the recipient's instance is
     /// unknown.
     fn header(&self, to: Option<InstanceId>) -> Header;
 
-    /// Checks the header of a received message before its contents are used, and observes its
-    /// clocks. `to` is the instance that the message is for; `None` if the sender did not know it.
+    /// Validates a received message's header and takes note of the sender's clock. Call this before
+    /// using the message. `to` is the intended recipient, or `None` if the sender did not know this
+    /// node's instance.
     ///
     /// # Errors
-    /// [`PeerError::ForeignCluster`], [`PeerError::WrongRecipient`]. Nothing was done.
+    /// [`PeerError::ForeignCluster`] or [`PeerError::WrongRecipient`] if the message was not meant
+    /// for this node. In that case, the call has no effect.
     fn admit(&self, from: &Header, to: Option<InstanceId>) -> Result<(), PeerError>;
 
     /// Records the sender's wall clock from a reply's header. `sent_at` is when the request was sent,

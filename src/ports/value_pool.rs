@@ -2,8 +2,8 @@
 //!
 //! A value's size is unknown when its request is admitted, so the store and the mesh account for it
 //! here. If the budget is exhausted, the reply becomes [`Refusal::Overloaded`] and the coordinator
-//! waits. Equal values share one buffer, so a majority of promises uses no more memory than a
-//! single one.
+//! waits. Identical values share one buffer, so a value returned by several replicas is only
+//! counted once.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -49,8 +49,9 @@ impl ValuePool {
         Some(Reservation { values: Arc::clone(self), bytes })
     }
 
-    /// Charges a reply's values to the budget until they are dropped, or returns a refusal if they
-    /// do not fit. A refused promise remains valid on its replica, as if the reply had been lost.
+    /// Charges a reply's large values to the memory budget until they are dropped. If they do not
+    /// fit, returns a refusal in place of the reply. Discarding a Paxos promise this way is safe,
+    /// because it is the same as losing the reply on the network.
     pub fn hold(self: &Arc<Self>, mut reply: ReplicaReply) -> ReplicaReply {
         let records = match &mut reply {
             ReplicaReply::Record { record, .. } => [record.as_mut(), None],

@@ -29,8 +29,8 @@ use super::index::counters::Counters;
 use super::status::StoreStatus;
 use super::threads;
 
-/// How much the log may grow between checkpoints. A large step means that a frequently modified
-/// page is copied only once.
+/// How much the write-ahead log may grow between checkpoints. A large value saves I/O, because a
+/// page is copied only once per checkpoint no matter how often it was modified.
 const STEP_BYTES: u64 = 16 * 1024 * 1024;
 /// How long the writer waits for a full log to restart before it exceeds the limit. A restart only
 /// takes this long if a reader holds an old snapshot or the disk cannot keep up.
@@ -50,8 +50,9 @@ const SNAPSHOT_ATTEMPTS: usize = 50;
 struct CheckpointSignal {
     is_due: bool,
     has_new_commits: bool,
-    /// The bytes that the last step could not copy. Retrying is pointless while a reader holds its
-    /// snapshot, so they do not count toward the next step.
+    /// The bytes of the log that the last checkpoint could not copy. They do not help to trigger
+    /// the next checkpoint, because retrying is pointless while a reader still holds an old
+    /// snapshot.
     uncopied_bytes: u64,
     /// How many times the log has restarted.
     restarts: u64,
@@ -85,8 +86,8 @@ impl Checkpointer {
         checkpointer
     }
 
-    /// Wakes the checkpointer if a step is due. If the log has reached its limit, blocks the writer
-    /// until the log restarts.
+    /// Wakes the checkpointer if the log has grown enough for a checkpoint. If the log has reached
+    /// its size limit, blocks the writer until the log restarts.
     pub(crate) fn on_commit(&self, conn: &Connection) {
         self.status.on_write_success();
         let Ok((_, log)) = checkpoint(conn, &CheckpointMode::Noop) else { return };
@@ -178,8 +179,8 @@ impl Checkpointer {
         checkpointed
     }
 
-    /// Waits until a step is due or the timeout expires. Returns whether anything was written in
-    /// the meantime, or `None` if the store is closing.
+    /// Waits until a checkpoint is due or the timeout expires. Returns whether anything was written
+    /// in the meantime, or `None` if the store is closing.
     fn wait(&self, timeout: Duration) -> Option<bool> {
         let mut signal = self.signal.lock();
         self.wake.wait_while_for(&mut signal, |signal| !signal.closing && !signal.is_due, timeout);
@@ -206,7 +207,8 @@ impl Checkpointer {
     /// contains every commit and no reader holds an older snapshot. Returns `None` if a reader
     /// prevents the restart.
     fn between_commits<T>(&self, conn: &Connection, action: impl FnOnce() -> T) -> Option<T> {
-        // Make another pass first, so that little is left to copy while the writer is blocked.
+        // Run a non-blocking checkpoint first, so that little is left to copy while the writer is
+        // blocked.
         let (_, log) = self.try_checkpoint(conn, &CheckpointMode::Passive)?;
         if log.uncopied_bytes() > 0 && self.signal.lock().is_pinned {
             return None;
@@ -215,7 +217,8 @@ impl Checkpointer {
         let _gate = self.counters.commit_gate();
         let (is_blocked, log) = self.try_checkpoint(conn, &CheckpointMode::Restart)?;
         if is_blocked {
-            // Mark the log as pinned, or every retry would block commits on the same reader.
+            // A reader is holding an old snapshot. Remember that, or every retry would block
+            // commits while waiting for the same reader.
             if log.uncopied_bytes() > self.disk.log_limit() / 4 {
                 self.mark_pinned(log);
             }
@@ -240,7 +243,7 @@ impl Checkpointer {
         self.on_own_commit(result);
     }
 
-    /// Returns `false` if the database cannot be vacuumed because a page is damaged.
+    /// Vacuums the database. Returns `false` if that is impossible because a page is damaged.
     fn vacuum(&self, conn: &Connection) -> bool {
         let result = conn.execute_batch("PRAGMA temp_store = MEMORY; VACUUM");
         let is_damaged = result.as_ref().is_err_and(|error| {
@@ -268,20 +271,22 @@ impl Checkpointer {
                 return Some(result);
             }
 
-            // The checkpointer thread may hold the checkpoint lock, which SQLite never waits for.
+            // The checkpointer thread may be running its own checkpoint. SQLite fails immediately
+            // in that case, so wait before retrying.
             threads::pause(RECLAIM_INTERVAL / 4);
         }
         None
     }
 
-    /// Returns whether another connection kept the checkpoint from completing, and the state of the
-    /// log. Returns `None` after an error; the next step tries again.
+    /// Runs a checkpoint, and returns whether another connection blocked it, along with the state
+    /// of the log. Returns `None` if it fails or checkpoints are disabled.
     fn try_checkpoint(
         &self,
         conn: &Connection,
         mode: &CheckpointMode,
     ) -> Option<(bool, WalStatus)> {
-        // After a failed sync, the next one may succeed although the pages are lost.
+        // Never checkpoint after a failed sync. A later sync could report success even though the
+        // operating system has discarded the unwritten pages.
         if !self.status.may_checkpoint() {
             return None;
         }

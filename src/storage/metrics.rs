@@ -1,4 +1,4 @@
-//! The store's metrics, registered once.
+//! The store's metrics, and helpers for counting and logging damaged data.
 
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
@@ -74,7 +74,7 @@ impl Metrics {
         log::error!(%slot, %key, %what, "a stored row is damaged and will not be used");
     }
 
-    /// Remembers the error if it means that the file is damaged outside of its rows.
+    /// Remembers the error if it indicates a corrupt database page, as opposed to a single bad row.
     pub(crate) fn record_page_error(&self, error: &rusqlite::Error) {
         if matches!(
             error.sqlite_error_code(),

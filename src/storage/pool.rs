@@ -105,7 +105,8 @@ impl ReadPool {
         result.blocking_recv().unwrap_or(Err(StoreError::Closing))
     }
 
-    /// If the pool is closed, the read is dropped and the receiver sees a closed channel.
+    /// Queues a read, and returns a channel for its result. If the pool is closed, the channel
+    /// closes without a result.
     fn submit<T: Send + 'static>(
         &self,
         lease: Lease,
@@ -159,7 +160,7 @@ impl PoolThread {
         let Self { pool, mut queue, status } = self;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .thread_name("a3-pool-read")
-            // The extra thread is for a detached connection.
+            // Allow one thread per pooled connection, plus one for a long read (`Lease::Detached`).
             .max_blocking_threads(pool.status().max_size + 1)
             .build();
         let runtime = match runtime {

@@ -5,9 +5,9 @@
 //! - A reader takes its batch first and then opens the snapshot, so each read sees every write that
 //!   was acknowledged before the read was submitted. No read joins an open snapshot.
 //! - A snapshot lasts for one batch of limited size, so it never delays a checkpoint for long.
-//! - A row with a bad checksum is never served, although it may confirm an intact copy. A key is
-//!   not reported as absent if a damaged neighboring row could belong to it (`tables::slot_walk`).
-//!   In both cases, the read is rejected as damaged.
+//! - A read is rejected as damaged if the row has a bad checksum, or if the key is missing but a
+//!   damaged neighboring row could be its record (`tables::slot_walk`). The one exception is a
+//!   `ReadPart::Confirmation` of a large value, which only compares the stored checksum.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -145,8 +145,8 @@ impl ReaderThread {
 
     fn serve_batch(&self, reads: &mut Vec<PointRead>) {
         let now = self.status.hlc();
-        // The batch has already been taken, so the counters include every hint that was
-        // acknowledged before any of its reads.
+        // Look up the hint targets after dequeuing the batch, so that each read sees every hint
+        // that was acknowledged before it was submitted.
         let targets = self.counters.hint_targets();
         let seed = self.identity.lock().cluster.map(TokenSeed::for_cluster);
         let conn = &self.conn;

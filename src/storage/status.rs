@@ -162,7 +162,8 @@ impl StoreStatus {
         *self.commit_due_at.lock() = None;
     }
 
-    /// Returns how long the running commit is overdue.
+    /// Returns how far the running commit is past its expected finish time, or zero if it is not
+    /// late.
     pub(crate) fn commit_delay(&self) -> Duration {
         self.commit_due_at.lock().map_or(Duration::ZERO, |due| due.elapsed())
     }
@@ -200,7 +201,8 @@ impl StoreStatus {
     pub(crate) fn set_watermark(&self, is_reached: bool) {
         let has_changed = self.set_full(&self.is_at_watermark, is_reached);
         if has_changed && !is_reached {
-            // Do not wait for a successful write to clear this flag, because none may arrive.
+            // Space has been freed, so clear the out-of-space flag too. A successful write would
+            // also clear it, but there may not be another write.
             self.set_full(&self.is_out_of_space, false);
         }
     }

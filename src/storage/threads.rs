@@ -23,7 +23,8 @@ pub(crate) fn spawn<T: Send + 'static>(
     })
 }
 
-/// Fails the store if its thread panics, so that callers do not wait forever for a result.
+/// Marks the store as failed if the thread holding this guard panics, so that callers do not wait
+/// forever for a result.
 struct ThreadGuard {
     name: &'static str,
     status: Arc<StoreStatus>,

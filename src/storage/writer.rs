@@ -237,8 +237,8 @@ impl WriteBacklog {
             return false;
         }
 
-        // An oversized first job must not lock out small jobs, so its size does not count against
-        // them.
+        // An empty queue admits a job of any size. Do not count that job against small ones, or a
+        // single huge value would cause all of them to be rejected.
         let extra = if bytes <= SMALL_VALUE_BYTES_MAX { self.first_job_bytes } else { 0 };
         queued + bytes > bytes_max.saturating_add(extra)
     }
@@ -256,7 +256,7 @@ impl MutationReplyTo {
             // The caller may have stopped waiting.
             (MutationReplyTo::Caller(caller), MutationOutcome::Damaged) => {
                 let _ = caller.send(Err(StoreError::Damaged(
-                    "the part of the database that this write would change".into(),
+                    "this write touches a corrupt part of the database".into(),
                 )));
             }
             (MutationReplyTo::Caller(caller), outcome) => {
@@ -355,8 +355,8 @@ impl WriterThread {
         match step.try_recv() {
             Ok(Ok(_)) | Err(TryRecvError::Closed) => self.queue_cleanup_step(),
             Ok(Err(StoreError::Damaged(_))) => None,
-            // Retrying a failed step immediately would make the thread spin. It is retried after
-            // the next batch instead, when its channel is found closed.
+            // Retrying a failed step immediately would make the thread spin. Keep the receiver
+            // instead: after the next batch, it returns `Closed`, which triggers the retry.
             Ok(Err(_)) | Err(TryRecvError::Empty) => Some(step),
         }
     }
@@ -400,7 +400,8 @@ impl WriterThread {
         self.status.wait_while_frozen();
         let result = self.engine.apply(now, mutations);
         self.status.on_commit_end();
-        // From here on, each reply accounts for the memory of its own value.
+        // Release the batch's memory reservations, because each reply makes its own when it is
+        // sent.
         drop(memory);
 
         let outcomes = match result {
@@ -466,8 +467,9 @@ fn report_all_lost(receivers: impl Iterator<Item = MutationReplyTo>, error: &Sto
     }
 }
 
-/// Moves the next batch out of `jobs`, and returns the memory reserved for the replies to its
-/// prepares. A prepare is rejected if that memory is not available.
+/// Moves the next batch from `jobs` into `mutations` and `receivers`. The reply to a Paxos prepare
+/// includes the stored value, so this reserves memory for it and returns the reservations. A
+/// prepare is rejected if there is not enough memory.
 fn fill_batch(
     conn: &Connection,
     values: &Arc<ValuePool>,

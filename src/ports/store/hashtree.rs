@@ -6,7 +6,7 @@ use a3_types::{HashSum, Key, Leaf, LeafEntry, Record, Slot, Token};
 
 use super::StoreFuture;
 
-/// The records in some leaves of a slot.
+/// The records and damaged rows found under selected Merkle leaves of one slot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LeafContents {
     /// The undamaged records, sorted by token.
@@ -30,7 +30,8 @@ impl LeafContents {
         self.intact.push((LeafEntry::from_record(token, record), key));
     }
 
-    /// Returns the keys of all damaged rows and registers, as far as they can be read.
+    /// Returns the keys of all damaged rows and registers, skipping any key that is no longer
+    /// valid.
     pub fn suspects(&self) -> impl Iterator<Item = Key> {
         let strays = self.strays.iter().filter_map(|(_, name)| Key::new(name.clone()).ok());
         let lost = self.lost.iter().filter_map(|name| Key::new(name.clone()).ok());
@@ -53,7 +54,7 @@ pub trait HashTreeStore: Send + Sync {
     /// wrong.
     fn recount(&self, slot: Slot);
 
-    /// Reads and verifies the rows in these leaves of one slot, in order of tokens.
+    /// Reads and verifies the rows under the given Merkle leaves, and returns them sorted by token.
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents>;
 
     /// Deletes damaged rows by their raw slot and key, and returns how many it deleted. Rows that

@@ -1,4 +1,4 @@
-//! The hints that this node keeps for others.
+//! Storage operations on hints, which are writes that this node holds for unreachable replicas.
 
 use a3_types::{Key, NodeNum, Record, Slot, Version};
 
@@ -15,7 +15,7 @@ pub struct Hint {
     pub kept_at_ms: u64,
 }
 
-/// The hints for one node.
+/// Statistics about the hints stored for one target node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HintTotals {
     pub count: u64,
@@ -27,7 +27,8 @@ pub struct HintTotals {
 }
 
 pub trait HintStore: Send + Sync {
-    /// Returns a node's hints in (slot, key) order after `after`: at most `limit`, and about 1 MiB.
+    /// Returns the next page of hints for `target`, sorted by slot and key and starting past
+    /// `after`. A page holds at most `limit` hints and about 1 MiB of data.
     fn hints(
         &self,
         target: NodeNum,

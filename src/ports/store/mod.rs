@@ -41,7 +41,7 @@ pub enum StoreError {
     /// The store is closing. Nothing was written.
     #[error("the store is closing")]
     Closing,
-    /// A [`TopologyError`], as text.
+    /// The stored topology is invalid. Contains the message of the [`TopologyError`].
     #[error("the stored topology cannot be used: {0}")]
     Topology(String),
 }

@@ -10,8 +10,9 @@ use super::StoreFuture;
 pub type IdentityUpdate = Box<dyn FnOnce(&mut Identity) + Send>;
 
 pub trait NodeStateStore: Send + Sync {
-    /// Returns the cached disk mark, which may lag but is never ahead. See
-    /// `a3_protocol::repair::rollback`.
+    /// Returns the disk mark, a counter that lets peers detect a disk rollback (see
+    /// `a3_protocol::repair::rollback`). The result is cached, so it may be lower than the value on
+    /// disk, but never higher.
     fn mark(&self) -> u64;
 
     /// Returns the identity of this node, from memory.
@@ -27,13 +28,14 @@ pub trait NodeStateStore: Send + Sync {
     /// Durably commits a topology, unless its epoch is older than the stored one.
     fn save_topology(&self, topology: Arc<Topology>) -> StoreFuture<()>;
 
-    /// Returns the accepted bootstrap proposal, if it is not known to be committed.
+    /// Returns the initial topology that this node accepted while bootstrapping the cluster, unless
+    /// a topology has been committed since.
     fn proposal(&self) -> StoreFuture<Option<Topology>>;
 
     /// Durably accepts a bootstrap proposal, replacing any previous one.
     fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()>;
 
-    /// Returns this member's vote on the next epoch.
+    /// Returns this member's Paxos vote on the next topology.
     fn vote(&self) -> StoreFuture<Option<Vote>>;
 
     /// Replaces the vote. Syncs to disk regardless of `DURABILITY`.
@@ -44,10 +46,11 @@ pub trait NodeStateStore: Send + Sync {
     /// Replaces or deletes entries in the access list. Always syncs to disk before returning.
     fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()>;
 
-    /// Returns the timestamp up to which the clock is reserved.
+    /// Returns the clock reservation, an upper bound on all timestamps that this node has issued.
     fn clock_reservation(&self) -> StoreFuture<Hlc>;
 
-    /// Reserves timestamps up to `until`. Syncs to disk regardless of `DURABILITY`.
+    /// Records that this node may issue timestamps up to `until`. Syncs to disk regardless of
+    /// `DURABILITY`.
     fn reserve_clock(&self, until: Hlc) -> StoreFuture<()>;
 
     /// Shrinks the reservation to `last`, the final timestamp that this process issues.

@@ -12,7 +12,7 @@ pub trait PurgeStore: Send + Sync {
     /// Returns the slot's purge state as it is stored on disk.
     fn floor(&self, slot: Slot) -> SlotFloor;
 
-    /// Returns the state of these slots, in order.
+    /// Returns a summary of each slot's tombstones and registers, in slot order.
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>>;
 
     /// Returns the greatest version among the slot's tombstones written at or before `up_to`, or
@@ -30,8 +30,9 @@ pub trait PurgeStore: Send + Sync {
     /// regardless of `DURABILITY`.
     fn raise_floors(&self, floors: Vec<(Slot, Floor)>) -> StoreFuture<()>;
 
-    /// Drops the requested tombstones, and any registers without a record that have reached `age`.
-    /// Skips a slot whose stored floor is below the requested one.
+    /// Deletes the requested tombstones, along with registers that have no record and are old
+    /// enough according to `age`. A slot is skipped if its stored purge floor is lower than the one
+    /// in the request.
     fn drop_tombstones(&self, drops: Vec<DropRequest>, age: RegisterAge)
     -> StoreFuture<DropResult>;
 }

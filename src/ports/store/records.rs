@@ -12,7 +12,7 @@ use crate::change_log::ChangeLog;
 use crate::peers::CallKind;
 use crate::reply::ReplyTo;
 
-/// A request for this node's disk.
+/// A read or write for this node's store, and where to send the reply.
 #[derive(Debug)]
 pub struct Submission {
     pub token: Token,
@@ -27,13 +27,13 @@ pub type Submissions = SmallVec<[Submission; 1]>;
 /// Statistics about the store. The counts are incomplete until `counted` is true.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreTotals {
-    /// Live keys, without tombstones.
+    /// The number of keys that have a value. Tombstones are counted separately.
     pub keys: u64,
     pub tombstones: u64,
-    /// Bytes of keys and contents.
+    /// The total size of all keys, values and content types.
     pub bytes: u64,
     pub counted: bool,
-    /// The size of the database file; `wal_bytes` is that of its write-ahead log.
+    /// The size of the database file, excluding the write-ahead log.
     pub file_bytes: u64,
     pub wal_bytes: u64,
     /// Whether the store accepts writes.
@@ -64,7 +64,7 @@ pub trait RecordStore: Send + Sync {
 
     fn changes(&self) -> Arc<ChangeLog>;
 
-    /// Deletes up to `limit` expired results, and returns how many it deleted.
+    /// Deletes up to `limit` expired results of idempotent writes, and returns how many it deleted.
     fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64>;
 
     /// Replaces up to `limit` expired values with tombstones, and returns the tombstones. Fewer

@@ -6,7 +6,7 @@ use super::StoreFuture;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SlotPage {
-    /// In key order.
+    /// The page's records and registers, sorted by key.
     pub entries: Vec<SlotEntry>,
     pub floor: Floor,
     /// The next page begins after this key; `None` at the end of the slot.
@@ -25,7 +25,7 @@ pub trait TransferStore: Send + Sync {
     /// accepted under the higher ballot. Always syncs to disk before returning.
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()>;
 
-    /// Returns at most `limit` stored results of a slot, in order.
+    /// Returns up to `limit` stored results of idempotent writes to the slot, sorted by ID.
     fn results(
         &self,
         slot: Slot,
@@ -33,12 +33,13 @@ pub trait TransferStore: Send + Sync {
         limit: usize,
     ) -> StoreFuture<Vec<StoredResult>>;
 
-    /// Adds another replica's stored results. Always syncs to disk before returning.
+    /// Stores results of idempotent writes received from another replica. Always syncs to disk
+    /// before returning.
     fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()>;
 
     /// Deletes the given records if they are below the purge floor, and returns how many it
-    /// deleted. Their registers are kept. Use it only for records that no source of the transfer
-    /// has.
+    /// deleted. Their registers are kept. Pass only keys that are missing from every replica that
+    /// the slot was copied from.
     fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64>;
 
     /// Deletes everything in these slots except hints, because this node no longer owns them or

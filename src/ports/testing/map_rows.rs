@@ -35,7 +35,8 @@ pub struct MapRows {
     pub floors: BTreeMap<Slot, SlotFloor>,
     /// Maximum total size of all hints, counting keys and contents.
     pub hint_bytes_max: Option<u64>,
-    /// The largest record, counting key and content, of which a register keeps its own copy.
+    /// A register keeps its own copy of a record only if the key and content fit in this many
+    /// bytes.
     pub copy_bytes_max: usize,
     /// Keys whose records are damaged.
     pub damaged: BTreeSet<Key>,
@@ -43,9 +44,10 @@ pub struct MapRows {
     pub damaged_registers: BTreeSet<Key>,
     /// Rows with a damaged key.
     pub strays: Vec<(Slot, Vec<u8>)>,
-    /// Slots without hash sums, as after a crash.
+    /// Slots whose Merkle hashes are unknown and must be recomputed, as they would be after a
+    /// crash.
     pub uncounted: SlotSet,
-    /// Slots in which a damaged row rejected a write.
+    /// Slots in which a write was rejected because of a damaged row.
     pub rejecting: SlotSet,
     /// The number of records that were read for `leaf_contents`.
     pub records_listed: Cell<u64>,
@@ -59,8 +61,8 @@ impl MapRows {
         })
     }
 
-    /// Stores a record if the write rules allow it. `floor` is `None` for a slot transfer, whose
-    /// records are the newest that the other replicas have.
+    /// Stores a record if the write rules allow it. A slot transfer passes no `floor`, because it
+    /// carries the other replicas' newest records, which cannot have been purged.
     fn write(
         &mut self,
         slot: Slot,
@@ -329,7 +331,7 @@ impl Rows for MapRows {
 
     fn expire_due(&mut self, seed: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
         let due = self.records.iter().filter(|(_, record)| record.is_expired(now));
-        // The engine sorts tokens as signed numbers.
+        // Sort tokens as signed numbers, to match the order of the SQLite engine.
         let mut due: Vec<(Option<u64>, i64, Key)> = due
             .map(|(key, record)| (record.expires_at_ms(), key.token(seed).0 as i64, key.clone()))
             .collect();

@@ -57,7 +57,7 @@ impl<R: Rows + ?Sized> DiskState<R> {
         self.identity.cluster.map(TokenSeed::for_cluster)
     }
 
-    /// Applies a batch as one transaction, and reports its changes to the log.
+    /// Applies a batch as one transaction, and adds its changes to the change log.
     pub fn apply(
         &mut self,
         wall_ms: u64,
@@ -94,7 +94,7 @@ pub trait DiskAccess: Send + Sync + 'static {
         change: impl FnOnce(&mut DiskState<Self::Rows>) -> T + Send + 'static,
     ) -> StoreFuture<T>;
 
-    /// Applies a change in order with the submitted requests.
+    /// Applies a change after all requests that were submitted before it.
     fn change_in_order<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut DiskState<Self::Rows>) -> T + Send + 'static,

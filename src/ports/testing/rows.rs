@@ -26,7 +26,8 @@ pub trait Rows: Send {
 
     fn forget_hints(&mut self, delivered: Vec<(NodeNum, Slot, Key, Version)>);
 
-    /// Drops uncounted hints that were stored before this time, and returns how many it dropped.
+    /// Deletes the hints stored before the given time, except those that counted toward a quorum.
+    /// Returns how many it deleted.
     fn drop_hints_before(&mut self, kept_before_ms: u64) -> u64;
 
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)>;
@@ -46,16 +47,16 @@ pub trait Rows: Send {
     /// Merges in records and registers from another replica.
     fn merge_entries(&mut self, entries: &[(Token, SlotEntry)]);
 
-    /// Drops each key's record if the floor covers it, and returns how many it dropped.
+    /// Deletes each key's record if it is below the purge floor, and returns how many it deleted.
     fn drop_covered(&mut self, floor: &Floor, keys: &[(Token, Key)]) -> u64;
 
     /// Drops a slot's data, and returns how many records and registers it contained.
     fn drop_slot(&mut self, seed: TokenSeed, slot: Slot) -> u64;
 
-    /// Returns the floor and the seal of a slot.
+    /// Returns the slot's purge floor and its seal, the cutoff for Paxos ballots.
     fn slot_floor(&self, slot: Slot) -> SlotFloor;
 
-    /// Merges floors and seals.
+    /// Raises each slot's purge floor and seal to at least the given values.
     fn raise_floors(&mut self, floors: &[(Slot, SlotFloor)]);
 
     fn survey(&self, seed: TokenSeed, slot: Slot) -> SlotSurvey;
@@ -69,12 +70,12 @@ pub trait Rows: Send {
     /// Drops the tombstones and registers that may be purged.
     fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult;
 
-    /// Returns stored results of a slot, in order.
+    /// Returns up to `limit` stored results of idempotent writes to the slot, sorted by ID.
     fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult>;
 
     fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>);
 
-    /// Whether any stored result has expired.
+    /// Whether the stored result of any idempotent write has expired.
     fn any_result_due(&self, now: Hlc) -> bool;
 
     /// Deletes expired results, and returns how many there were.

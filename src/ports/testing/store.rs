@@ -172,7 +172,7 @@ impl<A: DiskAccess> HashTreeStore for ModelStore<A> {
 
 impl<A: DiskAccess> TransferStore for ModelStore<A> {
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {
-        assert!(after.is_none(), "a slot is one page");
+        assert!(after.is_none(), "the model store returns each slot as a single page");
         self.read(|disk| {
             let entries = disk.seed().map(|seed| disk.rows.slot(seed, slot)).unwrap_or_default();
             SlotPage { entries, floor: disk.rows.slot_floor(slot).floor, next: None }

@@ -8,11 +8,11 @@
 //! - The copy is unlinked before its first byte is sent, so nothing remains if this process or the
 //!   client dies. A copy left by an earlier crash is deleted at startup (`startup::data_dir`).
 //! - A backup is aborted if its client disconnects or the store closes.
-//! - The copy never uses up the space that is left for values.
+//! - The copy always leaves some disk space free for client writes.
 //! - Only one backup runs at a time. It counts as running until its last chunk has been read.
 //!
 //! Caveat: a snapshot is held while the pages are copied or, for an in-place backup, until they are
-//! sent. As during a page check, the log may outgrow its limit in the meantime.
+//! sent. The write-ahead log may outgrow its size limit during that time.
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
@@ -62,7 +62,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(crate) struct Backups {
     busy: AtomicBool,
     closing: Arc<AtomicBool>,
-    /// Whether a backup may have the database open.
+    /// Whether a backup may still be using the database. The store cannot close while this is set.
     running: Mutex<bool>,
     finished: Condvar,
 }
@@ -228,7 +228,8 @@ struct VerifiedBackup {
 
 /// The bytes of a verified backup.
 enum Contents {
-    /// An unlinked file, which is sent in full even if the store closes.
+    /// A temporary copy that has already been unlinked. It can still be sent after the store
+    /// closes.
     Copy(File),
     InPlace(Box<SnapshotPages>),
 }
@@ -341,7 +342,7 @@ impl BackupJob {
         let (_, free) = disk_space::filesystem_space(self.database()).map_err(backup_error)?;
         if free < required_bytes {
             let reason =
-                format!("a copy needs {required_bytes} free bytes, but only {free} are free");
+                format!("a backup copy needs {required_bytes} bytes, but only {free} are free");
             return Err(BackupError::DiskFull(reason));
         }
         Ok(())
@@ -362,7 +363,7 @@ impl BackupJob {
         };
 
         let copy =
-            self.source.copy.to_str().ok_or_else(|| backup_error("DATA_DIR is not UTF-8"))?;
+            self.source.copy.to_str().ok_or_else(|| backup_error("DATA_DIR is not valid UTF-8"))?;
         let copy = copy.to_owned();
         let result = self.source.pool.read_detached(move |conn| {
             // With a memory map, the whole file would count toward the process's memory usage.
@@ -374,7 +375,7 @@ impl BackupJob {
 
         let was_interrupted = error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted);
         if is_quota_exhausted(&error, self.database()) {
-            Err(BackupError::DiskFull("the quota was exhausted during the backup".into()))
+            Err(BackupError::DiskFull("the disk quota was exhausted during the backup".into()))
         } else if was_interrupted && is_out_of_space.load(Ordering::Relaxed) {
             Err(BackupError::DiskFull("the disk became full during the backup".into()))
         } else {
@@ -382,7 +383,7 @@ impl BackupJob {
         }
     }
 
-    /// Verifies every page and row, and returns the description.
+    /// Verifies every page and row, and returns the backup's metadata.
     fn verify(&self, conn: &Connection) -> Result<BackupMetadata, BackupError> {
         let cancellation = Arc::clone(&self.cancellation);
         conn.progress_handler(INSTRUCTIONS_PER_CHECK, Some(move || cancellation.is_cancelled()))

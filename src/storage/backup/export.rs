@@ -11,8 +11,8 @@
 //!
 //! Invariants:
 //! - The backup is not changed, and no file is created beside it.
-//! - Each record is verified before it is printed. A damaged one stops the export,
-//!   which then has no `end`. The export of a [`stopped`] database first prints all intact rows.
+//! - Each record is verified before it is printed. A damaged record aborts the export of a backup,
+//!   but is skipped in a [`stopped`] database. Either way, the `end` line is omitted.
 //! - Hints are exported after the records, because a hint may be the only backed-up copy of an
 //!   acknowledged write. A key can therefore appear on several lines, and the highest version wins.
 //!
@@ -46,11 +46,11 @@ pub enum ExportError {
     #[error("{} cannot be read: {reason}", path.display())]
     Sqlite { path: PathBuf, reason: String },
     #[error(
-        "{} is damaged ({reason}); only its readable records were exported: {records}",
+        "{} is damaged ({reason}); only its readable records were exported ({records} in total)",
         path.display()
     )]
     Partial { path: PathBuf, reason: String, records: u64 },
-    /// The lines could not be written.
+    /// Writing to the output failed.
     #[error("{0}")]
     Out(io::Error),
 }
@@ -126,7 +126,7 @@ struct BackupEndLine<'a> {
 struct Totals<'a> {
     records: u64,
     tombstones: u64,
-    /// The number of lines that are hints. `records` does not include them.
+    /// The number of exported hints, which are not included in `records`.
     hints: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<&'a BackupMetadata>,
@@ -146,7 +146,7 @@ impl From<InvalidBackup> for ExportAbort {
 /// Prints every record and then every hint from a backup, or from a database that is not in use.
 ///
 /// # Errors
-/// See [`ExportError`]. The lines printed by then are correct, but not complete.
+/// See [`ExportError`]. Any lines already printed are valid, but the export is incomplete.
 pub fn export(file: &Path, out: &mut dyn Write) -> Result<ExportSummary, ExportError> {
     if stopped::is_database(file) {
         return Ok(ExportSummary { rows: export_database(file, out)?, node: ExportedNode(None) });
@@ -211,7 +211,8 @@ fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupMetadata, Exp
 
     if records != about.rows.records || hints != about.rows.hints {
         let reason = format!(
-            "it should have {} records and {} hints, but has {records} and {hints}",
+            "the backup should have {} records and {} hints, but has {records} records and \
+             {hints} hints",
             about.rows.records, about.rows.hints
         );
         return Err(ExportError::invalid(file, reason));
@@ -222,7 +223,7 @@ fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupMetadata, Exp
     Ok(about)
 }
 
-/// Opens a backup read-only, and checks its header, description and pages.
+/// Opens a backup read-only, and checks its SQLite header, its metadata and its pages.
 fn open_backup(file: &Path) -> Result<(Connection, BackupMetadata), ExportError> {
     let io_error = |source| ExportError::Io { path: file.to_owned(), source };
     let sqlite_error = |error| ExportError::sqlite(file, &error);

@@ -1,8 +1,8 @@
 //! Backs up the live database file directly, for when the disk has no space for a copy.
 //!
 //! The file does not change as long as a snapshot that was opened after a full checkpoint stays
-//! open, because new writes remain in the log. The backup's description cannot be added as a table,
-//! so it is appended as an extra page.
+//! open, because new writes remain in the write-ahead log. The backup's metadata cannot be added to
+//! the live database as a table, so it is sent as an extra page at the end.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -16,10 +16,12 @@ use crate::disk_space::free_pages::FreePages;
 
 /// The header bytes that say whether a database uses a write-ahead log.
 pub(super) const JOURNAL_MODE: std::ops::Range<usize> = 18..20;
-/// Backups are marked as having no log, so that reading one creates no files next to it.
+/// The header value for a database without a write-ahead log. Backups use it so that SQLite does
+/// not create log files when it opens them.
 const ROLLBACK_JOURNAL_MODE: u8 = 1;
 
-/// Reads the pages of a snapshot, and then the description.
+/// Streams an in-place backup: every page of the database snapshot, followed by one extra page that
+/// holds the backup's metadata.
 pub(super) struct SnapshotPages {
     file: Arc<File>,
     free: FreePages,
@@ -43,8 +45,8 @@ impl Read for SnapshotPages {
             return Ok(0);
         }
 
-        // Free pages are left zeroed, because they contain deleted values and may become holes at
-        // any time.
+        // Send zeros for free pages. They may still contain deleted values, and their disk space
+        // may be reclaimed at any time.
         let mut page = [0; PAGE_BYTES as usize];
         if page_index == self.free.pages {
             let length = self.description.len().min(page.len());

@@ -1,4 +1,4 @@
-//! Verified copies of the database: create, check, restore, export.
+//! Creates, verifies, restores and exports backups of the database.
 //!
 //! [`create`] copies a database that is in use, and [`verify`] checks every row of the copy.
 //! [`restore`] makes a data directory from a backup, and [`export`] prints its records.
@@ -38,12 +38,13 @@ use verify::InvalidBackup;
 const CREATE_BACKUP_TABLE: &str =
     "CREATE TABLE backup (about TEXT NOT NULL, checksum INTEGER NOT NULL) STRICT";
 
-/// Identifies an appended description page. It is followed by the checksum and the JSON text.
+/// Marks the start of the metadata page at the end of an in-place backup. The checksum and the JSON
+/// metadata follow it.
 const DESCRIPTION_MAGIC: &[u8] = b"a3.store backup\n";
 
-/// Writes the description into a copy.
+/// Adds the `backup` table, which holds the backup's metadata, to a copy of the database.
 fn write_description(conn: &Connection, about: &BackupMetadata) -> rusqlite::Result<()> {
-    // The description contains only strings and numbers, so serializing it cannot fail.
+    // The metadata contains only strings and numbers, so serializing it cannot fail.
     let text = serde_json::to_string(about).unwrap_or_default();
     conn.execute(CREATE_BACKUP_TABLE, [])?;
     conn.execute(
@@ -53,19 +54,19 @@ fn write_description(conn: &Connection, about: &BackupMetadata) -> rusqlite::Res
     Ok(())
 }
 
-/// Encodes the description page of an in-place backup, without the trailing zeros.
+/// Encodes the metadata page that ends an in-place backup. The caller pads it to a full page.
 fn description_page(about: &BackupMetadata) -> Vec<u8> {
     let text = serde_json::to_vec(about).unwrap_or_default();
     [DESCRIPTION_MAGIC, &xxh3_64(&text).to_be_bytes(), &text].concat()
 }
 
-/// Returns the length of the database, excluding any appended description page.
+/// Returns the size of the database, excluding the metadata page that ends an in-place backup.
 fn database_bytes(conn: &Connection) -> rusqlite::Result<u64> {
     let pages: u32 = conn.pragma_query_value(None, "page_count", |row| row.get(0))?;
     Ok(u64::from(pages) * PAGE_BYTES)
 }
 
-/// Returns the text and checksum from the description page at this offset, if there is one.
+/// Returns the JSON text and checksum from the metadata page at `offset`, if there is such a page.
 fn read_description_page(path: &Path, offset: u64) -> Option<(String, u64)> {
     let mut page = [0; PAGE_BYTES as usize];
     File::open(path).ok()?.read_exact_at(&mut page, offset).ok()?;
@@ -75,7 +76,8 @@ fn read_description_page(path: &Path, offset: u64) -> Option<(String, u64)> {
     Some((text, u64::from_be_bytes(*checksum)))
 }
 
-/// Reads and verifies a backup's description, from either its table or its appended page.
+/// Reads and verifies a backup's metadata, which is in either the `backup` table or an extra page
+/// at the end of the file.
 fn read_description(conn: &Connection, path: &Path) -> Result<BackupMetadata, InvalidBackup> {
     let damaged = |reason: &str| InvalidBackup::Damaged(reason.to_owned());
     let table: Option<String> = conn
@@ -86,15 +88,15 @@ fn read_description(conn: &Connection, path: &Path) -> Result<BackupMetadata, In
         let row = conn.query_row("SELECT about, checksum FROM backup", [], |row| {
             Ok((row.get::<_, String>(0)?, row.get::<_, i64>(1)? as u64))
         });
-        row.optional()?.ok_or_else(|| damaged("its description is missing"))?
+        row.optional()?.ok_or_else(|| damaged("the backup metadata is missing"))?
     } else {
-        let reason = "it has no backup description (a copy of a3.db is not a backup, but \
+        let reason = "the file has no backup metadata (a copy of a3.db is not a backup, but \
                       a3 export --backup can read its keys)";
         read_description_page(path, database_bytes(conn)?).ok_or_else(|| damaged(reason))?
     };
 
     match serde_json::from_str(&text) {
         Ok(about) if xxh3_64(text.as_bytes()) == checksum => Ok(about),
-        _ => Err(damaged("its description is damaged")),
+        _ => Err(damaged("the backup metadata is damaged")),
     }
 }

@@ -73,12 +73,13 @@ pub struct RestoreOptions {
     pub file: PathBuf,
     pub data_dir: PathBuf,
     pub node: NodeNum,
-    /// The node's addresses, for a topology that the restore writes itself.
+    /// The node's mesh address. Both addresses are used only when restoring a single-node cluster,
+    /// which requires writing a new topology.
     pub mesh_address: String,
     pub http_address: String,
     /// The wall clock, in milliseconds since 1970.
     pub now_ms: u64,
-    /// Restoring a sole member raises the feature level, but never above this limit.
+    /// The highest feature level that restoring a single-node cluster may enable.
     pub features_max: Option<Features>,
 }
 
@@ -86,7 +87,7 @@ pub struct RestoreOptions {
 pub struct RestoreSummary {
     pub about: BackupMetadata,
     pub instance: InstanceId,
-    /// The number of members as of the backup.
+    /// The number of members that the cluster had when the backup was taken.
     pub members: usize,
     /// Whether the node must be rebuilt from other members before it can serve requests.
     pub rebuilding: bool,
@@ -160,8 +161,8 @@ pub fn restore(
     let (restored, identity) = match result {
         Ok(result) => result,
         Err(error) => {
-            // Remove the partial files, so that they are not mistaken for data. If that fails, the
-            // marker has to stay.
+            // Remove the partial files, so that they are not mistaken for data. If that fails, keep
+            // the `restoring` marker so that no node starts from them.
             if remove_restored_files(data_dir).is_ok() {
                 let _ = fs::remove_file(&marker);
             }
@@ -178,7 +179,7 @@ pub fn restore(
     Ok(restored)
 }
 
-/// Opens the backup, before anything is created.
+/// Opens the backup, after checking that it is a regular file outside the data directory.
 fn open_backup(file: &Path, data_dir: &Path) -> Result<File, RestoreError> {
     if !fs::metadata(file).map_err(io_error(file))?.is_file() {
         return Err(RestoreError::NotAFile { path: file.to_owned() });
@@ -193,7 +194,8 @@ fn open_backup(file: &Path, data_dir: &Path) -> Result<File, RestoreError> {
     File::open(file).map_err(io_error(file))
 }
 
-/// Copies the contents, but not the mode: a backup may be read-only.
+/// Copies the backup's contents into a new database file. Permissions are not copied, because the
+/// backup may be read-only.
 fn copy(source: &mut File, database: &Path) -> io::Result<()> {
     let mut target = OpenOptions::new().write(true).create_new(true).mode(0o600).open(database)?;
     io::copy(source, &mut target).map(drop)
@@ -237,7 +239,7 @@ fn new_owner(dir: Owner, file: Owner) -> Option<Owner> {
     (file.uid == 0 && dir.uid != 0).then_some(dir)
 }
 
-/// Whether a restore creates a file with this name, not counting the marker and the lock.
+/// Whether this is one of the database or identity files that a restore creates.
 fn is_restored_file(name: &str) -> bool {
     name.starts_with(DATABASE_FILE) || name.starts_with("identity")
 }
@@ -269,7 +271,7 @@ fn remove_restored_files(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A copy of the backup that has been verified, migrated and stripped of its description.
+/// A copy of the backup that has been verified and migrated, with the backup metadata removed.
 struct VerifiedCopy {
     conn: Connection,
     about: BackupMetadata,
@@ -279,7 +281,7 @@ struct VerifiedCopy {
 /// Turns the copy of a backup into the database of a new instance.
 struct Restore<'a> {
     options: &'a RestoreOptions,
-    /// The copy, inside the data directory.
+    /// The path in the data directory to which the backup is copied.
     database: &'a Path,
 }
 
@@ -303,7 +305,7 @@ impl Restore<'_> {
     fn open_copy(&self) -> Result<Connection, RestoreError> {
         let database = self.database;
         if fs::metadata(database).map_err(io_error(database))?.len() == 0 {
-            return Err(self.invalid("it is empty"));
+            return Err(self.invalid("the file is empty"));
         }
         if let Some(reason) = page_check::check_header(database).map_err(io_error(database))? {
             return Err(self.invalid(reason));
@@ -315,7 +317,8 @@ impl Restore<'_> {
         Ok(conn)
     }
 
-    /// Reads the description, and checks that the backup is for this node and has a usable schema.
+    /// Reads the backup's metadata, and checks that the backup is for this node and has a supported
+    /// schema version.
     fn check_description(&self, conn: &Connection) -> Result<BackupMetadata, RestoreError> {
         let schema: u32 = conn
             .pragma_query_value(None, "user_version", |row| row.get(0))
@@ -335,13 +338,13 @@ impl Restore<'_> {
         }
         if schema != about.schema {
             let reason =
-                format!("it has schema {schema}, but its description says {}", about.schema);
+                format!("the file has schema {schema}, but its metadata says {}", about.schema);
             return Err(self.invalid(reason));
         }
         Ok(about)
     }
 
-    /// Removes the description, whether it is a page or a table, and migrates the schema.
+    /// Removes the backup metadata from the copy, and migrates the copy to the current schema.
     fn migrate(&self, conn: &mut Connection) -> Result<(), RestoreError> {
         let length = super::database_bytes(conn).map_err(|e| self.classify(e))?;
         let file = OpenOptions::new().write(true).open(self.database);
@@ -366,7 +369,7 @@ impl Restore<'_> {
         let BackupRows { records, registers, hints } = about.rows;
         Err(self.invalid(format!(
             "it should have {records} records, {registers} registers and {hints} hints, but has \
-             {}, {} and {}",
+             {} records, {} registers and {} hints",
             rows.records, rows.registers, rows.hints
         )))
     }
@@ -420,7 +423,7 @@ impl Restore<'_> {
     ) -> Result<Topology, RestoreError> {
         let mut next =
             consensus::with_replacement(topology, &announcement(self.options, topology, instance))
-                .ok_or_else(|| self.invalid("its topology does not list the node"))?;
+                .ok_or_else(|| self.invalid("its topology does not list this node as a member"))?;
 
         let reservation = singletons::clock_reservation(conn).map_err(|e| self.invalid(e))?;
         let now = Hlc::from_ms(self.options.now_ms).max(reservation);
@@ -440,7 +443,8 @@ impl Restore<'_> {
         }
     }
 
-    /// Blames the backup if a verification error indicates damage, and the copy otherwise.
+    /// Converts a verification error. Damage is reported as an invalid backup, and anything else as
+    /// an SQLite error in the data directory.
     fn classify(&self, error: impl Into<InvalidBackup>) -> RestoreError {
         match error.into() {
             InvalidBackup::Damaged(reason) => self.invalid(reason),

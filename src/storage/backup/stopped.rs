@@ -50,7 +50,9 @@ impl StoppedDatabase {
             None
         };
         if let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
-            return Err(io::Error::other("its node is running; stop the node, or omit --backup"));
+            return Err(io::Error::other(
+                "the node that owns it is running; stop the node, or omit --backup",
+            ));
         }
 
         let mut log = path.clone().into_os_string();
@@ -61,7 +63,8 @@ impl StoppedDatabase {
         Ok(Self { conn, damage, _lock: lock })
     }
 
-    /// Visits the intact records. A slot with a damaged page is read from both ends.
+    /// Visits every intact record. If a damaged page interrupts a slot, the slot is also read in
+    /// reverse order to reach the records beyond that page.
     pub(super) fn for_each_record(&mut self, visit: Visitor<'_>) -> io::Result<()> {
         let [ascending, descending] = row::SLOT_FROM_BOTH_ENDS;
         for slot in Slot::all() {
@@ -113,9 +116,10 @@ fn read_verified(row: &Row<'_>) -> Option<(Key, Record)> {
 
 /// Opens the database without creating any files.
 ///
-/// Normally, even a read-only connection creates a log and its index. `immutable` prevents that but
-/// would ignore an existing log. In that case, exclusive locking mode keeps the index in memory,
-/// which only works on a read-only file if locks are disabled (`unix-none`).
+/// Normally, even a read-only connection creates the `-wal` and `-shm` files. The `immutable`
+/// option prevents that, but it would ignore an existing write-ahead log. If there is a log, we use
+/// exclusive locking mode instead, which needs no `-shm` file. On a read-only connection, that mode
+/// only works with file locking disabled (`unix-none`).
 fn connect(path: &Path, has_log: bool) -> Result<Connection, MigrationError> {
     let escaped: Vec<_> = path.as_os_str().as_bytes().iter().map(|b| format!("%{b:02x}")).collect();
     let mode = if has_log { "vfs=unix-none" } else { "immutable=1" };

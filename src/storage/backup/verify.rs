@@ -59,7 +59,7 @@ pub(super) fn for_each_record<E: From<InvalidBackup>>(
     Ok(count)
 }
 
-/// Verifies and counts every row of a copy with the current schema.
+/// Verifies and counts a backup's records, hints and registers. Its schema must be up to date.
 pub(super) fn verify_rows(conn: &Connection, seed: TokenSeed) -> Result<BackupRows, InvalidBackup> {
     let records = for_each_record::<InvalidBackup>(conn, seed, |_, _| Ok(()))?;
     let hints = for_each_hint::<InvalidBackup>(conn, seed, |_, _| Ok(()))?;
@@ -85,7 +85,7 @@ fn verify_registers(conn: &Connection, seed: TokenSeed) -> Result<u64, InvalidBa
 
         register::read(conn, slot, &key)
             .map_err(|error| damaged(&error.to_string()))?
-            .ok_or_else(|| damaged("it is empty"))?;
+            .ok_or_else(|| damaged("it has neither a promise nor an accepted write"))?;
         count += 1;
     }
     Ok(count)

@@ -9,9 +9,9 @@ pub enum BatchError {
     /// and a later batch may succeed.
     #[error("the disk is full")]
     Full,
-    /// The batch was rolled back, but may already have been written in full past the end of the
-    /// log. If so, it takes effect if the process dies before the next commit. A later batch may
-    /// succeed.
+    /// The disk filled up during the commit. The batch was rolled back, but all of it may already
+    /// be in the write-ahead log file, in which case SQLite recovers it if the process dies before
+    /// the next commit. A later batch may succeed.
     #[error("the disk is full; the batch may still be applied after a crash")]
     FullInCommit,
     /// The batch was rolled back and changed nothing: another program has locked the database.
@@ -41,8 +41,8 @@ impl BatchError {
     }
 }
 
-/// Whether SQLite could not enlarge the log's index because the disk is full. A commit syncs the
-/// log before it extends the index (`sqlite3WalFrames`).
+/// Whether the disk was too full for SQLite to grow the write-ahead log's index (the `-shm` file).
+/// When this happens in a commit, the log itself has already been synced (see `sqlite3WalFrames`).
 fn lacks_space_for_index(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|e| e.extended_code == ffi::SQLITE_IOERR_SHMSIZE)
 }

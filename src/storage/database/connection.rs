@@ -23,7 +23,7 @@ pub enum SyncMode {
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Creates the file and migrates its schema.
+    /// Applies all writes. Opening this connection also creates the file and migrates its schema.
     Writer(SyncMode),
     /// Serves reads, through a memory-mapped file.
     Reader,

@@ -9,7 +9,8 @@ use rusqlite::ffi;
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, getrlimit};
 
-/// The size of the quota probe, which exceeds both a full batch and the largest possible value.
+/// The size of the file that is written to test for an exhausted disk quota. It is larger than both
+/// a full batch and the largest possible value.
 const PROBE_BYTES: usize = 96 * 1024 * 1024;
 const CHUNK_BYTES: usize = 1024 * 1024;
 
@@ -19,7 +20,7 @@ const CHUNK_BYTES: usize = 1024 * 1024;
 /// cannot be opened. Neither is an error, because nothing more can be done for the files in them.
 ///
 /// # Errors
-/// If the sync fails, so that the entries may not be on disk.
+/// If the sync fails, in which case the entries may not be on disk.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     let result = match File::open(path) {
         Ok(directory) => directory.sync_all(),

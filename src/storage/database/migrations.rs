@@ -65,7 +65,7 @@ pub(crate) fn has_expected_schema(conn: &Connection) -> rusqlite::Result<bool> {
     Ok(version == SCHEMA_VERSION && read_schema(conn)? == read_schema(&reference)?)
 }
 
-/// Type, name, table and SQL text of everything in the schema.
+/// The type, name, table name and SQL text of each entry in `sqlite_schema`.
 type Schema = Vec<(String, String, String, Option<String>)>;
 
 fn read_schema(conn: &Connection) -> rusqlite::Result<Schema> {

@@ -1,4 +1,4 @@
-//! Connections to the database: their settings, the schema, the log, and their errors.
+//! Low-level SQLite access: connections, schema migrations, the write-ahead log and error handling.
 
 pub(crate) mod batch_error;
 pub(crate) mod connection;

@@ -8,8 +8,8 @@ use a3_types::{ClusterId, NodeNum};
 use super::migrations::{self, MigrationError};
 use crate::database::batch_error::is_damage_or_bad_schema;
 
-/// Why a store could not be opened. The directory is unchanged, except possibly
-/// after `Io` and `Sqlite`.
+/// Why a store could not be opened. The data directory is unchanged unless the error is `Io` or
+/// `Sqlite`.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
@@ -35,8 +35,8 @@ pub enum OpenError {
     #[error("{}: the identity of this data directory cannot be used: {reason}", path.display())]
     Identity { path: PathBuf, reason: String },
     #[error(
-        "{}: the database is missing, this data directory belongs to cluster {cluster}, and no \
-         other member has its records; put the database back, or leave the node down",
+        "{}: the database is missing, and no other member of cluster {cluster} has a copy of \
+         its records; put the database back, or leave the node down",
         path.display()
     )]
     DatabaseLost { path: PathBuf, cluster: ClusterId },

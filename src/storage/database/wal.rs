@@ -7,7 +7,7 @@ use super::connection::PAGE_BYTES;
 /// The size of a log frame, which consists of a header and one page.
 const FRAME_BYTES: u64 = PAGE_BYTES + 24;
 
-/// The length of the log, and how much of it is in the database.
+/// The length of the write-ahead log, and how much of it has been copied into the database file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WalStatus {
     frames: u64,

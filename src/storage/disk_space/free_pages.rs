@@ -37,6 +37,8 @@ pub(crate) struct FreePages {
 }
 
 impl FreePages {
+    /// Reads the freelist directly from the database file.
+    ///
     /// # Errors
     /// If the file cannot be read, or its freelist contradicts its header.
     pub(crate) fn read(file: &File) -> io::Result<Self> {
@@ -94,7 +96,7 @@ fn read_word(page: &[u8], index: usize) -> u64 {
 /// Reclaims free space by making incremental passes over the file and punching holes.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaimer {
-    /// The page at which the running pass continues.
+    /// The page at which the current pass over the file resumes, or `None` between passes.
     next_page: Option<u64>,
     /// The bytes in use when the current pass began.
     live_before: u64,
@@ -118,7 +120,7 @@ impl Reclaimer {
         self.next_page.is_some()
     }
 
-    /// Runs one step of the pass. Must be called between commits, after a full checkpoint.
+    /// Punches the next batch of holes. Must be called between commits, after a full checkpoint.
     pub(crate) fn step(&mut self, file: &File, usage: &DiskUsage) {
         match self.next_page.map_or(Ok(None), |from| punch_holes(file, from)) {
             Ok(next_page) => {
@@ -128,8 +130,8 @@ impl Reclaimer {
                 self.next_page = next_page;
             }
             Err(error) => {
-                // Users refer to this target in `LOG_FILTER`, so it must not follow the module
-                // path.
+                // The log target keeps this module's former name, because users refer to it in
+                // `LOG_FILTER`.
                 tracing::warn!(
                     target: "a3::storage::room::free_pages", %error,
                     "cannot return free space to the file system; the database will reuse it"

@@ -1,7 +1,7 @@
-//! Disk space accounting. Values are rejected at a watermark, which leaves a reserve for the writes
-//! that free space or keep the node running: deletes, expiry, purges, clock reservations and token
-//! revocations. Deletes and expiry may not use the last quarter of the reserve, which the purge
-//! needs to remove their tombstones.
+//! Disk space accounting. New values are rejected once disk usage reaches a threshold, the
+//! *watermark*. This leaves a reserve for the writes that free space or keep the node running:
+//! deletes, expiry, purges, clock reservations and token revocations. Deletes and expiry may not
+//! use the last quarter of the reserve, which the purge needs to remove their tombstones.
 //!
 //! A prefix may have a lower watermark. It applies to the size of the whole database, so usage is
 //! not tracked per prefix. Reaching such a watermark does not make the store count as full.
@@ -34,7 +34,8 @@ const MIB: u64 = 1024 * 1024;
 const RESERVE_DIVISOR: u64 = 32;
 const RESERVE_BYTES_MIN: u64 = 4 * MIB;
 const RESERVE_BYTES_MAX: u64 = 64 * MIB;
-/// The log may grow to the free space divided by this number, or at least to [`LOG_BYTES_MIN`].
+/// The write-ahead log is limited to the free space divided by this number. A lack of space never
+/// pushes the limit below [`LOG_BYTES_MIN`].
 const LOG_DIVISOR: u64 = 8;
 const LOG_BYTES_MIN: u64 = MIB;
 /// A ballast file that is deleted to make space if the disk is completely full at startup.
@@ -64,7 +65,7 @@ impl DiskUsage {
         (self.total / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
     }
 
-    /// Returns the bytes that are left for values, which is negative once the watermark is passed.
+    /// Returns the space left for new values. It is negative once disk usage exceeds the watermark.
     pub(crate) fn headroom(&self) -> i64 {
         if self.total == 0 {
             // Some FUSE file systems report no sizes.
@@ -142,7 +143,8 @@ impl Disk {
             let reason =
                 format!("{} was deleted or replaced while the node was running", path.display());
             if *path == self.wal {
-                // The open log is intact, so the last checkpoint can still save its commits.
+                // SQLite can still read the deleted log through its open descriptor, so allow the
+                // checkpoint at shutdown to copy it into the database.
                 status.stop_writing(reason);
             } else {
                 status.fail(reason);
@@ -177,7 +179,7 @@ impl Disk {
         usage
     }
 
-    /// Creates the spare file if there is space.
+    /// Creates [`SPARE_FILE`] if it is missing and there is enough disk space.
     pub(crate) fn ensure_spare_file(&self, usage: &DiskUsage) {
         let spare = self.database.with_file_name(SPARE_FILE);
         if usage.headroom() > SPARE_BYTES as i64 && !spare.exists() {
@@ -187,7 +189,7 @@ impl Disk {
     }
 }
 
-/// Deletes the spare file beside a database if the disk has almost no space.
+/// Deletes [`SPARE_FILE`] if the disk is almost completely full, so that the node can start.
 pub(crate) fn release_spare_file(database: &Path) {
     let spare = database.with_file_name(SPARE_FILE);
     if filesystem_space(&spare).is_ok_and(|(_, free)| free < SPARE_BYTES / 4) {
@@ -222,7 +224,8 @@ impl WriteBudget {
         Self { usage, spent_bytes: 0, measured_at: Some(Instant::now()) }
     }
 
-    /// Whether the disk must be measured again. This happens more often as the watermark nears.
+    /// Whether disk usage must be measured again. The fuller the disk, the more often it is
+    /// measured.
     pub(crate) fn is_outdated(&self) -> bool {
         self.spent_bytes >= self.usage.headroom() / 8
             || self.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL)
@@ -247,9 +250,9 @@ impl WriteBudget {
             return false;
         };
 
-        // Repair may exceed the watermark, because replicas reach it at different times. It may
-        // only use half of the remaining space, so that a replica with a large disk cannot fill a
-        // smaller one.
+        // Repair writes may exceed the prefix's watermark, because replicas reach it at different
+        // times. They may use only half of the space above it, so that data from a replica with a
+        // larger disk cannot fill this one.
         let reserved = self.usage.capacity() / 100 * i64::from(100 - percent);
         let for_others = if kind == CallKind::Client { reserved } else { reserved / 2 };
 
@@ -259,8 +262,8 @@ impl WriteBudget {
             && headroom - self.spent_bytes - disk_cost(mutation) < for_others
     }
 
-    /// Whether there is space for a mutation. If so, charges its cost to the allowance. `is_stored`
-    /// returns whether its value is already on disk.
+    /// Returns whether there is space for a mutation, and if so, charges its cost to the budget.
+    /// `is_stored` reports whether the mutation's value is already on disk.
     pub(crate) fn admits(
         &mut self,
         mutation: &Mutation,

@@ -14,13 +14,13 @@
 //! - A pointer to a large value is trusted only in an intact row.
 //! - The floor is deleted last. Until then it rejects the old values whose tombstones were dropped.
 //!
-//! The floor has to go because this node may get the slot back, and read repair can write to it
-//! before the transfer finishes. A leftover floor would reject every older value as purged. Without
-//! it, the node behaves as if it never had the slot, and only counts toward a quorum together with
-//! a majority of the members that kept the slot. They have the floor, and the transfer copies it.
+//! The purge floor must be deleted because this node may get the slot back, and read repair can
+//! write to it before the transfer finishes. A leftover floor would reject every older value as
+//! purged. Deleting it is safe: during a transfer, every quorum also includes a majority of the
+//! slot's existing replicas. They still have the floor, and the transfer copies it back.
 //!
-//! Caveat: a damaged row's large value is leaked, and its entry in the expiry list remains until it
-//! is due.
+//! Caveat: a damaged row's large value is leaked, and its entry stays in the expiry list until its
+//! expiry time.
 
 use a3_types::{HashSum, Key, Leaf, Slot, TokenSeed};
 use rusqlite::{Connection, OptionalExtension, params};
@@ -62,7 +62,7 @@ impl Batch<'_> {
         }
 
         if !has_more {
-            // Any entries that remain were left behind by damaged records.
+            // Any entries still in the tombstone list were left behind by damaged records.
             conn.prepare_cached("DELETE FROM tombstones WHERE slot = ?1")?.execute([slot.0])?;
             self.drop_floor(slot)?;
         }
@@ -106,7 +106,7 @@ impl Batch<'_> {
     }
 }
 
-/// A row's unverified slot and key, and its contribution to the totals.
+/// A row's unverified slot and key, and the size to subtract from the slot's totals.
 struct RecordRow {
     stored_slot: i64,
     raw_key: Vec<u8>,

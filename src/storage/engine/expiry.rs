@@ -3,8 +3,8 @@
 //! Invariants:
 //! - The list changes in the same transaction as the record, and only if the old or the new record
 //!   has an expiry time. Other writes do not touch it.
-//! - The list only shows where to look. The tombstone depends on the record alone, so every
-//!   replica writes the same one.
+//! - The list is only an index for finding expired records. The tombstone is derived from the
+//!   record itself, so every replica writes the same one.
 //!
 //! Caveat: a damaged row's entry stays in the list until it is due. It is then deleted, because no
 //! record matches it.
@@ -31,7 +31,8 @@ pub(crate) fn any_due(conn: &Connection, metrics: &Metrics, now: Hlc) -> Result<
 }
 
 impl Batch<'_> {
-    /// Updates the list when `new` replaces `old`. Either may be missing.
+    /// Updates the expiry list when the key's record changes from `old` to `new`. `None` means that
+    /// the key has no record.
     pub(crate) fn update_expiry(
         &self,
         token: Token,

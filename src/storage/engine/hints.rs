@@ -101,7 +101,8 @@ impl Batch<'_> {
         Ok(dropped)
     }
 
-    /// Returns up to `limit` uncounted hints for `target` that were stored before the given time.
+    /// Returns up to `limit` hints for `target` that were stored before the given time and did not
+    /// count toward a quorum.
     fn expired_hints(
         &self,
         target: NodeNum,
@@ -146,7 +147,7 @@ impl Batch<'_> {
         Ok(true)
     }
 
-    /// Returns the totals, including this transaction's changes.
+    /// Returns the hint totals, including this transaction's uncommitted changes.
     fn hint_counters(&mut self) -> &mut HintCounters {
         let counters = &self.engine.counters;
         self.counter_changes.hints.get_or_insert_with(|| counters.hints())

@@ -62,13 +62,15 @@ pub struct Engine {
     /// The number of rows in the `results` table.
     pub(crate) results: Cell<u64>,
     pub(crate) result_log: Arc<ResultLog>,
-    /// The capacity of the result log. Once it is full, results go to the sorted table.
+    /// How many results of idempotent writes the result log may hold. Any more are stored in the
+    /// `results` table.
     logged_results_max: usize,
     pub(crate) metrics: Metrics,
 }
 
 impl Engine {
-    /// Opens a database file, or a private one in memory for `:memory:`, and migrates its schema.
+    /// Opens a database file and migrates its schema. The path `:memory:` opens a private in-memory
+    /// database.
     ///
     /// # Errors
     /// If the file is not a database, was written by a newer release, or is not writable.
@@ -110,13 +112,14 @@ impl Engine {
         Self { cache: Arc::new(RecordCache::new(bytes_max)), ..self }
     }
 
-    /// Appends up to this many results to the result log, and stores the rest in the sorted table.
+    /// Sets how many results of idempotent writes the result log may hold. Any more are stored in
+    /// the slower `results` table.
     #[must_use]
     pub fn with_result_log(self, logged_results_max: usize) -> Self {
         Self { logged_results_max, ..self }
     }
 
-    /// Reports all further changes to this log.
+    /// Sets the change log to which future commits add their changes.
     pub(crate) fn set_change_log(&mut self, changes: &Arc<ChangeLog>) {
         self.changes = Arc::clone(changes);
     }
@@ -124,7 +127,7 @@ impl Engine {
     /// Applies a batch in order, in one transaction. Returns one outcome per mutation.
     ///
     /// # Errors
-    /// If the batch was not applied, or if that is unknown: see [`BatchError`].
+    /// If the batch was not applied, or its outcome is unknown. See [`BatchError`].
     pub fn apply(
         &mut self,
         now: BatchTime,
@@ -280,7 +283,7 @@ pub(crate) struct Batch<'e> {
     cached_rows: Vec<(Key, Option<Record>)>,
     /// The changes to report to the commit observer, if there is one.
     disk_changes: Vec<DiskChange>,
-    /// The reason for the mutation that is being applied.
+    /// The reason to report to the commit observer for the current mutation's changes.
     reason: DiskChangeReason,
 }
 
@@ -456,7 +459,7 @@ impl<'e> Batch<'e> {
         self.update_index(token, key, Some(old), None)
     }
 
-    /// Updates the data derived from the records when `new` replaces `old`.
+    /// Updates the expiry list, tombstone list, counters and cache when `new` replaces `old`.
     fn update_index(
         &mut self,
         token: Token,

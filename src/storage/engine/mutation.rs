@@ -43,19 +43,20 @@ pub enum Mutation {
         slot: Slot,
         results: Vec<StoredResult>,
     },
-    /// Deletes at most `limit` expired results.
+    /// Deletes at most `limit` expired results of idempotent writes.
     ExpireResults {
         now: Hlc,
         limit: usize,
     },
     /// Deletes each of these hints if it still has the given version or is damaged.
     ForgetHints(Vec<(NodeNum, Slot, Key, Version)>),
-    /// Drops at most `limit` uncounted hints that were stored before this wall time.
+    /// Deletes at most `limit` hints that were stored before the given time and did not count
+    /// toward a quorum.
     DropHints {
         kept_before_ms: u64,
         limit: u64,
     },
-    /// Saves a topology that is newer than the stored one, and deletes the proposal.
+    /// If this topology is newer than the stored one, saves it and deletes the bootstrap proposal.
     Topology(Arc<Topology>),
     Proposal(Arc<Topology>),
     Vote(Box<Vote>),
@@ -86,8 +87,8 @@ pub enum Mutation {
     DropOldCopies,
     /// Raises the purge floor and the ballot cutoff (seal) of each slot.
     Raise(Vec<(Slot, SlotFloor)>),
-    /// Purges those keys that are eligible. Each key is paired with its timestamp in the tombstone
-    /// list, if it is listed there.
+    /// Deletes the tombstones and registers of `keys` where the purge rules allow it. Each key is
+    /// paired with the timestamp of its entry in the tombstone list, if it has one.
     Purge {
         seed: TokenSeed,
         drop: DropRequest,
@@ -192,7 +193,7 @@ impl Mutation {
 /// The outcome of one mutation in a committed batch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum MutationOutcome {
-    /// For `Write`, `Hint`, `Prepare`, `Accept` and `Remember`.
+    /// The replica's reply to a `Write`, `Hint`, `Prepare`, `Accept` or `Remember`.
     Reply(ReplicaReply),
     /// For `DropHints`, `DropCovered`, `ExpireResults` and `Discard`: the number of deleted
     /// rows.
@@ -200,7 +201,7 @@ pub enum MutationOutcome {
     /// For `DropSlot`: the number of deleted records and registers, and whether there may be more.
     DroppedPart(u64, bool),
     Purged(DropResult),
-    /// For `ExpireDue`: the keys with their tombstones.
+    /// For `ExpireDue`: the expired keys, and the tombstones that replaced their values.
     Ended(Vec<(Key, Record)>),
     Done,
     /// The mutation hit a damaged part of the database. `MergeEntries` still merges the intact

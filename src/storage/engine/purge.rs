@@ -108,14 +108,15 @@ impl Batch<'_> {
         let found = record::verify(&self.engine.conn, slot, key)?;
         let token = key.token(seed);
         if found.as_ref().is_some_and(|row| row.intact.is_none() || token.slot() != slot) {
-            // Leave a damaged or misplaced row alone, since it may or may not be the tombstone.
+            // Leave a damaged or misplaced row alone, since we cannot tell whether it is safe to
+            // purge.
             return Ok(dropped);
         }
 
         let tombstone =
             found.as_ref().and_then(LoadedRow::record).filter(|record| record.is_tombstone());
         if tombstone.map(|record| record.written) != listed_at {
-            // The list entry is stale.
+            // The entry in the tombstone list no longer matches the key's record.
             self.delete_list_entry(slot, key.as_bytes(), listed_at)?;
         }
 

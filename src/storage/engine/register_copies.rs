@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - The copy is dropped in the same transaction that writes the row that makes it redundant.
-//! - A copy is never dropped in favor of a damaged row, and a row never adopts a damaged copy.
+//! - A register keeps its copy if the key's row is damaged, and a damaged copy is never reused for
+//!   the row.
 //! - A damaged register is left untouched, and does not prevent the row from being written.
 
 use a3_protocol::register::stub;
@@ -23,8 +24,9 @@ const SELECT_NEXT_REGISTER: &str = "SELECT slot, key, ifnull(large_bytes, 0) FRO
      WHERE (slot, key) > (?1, ?2) ORDER BY slot, key LIMIT 1";
 
 impl Engine {
-    /// Whether the mutation's value is already stored, and therefore needs no extra space. A
-    /// write's value may be in the key's row or register, and an accept's value may be in the row.
+    /// Whether the mutation's value is already on disk, and therefore needs no extra space. For a
+    /// `Write`, this checks the key's record and its register. For an `Accept`, it checks only the
+    /// record.
     pub(crate) fn has_value_of(&self, mutation: &Mutation) -> bool {
         match mutation {
             Mutation::Write { token, key, record } => {
@@ -49,7 +51,8 @@ impl Engine {
 }
 
 impl Batch<'_> {
-    /// Returns `accepted` with its value replaced by a stub, if the key's row makes it redundant.
+    /// Returns `accepted` with its value replaced by a stub if the key's stored record makes that
+    /// value redundant. Returns `None` if the register must keep the value.
     pub(super) fn with_stub(
         &self,
         slot: Slot,
@@ -151,7 +154,8 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Drops one register's copy if it is redundant. Returns the size of the record that was read.
+    /// Removes the value from the register at `cursor` if the key's record makes it redundant.
+    /// Returns the size of that record.
     fn drop_old_copy(&self, cursor: &Cursor) -> rusqlite::Result<u64> {
         let conn = &self.engine.conn;
         let Ok(slot) = u8::try_from(cursor.slot).map(Slot) else { return Ok(0) };

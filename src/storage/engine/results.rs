@@ -16,7 +16,8 @@ const SELECT_DUE: &str =
     "SELECT slot, id, position FROM result_log WHERE position < ?1 ORDER BY position LIMIT ?2";
 const DELETE_UP_TO: &str = "DELETE FROM result_log WHERE position <= ?1";
 
-/// A transaction's changes to the result log. They are applied to the index after the commit.
+/// A transaction's changes to the result log. They are applied to the log's in-memory index after
+/// the commit.
 #[derive(Default)]
 pub(super) struct LogChanges {
     pub(super) added: LogEntries,
@@ -94,7 +95,8 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Returns the position at the end of the log, or `None` if the result belongs in the table.
+    /// Returns the position at which to append `result` to the result log, or `None` if it must go
+    /// into the `results` table instead.
     fn next_position(&mut self, result: &IdempotencyRecord) -> rusqlite::Result<Option<i64>> {
         if self.logged_results() >= self.engine.logged_results_max {
             return Ok(None);
@@ -108,15 +110,16 @@ impl Batch<'_> {
         };
 
         let next = last.saturating_add(1).max(position_at(result.until_ms));
-        // If the clock was once wrong, the end of the log may lie far in the future. Results
-        // appended there would pile up instead of expiring.
+        // Positions are derived from expiry times, so a clock that once ran ahead can leave the
+        // last position far in the future. A result appended after it would be deleted much too
+        // late.
         let expires_in_time =
             next < position_at(result.until_ms.saturating_add(RESULT_RETENTION_MS));
         self.log.last_position = Some(if expires_in_time { next } else { last });
         Ok(expires_in_time.then_some(next))
     }
 
-    /// Returns the number of deleted results.
+    /// Deletes up to `limit` expired results, and returns how many it deleted.
     pub(crate) fn expire_results(&mut self, now: Hlc, limit: usize) -> rusqlite::Result<u64> {
         let conn = &self.engine.conn;
         let mut select = conn.prepare_cached(SELECT_DUE)?;

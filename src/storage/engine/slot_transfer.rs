@@ -1,5 +1,5 @@
-//! Slot transfer: reads a slot page by page for another member, and merges the pages
-//! on that member.
+//! Both sides of a slot transfer: the sender reads the slot page by page, and the receiver merges
+//! those pages into its store.
 //!
 //! Invariants:
 //! - A page is complete and comes from one snapshot. If a record or register in it is
@@ -30,7 +30,7 @@ const PAGE_BYTES_MAX: usize = 512 * 1024;
 const SELECT_KEYS: &str = "SELECT key FROM records WHERE slot = ?1 AND key > ?2 \
      UNION SELECT key FROM registers WHERE slot = ?1 AND key > ?2 ORDER BY key LIMIT ?3";
 
-/// Returns the page after this key.
+/// Returns the next page of the slot's records and registers, starting past the key `after`.
 ///
 /// # Errors
 /// [`StoreError::Damaged`] if any part of the page is damaged.
@@ -130,8 +130,8 @@ fn approximate_size((key, record, register): &SlotEntry) -> usize {
     OVERHEAD_BYTES + key.as_bytes().len() + content_bytes
 }
 
-/// Checks that the page's rows and their neighbors are where they belong. A stray row would mean
-/// that the page may be missing a record.
+/// Checks that every row in and just after the page is stored in the slot that its key hashes to.
+/// If one is not, it is damaged, and the page may be missing a record.
 fn check_complete(
     conn: &Connection,
     seed: Option<TokenSeed>,

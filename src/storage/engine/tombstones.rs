@@ -10,7 +10,8 @@ const PUT: &str = "REPLACE INTO tombstones VALUES (?1, ?2, ?3)";
 const DELETE: &str = "DELETE FROM tombstones WHERE slot = ?1 AND written = ?2 AND key = ?3";
 
 impl Batch<'_> {
-    /// Updates the list when `new` replaces `old`. Either may be missing.
+    /// Updates the tombstone list when the key's record changes from `old` to `new`. `None` means
+    /// that the key has no record.
     pub(crate) fn update_tombstones(
         &self,
         token: Token,

@@ -16,7 +16,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The memory that an entry uses in addition to its key and content.
 const ENTRY_OVERHEAD_BYTES: usize = 320;
-/// Writes are tracked per group of keys. A write keeps readers from caching any key in its group.
+/// The number of groups into which keys are hashed to track writes. While a key is being written,
+/// readers cannot cache any key in its group.
 const KEY_GROUPS: usize = 4096;
 
 pub(crate) struct RecordCache(Mutex<State>);
@@ -24,7 +25,8 @@ pub(crate) struct RecordCache(Mutex<State>);
 struct State {
     entries: Cache<Key, Entry, EntryWeighter>,
     last_commit: CommitNumber,
-    /// For each group, the latest commit to change it, which may still be in progress.
+    /// For each key group, the latest commit that changed one of its keys. That commit may still be
+    /// in progress.
     changed_by: Box<[CommitNumber]>,
 }
 
@@ -33,7 +35,7 @@ struct State {
 pub(crate) struct CommitNumber(u64);
 
 enum Entry {
-    /// `None` if the key has no row.
+    /// The key's record, or `None` if the key is known to have none.
     Row(Option<Record>),
     /// The entry must not be served, because a write to the row is in progress or has failed.
     Hidden,
@@ -85,7 +87,8 @@ impl RecordCache {
         }
     }
 
-    /// Hides a key that the open transaction is changing. Returns whether the key was cached.
+    /// Invalidates the entry for a key that the open transaction is changing. Returns whether the
+    /// key was cached.
     pub(crate) fn hide(&self, key: &Key) -> bool {
         let mut state = self.0.lock();
         state.changed_by[group_of(key)] = state.next_commit();

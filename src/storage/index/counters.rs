@@ -61,7 +61,7 @@ impl HintCounters {
     }
 }
 
-/// The state of a slot's counters.
+/// Tracks whether a slot's counters are accurate, or must be recomputed from its rows.
 #[derive(Clone, Copy, Debug)]
 struct RecountState {
     /// Whether the slot needs a recount.
@@ -143,7 +143,8 @@ pub(crate) struct Counters {
     wake: Condvar,
     hints: Mutex<HintCounters>,
     hint_count: AtomicU64,
-    /// The total size of the hints when one was last rejected for lack of space, or 0.
+    /// The total size of the stored hints when a new one was last rejected for lack of space. It is
+    /// 0 if hint storage is not full.
     hints_full_at: AtomicU64,
     file_bytes: AtomicU64,
     wal_bytes: AtomicU64,
@@ -171,8 +172,8 @@ impl Counters {
         }
     }
 
-    /// Locks the commit gate. The writer holds it from the start of each transaction until the
-    /// counters are updated, so any other holder runs between two commits.
+    /// Takes the lock that blocks commits. The writer holds it from the start of each transaction
+    /// until the counters are updated, so any other holder sees counters that match the database.
     pub(crate) fn commit_gate(&self) -> MutexGuard<'_, ()> {
         self.commit_gate.lock()
     }
@@ -301,8 +302,8 @@ impl Counters {
             .then(|| (rows.slots[slot.index()], rows.tree.leaves(slot)))
     }
 
-    /// Initializes a slot's counters from saved values instead of a recount. They must still be
-    /// zero.
+    /// Initializes a slot's counters from the values saved at shutdown, which avoids a recount.
+    /// Must be called before anything else changes the counters.
     pub(crate) fn restore(&self, slot: Slot, count: SlotCount, leaves: &[HashSum]) {
         let mut rows = self.rows.lock();
         rows.merge(slot, count, 1);
@@ -342,7 +343,7 @@ impl Counters {
         full_at > 0
     }
 
-    /// Returns the targets with hints. Takes no lock if there are none.
+    /// Returns the nodes for which hints are stored. Takes no lock if there are no hints.
     pub(crate) fn hint_targets(&self) -> SmallVec<[NodeNum; 4]> {
         if self.hint_count.load(Ordering::Acquire) == 0 {
             return SmallVec::new();

@@ -21,7 +21,8 @@ pub(crate) struct HashTreeChange {
 }
 
 impl HashTreeChange {
-    /// Returns the change when `new` replaces the row `old`. Without `new`, the row is deleted.
+    /// Computes the change to the tree when the row `old` is replaced by `new`, or deleted if `new`
+    /// is `None`.
     pub(crate) fn new(
         token: Token,
         key: &Key,
@@ -50,8 +51,8 @@ impl HashTreeChange {
 
 /// The hashes of all leaves and slots. `Counters` tracks which of them are valid.
 pub(super) struct HashTree {
-    // A single array of structs would need a third more memory for padding. Both arrays start out
-    // zeroed, so they use no physical memory until they are written.
+    // The leaves use two arrays, because an array of structs would pad each leaf from 24 to 32
+    // bytes. Both arrays start out zeroed, so they use no physical memory until they are written.
     hashes: Box<[u128]>,
     records: Box<[u64]>,
     slots: Box<[HashSum]>,
@@ -86,8 +87,9 @@ impl HashTree {
         HashSum { hash: self.hashes[leaf.index()], records: self.records[leaf.index()] }
     }
 
-    /// Corrects a slot's leaf hashes by the difference between `found` and `before`. This preserves
-    /// any changes made during the recount.
+    /// Corrects a slot's leaf hashes after a recount. `found` holds the recomputed hashes, and
+    /// `before` the hashes when the recount began. Adding only the difference preserves any changes
+    /// made in the meantime.
     pub(super) fn replace(&mut self, slot: Slot, found: &[HashSum], before: &[HashSum]) {
         for (leaf, (found, before)) in leaves_of(slot).zip(found.iter().zip(before)) {
             let mut change = *found;

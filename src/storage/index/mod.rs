@@ -1,4 +1,4 @@
-//! Caches, counters and indexes: derived from the database, and kept in memory.
+//! In-memory caches, counters and indexes that are derived from the database.
 
 pub(crate) mod cache;
 pub(crate) mod counters;

@@ -23,8 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Runs the counter thread, which recounts slots as they become due until the store closes.
 ///
-/// `seed` is called after each snapshot is opened, because a node whose snapshot contains rows must
-/// have joined a cluster by then.
+/// `seed` returns `None` until the node joins a cluster. It is called after each snapshot is
+/// opened, so the seed is always known if the snapshot contains any rows.
 pub(crate) fn run(
     conn: &Connection,
     counters: &Counters,
@@ -41,7 +41,7 @@ pub(crate) fn run(
     }
 }
 
-/// Like [`run`], but for an engine without threads. Returns once no slot is due.
+/// Like [`run`], but for an engine without threads. Returns once no slot needs a recount.
 pub(crate) fn run_due(conn: &Connection, counters: &Counters, seed: Option<TokenSeed>) {
     while let Some(slot) = counters.take_due() {
         log_failure(slot, recount_slot(conn, counters, slot, &|| seed));
@@ -116,8 +116,8 @@ fn count_rows(
     Ok(SlotRecount { count, leaves: sums_are_known.then_some(leaves) })
 }
 
-/// Returns a row's contribution to the Merkle tree, or `None` if it is damaged. Damage that only
-/// reading the large value would reveal goes unnoticed.
+/// Returns a row's contribution to the Merkle tree, or `None` if the row is damaged. A row with a
+/// large value is not verified, because that would require reading the value.
 fn row_hash_sum(row: &Row<'_>, token: Token, raw_key: &[u8]) -> rusqlite::Result<Option<HashSum>> {
     let Ok(key) = Key::new(raw_key.to_vec()) else { return Ok(None) };
     if row.get_ref(COLUMN_LARGE)? == ValueRef::Null {

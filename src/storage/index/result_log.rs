@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - The index changes only after a commit.
-//! - A row's position is at or after the time when its result expires.
+//! - A row's position encodes when it may be deleted, which is never before its result expires.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -22,7 +22,8 @@ use crate::tables::results::{self, read_verified};
 pub(crate) const ENTRY_BYTES: usize = 32;
 const POSITIONS_PER_MS: i64 = 1 << 16;
 
-/// A slot followed by the leading bytes of an ID. Fingerprints sort like IDs, but may collide.
+/// A compact index key: the slot followed by the first seven bytes of a result's ID. Fingerprints
+/// preserve the order of IDs, but may collide.
 pub(crate) type Fingerprint = u64;
 /// Pairs of a fingerprint and the position of its row in the log.
 pub(crate) type LogEntries = BTreeSet<(Fingerprint, i64)>;
@@ -56,7 +57,8 @@ impl ResultLog {
         self.0.read().range(range.clone()).chain(added.range(range)).map(|entry| entry.1).collect()
     }
 
-    /// Returns at most `limit` intact results of a slot in order, from the log and the table.
+    /// Returns up to `limit` of the slot's intact results, sorted by ID. They come from both the
+    /// result log and the `results` table.
     pub(crate) fn read_page(
         &self,
         conn: &Connection,
@@ -99,7 +101,8 @@ fn entry_range(slot: Slot, first: ResultId, last: ResultId) -> RangeInclusive<(F
     (fingerprint(slot, first), i64::MIN)..=(fingerprint(slot, last), i64::MAX)
 }
 
-/// Reads the columns `slot, id, position`. A damaged row gets an entry that no lookup finds.
+/// Builds an index entry from the columns `slot, id, position`. An unreadable slot or ID is
+/// replaced with zero, so lookups will not find the damaged row.
 pub(crate) fn entry_from_row(row: &Row<'_>) -> rusqlite::Result<(Fingerprint, i64)> {
     let id = ResultId(u128::from_be_bytes(row.get(1).unwrap_or_default()));
     Ok((fingerprint(Slot(row.get(0).unwrap_or_default()), id), row.get(2)?))
@@ -116,14 +119,15 @@ pub(crate) fn read(
     slot: Slot,
     position: i64,
 ) -> rusqlite::Result<Option<Option<StoredResult>>> {
-    // An index entry may outlive its row for a moment, and another row may take the position.
+    // Match the slot as well, because the index is updated only after a commit. The row may have
+    // been deleted by now, and its position reused.
     let mut select = conn.prepare_cached(
         "SELECT id, result, checksum FROM result_log WHERE position = ?1 AND slot = ?2",
     )?;
     select.query_row([position, slot.0.into()], |row| Ok(read_verified(slot, row))).optional()
 }
 
-/// Whether the log or the table contains an expired result.
+/// Whether the result log or the `results` table contains an expired result.
 pub(crate) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
     let mut select = conn.prepare_cached("SELECT 1 FROM result_log WHERE position < ?1")?;
     Ok(select.exists([position_at(now.ms() + 1)])? || results::any_due(conn, now)?)

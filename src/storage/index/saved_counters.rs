@@ -50,8 +50,8 @@ pub(crate) fn save(conn: &Connection, counters: &Counters) -> rusqlite::Result<(
     transaction.commit()
 }
 
-/// Loads the saved counters if they are valid, and durably deletes their checksum. Afterward, the
-/// connection syncs as `durability` requires.
+/// Loads the saved counters if they are valid, and durably deletes their checksum so that they
+/// cannot be reused after a crash. Leaves the connection's sync mode set to `durability`.
 ///
 /// # Errors
 /// If the checksum cannot be deleted, in which case nothing may be written.

@@ -4,7 +4,7 @@ use rusqlite::Connection;
 
 use crate::metrics::Metrics;
 
-/// A scan of many rows, in chunks. Each chunk has a short snapshot of its own.
+/// A long scan that is split into chunks, each of which is read in its own short-lived snapshot.
 pub(crate) trait ChunkedScan {
     /// Reads the next chunk. Returns `false` after the last one.
     fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool>;
@@ -13,7 +13,7 @@ pub(crate) trait ChunkedScan {
 /// A page is full once its keys and contents reach this size.
 pub(crate) const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Collects the items of one page, up to its limits.
+/// Collects items into a page until it reaches its item limit or [`PAGE_BYTES_MAX`].
 pub(crate) struct PageBuilder<T> {
     pub(crate) items: Vec<T>,
     bytes: usize,

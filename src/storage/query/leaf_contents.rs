@@ -20,7 +20,7 @@ use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 /// The maximum number of rows per chunk. Reading this many takes a millisecond or two.
 const CHUNK_ROWS_MAX: usize = 2048;
-/// A chunk also ends once it has verified this many bytes.
+/// The number of verified bytes at which a chunk ends, even if it is below the row limit.
 const CHUNK_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Reads selected leaves of one slot. If all leaves are selected, it also checks the registers.
@@ -36,7 +36,7 @@ pub(crate) struct LeafScan {
 }
 
 impl LeafScan {
-    /// Ignores leaves of other slots.
+    /// Creates a scan of the given leaves, ignoring any that do not belong to `slot`.
     pub(crate) fn new(seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> Self {
         let mut is_selected = [false; Leaf::PER_SLOT];
         for leaf in leaves.iter().filter(|leaf| leaf.slot() == slot) {
@@ -64,7 +64,8 @@ impl LeafScan {
         self.contents
     }
 
-    /// Reads the next records. Returns the key after which to continue; `None` at the end.
+    /// Reads the next chunk of records. Returns the key after which to continue, or `None` at the
+    /// end of the slot.
     fn read_records(
         &mut self,
         conn: &Connection,
@@ -132,7 +133,8 @@ impl LeafScan {
         Ok(loaded.size.bytes)
     }
 
-    /// Checks the next registers, like [`Self::read_records`].
+    /// Checks the next chunk of registers for damage. Returns the key after which to continue, or
+    /// `None` at the end of the slot.
     fn read_registers(
         &mut self,
         conn: &Connection,
@@ -163,7 +165,7 @@ impl ChunkedScan for LeafScan {
     }
 }
 
-/// Loads the walk's current row, including its large value. Returns `None` if it has been deleted.
+/// Loads a scanned row, including its large value. Returns `None` if the row has been deleted.
 fn load(
     conn: &Connection,
     row: &Row<'_>,
@@ -176,8 +178,8 @@ fn load(
     }
 }
 
-/// Returns the records of these keys up to the limits of a page, and how many keys were looked up.
-/// Damaged records are reported and skipped.
+/// Loads the records for `keys` until a page is full, and returns them with the number of keys that
+/// were looked up. Damaged records are reported and skipped.
 pub(crate) fn load_records(
     conn: &Connection,
     metrics: &Metrics,

@@ -8,7 +8,7 @@
 //! - A row with a bad checksum is reported as damaged.
 //! - A slot is reported as doubtful if the scan may have missed one of its keys, either because it
 //!   contains a stray row or because the row just outside the range is damaged.
-//! - Rows that are out of order fail the whole scan, as they do any walk.
+//! - Rows that are out of order fail the whole scan (see `tables::slot_walk`).
 //!
 //! A scan may omit tombstones, in which case it only verifies their order. Because an omitted
 //! tombstone may supersede a hint, a key that appears only in hints is looked up separately.
@@ -55,7 +55,7 @@ pub(crate) fn read_page(
     page.map_err(damaged)
 }
 
-/// A key's copy in one range, or `None` if the copy is damaged.
+/// The record or hint that the scan found for a key, or `None` if it is damaged.
 type ScannedCopy = Option<RecordInfo>;
 
 /// An intact copy of a key, and where it is stored.
@@ -86,9 +86,9 @@ struct ScanRange {
     buffer: VecDeque<(Key, ScannedCopy)>,
     /// Where the next chunk starts, or `None` if the range is exhausted.
     next: Option<Bytes>,
-    /// The size of the next chunk.
+    /// The number of rows to read in the next chunk.
     chunk_rows: usize,
-    /// The combined size of all earlier chunks.
+    /// The total number of rows requested by all earlier chunks.
     rows_before: usize,
     /// The number of tombstones omitted so far.
     omitted: usize,
@@ -115,8 +115,9 @@ impl<'a> ScanMerge<'a> {
         scan: &'a ScanRequest,
     ) -> Self {
         let from = scan.from.clone().max(scan.prefix.clone());
-        // With a delimiter, every slot tends to contain the same common prefixes. Without one, the
-        // page's keys are spread evenly over the slots.
+        // Estimate how many rows each slot contributes to the page. Without a delimiter, the keys
+        // are spread evenly over the slots. With one, the scan usually skips ahead after each row,
+        // so reading more would be wasted.
         let expected_rows = if scan.delimiter.is_empty() {
             (scan.limit as usize / scan.slots.count().max(1)).min(CHUNK_ROWS_MAX / 2)
         } else {
@@ -207,8 +208,8 @@ impl<'a> ScanMerge<'a> {
         Ok(Some(MergedKey { key, copy, has_row }))
     }
 
-    /// Takes a range's first copy, or `None` if it is damaged, and pushes its next key onto the
-    /// heap.
+    /// Removes and returns a range's next record or hint, and pushes the following key onto the
+    /// heap. Returns `None` if the removed entry is damaged.
     fn take(&mut self, index: usize) -> rusqlite::Result<Option<Candidate>> {
         let range = &mut self.ranges[index];
         let hint_target = range.hint_target;
@@ -285,8 +286,8 @@ impl<'a> ScanMerge<'a> {
             }
         }
 
-        // Half of the slots contribute more keys than expected, but usually only a few more, so the
-        // chunks grow slowly.
+        // Grow the chunks slowly. A slot that has more keys on this page than estimated usually has
+        // only a few more.
         range.rows_before += range.chunk_rows;
         range.chunk_rows = (range.rows_before / 2).clamp(2, CHUNK_ROWS_MAX);
         if range.next.is_some()
@@ -375,15 +376,15 @@ fn read_records(
             // A damaged key cannot be trusted to end the range: its real key, or those of later
             // rows, may still match the prefix.
             if !slot_walk::is_intact(row, seed)? {
-                metrics.report_damaged_row(slot, &key, &"the row after the prefix is damaged");
+                metrics.report_damaged_row(slot, &key, &"a damaged key may match the prefix");
                 doubtful.insert(slot);
             }
             return Ok(());
         }
 
         let copy = read_copy(row, slot, &key, metrics, "checksum mismatch")?;
-        // A damaged key may sort too high and hide the following rows from this page. Keep reading,
-        // because the next row would then be caught as out of order.
+        // Do not end the chunk on a damaged row. Its key may sort too high, so resuming after it
+        // could skip intact rows. Reading one more row detects that as an ordering error.
         let rows_max = if copy.is_some() { range.chunk_rows } else { CHUNK_ROWS_MAX + 1 };
         range.buffer.push_back((key, copy));
         if range.buffer.len() >= rows_max {

@@ -7,8 +7,8 @@
 //! Invariants:
 //! - The list changes in the same transaction as the record, and only if the old or the new record
 //!   is a tombstone. Other writes do not touch it.
-//! - The list only shows where to look: the record itself decides whether it is dropped. If a
-//!   damaged record was replaced, its entry remains until a purge finds it.
+//! - The list is only an index: the purge checks the record itself before deleting it. If a damaged
+//!   record was replaced, its stale entry remains until a purge finds it.
 //!
 //! Caveat: a tombstone whose entry in the list was damaged stays until the key is written again.
 
@@ -28,7 +28,7 @@ use crate::tables::row::{self, LoadedRow};
 
 /// The maximum number of rows per chunk. Reading this many takes a millisecond or two.
 const CHUNK_ROWS_MAX: usize = 2048;
-/// A chunk also ends once it has read this many bytes of values.
+/// The number of value bytes at which a chunk ends, even if it is below the row limit.
 const CHUNK_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Keys are purged in small transactions, so that other writes can commit in between.
 pub(crate) const PURGE_BATCH_KEYS_MAX: usize = 256;
@@ -205,7 +205,8 @@ impl UnsettledScan {
         Self { result: SealResult::empty(slot), floor, after: Vec::new() }
     }
 
-    /// Adds the register to the results if it is unsettled. Returns the number of bytes read.
+    /// Adds the key to the result if its register holds an unfinished write. Returns the number of
+    /// bytes read.
     fn check_register(
         &mut self,
         conn: &Connection,
@@ -330,7 +331,7 @@ impl ChunkedScan for PurgeCandidateScan {
     }
 }
 
-/// Finds the tombstones after a position in the list. Returns the next position.
+/// Adds the next chunk of the slot's tombstone list to `found`, and returns where to continue.
 fn find_tombstones(
     conn: &Connection,
     request: &DropRequest,

@@ -12,8 +12,8 @@ use super::data_dir::DataDir;
 use crate::database::files::is_out_of_space;
 use crate::status::StoreStatus;
 
-/// Applies the update and saves the identity. Runs on the writer thread, so that each
-/// update sees those before it.
+/// Applies the update and saves the identity. Runs on the writer thread, so that concurrent updates
+/// cannot overwrite each other.
 pub(crate) fn update(
     dir: &DataDir,
     current: &Mutex<Identity>,

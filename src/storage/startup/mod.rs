@@ -29,7 +29,8 @@ const REWRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Created if it is missing. Only one process at a time can use it.
+    /// The data directory, which is created if it is missing. Only one process can use it at a
+    /// time.
     pub data_dir: PathBuf,
     /// The node that must own the directory. A new directory is assigned to it.
     pub node: NodeNum,
@@ -42,15 +43,17 @@ pub struct Options {
     /// The size limit of the write-ahead log, which may be exceeded by one batch. The log also
     /// outgrows it while a backup or an `sqlite3` shell holds a snapshot.
     pub wal_bytes_max: u64,
-    /// Lower watermarks for individual prefixes, as a percentage of the database's capacity.
+    /// For each key prefix, the disk usage at which its new values are rejected, as a percentage of
+    /// the database's capacity.
     pub watermarks: PrefixRules<u8>,
 }
 
 /// The outcome of the startup checks.
 pub(crate) struct CheckOutcome {
-    /// Whether the page check is complete, or not needed.
+    /// Whether the database's pages were checked at startup or need no check. If this is `false`,
+    /// they are checked in the background.
     pub(crate) are_checked: bool,
-    /// The role of connections that serve reads.
+    /// The role for read connections. They avoid memory mapping if the file has an unreadable page.
     pub(crate) reader: Role,
 }
 
@@ -174,7 +177,8 @@ fn open_checked(
     }
 }
 
-/// Rewrites and syncs the log, which is at most about 256 MiB.
+/// Rewrites and syncs the write-ahead log, to make sure that all of it is really on disk. The log
+/// is at most about 256 MiB.
 ///
 /// After a failed sync, Linux marks the pages as clean even though they may exist only in the page
 /// cache. SQLite would append after them, and a power failure would then cut the log off at the
@@ -209,7 +213,7 @@ fn rewrite_log(path: &Path, database: &Path) -> io::Result<()> {
             path.parent().map_or(Ok(()), sync_directory)
         }
         Err(error) => {
-            // The new file may not exist.
+            // Ignore errors, since the new file may never have been created.
             let _ = std::fs::remove_file(&new);
             if is_out_of_space(&error) { copy_synced(&old, &old) } else { Err(error) }
         }

@@ -34,8 +34,8 @@ const CRASH_CHECK_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// The header fields that are the same in all of our databases, as offsets and expected bytes.
 const CONSTANT_HEADER_FIELDS: [(usize, &[u8]); 5] = [
     (0, b"SQLite format 3\0"),
-    // The page size is 4,096 bytes, and no page has reserved space. The format fixes
-    // the other bytes.
+    // The page size is 4,096 bytes, and no page has reserved space. SQLite's file format requires
+    // the payload fractions to be 64, 32 and 32.
     (16, &[0x10, 0]),
     (20, &[0, 64, 32, 32]),
     // There is no auto-vacuum and no application ID, and the reserved bytes are zero.
@@ -71,8 +71,9 @@ pub(crate) fn check_header(path: &Path) -> io::Result<Option<&'static str>> {
     Ok((!is_valid).then_some("its header is invalid"))
 }
 
-/// Whether the disk can read the part of the file that gets memory-mapped. For a large file after a
-/// clean shutdown, only the first page is read, since hitting a bad page would have caused a crash.
+/// Whether the memory-mapped part of the file can be read without an I/O error. For a large file
+/// after a clean shutdown, only the first page is tested, because the previous run would have
+/// crashed if it had touched an unreadable page.
 ///
 /// # Errors
 /// If the file cannot be read for any reason other than a bad page.
@@ -110,7 +111,7 @@ pub(crate) fn check_contents(
 
 fn find_damage(conn: &Connection, check_pages: bool) -> rusqlite::Result<Option<String>> {
     if !migrations::has_expected_schema(conn)? {
-        return Ok(Some("its schema was changed".into()));
+        return Ok(Some("its schema differs from the one that this release creates".into()));
     }
 
     let errors = [
@@ -143,9 +144,9 @@ pub(crate) fn check_integrity(conn: &Connection) -> rusqlite::Result<Option<Stri
     Ok((found != "ok").then(|| found.replace('\n', " ")))
 }
 
-/// Runs the walker thread, which checks a database that was too large to check at startup. Stops
-/// the store if the database is damaged and other members have the records. Interrupting the
-/// connection cancels the check.
+/// Checks the pages of a database that was too large to check at startup. Runs on a background
+/// thread, and stops the store if the database is damaged and can be rebuilt from other members.
+/// Interrupting the connection cancels the check.
 ///
 /// Caveat: the check holds one snapshot throughout, so the log may outgrow its limit meanwhile.
 pub(crate) fn run(conn: &Connection, status: &StoreStatus) {

@@ -1,5 +1,5 @@
-//! Renews a node whose disk was rolled back to an earlier state. Its records and hints are kept,
-//! but all of its promises are deleted.
+//! Renewal is how a node recovers after its disk was rolled back to an earlier state. Its records
+//! and hints are kept, but its Paxos promises are deleted.
 //!
 //! The identity file records a pending renewal, so an interrupted one is redone at the next
 //! startup.

@@ -73,7 +73,8 @@ struct Threads {
     pool: JoinHandle<()>,
     counter: JoinHandle<()>,
     page_checker: Option<(InterruptHandle, JoinHandle<()>)>,
-    /// Returns the last open connection, and whether the whole log was checkpointed.
+    /// The checkpointer thread. On exit, it returns the store's last open connection and whether
+    /// the whole log was checkpointed.
     checkpointer: JoinHandle<(Connection, bool)>,
     /// The database file, which must be closed after the last connection
     /// (`disk_space::free_pages`).
@@ -86,7 +87,7 @@ impl SqliteStore {
     /// Opens the data directory, creates any missing files, increments the identity's generation
     /// and starts the store's threads.
     ///
-    /// Blocks for a few syncs. The metrics recorder must already be installed.
+    /// Blocks on disk I/O. The metrics recorder must already be installed.
     pub fn open(
         options: Options,
         clock: Arc<dyn Clock>,
@@ -277,7 +278,7 @@ impl SqliteStore {
         let last_conn = join(threads.checkpointer);
         let damage = self.status.damage();
         if self.status.may_checkpoint() || damage.is_some() {
-            // Without a result from the checkpointer, the shutdown counts as unclean.
+            // If the checkpointer thread panicked, record the shutdown as unclean.
             let checkpointed = last_conn.as_ref().is_some_and(|(_, checkpointed)| *checkpointed);
             if let Err(error) =
                 threads.dir.record_close(&self.identity.lock(), checkpointed, damage)
@@ -303,7 +304,8 @@ impl SqliteStore {
         self.status.set_fault(fault);
     }
 
-    /// Reports all further changes to records and hints. Only the first call has any effect.
+    /// Registers an observer for all future changes to records and hints. Only the first call has
+    /// any effect.
     pub fn observe(&self, observer: Arc<dyn CommitObserver>) {
         self.observer.get_or_init(|| observer);
     }
@@ -317,7 +319,7 @@ struct Connections {
     readers: Vec<Connection>,
     counter: Connection,
     checkpointer: Connection,
-    /// `None` if all pages were already checked at startup.
+    /// The connection for the background page check, or `None` if no such check is needed.
     page_checker: Option<Connection>,
 }
 

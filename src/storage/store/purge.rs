@@ -43,7 +43,8 @@ impl PurgeStore for SqliteStore {
     }
 
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet> {
-        // The counters already include every acknowledged hint.
+        // Skip the scan if there are no hints. The in-memory counters include every acknowledged
+        // hint.
         if self.counters.hint_targets().is_empty() {
             return std::future::ready(Ok(SlotSet::NONE)).boxed();
         }

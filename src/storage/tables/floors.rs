@@ -3,8 +3,8 @@
 //! needs them.
 //!
 //! Invariants:
-//! - The floors in memory are on disk, too. A batch sees the floors that it raises; everything else
-//!   sees them after the commit.
+//! - The cache holds only committed floors. Until a batch commits, the floors that it raises are
+//!   visible only to that batch.
 //! - A floor or seal never decreases while this node is a home replica of the slot.
 //! - A damaged row makes the whole database count as damaged, because a deleted key could come back
 //!   without its floor.
@@ -31,13 +31,14 @@ impl FloorTable {
     /// [`StoreError::Damaged`] if a floor is damaged or cannot be read.
     pub(crate) fn load(conn: &Connection) -> Result<Arc<Self>, StoreError> {
         let mut floors = vec![SlotFloor::default(); Slot::COUNT];
-        let damaged = |e: rusqlite::Error| StoreError::Damaged(format!("the floors: {e}"));
+        let damaged =
+            |e: rusqlite::Error| StoreError::Damaged(format!("cannot read the purge floors: {e}"));
         let mut select = conn.prepare(SELECT).map_err(damaged)?;
         let mut rows = select.query([]).map_err(damaged)?;
 
         while let Some(row) = rows.next().map_err(damaged)? {
-            let (slot, floor) =
-                read(row).ok_or_else(|| StoreError::Damaged("a slot's floor".into()))?;
+            let (slot, floor) = read(row)
+                .ok_or_else(|| StoreError::Damaged("a slot's purge floor is invalid".into()))?;
             floors[slot.index()] = floor;
         }
         Ok(Arc::new(Self(RwLock::new(floors.into()))))

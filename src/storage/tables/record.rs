@@ -28,7 +28,8 @@ pub(crate) fn load(
     find(conn, slot, key)?.map(|found| found.load(conn, key)).transpose()
 }
 
-/// Verifies a row that is about to be replaced. A value over 64 KiB is checked but returned empty.
+/// Like [`load`], but for callers that do not need the value. A value over 64 KiB is verified piece
+/// by piece, and is left empty in the returned record.
 pub(crate) fn verify(
     conn: &Connection,
     slot: Slot,

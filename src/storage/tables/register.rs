@@ -59,7 +59,7 @@ pub(crate) const SCAN_HEADS_ACROSS_SLOTS: &str =
     select_heads!(", large_bytes FROM registers WHERE (slot, key) > (?1, ?2) ORDER BY slot, key");
 /// The index of the first extra column in [`SCAN_HEADS_ACROSS_SLOTS`].
 pub(crate) const HEAD_COLUMN_COUNT: usize = 11;
-/// The row limit for one [`SCAN_HEADS`] query, which then takes a few milliseconds.
+/// The row limit for one [`SCAN_HEADS`] query. Reading this many rows takes a few milliseconds.
 pub(crate) const SCAN_ROWS_MAX: usize = 2048;
 const PUT_PROMISE: &str = "INSERT INTO registers \
     (slot, key, promised_hlc, promised_writer, seal, place) VALUES (?1, ?2, ?3, ?4, ?5, ?6) \
@@ -206,7 +206,8 @@ pub(crate) fn promise_and_results(
     Ok(Some((promised, results)))
 }
 
-/// Deletes a key's register. It must be intact, because its large-value pointer is followed.
+/// Deletes a key's register and its large value. The register must have been verified, because a
+/// damaged pointer could delete another key's value.
 pub(crate) fn remove(conn: &Connection, slot: Slot, key: &Key) -> rusqlite::Result<()> {
     let primary_key = params![slot.0, key.as_bytes()];
     conn.prepare_cached(
@@ -322,7 +323,8 @@ impl AcceptedRow {
 }
 
 impl RegisterHead {
-    /// Returns `None` if the head checksum does not match.
+    /// Parses a register's metadata from a row. Returns `None` if it is malformed or fails its
+    /// checksum.
     pub(crate) fn from_row(row: &Row<'_>) -> Option<Self> {
         let int = |column| row.get_ref(column).ok()?.as_i64_or_null().ok()?;
         let blob = |column| row.get_ref(column).ok()?.as_blob_or_null().ok()?;
@@ -349,12 +351,13 @@ impl RegisterHead {
     }
 }
 
-/// Whether either checksum proves that the row's slot and key are undamaged.
+/// Whether the row's slot and key are undamaged, as proven by its key checksum or its head
+/// checksum.
 pub(crate) fn has_intact_key(row: &Row<'_>) -> bool {
     key_checksum_matches(row) == Some(true) || RegisterHead::from_row(row).is_some()
 }
 
-/// Returns `None` if a column has the wrong type.
+/// Whether the row's slot and key match their checksum, or `None` if a column has the wrong type.
 fn key_checksum_matches(row: &Row<'_>) -> Option<bool> {
     let slot = row.get_ref(0).ok()?.as_i64().ok()?;
     let key = row.get_ref(1).ok()?.as_blob().ok()?;
@@ -362,7 +365,8 @@ fn key_checksum_matches(row: &Row<'_>) -> Option<bool> {
     Some(checksum as u64 == key_checksum(slot, key))
 }
 
-/// Takes the raw slot column, because a damaged one may not be a valid [`Slot`].
+/// Computes the checksum of a row's slot and key. `slot` is the raw column, because a damaged value
+/// may not be a valid [`Slot`].
 fn key_checksum(slot: i64, key: &[u8]) -> u64 {
     let mut bytes = SmallVec::<[u8; 128]>::new();
     bytes.extend_from_slice(&slot.to_le_bytes());
@@ -379,8 +383,8 @@ fn head_checksum(slot: i64, key: &[u8], promised: Ballot, accepted: Option<&Acce
     put_ballot(&mut bytes, promised);
 
     if let Some(state) = accepted {
-        // The first byte says which parts exist. All parts but the last have fixed lengths, so two
-        // different rows never give the same bytes.
+        // The flag byte records which optional fields are present. Every field but the last has a
+        // fixed length, so two different states never have the same encoding.
         bytes.put_u8(
             u8::from(state.checksum.is_some()) | u8::from(state.large_value_id.is_some()) << 1,
         );
@@ -406,7 +410,7 @@ fn encode(op: OpId, recent: &IdempotencyHistory) -> Vec<u8> {
     bytes
 }
 
-/// Returns `None` if the bytes are malformed.
+/// Decodes the `state` column. Returns `None` if the bytes are malformed.
 fn decode(mut bytes: &[u8]) -> Option<(OpId, IdempotencyHistory)> {
     let op = OpId(Uuid::from_u128(bytes.try_get_u128_le().ok()?));
     let mut entries = Vec::new();

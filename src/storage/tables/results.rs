@@ -1,5 +1,6 @@
-//! The sorted `results` table, and the encoding of a result. The rules are in
-//! `protocol::register::results`, and most results live in [`crate::index::result_log`] instead.
+//! The `results` table, which stores the results of writes with idempotency keys (see
+//! `protocol::register::results`). It holds only those that [`crate::index::result_log`] cannot
+//! take. Both use the encoding defined here.
 //!
 //! A result is encoded in little-endian order: the hashes of the idempotency key and the request
 //! (16 bytes each), the kind of answer (1) and the version (8, 4, 4). If [`HAS_TIME`] is set in the
@@ -40,7 +41,7 @@ pub(crate) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
     conn.prepare_cached(ANY_DUE)?.query_row([now.ms() as i64], |row| row.get(0))
 }
 
-/// Returns at most `limit` intact results of a slot, in order.
+/// Returns up to `limit` of the slot's intact results, sorted by ID.
 pub(crate) fn read_page(
     conn: &Connection,
     slot: Slot,

@@ -168,8 +168,8 @@ macro_rules! put_record {
 }
 pub(crate) use put_record;
 
-/// The table has no secondary indexes, so `REPLACE` is one insertion into its B-tree,
-/// with or without an old row.
+/// Inserts or replaces a record. The table has no secondary indexes, so this costs a single B-tree
+/// insertion whether or not the key already exists.
 pub(crate) const PUT_RECORD: &str = put_record!("records", "slot, key", "?1, ?2");
 pub(crate) const PUT_HINT: &str =
     put_record!("hints", "target, slot, key, counted, kept_at_ms", "?1, ?2, ?3, ?4, ?5");
@@ -190,7 +190,7 @@ pub(crate) struct IntactRow {
 }
 
 impl LoadedRow {
-    /// Reads the columns of `select_columns`, which come first in the row.
+    /// Parses and verifies a row returned by a query that was built with `select_columns`.
     pub(crate) fn from_row(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         let size = row_size(row, key.as_bytes())?;
         let intact = parse_unverified(row).filter(|intact| intact.record.is_intact(key));
@@ -212,7 +212,7 @@ impl LoadedRow {
     }
 }
 
-/// Returns the row's contribution to the totals.
+/// Returns the row's size and whether it is a tombstone, without verifying the row.
 pub(crate) fn row_size(row: &Row<'_>, key: &[u8]) -> rusqlite::Result<RowSize> {
     let content_type = row.get_ref(COLUMN_CONTENT_TYPE)?;
     let value = row.get_ref(COLUMN_VALUE)?;
@@ -351,7 +351,8 @@ pub(crate) fn summary_if_large(
     Some(RecordSummary { version, written, live, tombstone, checksum })
 }
 
-/// A hint, with the columns that only hints have.
+/// A row of the `hints` table: a record, whether it counted toward a quorum, and when it was
+/// stored.
 pub(crate) struct LoadedHint {
     pub(crate) row: LoadedRow,
     pub(crate) counted: bool,

@@ -68,7 +68,9 @@ pub(crate) fn save_vote(conn: &Connection, vote: &Vote) -> rusqlite::Result<()> 
 
 pub(crate) fn clock_reservation(conn: &Connection) -> Result<Hlc, StoreError> {
     let Some(body) = load(conn, CLOCK_KEY)? else { return Ok(Hlc::ZERO) };
-    let bytes = body.try_into().map_err(|_| StoreError::Damaged("the clock reservation".into()))?;
+    let bytes = body
+        .try_into()
+        .map_err(|_| StoreError::Damaged("the clock reservation has the wrong length".into()))?;
     Ok(Hlc(u64::from_be_bytes(bytes)))
 }
 
@@ -90,7 +92,9 @@ pub(crate) fn release_clock(conn: &Connection, last: Hlc) -> rusqlite::Result<()
 /// Returns the counter that lets peers detect a disk rollback (`protocol::repair::rollback`).
 pub(crate) fn load_mark(conn: &Connection) -> Result<u64, StoreError> {
     let Some(body) = load(conn, MARK_KEY)? else { return Ok(0) };
-    body.try_into().map(u64::from_be_bytes).map_err(|_| StoreError::Damaged("the mark".into()))
+    body.try_into()
+        .map(u64::from_be_bytes)
+        .map_err(|_| StoreError::Damaged("the stored rollback counter has the wrong length".into()))
 }
 
 pub(crate) fn save_mark(conn: &Connection, mark: u64) -> rusqlite::Result<()> {
@@ -152,7 +156,9 @@ fn load(conn: &Connection, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
     match read(conn, name) {
         Ok(Some(StoredValue::Intact(body))) => Ok(Some(body)),
         Ok(None) => Ok(None),
-        Ok(Some(StoredValue::Damaged)) => Err(StoreError::Damaged(format!("the stored {name}"))),
+        Ok(Some(StoredValue::Damaged)) => {
+            Err(StoreError::Damaged(format!("the stored {name} failed its checksum")))
+        }
         Err(e) => Err(StoreError::Damaged(format!("the stored {name}: {e}"))),
     }
 }

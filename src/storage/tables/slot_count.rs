@@ -2,7 +2,7 @@
 
 use a3_types::{Key, Record};
 
-/// One row's contribution to the totals.
+/// What one row adds to its slot's [`SlotCount`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RowSize {
     pub(crate) tombstone: bool,

@@ -7,8 +7,9 @@
 //! Rows that are out of order make the B-tree itself unreliable: a search may miss an intact row,
 //! and a write may store it twice. They are reported like a damaged page (`SQLITE_CORRUPT`).
 //!
-//! Caveat: a row whose large value is not read is only checked by hashing its key to the slot. One
-//! damaged key in 256 passes that check, and goes unnoticed until a scrub reads the value.
+//! Caveat: large values are not read, so the only check for such a row is that its key hashes to
+//! its slot. With 256 slots, one damaged key in 256 passes by chance, and goes unnoticed until a
+//! scrub reads the value.
 
 use a3_types::{Key, Slot, Token, TokenSeed};
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
@@ -31,7 +32,7 @@ pub(crate) struct SlotWalk {
     slot: Slot,
     last_slot: i64,
     last_key: Vec<u8>,
-    /// Whether a row may equal the starting position.
+    /// Whether the walk includes the row at its starting key.
     is_inclusive: bool,
 }
 

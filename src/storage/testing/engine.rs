@@ -1,5 +1,5 @@
-//! The engine without threads, for tests and simulations. Its own connection serves the reads and
-//! recounts, with the same code as in production.
+//! Lets tests and simulations use the engine without threads. Reads and recounts run the production
+//! code, but on the engine's write connection.
 
 use a3_ports::{LeafContents, ReadPart, RecordPage, ReplicaReply, StoreError};
 use a3_types::{HashSum, Hlc, Key, Leaf, Slot, TokenSeed};

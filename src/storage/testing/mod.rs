@@ -22,14 +22,16 @@ use crate::query::tombstones::{
 use crate::{BatchTime, Engine, Mutation, MutationOutcome, reader, to_mutation};
 use a3_ports::testing::Rows;
 
-const INTACT: &str = "the disk is not damaged";
+const INTACT: &str = "the test database should be intact";
 
 pub struct SqlRows(pub Engine);
 
 impl SqlRows {
     /// Applies these changes as one transaction.
     pub fn change(&mut self, wall_ms: u64, changes: &[Mutation]) -> Vec<MutationOutcome> {
-        self.0.apply(BatchTime { hlc: Hlc::ZERO, wall_ms }, changes).expect("the disk works")
+        self.0
+            .apply(BatchTime { hlc: Hlc::ZERO, wall_ms }, changes)
+            .expect("the batch should commit")
     }
 
     /// Applies one change, and returns the number of rows that it dropped.
@@ -45,8 +47,11 @@ impl Rows for SqlRows {
     fn apply(&mut self, wall_ms: u64, batch: &[(Token, ReplicaRequest)]) -> Vec<ReplicaReply> {
         let change =
             |(token, request): &(Token, ReplicaRequest)| to_mutation(*token, request.clone());
-        let changes: Vec<Mutation> =
-            batch.iter().map(change).collect::<Option<_>>().expect("only writes");
+        let changes: Vec<Mutation> = batch
+            .iter()
+            .map(change)
+            .collect::<Option<_>>()
+            .expect("the batch should contain only writes");
 
         let reply = |outcome| match outcome {
             MutationOutcome::Reply(reply) => reply,

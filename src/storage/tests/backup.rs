@@ -225,11 +225,11 @@ fn damaged_backups_are_rejected_with_the_reason() {
     assert!(text.contains("header"), "{text}");
 
     let description = error_after(&|bytes| flip(bytes, b"taken_ms", 11));
-    assert!(description.contains("its description is damaged"), "{description}");
+    assert!(description.contains("the backup metadata is damaged"), "{description}");
 
     store.close();
     let live = BackupFile::new(&std::fs::read(dir.path().join("a3.db")).unwrap()).restore_error();
-    assert!(live.contains("no backup description"), "{live}");
+    assert!(live.contains("no backup metadata"), "{live}");
 
     let mut other = BackupFile::new(&good);
     other.options.node = NodeNum(2);

@@ -5,12 +5,12 @@
 //! lock                 locked while a process uses the directory; contains its process id
 //! identity             the node's identity, and how its last process ended; outlives the database
 //! a3.db                the database, with a3.db-wal and a3.db-shm while it is open
-//! spare                takes 1 MiB, and is deleted when other programs have filled the disk
+//! spare                reserves 1 MiB, and is deleted if the disk is full at startup
 //! backup.tmp           a backup in progress; the next start deletes one that a crash left
 //! restoring            a backup is being restored: no node starts until that is done
 //! a3.db.damaged-<ms>   a database that was set aside, with its -wal; never read, never deleted
 //! a3.db.left[-<n>]     a database from before the node left its cluster; never read, never deleted
-//! ca-ids               the CAs with which the node was last ready; the server writes it
+//! ca-ids               the CAs that the node trusted when it was last ready; written by the server
 //! ```
 //!
 //! Invariants:
@@ -65,9 +65,9 @@ pub(super) struct LastRun {
     /// log.
     #[serde(default)]
     pub(super) running: bool,
-    /// Whether the log was non-empty when the database was last opened. It is not emptied before a
-    /// clean shutdown, so an empty log means lost data. Releases older than [`SCHEMA_WITH_LOGGED`]
-    /// do not write this field.
+    /// Whether the write-ahead log was non-empty when the database was last opened. Only a clean
+    /// shutdown empties the log, so finding it empty after a crash means that data was lost.
+    /// Releases with a schema older than [`SCHEMA_WITH_LOGGED`] do not write this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) logged: Option<bool>,
     /// The schema version when the database was last opened. Any other version indicates damage.
@@ -86,10 +86,11 @@ struct IdentityFile {
     last_run: LastRun,
 }
 
-/// Returns the identity of a directory, if it has one. Another process may be using the directory.
+/// Reads a data directory's identity file, if there is one. This is safe to call while another
+/// process is using the directory.
 ///
 /// # Errors
-/// If there is an identity that cannot be read.
+/// If the identity file exists but cannot be read or parsed.
 pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
     let path = dir.join(IDENTITY_FILE);
     match fs::read(&path) {
@@ -105,9 +106,9 @@ pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
 /// Resets a former member's directory for use by a new node, and returns the old database's new
 /// path.
 ///
-/// The database is set aside instead of deleted, because it may hold the only copy of data that a
-/// recovery gave up on. The new identity keeps the members' addresses, so that the node does not
-/// bootstrap a separate cluster.
+/// The database is renamed instead of deleted, because it may hold the only copy of data that the
+/// cluster has declared lost. The new identity keeps the members' addresses, so that the node does
+/// not bootstrap a separate cluster.
 ///
 /// # Errors
 /// If the directory is in use, or a file cannot be moved.
@@ -193,9 +194,9 @@ impl DataDir {
 
     /// Loads the identity and increments its generation.
     ///
-    /// An empty directory gets a new instance. So does one whose database is lost or damaged, after
-    /// the remains are set aside under a name containing `now_ms`. The identity is on disk when
-    /// this returns, and only then may the database be created.
+    /// A new instance is created if the directory is empty, or if its database is lost or damaged.
+    /// Any old database files are first renamed, with `now_ms` as a suffix. The identity is on disk
+    /// when this returns, and only then may the database be created.
     pub(super) fn start(
         &self,
         node: NodeNum,
@@ -219,8 +220,8 @@ impl DataDir {
                 IdentityFile { identity: new_identity(node, entropy), last_run: LastRun::default() }
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                let reason = "it is missing, but there is a database; to start over, move the \
-                              whole directory aside";
+                let reason = "the identity file is missing, but a database exists; to start over, \
+                              move the whole directory aside";
                 return Err(OpenError::Identity { path, reason: reason.to_owned() });
             }
             Err(e) => return Err(io_error(e)),
@@ -255,7 +256,7 @@ impl DataDir {
             return Ok(None);
         }
         if !has_database {
-            return Ok(Some("it is missing".into()));
+            return Ok(Some("the database file is missing".into()));
         }
         if let Some(damage) = &last_run.damage {
             return Ok(Some(damage.clone()));
@@ -263,7 +264,8 @@ impl DataDir {
 
         let log_lost = match last_run.logged {
             Some(true) => !is_non_empty(&self.wal_path())?,
-            // SQLite checkpointed and deleted the log when an older release rejected this database.
+            // `logged` is missing because an older release tried to open this database and rejected
+            // its schema. SQLite checkpointed the log before deleting it, so nothing was lost.
             None if last_run.schema >= Some(SCHEMA_WITH_LOGGED) => false,
             Some(false) | None => !self.wal_path().try_exists()?,
         };
@@ -271,7 +273,7 @@ impl DataDir {
         Ok(log_lost.then(|| "its write-ahead log is missing after an unclean stop".into()))
     }
 
-    /// Sets the database aside for a new instance, whose identity is on disk when this returns.
+    /// Moves the damaged database aside, and durably creates the identity of a new instance.
     ///
     /// # Errors
     /// [`OpenError::DatabaseLost`] or [`OpenError::Damaged`] if no other member has the records, in
@@ -346,7 +348,8 @@ impl DataDir {
         }
     }
 
-    /// Records on disk that the database is open with this schema, and now depends on its log.
+    /// Records in the identity file that the database is open with this schema version. From now
+    /// on, the database is incomplete without its write-ahead log.
     pub(super) fn record_open(&self, identity: &Identity, schema: u32) -> io::Result<()> {
         let logged = Some(is_non_empty(&self.wal_path())?);
         *self.last_run.lock() =
@@ -354,8 +357,8 @@ impl DataDir {
         self.save(identity)
     }
 
-    /// Records on disk that the database is closed. Unless it was fully `checkpointed`, it still
-    /// depends on its log.
+    /// Records in the identity file that the database is closed. Unless it was fully
+    /// `checkpointed`, the next startup still requires its write-ahead log.
     pub(crate) fn record_close(
         &self,
         identity: &Identity,
