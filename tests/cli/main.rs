@@ -176,7 +176,10 @@ fn invalid_settings_exit_with_78_and_start_nothing() {
         (a3(&["config", "--config", "/nowhere.toml"]), "/nowhere.toml: "),
         (a3(&["serve", "--bind-addr", "0.0.0.0", "--mesh-insecure"]), "ADVERTISE_ADDR"),
         (a3(&["serve", "--seeds", "127.0.0.1:1"]), "NODE_NUM must be set"),
-        (a3(&["serve", "--cluster-ca", "ca.pem"]), "CLUSTER_CA is ca.pem, but cannot read it"),
+        (
+            a3(&["serve", "--cluster-ca", "ca.pem"]),
+            "CLUSTER_CA is ca.pem, but the file cannot be read",
+        ),
         (a3(&["join", "--node-num", "4"]), "a3 join: SEEDS must be set"),
         (a3(&["replace", "n4"]), "a3 replace: SEEDS must be set"),
     ] {
