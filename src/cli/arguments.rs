@@ -139,7 +139,7 @@ pub(super) async fn wait_for<T>(
 
     tokio::time::timeout(limit, work).await.map_err(|_| {
         CliError::Unavailable(format!(
-            "{description} has not finished within {}, and is still running",
+            "{description} did not finish within {} and is still running",
             format_duration(limit)
         ))
     })?
@@ -203,7 +203,7 @@ mod tests {
 
         let limit = Some(Some(Duration::from_secs(5)));
         let result = wait_for(limit, "the repair", work()).await;
-        let text = "the repair has not finished within 5s, and is still running";
+        let text = "the repair did not finish within 5s and is still running";
         assert_eq!(result, Err(CliError::Unavailable(text.into())));
     }
 }

@@ -341,7 +341,7 @@ fn advice_for(problem: &ProblemBody) -> String {
     if is_read && !reachable.is_empty() {
         let nodes = reachable.join(", ");
         return format!(
-            "\n  --consistency one (REST: ?consistency=one) returns what {nodes} has, which may \
+            "\n  --consistency one (REST: ?consistency=one) returns the copy on {nodes}, which may \
              be stale"
         );
     }
@@ -381,14 +381,14 @@ mod tests {
         };
 
         let read = text(r#""required":2,"acked":["n1"]"#);
-        assert!(read.contains("?consistency=one) returns what n1 has"), "{read}");
+        assert!(read.contains("?consistency=one) returns the copy on n1"), "{read}");
         assert!(!text(r#""required":2,"acked":[]"#).contains("consistency"));
 
         let known_down = text(
             r#""acked":[],"failed":[{"node":"n1","reason":"not asked: the level cannot be met"},
                {"node":"n2","reason":"unreachable"}]"#,
         );
-        assert!(known_down.contains("?consistency=one) returns what n1 has"), "{known_down}");
+        assert!(known_down.contains("?consistency=one) returns the copy on n1"), "{known_down}");
 
         let problem = br#"{"title":"T","code":"unavailable","unreachable_slots":["00","0f"]}"#;
         let listing = CliError::from_response(503, problem).with_listing_advice().to_string();

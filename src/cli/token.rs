@@ -162,7 +162,7 @@ impl RevokeToken {
         let missing: Vec<String> =
             missing.iter().map(|member| format!("{} ({})", member.node, member.reason)).collect();
         Err(CliError::Unavailable(format!(
-            "{} may accept the token until another member passes on the revocation",
+            "{} may accept the token until another member relays the revocation",
             missing.join(", ")
         )))
     }

@@ -93,7 +93,7 @@ fn export_gets_its_final_name_only_when_complete() {
     let error = "{\"error\":{\"title\":\"Gone\",\"detail\":\"n2 is\"}}\n";
     for (answer, reason) in [
         (lines(RECORD, true), "its last line is missing"),
-        (lines(&format!("{RECORD}{END}"), false), "the response ended early"),
+        (lines(&format!("{RECORD}{END}"), false), "the response was truncated"),
         (lines(&format!("{RECORD}{error}"), true), "Gone: n2 is"),
     ] {
         let (host, _requests) = start_server(answer, true);
@@ -169,7 +169,7 @@ fn export_that_fails_at_once_leaves_no_file() {
     let (code, _, stderr) = run(&["export", "--host", &host]);
     assert_eq!(code, 1);
     assert!(stderr.contains("2 keys could not be exported"), "{stderr}");
-    assert!(stderr.contains("fallbacks answered for"), "{stderr}");
+    assert!(stderr.contains("fallbacks stood in for"), "{stderr}");
 }
 
 #[test]

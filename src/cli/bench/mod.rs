@@ -122,7 +122,7 @@ impl Bench {
             runtime.block_on(self.delete_keys(&client));
         }
         if report.operations == 0 {
-            return Err(CliError::Unavailable("no request succeeded".into()));
+            return Err(CliError::Unavailable("all requests failed".into()));
         }
         Ok(())
     }
@@ -157,7 +157,7 @@ impl Bench {
             && self.consistency.is_some_and(|level| !level.supports_conditional_writes())
         {
             return Err(CliError::Usage(
-                "a conditional write is linearizable: use --consistency quorum or linearizable"
+                "conditional writes are linearizable: use --consistency quorum or linearizable"
                     .into(),
             ));
         }

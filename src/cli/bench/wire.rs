@@ -52,7 +52,7 @@ pub(super) struct InvalidResponse;
 /// Returns the first response in the buffer, or `None` if it is incomplete.
 ///
 /// # Errors
-/// If the response is not HTTP/1.1, exceeds a limit, or ends only when the connection closes.
+/// Fails if the response is not HTTP/1.1, exceeds a limit, or ends only when the connection closes.
 pub(super) fn parse(buffer: &[u8]) -> Result<Option<Response>, InvalidResponse> {
     let mut fields = [EMPTY_HEADER; FIELDS_MAX];
     let mut head = httparse::Response::new(&mut fields);

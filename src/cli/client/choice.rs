@@ -27,7 +27,7 @@ impl Client {
     /// Returns the address for the next request. If there are several, picks the first ready node.
     ///
     /// # Errors
-    /// [`CliError::Unreachable`] if no node responds.
+    /// Fails with [`CliError::Unreachable`] if no node responds.
     pub(in crate::cli) async fn address(&self, host: &Host) -> Result<String, CliError> {
         if let Some(address) = host.in_use() {
             return Ok(address);

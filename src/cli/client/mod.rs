@@ -335,8 +335,8 @@ pub(super) async fn open(
 /// headers.
 ///
 /// # Errors
-/// [`CliError::Unreachable`] or [`CliError::Unanswered`] if there is no response, or the node's
-/// error if the status is not 2xx.
+/// Fails with [`CliError::Unreachable`] or [`CliError::Unanswered`] if there is no response, or the
+/// node's error if the status is not 2xx.
 pub(super) async fn download(
     host: &Host,
     path: &str,
@@ -372,7 +372,9 @@ fn transport_error(address: &str, error: &hyper_util::client::legacy::Error) -> 
     if cause.contains("UnknownIssuer") {
         cause.push_str(match credentials::cluster_ca() {
             Ok(Some(_)) => "; the node's CA is not the one in CLUSTER_CA",
-            _ => "; set SSL_CERT_FILE or A3_CA_FILE to a file with the output of `a3 ca cert`",
+            _ => {
+                "; set SSL_CERT_FILE or A3_CA_FILE to a file containing the output of `a3 ca cert`"
+            }
         });
     }
     if cause.contains("corrupt message") {
@@ -389,7 +391,7 @@ fn transport_error(address: &str, error: &hyper_util::client::legacy::Error) -> 
 }
 
 fn truncated_response(address: &str, error: &hyper::Error) -> CliError {
-    CliError::Unanswered(format!("{address}: the response ended early: {error}"))
+    CliError::Unanswered(format!("{address}: the response was truncated: {error}"))
 }
 
 /// Runs an async command to completion on a new single-threaded runtime.

@@ -78,8 +78,8 @@ impl Client {
     /// Sends a request, retrying it where that is safe, and returns the buffered response.
     ///
     /// # Errors
-    /// [`CliError::Unreachable`] if no node was reached, and [`CliError::Unanswered`] if there is
-    /// no response. In the latter case, a write may have been applied.
+    /// Fails with [`CliError::Unreachable`] if no node was reached, and [`CliError::Unanswered`] if
+    /// there is no response. In the latter case, a write may have been applied.
     pub(in crate::cli) async fn send(
         &self,
         method: Method,

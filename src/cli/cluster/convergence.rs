@@ -53,7 +53,7 @@ fn render(report: &ConvergenceBody) -> String {
     text.push_str(&format!("\n\n{}", pair_table(&report.pairs)));
     for scrub in &report.scrubs {
         text.push_str(&format!(
-            "\n{} last read all its rows: {}",
+            "\n{} last completed a full scan: {}",
             scrub.node,
             output::format_time(scrub.ended_ms)
         ));
@@ -133,8 +133,10 @@ mod tests {
         assert!(lines[4].contains("unknown: unreachable"), "{text}");
         assert!(lines[4].ends_with('-'), "{text}");
 
-        let scrubs =
-            ["n1 last read all its rows: 01 Jan 1970 00:00:02", "n3 last read all its rows: -"];
+        let scrubs = [
+            "n1 last completed a full scan: 01 Jan 1970 00:00:02",
+            "n3 last completed a full scan: -",
+        ];
         assert_eq!(lines[5..7], scrubs);
         assert_eq!(lines[8..], ["n1 and n2 differ in", "  k", r"  $'a\x1bb'", r"  $'\xff'"]);
     }

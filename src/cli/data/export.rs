@@ -184,7 +184,7 @@ impl Export {
 async fn next_data(body: &mut Incoming, host: &Host) -> Result<Option<Bytes>, CliError> {
     while let Some(frame) = next_frame_with_timeout(RESPONSE_TIMEOUT, host, body.frame()).await? {
         let frame =
-            frame.map_err(|e| CliError::Failed(format!("the response ended early: {e}")))?;
+            frame.map_err(|e| CliError::Failed(format!("the response was truncated: {e}")))?;
         if let Ok(data) = frame.into_data() {
             return Ok(Some(data));
         }
@@ -212,11 +212,11 @@ fn print_report(
         }
         if !covered.unwrap_or(*strict) {
             eprintln!(
-                "fallbacks answered for a home replica, so acknowledged writes may be missing"
+                "fallbacks stood in for a home replica, so acknowledged writes may be missing"
             );
         } else if !strict {
             eprintln!(
-                "fallbacks answered for a home replica, so writes from that outage may be missing"
+                "fallbacks stood in for a home replica, so writes from that outage may be missing"
             );
         }
     }

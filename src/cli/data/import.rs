@@ -289,7 +289,7 @@ async fn with_progress<T>(
 }
 
 async fn read_body(body: Incoming, host: &Host) -> Result<Bytes, CliError> {
-    let truncated = |e| CliError::Unavailable(format!("{host}: the response ended early: {e}"));
+    let truncated = |e| CliError::Unavailable(format!("{host}: the response was truncated: {e}"));
     let collect = async { body.collect().await.map_err(truncated) };
     Ok(with_timeout(RESPONSE_TIMEOUT, host, collect).await?.to_bytes())
 }

@@ -65,7 +65,7 @@ impl Put {
 
         if stdin_was_empty {
             output.hint(
-                "the value is empty, because stdin was empty. Without a value, or with -, a3 put \
+                "the value is empty because stdin was empty. Without a value, or with -, a3 put \
                  reads stdin. To store a dash: printf - | a3 put KEY",
             );
         }

@@ -189,7 +189,7 @@ impl Watch {
 
         let line = WatchLine { event: &event.name, change, cursor: event.id.as_deref() };
         let line = serde_json::to_string(&line)
-            .map_err(|e| CliError::Failed(format!("cannot format the JSON: {e}")))?;
+            .map_err(|e| CliError::Failed(format!("cannot serialize to JSON: {e}")))?;
         output::write_unless_closed(format!("{line}\n").as_bytes())
     }
 }

@@ -56,7 +56,7 @@ impl DevCluster {
     /// Sets up the planned nodes and any that were added in an earlier run, without starting them.
     ///
     /// # Errors
-    /// If a port is in use.
+    /// Fails if a port is in use.
     pub(super) fn new(binary: PathBuf, plan: DevClusterPlan) -> Result<Self, CliError> {
         let saved = plan.saved_nodes()?;
         let added = saved.iter().map(|saved| saved.node).filter(|node| *node > plan.founders);
@@ -138,7 +138,7 @@ impl DevCluster {
     /// Checks that no node has exited during startup.
     ///
     /// # Errors
-    /// If a node has exited. The error includes the tail of its log.
+    /// Fails if a node has exited. The error includes the tail of its log.
     pub(super) fn check_started(&mut self) -> Result<(), CliError> {
         for member in &mut self.members {
             if let Some((_, status)) = member.try_wait()? {
@@ -345,7 +345,7 @@ impl DevCluster {
         self.members[index].saved.stopped = false;
         self.members[index].saved.left = false;
         self.save()?;
-        output::print_line(&format!("n{node} (pid {pid}) was started again"))
+        output::print_line(&format!("n{node} (pid {pid}) was restarted"))
     }
 
     /// Resumes the given node, or all nodes if `only` is `None`.
@@ -363,7 +363,7 @@ impl DevCluster {
     /// has left the cluster stays stopped.
     ///
     /// # Errors
-    /// If a node fails to start. The remaining nodes are still started.
+    /// Fails if a node fails to start. The remaining nodes are still started.
     pub(super) fn restart_stopped(&mut self, only: Option<u16>) -> Result<(), CliError> {
         let mut dead = Vec::new();
         for member in &mut self.members {

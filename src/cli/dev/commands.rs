@@ -420,7 +420,7 @@ fn other_side(
     }
     if from.is_empty() || from.iter().any(|node| group.contains(node)) {
         return Err(CliError::Usage(
-            "a cut needs two sides with no node in common, such as 1,2 3".into(),
+            "a cut needs two disjoint groups of nodes, such as 1,2 3".into(),
         ));
     }
     Ok(from)
@@ -570,7 +570,7 @@ async fn wait_stopped(dir: &Path, node: u16) -> Result<DevNodeRow, CliError> {
         if Instant::now() >= deadline {
             let seconds = STOP_TIMEOUT.as_secs();
             return Err(CliError::Failed(format!(
-                "n{node} has not stopped after {seconds} s; kill it with a3 dev kill {node}"
+                "n{node} did not stop within {seconds} s; kill it with a3 dev kill {node}"
             )));
         }
         sleep(POLL_INTERVAL).await;

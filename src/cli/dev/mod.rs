@@ -181,7 +181,7 @@ impl Dev {
         let temporary = self.dir.is_none() && !self.keep;
         let has_parent = self.for_parent.is_some() || self.for_command;
         let mut signals = StopSignals::install()
-            .map_err(|e| CliError::Failed(format!("cannot handle signals: {e}")))?;
+            .map_err(|e| CliError::Failed(format!("cannot install signal handlers: {e}")))?;
         let control = ControlListener::listen(dir).await?;
         let security = DevSecurity::prepare(dir, self.secure)?;
 
@@ -301,7 +301,7 @@ async fn print_welcome(
 /// others, so that a fault can be injected immediately afterward.
 ///
 /// # Errors
-/// If a node exits or is not ready in time. The error includes the tail of its log.
+/// Fails if a node exits or is not ready in time. The error includes the tail of its log.
 async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Result<(), CliError> {
     let client = Client::new();
     let deadline = Instant::now() + READY_TIMEOUT;

@@ -121,7 +121,7 @@ impl DevClusterPlan {
     /// Plans a cluster in `dir`.
     ///
     /// # Errors
-    /// If the ports exceed 65535, or overlap.
+    /// Fails if the ports exceed 65535, or overlap.
     pub(super) fn new(
         founders: u16,
         rf: u8,
@@ -156,7 +156,7 @@ impl DevClusterPlan {
     /// Plans a node with its default ports.
     ///
     /// # Errors
-    /// If no valid ports are left for the node.
+    /// Fails if no valid ports are left for the node.
     pub(super) fn node(&self, number: u16) -> Result<DevNodePlan, CliError> {
         self.check_port_ranges(number)?;
 
@@ -187,7 +187,7 @@ impl DevClusterPlan {
     /// contain the node itself.
     ///
     /// # Errors
-    /// If a port is in use and cannot be replaced.
+    /// Fails if a port is in use and cannot be replaced.
     pub(super) fn claim_ports(
         &self,
         node: &mut DevNodePlan,
@@ -257,7 +257,7 @@ impl DevClusterPlan {
     /// Returns the nodes that an earlier run saved in this directory.
     ///
     /// # Errors
-    /// If the file cannot be read.
+    /// Fails if the file cannot be read.
     pub(super) fn saved_nodes(&self) -> Result<Vec<SavedDevNode>, CliError> {
         let path = self.dir.join(SAVED_NODES_FILE);
         let text = match std::fs::read(&path) {
@@ -278,7 +278,7 @@ impl DevClusterPlan {
     /// Saves the nodes for the next run.
     ///
     /// # Errors
-    /// If the file cannot be written.
+    /// Fails if the file cannot be written.
     pub(super) fn save(&self, nodes: &[&SavedDevNode]) -> Result<(), CliError> {
         let path = self.dir.join(SAVED_NODES_FILE);
         let text = serde_json::to_vec_pretty(nodes).map_err(|e| CliError::Failed(e.to_string()))?;

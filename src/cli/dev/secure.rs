@@ -31,7 +31,7 @@ impl DevSecurity {
     /// This process then uses the cluster's credentials for its own requests.
     ///
     /// # Errors
-    /// If the files cannot be written.
+    /// Fails if the files cannot be written.
     pub(super) fn prepare(dir: &Path, enable: bool) -> Result<Option<Self>, CliError> {
         let file = dir.join(DEV_CA_FILE);
         if enable && !file.exists() {

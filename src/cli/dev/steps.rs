@@ -67,7 +67,7 @@ impl ConsoleSteps {
     /// Starts preparing the cluster for the lessons.
     ///
     /// # Errors
-    /// If a step is still running.
+    /// Fails if a step is still running.
     pub(super) fn start_setup(&self, spawn: &dyn Spawn) -> Result<(), CliError> {
         let mut runner = self.idle_runner()?;
         let setup = Arc::clone(&self.setup);
@@ -84,7 +84,7 @@ impl ConsoleSteps {
     /// at the end, which checks the goal.
     ///
     /// # Errors
-    /// If there is no such step, or another one is still running.
+    /// Fails if there is no such step, or another one is still running.
     pub(super) fn start(
         &self,
         number: usize,
@@ -151,6 +151,8 @@ async fn run_step(
                 verdict: Some(verdict.text),
             })
         }
-        _ => Err(CliError::Failed("this challenge has not begun; run its first step".into())),
+        _ => {
+            Err(CliError::Failed("this challenge has not been started; run its first step".into()))
+        }
     }
 }

@@ -58,7 +58,8 @@ impl WaitCondition {
     /// Waits for the condition, and returns the state in which it was true.
     ///
     /// # Errors
-    /// [`CliError::Unavailable`] after `timeout`, with a message that describes a failing check.
+    /// Fails with [`CliError::Unavailable`] after `timeout`, with a message that describes a
+    /// failing check.
     pub(super) async fn wait(self, dir: &Path, timeout: Duration) -> Result<DevState, CliError> {
         let client = Client::new();
         let deadline = Instant::now() + timeout;

@@ -29,7 +29,8 @@ pub(super) fn welcome_text(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -
 
     let wrap = |text: String| wrap_for(&text, std::io::stdout());
     if let Some(files) = &workspace.security {
-        paragraphs.push(wrap(format!("The token for the console is in {}", files.token.display())));
+        paragraphs
+            .push(wrap(format!("The console's access token is in {}", files.token.display())));
         let ca = quoted_path(&files.ca);
         paragraphs.push(format!("To use a3 without --host:\n  export CLUSTER_CA={ca}"));
     }

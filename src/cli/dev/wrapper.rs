@@ -30,7 +30,8 @@ const GROUP_SIGNAL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs the command and returns its exit code, or the cluster's exit code if that fails to start.
 pub(super) async fn run(program: &OsStr, arguments: &[OsString]) -> Result<ExitCode, CliError> {
-    let cluster_error = |e| CliError::Failed(format!("cannot run a cluster for the command: {e}"));
+    let cluster_error =
+        |e| CliError::Failed(format!("cannot start a cluster for the command: {e}"));
     let mut signals = StopSignals::install().map_err(cluster_error)?;
     let mut cluster = start_cluster().map_err(cluster_error)?;
     let ready = tokio::select! {

@@ -118,7 +118,7 @@ impl ControlListener {
     /// Listens in the cluster's directory.
     ///
     /// # Errors
-    /// If the socket cannot be bound, or another `a3 dev` is already listening there.
+    /// Fails if the socket cannot be bound, or another `a3 dev` is already listening there.
     pub(in crate::cli) async fn listen(dir: &Path) -> Result<Self, CliError> {
         let socket_error = |e| CliError::for_path(&dir.join(SOCKET_FILE), e);
         let socket = Socket::in_dir(dir).map_err(socket_error)?;
@@ -177,8 +177,8 @@ pub(in crate::cli) async fn request_state(
 /// Sends a request to the cluster in `dir` and returns the reply.
 ///
 /// # Errors
-/// [`CliError::Unavailable`] if no cluster is running there or it does not reply.
-/// [`CliError::Failed`] if it rejects the request.
+/// Fails with [`CliError::Unavailable`] if no cluster is running there or it does not reply. Fails
+/// with [`CliError::Failed`] if it rejects the request.
 pub(in crate::cli) async fn send_request<T: DeserializeOwned>(
     dir: &Path,
     request: &ControlRequest,
@@ -232,7 +232,7 @@ pub(in crate::cli) fn dir_from_env() -> Option<PathBuf> {
 /// user started without `--dir`.
 ///
 /// # Errors
-/// If no such cluster is running, or more than one is.
+/// Fails if no such cluster is running, or more than one is.
 pub(in crate::cli) async fn find_cluster_dir() -> Result<PathBuf, CliError> {
     if let Some(dir) = dir_from_env() {
         return Ok(dir);

@@ -124,7 +124,7 @@ pub(super) fn print_note(text: &str) {
 /// Writes an indented JSON value to stdout.
 pub(super) fn print_json(value: &impl Serialize) -> Result<(), CliError> {
     let text = serde_json::to_string_pretty(value)
-        .map_err(|e| CliError::Failed(format!("cannot format the JSON: {e}")))?;
+        .map_err(|e| CliError::Failed(format!("cannot serialize to JSON: {e}")))?;
     print_verbatim(&text)
 }
 
@@ -136,7 +136,8 @@ pub(super) fn ask_yes_no(question: &str) -> Result<Option<bool>, CliError> {
         return Ok(None);
     }
 
-    let terminal_error = |e: io::Error| CliError::Failed(format!("cannot use the terminal: {e}"));
+    let terminal_error =
+        |e: io::Error| CliError::Failed(format!("cannot access the terminal: {e}"));
     let question = wrap_for(&format!("{question} [y/N]"), &stderr);
     write!(stderr, "{question} ").and_then(|()| stderr.flush()).map_err(terminal_error)?;
 

@@ -35,7 +35,7 @@ const ADVICE: &[(&[&str], &str)] = &[
         "to save all keys: a3 backup --cluster FOLDER, or a3 export FILE",
     ),
     (&["load", "mset"], "to load records from a file: a3 import FILE"),
-    (&["info", "cluster", "member", "members", "nodes"], "to see the cluster: a3 status"),
+    (&["info", "cluster", "member", "members", "nodes"], "to show the cluster's status: a3 status"),
     (&["start", "run", "up", "server"], "to run a test cluster: a3 dev; to run one node: a3 serve"),
     (&["stop", "down"], "Ctrl-C stops a3 dev; to stop one of its nodes: a3 dev stop NODE"),
     (&["restart"], "to restart an a3 dev node: a3 dev stop NODE, then a3 dev start NODE"),

@@ -64,7 +64,7 @@ impl Replace {
         let node = config.node;
         let seeds = config.seeds.join(", ");
         let startup_message = format!(
-            "a new instance of {node} is asking {seeds} to let it replace the old one. Once the \
+            "a new instance of {node} is contacting {seeds} to replace the old one. Once the \
              old instance has been down for 60 s, a majority of the members will admit the new \
              one, which starts serving after it has fetched its slots. /readyz?verbose shows the \
              progress"

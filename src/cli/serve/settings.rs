@@ -21,7 +21,7 @@ impl SettingFlags {
     /// Loads the settings from flags, the environment and the settings file, and validates them.
     ///
     /// # Errors
-    /// [`CliError::Configuration`], listing every invalid setting.
+    /// Fails with [`CliError::Configuration`], listing every invalid setting.
     pub(super) fn load(self) -> Result<(RawConfig, Config), CliError> {
         let file = match self.file {
             Some(path) => match std::fs::read_to_string(&path) {
@@ -50,7 +50,7 @@ impl SettingFlags {
     /// Sets a value as if it had been passed as a flag.
     ///
     /// # Errors
-    /// [`CliError::Usage`] if the flag was already passed with a different value.
+    /// Fails with [`CliError::Usage`] if the flag was already passed with a different value.
     pub(super) fn set(&mut self, name: &'static str, text: String) -> Result<(), CliError> {
         match self.flags.iter().find(|(flag, _)| *flag == name) {
             Some((_, existing)) if *existing != text => Err(CliError::Usage(format!(

@@ -52,7 +52,7 @@ impl Collector {
     /// Opens a stream for a node that is about to start, and returns the node's end of it.
     ///
     /// # Errors
-    /// If the process has run out of file descriptors or threads.
+    /// Fails if the process has run out of file descriptors or threads.
     pub fn connect(&self, node: NodeNum, has_data: bool) -> io::Result<UnixStream> {
         let (ours, theirs) = UnixStream::pair()?;
         let socket = Arc::new(ours);

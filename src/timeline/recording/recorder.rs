@@ -57,7 +57,7 @@ impl Recorder {
     /// Starts reporting to a socket that was created by [`super::Collector::connect`].
     ///
     /// # Errors
-    /// If `socket` is not actually a socket, or the flush thread cannot be started.
+    /// Fails if `socket` is not actually a socket, or the flush thread cannot be started.
     pub fn start(socket: UnixStream) -> io::Result<Arc<Self>> {
         socket.set_read_timeout(Some(FLUSH_INTERVAL))?;
         socket.set_write_timeout(Some(WRITE_TIMEOUT))?;

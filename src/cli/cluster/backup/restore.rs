@@ -172,7 +172,7 @@ impl RestoreArgs {
         let missing = differences.missing.count;
         let replaced = if self.overwrite { differences.different.count } else { 0 };
         let action = format!(
-            "bring back {} and replace {}",
+            "restore {} and replace {}",
             pluralize(missing, "key"),
             pluralize(replaced, "value")
         );

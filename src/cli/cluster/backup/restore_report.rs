@@ -103,7 +103,7 @@ impl RestoreReport {
         let missing = purged.count + if has_prefixes { deleted.count } else { 0 };
         if missing > 0 {
             failures.push(format!(
-                "the cluster still lacks {}. Run the command again with --missing. That also \
+                "the cluster is still missing {}. Run the command again with --missing. That also \
                  restores keys that clients have deleted, so consider adding --prefix",
                 pluralize(missing, "key")
             ));

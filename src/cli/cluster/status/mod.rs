@@ -297,7 +297,7 @@ fn rejected_repairs_warning(report: &StatusReport) -> Option<String> {
     }
 
     Some(format!(
-        "warning: {} rejected repairs because of PREFIX_DISK_MAX; if the copies keep differing, \
+        "warning: {} rejected repairs because of PREFIX_DISK_MAX; if the copies do not converge, \
          delete keys or add disk space",
         names.join(", ")
     ))

@@ -72,8 +72,8 @@ impl Change {
 /// Polls a change until it finishes. Returns its last state, with the outcome added as `ended`.
 ///
 /// # Errors
-/// [`CliError::Failed`] if the change was aborted, and [`CliError::Unavailable`] if all nodes stop
-/// responding.
+/// Fails with [`CliError::Failed`] if the change was aborted, and [`CliError::Unavailable`] if all
+/// nodes stop responding.
 pub(super) async fn wait_until_finished(
     client: &Client,
     host: &Host,

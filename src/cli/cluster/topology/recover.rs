@@ -164,8 +164,8 @@ fn describe_risks(recovery: &RecoveryBody) -> String {
     }
     if slots.at_risk > 0 {
         risks.push(format!(
-            "{} of 256 slots have few copies left: acknowledged writes may be missing, including \
-             conditional writes and locks.",
+            "{} of 256 slots have too few copies left: acknowledged writes may be missing, \
+             including conditional writes and locks.",
             slots.at_risk
         ));
     }

@@ -34,7 +34,7 @@ pub(super) async fn check(
                 return Err(CliError::Failed(reason));
             }
             output::print_note(&format!(
-                "{reason}; repeating the lesson, because a node was unavailable"
+                "{reason}; repeating the lesson because a node was unavailable"
             ));
         }
 

@@ -177,7 +177,7 @@ impl<'a> Dialog<'a> {
             }
 
             self.print_paragraph(
-                "Preparing the cluster. This takes a few seconds, and keeps your data.",
+                "Preparing the cluster. This takes a few seconds and preserves your data.",
             )?;
             self.runner.set_up().await?;
         }
@@ -245,8 +245,8 @@ impl<'a> Dialog<'a> {
             last_command_row = self.page.rows;
             while let Some(missing) = self.run_command(command).await? {
                 self.print_paragraph(&format!(
-                    "The lesson expects `{missing}` here. A command of your own, or a busy \
-                     machine, may have changed the cluster. Type `again` to restart the lesson."
+                    "The lesson expects `{missing}` here. A command you typed may have changed the \
+                     cluster, or the machine may be overloaded. Type `again` to restart the lesson."
                 ))?;
                 self.wait_for_enter("Press Enter to retry the command").await?;
                 last_command_row = self.page.rows;

@@ -92,9 +92,9 @@ impl Learn {
         };
 
         let state = if session.owns_cluster() {
-            "The cluster has stopped, and its data is deleted."
+            "The cluster has stopped and its data has been deleted."
         } else if progress.has_begun.get() && clean_up(&session).await {
-            "The cluster is healthy again, and still running."
+            "The cluster is healthy again and is still running."
         } else {
             "To clear any remaining faults, run: a3 dev heal"
         };
@@ -161,8 +161,8 @@ impl Learn {
         let cluster = if session.owns_cluster() {
             "A real cluster of three nodes is now running on this machine, until you quit."
         } else {
-            "The lessons use the `a3 dev` that is running on this machine. They kill its nodes, \
-             and overwrite some keys."
+            "The lessons use the `a3 dev` that is running on this machine. They will kill its \
+             nodes and overwrite some keys."
         };
         let screen = Screen::for_stdout();
         let console = session.console_url().await?;
@@ -185,7 +185,7 @@ impl Learn {
 
 /// Installs the signal handlers, and returns a future that completes when the lessons should stop.
 fn stop_request(learner_command: &LearnerCommand) -> Result<impl Future<Output = ()>, CliError> {
-    let signal_error = |e| CliError::Failed(format!("cannot handle signals: {e}"));
+    let signal_error = |e| CliError::Failed(format!("cannot install signal handlers: {e}"));
     let mut signals = StopSignals::install().map_err(signal_error)?;
     let mut interrupts = signal(SignalKind::interrupt()).map_err(signal_error)?;
 

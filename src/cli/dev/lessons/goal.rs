@@ -22,7 +22,7 @@ impl GoalCheck {
         Self::from_str(name, false).map_err(|_| {
             let known = Self::value_variants().iter().filter_map(Self::to_possible_value);
             let names = Vec::from_iter(known.map(|value| value.get_name().to_owned()));
-            format!("there is no check {name:?}; use one of {}", names.join(", "))
+            format!("unknown check {name:?}; expected one of {}", names.join(", "))
         })
     }
 

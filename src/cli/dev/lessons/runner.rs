@@ -133,7 +133,8 @@ impl LessonRunner {
     /// Stops the workload, heals all faults, and waits for the cluster to recover.
     ///
     /// # Errors
-    /// If the cluster is not set up for lessons. The message lists the commands that would fix it.
+    /// Fails if the cluster is not set up for lessons. The message lists the commands that would
+    /// fix it.
     pub(in crate::cli) async fn begin_lesson(&mut self) -> Result<(), CliError> {
         let changes = self.needed_changes().await?;
         if !changes.is_empty() {
@@ -172,7 +173,7 @@ impl LessonRunner {
     /// Stops the workload, heals all faults, and returns the changes that the cluster still needs.
     ///
     /// # Errors
-    /// If the cluster cannot be made suitable for lessons.
+    /// Fails if the cluster cannot be made suitable for lessons.
     pub(in crate::cli) async fn needed_changes(&mut self) -> Result<Vec<SetupChange>, CliError> {
         self.shell.forget_variables();
         // The workload's writes would distort the hint counts that lessons check.

@@ -64,13 +64,15 @@ pub(in crate::cli) fn join_phrases(
 /// node number that `a3 dev` has assigned.
 ///
 /// # Errors
-/// If the cluster cannot be made suitable. The message tells the user what to do instead.
+/// Fails if the cluster cannot be made suitable. The message tells the user what to do instead.
 pub(in crate::cli) fn required_changes(
     ring: &RingBody,
     last_node: u16,
 ) -> Result<Vec<SetupChange>, String> {
     if ring.moving.is_some() {
-        return Err("the cluster is still changing. To wait for it, run: a3 change --wait".into());
+        return Err(
+            "a topology change is in progress. To wait for it, run: a3 change --wait".into()
+        );
     }
 
     let members = || ring.members.iter().map(|member| member.node.clone());

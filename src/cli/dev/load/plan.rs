@@ -53,7 +53,7 @@ pub(super) struct LoadPace {
 
 impl PaceOverrides {
     /// # Errors
-    /// If the interval or the timeout is out of range.
+    /// Fails if the interval or the timeout is out of range.
     pub(in crate::cli::dev) fn new(
         interval_ms: Option<u64>,
         timeout_ms: Option<u64>,

@@ -9,7 +9,7 @@ use crate::cli::output;
 pub(in crate::cli::dev) fn render(report: &LoadReport, show_cases: bool) -> String {
     let header = ["WAY", "REFUSED", "STALE READS", "LOST ADDITIONS", "LATENCY"];
     let rows: Vec<Vec<String>> = report.ways.iter().map(row).collect();
-    let state = if report.running { "have been counting" } else { "have stopped after running" };
+    let state = if report.running { "have been running" } else { "have stopped after running" };
     let mut parts = vec![
         format!("the clients {state} for {} s", report.seconds),
         output::render_rows(&header, &rows),

@@ -86,7 +86,7 @@ impl TimelineArgs {
 /// Fetches a key's timeline from the cluster in `dir`.
 ///
 /// # Errors
-/// [`CliError::NotFound`] if nothing is recorded about the key.
+/// Fails with [`CliError::NotFound`] if nothing is recorded about the key.
 pub(super) async fn fetch(
     dir: &Path,
     key: &[u8],

@@ -210,7 +210,7 @@ impl LessonParser {
                     let last = question.options.last_mut().unwrap_or(&mut question.text);
                     last.push_str(&format!(" {text}"));
                 }
-                None => return error(number, "commands must follow the options of a question"),
+                None => return error(number, "commands must follow a question's options"),
             }
         } else if let Some(text) = text.strip_prefix("? ") {
             let text = text.trim_start().to_owned();
@@ -270,7 +270,7 @@ impl LessonParser {
 
         self.end_step()?;
         if let Some((number, _)) = self.question {
-            return error(number, "commands must follow the options of a question");
+            return error(number, "commands must follow a question's options");
         }
         if self.lesson.steps.is_empty() {
             return error(title_line, "the lesson has no command: put `$ COMMAND` in a code block");
