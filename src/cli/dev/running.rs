@@ -383,7 +383,7 @@ impl RunningCluster {
 fn check_limit(description: &str, ms: u64, limit: Duration) -> Result<(), CliError> {
     if Duration::from_millis(ms) > limit {
         return Err(CliError::Usage(format!(
-            "{description} must not exceed {}",
+            "{description} must be at most {}",
             format_duration(limit)
         )));
     }
