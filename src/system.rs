@@ -105,7 +105,7 @@ impl StopSignals {
     /// Installs the handlers. From then on, these signals no longer terminate the process.
     ///
     /// # Errors
-    /// If the system rejects a handler.
+    /// Fails if the system rejects a handler.
     pub fn install() -> io::Result<Self> {
         let hang_up = SignalKind::hangup();
         let ignores_hang_up = match std::fs::read_to_string("/proc/self/status") {
@@ -190,7 +190,7 @@ pub fn host_name() -> String {
 /// not set.
 ///
 /// # Errors
-/// If the socket cannot be reached.
+/// Fails if the socket cannot be reached.
 pub fn notify_service_manager(lines: &str) -> io::Result<()> {
     std::env::var_os("NOTIFY_SOCKET").map_or(Ok(()), |socket| send_notification(&socket, lines))
 }
@@ -220,7 +220,7 @@ fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
 /// path of the dynamic loader, so we use `argv[0]` instead.
 ///
 /// # Errors
-/// If the path cannot be determined.
+/// Fails if the path cannot be determined.
 pub fn binary_path() -> io::Result<std::path::PathBuf> {
     let executable = std::env::current_exe()?;
     let name = executable.file_name().unwrap_or_default().to_string_lossy();

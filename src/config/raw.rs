@@ -65,7 +65,8 @@ impl RawConfig {
     /// Takes the text of each setting from the source with the highest precedence.
     ///
     /// # Errors
-    /// If the file is not valid TOML, or contains an unknown name or an unsupported type of value.
+    /// Fails if the file is not valid TOML, or contains an unknown name or an unsupported type of
+    /// value.
     pub fn gather(sources: &ConfigSources) -> Result<Self, ConfigError> {
         let entries = match &sources.file {
             Some((path, content)) => file::parse(path, content)?,

@@ -98,16 +98,16 @@ impl SettingKind {
                 "origins such as https://host or http://host:port, separated by commas"
             }
             SettingKind::TtlRules => {
-                "up to 64 rules such as cache/=7d or cache/keep/=none, separated by commas, each \
-                 prefix once"
+                "up to 64 rules such as cache/=7d or cache/keep/=none, separated by commas, with \
+                 no duplicate prefixes"
             }
             SettingKind::SizeRules => {
-                "up to 64 rules such as cache/=16MiB, separated by commas, each prefix once and at \
-                 most 64MiB"
+                "up to 64 rules such as cache/=16MiB, separated by commas, with unique prefixes \
+                 and sizes up to 64MiB"
             }
             SettingKind::PercentRules => {
-                "up to 64 rules such as cache/=80%, separated by commas, each prefix once and from \
-                 1% to 100%"
+                "up to 64 rules such as cache/=80%, separated by commas, with unique prefixes \
+                 and limits from 1% to 100%"
             }
             SettingKind::Path => "a path",
             SettingKind::LogFilter => "level or target=level, separated by commas",

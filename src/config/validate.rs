@@ -51,9 +51,8 @@ fn check_conflicts(config: &Config, problems: &mut Vec<String>) {
     }
 
     match (&config.tls_cert, &config.tls_key, &config.cluster_ca) {
-        (Some(_), None, _) | (None, Some(_), _) => {
-            problems.push("TLS_CERT and TLS_KEY require each other: set both or neither".to_owned())
-        }
+        (Some(_), None, _) | (None, Some(_), _) => problems
+            .push("TLS_CERT and TLS_KEY must be set together: set both or neither".to_owned()),
         (Some(_), Some(_), None) => {
             problems.push("TLS_CERT requires CLUSTER_CA: create one with `a3 ca new`".to_owned())
         }
@@ -132,7 +131,7 @@ fn warnings(raw: &RawConfig, config: &Config) -> Vec<String> {
         ));
     }
 
-    let risk = "anyone who can reach it can read and write all data";
+    let risk = "anyone with network access can read and write all data";
     if config.mesh_insecure && !config.bind.is_loopback() {
         let exposure = match config.cluster_ca {
             Some(_) => "also accepts nodes without TLS, because MESH_INSECURE is true",

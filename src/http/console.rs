@@ -137,7 +137,7 @@ async fn dev_file(
 
 fn find(assets: &'static [Asset], name: &str) -> Result<&'static Asset, Problem> {
     let found = assets.iter().find(|asset| asset.name == name);
-    found.ok_or_else(|| Problem::new(Code::NoSuchPage, "the console has no such file"))
+    found.ok_or_else(|| Problem::new(Code::NoSuchPage, "console asset not found"))
 }
 
 /// Returns the console's HTML page.

@@ -157,7 +157,7 @@ impl DevClients {
         };
         tracing::warn!(
             target: DEV_LOG_TARGET,
-            "a page with the origin {origin} may not use this node. {advice}"
+            "blocked a cross-origin request from {origin}. {advice}"
         );
     }
 }

@@ -45,7 +45,7 @@ fn file(name: &str) -> Result<Response, Problem> {
 
 fn bundled_file(name: &str) -> Result<Response, Problem> {
     let Ok(Some(file)) = utoipa_swagger_ui::serve(name, Arc::default()) else {
-        return Err(Problem::new(Code::NoSuchPage, "Swagger UI has no such file"));
+        return Err(Problem::new(Code::NoSuchPage, "Swagger UI asset not found"));
     };
     Ok(([(CONTENT_TYPE, file.content_type)], file.bytes).into_response())
 }

@@ -37,7 +37,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 /// node. Access tokens are available only in clusters that set `CLUSTER_CA`.
 #[utoipa::path(
     post, path = "/tokens", operation_id = "createToken", tag = "tokens",
-    request_body(content = WantedToken, description = "The name and the permissions."),
+    request_body(content = WantedToken, description = "The name and permissions of the new token."),
     responses((status = 201, description = "The token.", body = NewTokenBody)),
 )]
 async fn create(
@@ -147,7 +147,7 @@ async fn revoke(
     let id = token.as_ref().map(|token| token.id.clone()).or_else(|| AccessId::parse(&text));
     let Some(id) = id else {
         // Do not echo the input, because it may be part of a secret.
-        let detail = "this is neither a token ID nor a complete token from this cluster; use \
+        let detail = "expected a token ID or a complete token issued by this cluster; use \
             GET /tokens to look up the ID for a name";
         return Err(Problem::new(Code::NoSuchToken, detail));
     };

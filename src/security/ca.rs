@@ -47,14 +47,14 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 pub enum CaError {
     #[error("the file cannot be read: {0}")]
     Unreadable(io::Error),
-    #[error("the file has no certificate")]
+    #[error("the file contains no certificate")]
     NoCertificate,
     #[error(
         "the file was not created by `a3 ca new`, and nodes cannot use any other CA: run `a3 ca \
          new`. To use a certificate from your own authority, set TLS_CERT"
     )]
     Foreign,
-    #[error("the file has no private key: copy the whole file that `a3 ca new` wrote")]
+    #[error("the file contains no private key: copy the whole file that `a3 ca new` wrote")]
     NoKey,
     #[error(
         "the private key does not match the first certificate: copy the whole file that `a3 ca \
@@ -109,7 +109,7 @@ impl ClusterCa {
     /// Creates a CA, and returns the content of its file.
     ///
     /// # Errors
-    /// If the system's random number generator fails.
+    /// Fails if the system's random number generator fails.
     pub fn create() -> Result<String, CaError> {
         let key = KeyPair::generate_for(KEY_ALGORITHM).map_err(CaError::damaged)?;
         encode_ca_file(&key)
@@ -118,7 +118,7 @@ impl ClusterCa {
     /// Loads a CA file.
     ///
     /// # Errors
-    /// The file cannot be read, or is incomplete or damaged.
+    /// Fails if the file cannot be read, or is incomplete or damaged.
     pub fn load(path: &Path) -> Result<Self, CaError> {
         Self::read(&pem_text(fs::read(path).map_err(CaError::Unreadable)?))
     }
@@ -181,7 +181,7 @@ impl ClusterCa {
     /// Returns the TLS settings of a client that trusts only this CA.
     ///
     /// # Errors
-    /// The certificates of the CA are unusable.
+    /// Fails if the certificates of the CA are unusable.
     pub fn client_config(&self) -> Result<ClientConfig, CaError> {
         let config = ClientConfig::builder_with_provider(Arc::new(provider()))
             .with_protocol_versions(&[&TLS13])

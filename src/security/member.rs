@@ -42,7 +42,10 @@ pub enum HandshakeError {
     OtherCa(String),
     #[error("the peer does not trust this node's CLUSTER_CA ({0}): {CA_MISMATCH_ADVICE}")]
     Distrusted(String),
-    #[error("the peer has no certificate: only nodes with this cluster's CLUSTER_CA may connect")]
+    #[error(
+        "the peer did not present a certificate: only nodes with this cluster's CLUSTER_CA \
+         may connect"
+    )]
     NoCertificate,
     #[error("another instance answers at that address")]
     WrongInstance,
@@ -64,7 +67,7 @@ impl MemberTls {
     /// becomes useless when the process exits.
     ///
     /// # Errors
-    /// If the certificate cannot be issued because the CA is damaged.
+    /// Fails if the certificate cannot be issued because the CA is damaged.
     pub fn new(ca: &ClusterCa, instance: InstanceId, allows_plain: bool) -> Result<Self, CaError> {
         let names = vec![SHARED_NAME.to_owned(), instance_dns_name(instance)];
         let (certificate, key) = ca.issue(names, Validity::Always)?;
@@ -109,7 +112,7 @@ impl MemberTls {
     /// Accepts a connection from a member, and returns the stream and the member's instance ID.
     ///
     /// # Errors
-    /// If the peer does not present a certificate from a trusted CA.
+    /// Fails if the peer does not present a certificate from a trusted CA.
     pub async fn accept(
         &self,
         stream: TcpStream,
@@ -125,7 +128,7 @@ impl MemberTls {
     /// Connects to a member, and checks that it is the expected instance.
     ///
     /// # Errors
-    /// If the peer is not a member, or is a different instance.
+    /// Fails if the peer is not a member, or is a different instance.
     pub async fn connect(
         &self,
         stream: TcpStream,
@@ -158,7 +161,7 @@ impl MemberTls {
 /// Whether the peer is starting a TLS handshake. Waits for the first byte without consuming it.
 ///
 /// # Errors
-/// If the connection fails, or the peer closes it without sending anything.
+/// Fails if the connection fails, or the peer closes it without sending anything.
 pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     match stream.peek(&mut first).await? {

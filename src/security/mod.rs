@@ -52,7 +52,7 @@ fn pem_text(mut file: Vec<u8>) -> Vec<u8> {
 /// Returns the TLS configuration of a client that trusts only the certificates in a PEM file.
 ///
 /// # Errors
-/// The file cannot be read, or contains no certificate.
+/// Fails if the file cannot be read, or contains no certificate.
 pub fn client_config_from_pem(file: &Path) -> io::Result<ClientConfig> {
     let text = pem_text(std::fs::read(file)?);
     let mut roots = RootCertStore::empty();

@@ -38,14 +38,14 @@ pub enum CertificateError {
     NoNames,
     #[error("TLS_KEY contains no private key in PEM format; encrypted keys are not supported")]
     NoKey,
-    #[error("the key in TLS_KEY does not belong to any certificate in TLS_CERT")]
+    #[error("the key in TLS_KEY does not match any certificate in TLS_CERT")]
     KeyMismatch,
     #[error(
         "TLS_CERT or TLS_KEY is damaged, or the key type is not RSA (2,048 to 4,096 bits), P-256, \
          P-384 or Ed25519: {0}"
     )]
     Damaged(String),
-    #[error("the certificate in TLS_CERT is not valid yet; check the clock of this machine")]
+    #[error("the certificate in TLS_CERT is not valid yet; check the system clock")]
     NotValidYet,
     #[error("the certificate in TLS_CERT has expired; renew it, and the node will reload it")]
     Expired,
@@ -70,7 +70,7 @@ impl OperatorCertificate {
     /// and serve its peers even if its certificate has expired.
     ///
     /// # Errors
-    /// If a file is unusable, or the key does not match the certificate.
+    /// Fails if a file is unusable, or the key does not match the certificate.
     pub fn load(certificate_path: &Path, key_path: &Path) -> Result<Self, CertificateError> {
         Ok(Self {
             current: Mutex::new(LoadedCertificate::read(certificate_path, key_path)?),
@@ -82,8 +82,8 @@ impl OperatorCertificate {
     /// Reloads both files, and returns whether the certificate has changed.
     ///
     /// # Errors
-    /// If the files are unusable, or the new certificate is expired or not yet valid. The current
-    /// certificate then remains in use.
+    /// Fails if the files are unusable, or the new certificate is expired or not yet valid. The
+    /// current certificate then remains in use.
     pub fn reload(&self, now_ms: u64) -> Result<bool, CertificateError> {
         let candidate = LoadedCertificate::read(&self.certificate_path, &self.key_path)?;
         if now_ms / 1000 < candidate.not_before {
@@ -246,7 +246,7 @@ mod tests {
         assert!(!own.reload(NOW_MS).unwrap());
 
         for (files, reason) in [
-            ((new.0.clone(), old.1.clone()), "does not belong"),
+            ((new.0.clone(), old.1.clone()), "does not match"),
             ((new.0[..new.0.len() / 2].to_owned(), new.1.clone()), "no complete certificate"),
             ((String::new(), new.1.clone()), "no complete certificate"),
             ((new.0.clone(), String::new()), "no private key"),

@@ -78,7 +78,7 @@ impl RestTls {
     /// Performs the TLS handshake with a client.
     ///
     /// # Errors
-    /// The client does not trust the certificate, or the connection is broken.
+    /// Fails if the client does not trust the certificate, or the connection is broken.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream> {
         let address = stream.local_addr()?.ip().to_canonical();
         let acceptor = self.acceptor(address).map_err(io::Error::other)?;

@@ -38,7 +38,7 @@ impl Drop for Logging {
 /// Must be called from within the node's runtime.
 ///
 /// # Errors
-/// If logging was already set up in this process.
+/// Fails if logging was already set up in this process.
 pub(crate) fn init(config: &Config) -> Result<Logging, ServeError> {
     let filter = log_filter(config)?;
     let is_terminal = std::io::stderr().is_terminal();

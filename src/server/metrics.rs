@@ -28,20 +28,21 @@ metrics::table! {
     EPOCH: Gauge = "a3_topology_epoch",
         "Epoch of this node's current topology; 0 before it has one.";
     SLOTS: Gauge = "a3_ring_slots",
-        "Slots, by how many of their home replicas are reachable: all (`full`), a majority \
-         (`quorum`), enough for a quorum only with fallbacks (`stood_in`), or too few for any \
-         quorum (`lost`).",
+        "Number of slots, by how many of their home replicas are reachable: all (`full`), \
+         a majority (`quorum`), enough for a quorum only with fallbacks (`stood_in`), or too \
+         few for any quorum (`lost`).",
         health: &SLOT_HEALTH;
-    SLOTS_OWNED: Gauge = "a3_ring_slots_owned", "Slots for which this node is a home replica.";
-    STORE_KEYS: Gauge = "a3_store_keys", "Live keys on this node.";
-    STORE_TOMBSTONES: Gauge = "a3_store_tombstones", "Tombstones on this node.";
+    SLOTS_OWNED: Gauge = "a3_ring_slots_owned",
+        "Number of slots for which this node is a home replica.";
+    STORE_KEYS: Gauge = "a3_store_keys", "Number of live keys on this node.";
+    STORE_TOMBSTONES: Gauge = "a3_store_tombstones", "Number of tombstones on this node.";
     STORE_BYTES: Gauge = "a3_store_bytes", "Size of the keys and values on this node, in bytes.";
     STORE_FILE: Gauge = "a3_store_file_bytes", "Disk space used by the database file, in bytes.";
     STORE_WAL: Gauge = "a3_store_wal_bytes", "Size of the write-ahead log, in bytes.";
     STORE_DISK_FREE: Gauge = "a3_store_disk_free_bytes",
         "Free disk space in the data directory, in bytes.";
     LOG_DROPPED: Counter = "a3_log_lines_dropped_total",
-        "Log lines dropped because stderr was not being read or could not be written to.";
+        "Number of log lines dropped because stderr was blocked or not writable.";
     BUILD: Gauge = "a3_build_info",
         "Always 1. The label contains the binary's version.", version: &[VERSION];
 }

@@ -74,7 +74,7 @@ pub enum ShutdownReason {
 /// Runs one node until it receives SIGTERM or Ctrl-C, or its terminal is closed.
 ///
 /// # Errors
-/// If the node cannot start, or is forced to stop.
+/// Fails if the node cannot start, or is forced to stop.
 pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<ShutdownReason, ServeError> {
     let dev = dev.unwrap_or_default();
     let recorder = metrics::install()?;
@@ -199,7 +199,7 @@ impl RunningNode<'_> {
         let mut restart = Box::pin(node.restart_required());
         let mut join = Box::pin(node.join_cluster_as(config.place));
         let mut has_joined = false;
-        notify_manager("STATUS=looking for its cluster; GET /readyz?verbose lists what is missing");
+        notify_manager("STATUS=waiting to join the cluster; see GET /readyz?verbose for details");
 
         loop {
             tokio::select! {
@@ -300,8 +300,8 @@ fn notify_manager_of_shutdown(config: &Config, outcome: &Result<ShutdownReason, 
         Ok(ShutdownReason::Restart) => {
             "STATUS=restarting to fetch the lost data from the other members"
         }
-        _ if rejoin::should_rejoin(config, outcome) => "STATUS=has left its cluster",
-        _ => "STOPPING=1\nSTATUS=finishing the requests in progress",
+        _ if rejoin::should_rejoin(config, outcome) => "STATUS=left the cluster",
+        _ => "STOPPING=1\nSTATUS=draining in-flight requests",
     });
 }
 

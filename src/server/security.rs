@@ -79,7 +79,7 @@ fn load_ca(path: &Path) -> Result<ClusterCa, CaError> {
     if path.metadata().is_ok_and(|file| file.permissions().mode() & WORLD_READABLE != 0) {
         let path = path.display();
         tracing::warn!(
-            "every user of this machine can read CLUSTER_CA, which grants access to all data: run \
+            "any local user can read CLUSTER_CA, which grants access to all data: run \
              `chmod o-r {path}`"
         );
     }

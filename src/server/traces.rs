@@ -36,7 +36,7 @@ impl Traces {
     /// exporter should use.
     ///
     /// # Errors
-    /// If the variables are invalid.
+    /// Fails if the variables are invalid.
     pub(super) fn start(config: &Config) -> Result<Option<Self>, ServeError> {
         if !is_enabled(variable) {
             return Ok(None);

@@ -147,7 +147,7 @@ async fn outage_stops_an_import_and_marks_an_export_as_incomplete() {
     );
     assert_eq!(counts(&problem["import"]), [0; 6]);
     assert!(
-        problem["detail"].as_str().unwrap().starts_with("line 1 cannot be written: "),
+        problem["detail"].as_str().unwrap().starts_with("failed to write line 1: "),
         "{problem}"
     );
 }

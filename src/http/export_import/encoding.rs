@@ -42,7 +42,7 @@ impl TextDecoder {
     /// Converts the next chunk to UTF-8. `at_eof` must be set for the last one.
     ///
     /// # Errors
-    /// If the body starts out as UTF-16 but turns out to be invalid.
+    /// Fails if the body starts out as UTF-16 but turns out to be invalid.
     pub(super) fn decode(&mut self, chunk: Bytes, at_eof: bool) -> Result<Bytes, Problem> {
         match self.encoding {
             Some(TextEncoding::Utf8) => Ok(chunk),
@@ -86,7 +86,7 @@ impl TextDecoder {
             Ok(text) if !at_eof || self.pending_bytes.is_empty() => Ok(text.into()),
             _ => {
                 let detail =
-                    "the body begins as UTF-16, but the rest is not valid UTF-16; save it as UTF-8";
+                    "the body looks like UTF-16, but is not valid UTF-16; save it as UTF-8";
                 Err(Problem::new(Code::BadRequest, detail))
             }
         }

@@ -195,7 +195,7 @@ impl PageWriter for RecordWriter {
     }
 
     fn write_failure(&self, problem: &Problem, id: &str, lines: &mut Vec<u8>) -> io::Result<()> {
-        tracing::warn!(request_id = id, "an export failed: {}", problem.detail());
+        tracing::warn!(request_id = id, "export failed: {}", problem.detail());
         if self.format == TransferFormat::Csv {
             return Err(io::Error::other("the export failed"));
         }

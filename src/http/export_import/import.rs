@@ -205,7 +205,7 @@ fn import_response(
         ImportError::Source(problem) => (problem, None),
         ImportError::Line { number, failure } => {
             let problem = failure_problem(FailedOperation::Write, failure)
-                .with_context(&format!("line {number} cannot be written"));
+                .with_context(&format!("failed to write line {number}"));
             (problem, Some(number))
         }
     };
@@ -260,7 +260,7 @@ impl ImportSource<'_> {
     /// Returns the next valid line, or `None` at the end.
     ///
     /// # Errors
-    /// If the rest of the body cannot be read.
+    /// Fails if the rest of the body cannot be read.
     async fn next(&mut self) -> Result<Option<ImportLine>, Problem> {
         loop {
             while let Some((number, fields)) = self.records.next(self.at_eof) {
@@ -282,7 +282,7 @@ impl ImportSource<'_> {
     /// Performs a dry run: validates every line and records what it would store.
     ///
     /// # Errors
-    /// If the rest of the body cannot be read.
+    /// Fails if the rest of the body cannot be read.
     async fn preview(&mut self, options: Options) -> Result<(), ImportError<Problem>> {
         while let Some(line) = self.next().await.map_err(ImportError::Source)? {
             match self.api.node.needs_admin(&line, options).map(LineResult::Refused) {
@@ -307,7 +307,7 @@ impl ImportSource<'_> {
             }
             Ok(ParsedLine::End) => self.tally.lock().mark_end_line(),
             Ok(ParsedLine::Error) => {
-                self.tally.lock().mark_incomplete("the file is from a failed export")
+                self.tally.lock().mark_incomplete("the file was produced by a failed export")
             }
             Err(error) => self.tally.lock().record_rejection(number, error),
         }

@@ -36,7 +36,7 @@ struct EtcdRecord {
 /// Parses one record in the a3, Consul or etcd format.
 ///
 /// # Errors
-/// If the record matches none of them.
+/// Fails if the record matches none of them.
 pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
     let error = match parse_line(text) {
         Ok(fields) => return Ok(fields),
@@ -60,7 +60,7 @@ pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
 /// could corrupt it.
 ///
 /// # Errors
-/// If the line is not a valid record.
+/// Fails if the line is not a valid record.
 pub(super) fn parse_line(text: &[u8]) -> Result<LineFields, LineError> {
     if !is_object(text) {
         return Err(LineError::invalid("the line is not a JSON object"));
@@ -114,7 +114,7 @@ impl EtcdRecord {
     fn into_fields(self) -> Result<LineFields, LineError> {
         if self.lease.is_some() {
             let key = BASE64.read(self.key.as_bytes()).ok();
-            let detail = "lease: the file does not say when this key's lease expires; write the \
+            let detail = "lease: the file does not include the lease's expiration time; write the \
                  key with a ttl";
             return Err(LineError {
                 key: key.map(|key| String::from_utf8_lossy(&key).into_owned()),

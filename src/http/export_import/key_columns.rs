@@ -42,7 +42,7 @@ impl KeyColumns {
     /// Converts a row, given as a JSON object, to a record.
     ///
     /// # Errors
-    /// If the row is not an object, or lacks one of the key columns.
+    /// Fails if the row is not an object, or lacks one of the key columns.
     pub(super) fn to_record(&self, row: &[u8]) -> Result<LineFields, LineError> {
         let invalid = || LineError::invalid("the line is not a valid JSON object");
         let row = std::str::from_utf8(row).map_err(|_| invalid())?.trim_ascii();

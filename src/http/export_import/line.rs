@@ -109,7 +109,7 @@ impl LineFields {
     /// Validates the line and converts it to a record whose key starts with `prefix`.
     ///
     /// # Errors
-    /// If the line is invalid.
+    /// Fails if the line is invalid.
     pub(super) fn parse(
         mut self,
         prefix: &[u8],

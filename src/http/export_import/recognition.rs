@@ -46,7 +46,7 @@ impl BodyLayout {
     /// format, only that format is considered.
     ///
     /// # Errors
-    /// If the format is not supported.
+    /// Fails if the format is not supported.
     fn detect(
         start: &[u8],
         at_eof: bool,
@@ -162,7 +162,7 @@ fn detect_csv(
     let error = match CsvLayout::detect(start, at_eof, key_columns) {
         Ok(None) if start.len() >= DETECTION_BYTES_MAX => Problem::new(
             Code::BadRequest,
-            "the body starts with neither JSON nor a CSV header that names the columns",
+            "unrecognized format: expected JSON, or CSV with a header row",
         ),
         Ok(layout) => return Ok(layout.map(BodyLayout::Csv)),
         Err(error) => error,
@@ -236,7 +236,7 @@ impl BodyRecords {
     /// `at_eof` for the last chunk.
     ///
     /// # Errors
-    /// If the format is not supported.
+    /// Fails if the format is not supported.
     pub(super) fn push(&mut self, chunk: Bytes, at_eof: bool) -> Result<(), Problem> {
         let text = self.decoder.decode(chunk, at_eof)?;
         match &mut self.splitter {
@@ -439,6 +439,6 @@ mod tests {
         assert!(detail(b"\0\0bolt\n").contains("binary file"));
         assert!(detail(b"city,Fes\n").contains("line 1 is \"city,Fes\""));
         let long = BodyRecords::new(None, 1000).push(vec![b'x'; 100_000].into(), false);
-        assert!(long.unwrap_err().detail().contains("names the columns"));
+        assert!(long.unwrap_err().detail().contains("a header row"));
     }
 }

@@ -168,7 +168,7 @@ fn list_request(uri: &Uri, is_stream: bool) -> Result<(ListRequest, Option<Durat
     if params.after.is_some() && params.cursor.is_some() {
         query.add_error(
             "cursor",
-            "must not be combined with after; the cursor already says where to continue",
+            "must not be combined with after; the cursor already determines the start position",
         );
     }
     if is_stream && params.limit.is_some() {

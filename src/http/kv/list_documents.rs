@@ -90,7 +90,7 @@ pub(super) fn to_problem(failure: ListingFailure) -> Problem {
 
     let slots = slot_names(slots);
     let detail = match slots.len() {
-        0 => format!("{kind}: no key was listed before the timeout"),
+        0 => format!("{kind}: timed out before any keys were listed"),
         Slot::COUNT => format!("{kind}: no slot has a quorum of replicas available"),
         count => format!(
             "{kind}: {count} of 256 slots lack a quorum of replicas; use GET /kv?partial=true to \

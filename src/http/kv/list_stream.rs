@@ -38,7 +38,7 @@ pub(in crate::http) trait PageWriter: Send + Sync + 'static {
     /// Appends the lines for one page.
     ///
     /// # Errors
-    /// If the format cannot represent the page. The stream then ends.
+    /// Fails if the format cannot represent the page. The stream then ends.
     fn write_page(&mut self, page: &KeyPage, lines: &mut Vec<u8>) -> Result<(), Problem>;
 
     /// Whether to stop here even though there are more pages.
@@ -52,7 +52,7 @@ pub(in crate::http) trait PageWriter: Send + Sync + 'static {
     /// Appends a final line that reports the error to the client.
     ///
     /// # Errors
-    /// If the format cannot report errors. The connection is then aborted instead.
+    /// Fails if the format cannot report errors. The connection is then aborted instead.
     fn write_failure(&self, problem: &Problem, id: &str, lines: &mut Vec<u8>) -> io::Result<()> {
         write_line(&ErrorLine { error: problem.to_document(Some(id)).into() }, lines);
         Ok(())

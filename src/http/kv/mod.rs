@@ -72,7 +72,7 @@ const WRITE_LEVEL_HELP: &str = "Which nodes must store the write on disk before 
 
 parameters! {
     /// The parameters of GET and HEAD.
-    #[expect(dead_code, reason = "the middleware reads `trace`")]
+    #[expect(dead_code, reason = "`trace` is only read by the middleware")]
     GetParameters {
         consistency: Level = LEVEL,
             "Which replicas the read waits for. `one`: the first home replica that replies, so the \
@@ -93,7 +93,7 @@ parameters! {
         trace: bool = FLAG, TRACE_HELP;
     }
 
-    #[expect(dead_code, reason = "the middleware reads `trace`")]
+    #[expect(dead_code, reason = "`trace` is only read by the middleware")]
     PutParameters {
         consistency: Level = LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
@@ -106,7 +106,7 @@ parameters! {
         trace: bool = FLAG, TRACE_HELP;
     }
 
-    #[expect(dead_code, reason = "the middleware reads `trace`")]
+    #[expect(dead_code, reason = "`trace` is only read by the middleware")]
     DeleteParameters {
         consistency: Level = LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
@@ -207,7 +207,7 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
     responses(
         (
             status = 200,
-            description = "The key has a value.",
+            description = "The key exists.",
             headers(
                 ("ETag" = String, description = "The version in quotes."),
                 ("A3-Version" = String, description = "The version."),
@@ -369,7 +369,7 @@ fn stored_content_type(parts: &Parts) -> Result<Option<ContentType>, Problem> {
     if headers.contains_key(CONTENT_RANGE) {
         return Err(Problem::new(
             Code::BadRequest,
-            "a value cannot be written in parts (Content-Range); send the whole value",
+            "partial writes (Content-Range) are not supported; send the whole value",
         ));
     }
     check_unencoded(headers)?;

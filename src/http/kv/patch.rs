@@ -25,7 +25,7 @@ use crate::http::traces::TRACE_HELP;
 use crate::rest::records::{MERGE_PATCH, ReceiptBody};
 
 parameters! {
-    #[expect(dead_code, reason = "the middleware reads `trace`")]
+    #[expect(dead_code, reason = "`trace` is only read by the middleware")]
     PatchParameters {
         add: i64 = INTEGER,
             "The amount to add to the counter, which is a signed 64-bit integer stored as decimal \
@@ -137,7 +137,7 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
         (None, false, false) => Edit::Touch { ttl },
         (None, false, true) => {
             return bad_request(
-                "the patch is empty; to change only the expiry time, send no Content-Type",
+                "the patch is empty; to change only the expiry time, omit the Content-Type header",
             );
         }
         (None, true, false) => return Err(Problem::from_code(Code::UnsupportedPatch)),
@@ -155,7 +155,7 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
 /// Combines the `add`, `min` and `max` parameters. Returns `None` if all three are absent.
 ///
 /// # Errors
-/// If they are inconsistent, returns the name of the offending parameter and the reason.
+/// Fails if they are inconsistent, returning the name of the offending parameter and the reason.
 pub(super) fn parse_addition(
     amount: Option<i64>,
     min: Option<i64>,
@@ -176,7 +176,7 @@ pub(super) fn parse_addition(
 /// Parses a JSON merge patch (RFC 7396) for `key`.
 ///
 /// # Errors
-/// If the patch is too long, is not JSON, or is nested too deeply.
+/// Fails if the patch is too long, is not JSON, or is nested too deeply.
 pub(super) fn parse_merge(patch: Bytes, key: &Key, bodies: &BodyBudget) -> Result<Update, Problem> {
     bodies.check_value(key, &patch)?;
     if patch.len() > MERGE_BYTES_MAX {

@@ -57,7 +57,7 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 }
 
 parameters! {
-    #[expect(non_snake_case, reason = "Terraform's protocol spells it this way")]
+    #[expect(non_snake_case, reason = "the name is defined by Terraform's protocol")]
     StateParameters {
         ID: String = LOCK_ID,
             "The ID of the lock that this Terraform run holds. If omitted, the request succeeds \

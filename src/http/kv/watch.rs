@@ -115,7 +115,7 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
     responses(
         (
             status = 200,
-            description = "The changes, as they happen.",
+            description = "A stream of change events.",
             content((KeyChangeBody = "text/event-stream")),
         ),
     ),
@@ -213,7 +213,7 @@ fn gone_problem(gone: WatchGone) -> Problem {
 
 metrics::table! {
     WATCHES: Gauge = "a3_watches",
-        "Open client watches and long polls on this node.", kind: &["watch", "long_poll"];
+        "Number of open client watches and long polls on this node.", kind: &["watch", "long_poll"];
 }
 
 /// A permit for a watch or a long poll, counted in the metrics.

@@ -24,8 +24,8 @@ const COMMON_ERRORS: &[(u16, &str)] = &[
     ),
 ];
 const NOT_FOUND: (u16, &str) = (404, "The API has no such path.");
-const NO_OPERATION: (u16, &str) = (404, "The node has no such operation.");
-const NO_TRACE: (u16, &str) = (404, "The node has no trace with this id.");
+const NO_OPERATION: (u16, &str) = (404, "The operation was not found on this node.");
+const NO_TRACE: (u16, &str) = (404, "The trace was not found on this node.");
 const NO_TOKEN: (u16, &str) = (404, "The token was not found, so nothing was revoked.");
 const NO_MEMBER: (u16, &str) = (404, "There is no such member.");
 const NO_CA: (u16, &str) = (

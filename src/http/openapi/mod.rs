@@ -74,7 +74,7 @@ async fn problem_page(_: NoParameters, uri: Uri) -> Result<impl IntoResponse, Pr
         .path()
         .strip_prefix("/problems/")
         .and_then(Code::from_name)
-        .ok_or_else(|| Problem::new(Code::NoSuchPage, "this error code does not exist"))?;
+        .ok_or_else(|| Problem::new(Code::NoSuchPage, "unknown error code"))?;
 
     let kind = code.kind();
     let retry_help = kind.retry_help();

@@ -69,7 +69,7 @@ codes! {
     BadBody = "bad-body", BAD_REQUEST, false, "Invalid request body",
         "The `parameters` field lists each invalid or unknown field in the body. Nothing was \
          started.";
-    BadLine = "bad-line", BAD_REQUEST, false, "Invalid line in an import",
+    BadLine = "bad-line", BAD_REQUEST, false, "Invalid import line",
         "This line of the import is not a valid record; see `detail` for the reason. Correct the \
          line and import it again. The other lines are not affected. If every line is rejected, \
          the whole import fails with this code.";
@@ -102,7 +102,7 @@ codes! {
          this node has not heard about it yet.";
     MethodNotAllowed = "method-not-allowed", METHOD_NOT_ALLOWED, false, "Method not allowed",
         "The Allow header lists the methods that the path supports.";
-    BodyTimeout = "body-timeout", REQUEST_TIMEOUT, true, "The body did not arrive in time",
+    BodyTimeout = "body-timeout", REQUEST_TIMEOUT, true, "Timed out reading the request body",
         "The body was not complete before the timeout, or an import received no data for too long. \
          Nothing was written, except what the `import` field reports.";
     Mistimed = "mistimed", REQUEST_TIMEOUT, true, "The write arrived outside its time window",
@@ -113,13 +113,14 @@ codes! {
         "The request kept losing to other conditional writes to this key until it timed out. Your \
          write was not applied and never will be. Read the key, then send the write again with a \
          condition on the current version.";
-    VersionConflict = "version-conflict", CONFLICT, false, "This version has a different value",
+    VersionConflict = "version-conflict", CONFLICT, false,
+        "The version already exists with a different value",
         "The key already has this version with a different value, and was left unchanged. This \
          happens if two clusters continue from the same export, or if an exported line was edited. \
          To write the line as a newer version, import it with restamp=true, or remove its \
          `version` and `written` fields.";
     Exhausted = "condition-count-exhausted", CONFLICT, false,
-        "The key cannot take another conditional write",
+        "The key's version counter is exhausted",
         "The key was imported with a version that cannot be incremented any further. PUT the key \
          once without a condition and without an Idempotency-Key.";
     OutOfRange = "out-of-range", CONFLICT, false, "The sum is out of range",
@@ -130,7 +131,7 @@ codes! {
          Nothing was written.";
     NotJson = "not-json", CONFLICT, false, "The value is not JSON",
         "To accept a merge patch, a key must be absent or contain valid JSON. Nothing was written.";
-    LockLost = "lock-lost", CONFLICT, false, "The run does not hold the lock of the state",
+    LockLost = "lock-lost", CONFLICT, false, "This run no longer holds the state lock",
         "The lock with this ID was released or force-unlocked, so another Terraform run may have \
          changed the state. Run `terraform plan` or `tofu plan` again.";
     ChangeUnderWay = "change-under-way", CONFLICT, true, "Another topology change is in progress",
@@ -156,10 +157,10 @@ codes! {
     BodyTooLarge = "body-too-large", PAYLOAD_TOO_LARGE, false, "The request body is too large",
         "The body is larger than this endpoint accepts. See `detail` for the limit. Nothing was \
          started.";
-    LineTooLong = "line-too-long", PAYLOAD_TOO_LARGE, false, "A line of an import is too long",
+    LineTooLong = "line-too-long", PAYLOAD_TOO_LARGE, false, "Import line too long",
         "This line of the import is too long, even for the largest allowed value. It was not \
          written. The other lines are not affected.";
-    BatchFull = "batch-answer-full", PAYLOAD_TOO_LARGE, true, "The batch response is full",
+    BatchFull = "batch-answer-full", PAYLOAD_TOO_LARGE, true, "Batch response size limit reached",
         "Earlier reads in this batch have already returned 16 MiB of values, or the node is out of \
          memory for responses. Retry this read on its own or in another batch.";
     KeyTooLong = "key-too-long", URI_TOO_LONG, false, "The key is too long",
@@ -174,7 +175,7 @@ codes! {
         "The body is not a merge patch",
         "A PATCH with a body needs the Content-Type application/merge-patch+json. To replace the \
          value, use PUT. Nothing was written.";
-    BadRange = "bad-range", RANGE_NOT_SATISFIABLE, false, "The range is not in the value",
+    BadRange = "bad-range", RANGE_NOT_SATISFIABLE, false, "Range not satisfiable",
         "The Range header is malformed, lists too many ranges, or starts past the end of the \
          value. Content-Range gives the length of the value.";
     StateLocked = "state-locked", LOCKED, true, "Another run has locked the state",
@@ -184,13 +185,13 @@ codes! {
         "This node requires an access token, because it has a CLUSTER_CA. Send it in the header \
          `Authorization: Bearer ...`, or as the Basic password; a token in the URL is ignored. To \
          get a new token, run `a3 token create` with CLUSTER_CA set to the cluster's CA file.";
-    NotAllowed = "not-allowed", FORBIDDEN, false, "The access token does not permit this",
+    NotAllowed = "not-allowed", FORBIDDEN, false, "Permission denied",
         "See `detail` for what the token permits. Use `a3 token create` to create a token with \
          more permissions.";
     TooManyTokens = "too-many-tokens", CONFLICT, false, "The cluster has too many access tokens",
         "See `detail` for the limit. Revoke the tokens that you no longer need, and give new ones \
          a TTL. Nothing was created.";
-    NoClusterCa = "no-cluster-ca", CONFLICT, false, "This cluster has no access tokens",
+    NoClusterCa = "no-cluster-ca", CONFLICT, false, "Access tokens are disabled",
         "Access tokens are disabled because the nodes have no CLUSTER_CA. Nothing was changed.";
     NeedsHttps = "needs-https", BAD_REQUEST, false, "This node requires HTTPS",
         "The node has a CLUSTER_CA, so other machines must use https:// instead of http://. Run \
@@ -201,7 +202,7 @@ codes! {
          its own domain at the node's address (DNS rebinding). If the name is yours, add it to \
          HTTP_HOSTS. IP addresses, localhost and names without a dot always work.";
     KeyReused = "idempotency-key-reused", UNPROCESSABLE_ENTITY, false,
-        "The Idempotency-Key belongs to another request",
+        "Idempotency-Key reused for a different request",
         "This Idempotency-Key was already used on this key with a different method, condition, \
          content type, TTL or body. Nothing was written. Use a new Idempotency-Key for each \
          request.";
@@ -222,7 +223,8 @@ codes! {
          With only two copies, both are needed for conditional writes, linearizable requests and \
          requests with an Idempotency-Key. To keep such requests working while a node is down, run \
          `a3 replication-factor 3`.";
-    NotOkToStop = "not-ok-to-stop", SERVICE_UNAVAILABLE, true, "The member is needed",
+    NotOkToStop = "not-ok-to-stop", SERVICE_UNAVAILABLE, true,
+        "The member cannot be stopped safely",
         "Requests would fail without this member, or another member has not caught up yet. See \
          `detail` for the reasons. If there is only one copy of each key, or only two members, \
          stopping any member causes failures.";
@@ -232,7 +234,7 @@ codes! {
     NotUpgraded = "not-upgraded", SERVICE_UNAVAILABLE, true, "Not all members are upgraded",
         "At least one member runs a version that does not support this request. Nothing was \
          written. The request will work a few seconds after the last member is upgraded.";
-    ClockSkew = "clock-skew", SERVICE_UNAVAILABLE, true, "This node's clock is off",
+    ClockSkew = "clock-skew", SERVICE_UNAVAILABLE, true, "Clock skew is too large",
         "This node's clock differs too much from its peers' clocks, so it refuses to coordinate \
          writes. Send the request to another node, and correct the clock.";
     BackupRunning = "backup-running", SERVICE_UNAVAILABLE, true, "Another backup is in progress",
@@ -243,7 +245,7 @@ codes! {
          it now. Retry an update or a conditional write only with its original Idempotency-Key or \
          If-Match header.";
     ChangeUndecided = "change-undecided", GATEWAY_TIMEOUT, true,
-        "No majority of the members decided in time",
+        "Timed out waiting for a majority",
         "The change may already be committed, or may be committed later. Check GET /cluster/change \
          once a majority of the members is reachable again.";
     DiskFull = "disk-full", INSUFFICIENT_STORAGE, true, "The replicas' disks are full",

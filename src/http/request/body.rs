@@ -67,7 +67,7 @@ impl BodyBudget {
     /// Reads a body that is expected to be small. The default size limit for values applies.
     ///
     /// # Errors
-    /// The same as [`Self::read_value`].
+    /// Fails for the same reasons as [`Self::read_value`].
     pub(in crate::http) async fn read(&self, body: Body) -> Result<BufferedBody, Problem> {
         let too_large = |max| value_too_large(max, NODE_LIMIT_LABEL);
         self.read_up_to(&Requester::default(), self.value_bytes_max, too_large, body).await
@@ -76,8 +76,8 @@ impl BodyBudget {
     /// Reads a value for `key`. If Content-Length exceeds the limit, it fails without reading.
     ///
     /// # Errors
-    /// `value-too-large`, `body-timeout`, `overloaded` or `bad-request`, or `wrong-digest` if a
-    /// digest in the trailers does not match.
+    /// Fails with `value-too-large`, `body-timeout`, `overloaded` or `bad-request`, or
+    /// `wrong-digest` if a digest in the trailers does not match.
     pub(in crate::http) async fn read_value(
         &self,
         client: &Requester,
@@ -102,7 +102,7 @@ impl BodyBudget {
     /// Reads the body of a batch request.
     ///
     /// # Errors
-    /// The same as [`Self::read_value`], but `body-too-large` instead of `value-too-large`.
+    /// Fails like [`Self::read_value`], but with `body-too-large` instead of `value-too-large`.
     pub(in crate::http) async fn read_batch(
         &self,
         client: &Requester,
@@ -117,7 +117,7 @@ impl BodyBudget {
     /// Reserves memory from the budget without waiting.
     ///
     /// # Errors
-    /// An `overloaded` problem.
+    /// Fails with `overloaded` if the memory budget is exhausted.
     pub(in crate::http) fn reserve(
         &self,
         client: &Requester,
@@ -129,7 +129,8 @@ impl BodyBudget {
     /// Returns the next chunk of a streamed body, or `None` at its end. There is no size limit.
     ///
     /// # Errors
-    /// A `body-timeout` or `bad-request` problem.
+    /// Fails with `body-timeout` if the client is too slow, or `bad-request` if the body is
+    /// malformed.
     pub(in crate::http) async fn next(&self, body: &mut Body) -> Result<Option<Bytes>, Problem> {
         self.next_chunk(body, Instant::now() + self.timeout, &mut None).await
     }
@@ -276,7 +277,7 @@ fn value_too_large(max: usize, setting: &str) -> Problem {
 /// repeated.
 ///
 /// # Errors
-/// An `unsupported-encoding` problem.
+/// Fails with `unsupported-encoding` if the body has a content encoding.
 pub(in crate::http) fn check_unencoded(headers: &HeaderMap) -> Result<(), Problem> {
     let lines = headers.get_all(CONTENT_ENCODING).iter().map(HeaderValue::as_bytes);
     let mut encodings = lines.flat_map(|line| line.split(|b| *b == b',')).map(<[u8]>::trim_ascii);
@@ -292,7 +293,7 @@ fn body_error(error: &(dyn Error + 'static)) -> Problem {
         Some(reason) => {
             Problem::invalid_token(format!("the access token {reason} during the request"))
         }
-        None => Problem::new(Code::BadRequest, "the body ended early or is malformed"),
+        None => Problem::new(Code::BadRequest, "the request body is truncated or malformed"),
     }
 }
 

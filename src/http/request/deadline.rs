@@ -23,7 +23,7 @@ static A3_NOT_BEFORE: HeaderName = HeaderName::from_static("a3-not-before");
 /// Returns the earlier of the node's deadline and the client's `A3-Deadline`.
 ///
 /// # Errors
-/// If a header is malformed, or the request arrived outside of its time window.
+/// Fails if a header is malformed, or the request arrived outside of its time window.
 pub(in crate::http) fn attempt_deadline(
     node: &Node,
     headers: &HeaderMap,
@@ -39,7 +39,7 @@ pub(in crate::http) fn attempt_deadline(
     let now_ms = node.cluster_time_ms();
     if now_ms >= deadline_ms {
         let late_ms = now_ms - deadline_ms;
-        let detail = format!("the A3-Deadline of this request passed {late_ms} ms ago");
+        let detail = format!("the request's A3-Deadline passed {late_ms} ms ago");
         return Err(Problem::new(Code::Mistimed, detail));
     }
     if now_ms < not_before_ms {

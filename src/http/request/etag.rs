@@ -45,7 +45,7 @@ const COMPRESSION_SUFFIXES: &[&str] = &["gzip", "br", "zstd", "deflate"];
 /// docs/internals/around-the-core.md).
 ///
 /// # Errors
-/// A `bad-request` problem if the header
+/// Fails with `bad-request` if the header
 /// - is neither `*` nor a list of tags,
 /// - is empty, which suggests that the client has lost its ETag,
 /// - or lists more than [`CONDITION_TAGS_MAX`] tags.

@@ -29,7 +29,7 @@ impl From<Map<String, Value>> for JsonFields {
 
 impl JsonFields {
     /// # Errors
-    /// A `bad-request` problem if the body is not a JSON object, and `bad-body` if it has too many
+    /// Fails with `bad-request` if the body is not a JSON object, and `bad-body` if it has too many
     /// values.
     pub(in crate::http) fn from_body(body: &[u8]) -> Result<Self, Problem> {
         if has_too_many_values(body) {
@@ -112,7 +112,8 @@ impl JsonFields {
     /// Returns `value`, which the caller built from the fields, provided that all were valid.
     ///
     /// # Errors
-    /// A problem that lists all errors, including any fields that the caller did not take.
+    /// Fails with a problem that lists all errors, including any fields that the caller did not
+    /// take.
     pub(in crate::http) fn finish<T>(mut self, value: Option<T>) -> Result<T, Problem> {
         for name in std::mem::take(&mut self.fields).keys() {
             self.add_error(

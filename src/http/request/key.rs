@@ -51,7 +51,7 @@ pub(in crate::http) fn key_from_path(path: &str) -> Result<Key, Problem> {
 /// Decodes the key in a path without enforcing the maximum length.
 ///
 /// # Errors
-/// A `bad-key` problem.
+/// Fails with `bad-key` if the path does not contain a valid key.
 pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
     let Some(raw) = raw_key(path) else {
         return Err(Problem::new(Code::BadKey, "the path does not begin with /kv/"));
@@ -65,10 +65,7 @@ pub(in crate::http) fn key_bytes(path: &str) -> Result<Cow<'_, [u8]>, Problem> {
     }
 
     percent_decode(raw.as_bytes()).ok_or_else(|| {
-        Problem::new(
-            Code::BadKey,
-            "the key has a % without two hexadecimal digits after it; encode % as %25",
-        )
+        Problem::new(Code::BadKey, "the key contains invalid percent-encoding; encode % as %25")
     })
 }
 

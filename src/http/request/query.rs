@@ -66,9 +66,9 @@ impl<'a> Query<'a> {
             .and_then(|name| known.iter().find(|known| known.as_bytes() == name.as_ref()));
         let Some(&name) = known_name else {
             let reason = if known.is_empty() {
-                "unknown; this path has no parameters".to_owned()
+                "unknown; this endpoint takes no parameters".to_owned()
             } else {
-                format!("unknown; the parameters of this path are {}", known.join(", "))
+                format!("unknown; the valid parameters are {}", known.join(", "))
             };
             return self.add_error(name, reason);
         };
@@ -78,10 +78,7 @@ impl<'a> Query<'a> {
 
         match form_decode(value) {
             Some(value) => self.parameters.push((name, value)),
-            None => self.add_error(
-                name,
-                "has a % without two hexadecimal digits after it; encode % as %25",
-            ),
+            None => self.add_error(name, "contains invalid percent-encoding; encode % as %25"),
         }
     }
 

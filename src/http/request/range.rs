@@ -14,7 +14,7 @@ const RANGES_MAX: usize = 100;
 /// Returns the requested part of a value with this ETag and length, or `None` for all of it.
 ///
 /// # Errors
-/// A `bad-range` problem if the range cannot be satisfied.
+/// Fails with `bad-range` if the range cannot be satisfied.
 pub(in crate::http) fn requested_range(
     headers: &HeaderMap,
     etag: &HeaderValue,
@@ -35,7 +35,11 @@ pub(in crate::http) fn requested_range(
         [] => None,
         [range] => parse_range(range, length),
         _ if ranges.len() <= RANGES_MAX => return Ok(None),
-        _ => return bad_range(format!("the request has more than {RANGES_MAX} ranges; send one")),
+        _ => {
+            return bad_range(format!(
+                "the request has more than {RANGES_MAX} ranges; request a single range"
+            ));
+        }
     };
 
     match part {
@@ -45,7 +49,7 @@ pub(in crate::http) fn requested_range(
         // Content-Range cannot express a suffix range of an empty value, so ignore the range.
         Some(_) if length == 0 && list.trim().starts_with('-') => Ok(None),
         Some(part) if part.is_empty() => {
-            bad_range(format!("the range selects nothing; the value is {length} bytes long"))
+            bad_range(format!("the range is not satisfiable; the value is {length} bytes long"))
         }
         part => Ok(part),
     }

@@ -271,7 +271,10 @@ pub(in crate::http) struct Share {
 impl Share {
     /// Ties the share to `bytes`, so that it is released when their last clone is dropped.
     pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
-        struct Owner(Bytes, #[expect(dead_code, reason = "held to be released on drop")] Share);
+        struct Owner(
+            Bytes,
+            #[expect(dead_code, reason = "only held for its `Drop` implementation")] Share,
+        );
         impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
                 &self.0

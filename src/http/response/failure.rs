@@ -101,8 +101,8 @@ fn describe_shortage(failure: &Failure) -> String {
     };
     let Some(Shortfall { set_index, available, total }) = find_shortfall(failure, placement) else {
         return format!(
-            "{subject} needs {required} replicas in every round of messages, but too few replied \
-             in one round"
+            "{subject} needs {required} replicas in every protocol round, but one round received \
+             too few replies"
         );
     };
 
@@ -316,8 +316,8 @@ mod tests {
         );
         assert_eq!(
             of_three(TimedOut, Level::Linearizable, ["", "", &silent]),
-            "this request needs 2 replicas in every round of messages, but too few replied in one \
-             round"
+            "this request needs 2 replicas in every protocol round, but one round received too \
+             few replies"
         );
 
         // While a slot moves, the total would hide that one write set lacks replicas.

@@ -40,7 +40,7 @@ const CACHED_TOKENS_MAX: usize = 1024;
 
 metrics::table! {
     WITHOUT_TOKEN: Counter = "a3_http_requests_without_token_total",
-        "Requests served without an access token because `HTTP_INSECURE` is set.";
+        "Number of requests served without an access token because `HTTP_INSECURE` is set.";
 }
 
 parameters! {

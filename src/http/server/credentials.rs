@@ -15,7 +15,7 @@ use super::sites::is_from_other_site;
 use crate::http::problem::{Code, Problem};
 
 /// # Errors
-/// A `needs-token` problem if the header is malformed, or uses Basic in a cross-site request.
+/// Fails with `needs-token` if the header is malformed, or uses Basic in a cross-site request.
 pub(in crate::http) fn extract_token<B>(
     request: &Request<B>,
 ) -> Result<Option<Cow<'_, str>>, Problem> {

@@ -11,13 +11,13 @@ const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
 
 metrics::table! {
     HTTP_REQUESTS: Counter = "a3_http_requests_total",
-        "HTTP responses, by request method and status class.",
+        "Number of HTTP responses, by request method and status class.",
         method: &METHODS, status: &STATUS_CLASSES;
     HTTP_SECONDS: Histogram = "a3_http_request_duration_seconds",
         "Time from receiving a request's headers to responding, in seconds.";
-    HTTP_IN_FLIGHT: Gauge = "a3_http_requests_in_flight", "HTTP requests in progress.";
+    HTTP_IN_FLIGHT: Gauge = "a3_http_requests_in_flight", "Number of HTTP requests in progress.";
     HTTP_SHED: Counter = "a3_http_requests_shed_total",
-        "Requests rejected with 503 because too many others were in progress.";
+        "Number of requests rejected with 503 because the concurrency limit was reached.";
 }
 
 pub(super) struct Metrics {

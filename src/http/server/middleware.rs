@@ -142,9 +142,8 @@ impl Middleware {
         if let Some(host) = request_authority(request)
             .and_then(|authority| self.hosts.unknown_host(authority, local))
         {
-            let detail = format!(
-                "this node does not know the host name {host}; if it is yours, add it to HTTP_HOSTS"
-            );
+            let detail =
+                format!("unrecognized host name {host}; to allow it, add it to HTTP_HOSTS");
             return Err(Problem::new(Code::UnknownHost, detail));
         }
 

@@ -13,8 +13,8 @@ const OVERFLOW_LABEL: &str = "(other)";
 
 metrics::table! {
     REQUESTS: Counter = "a3_token_requests_total",
-        "Authenticated requests, by token name. The first 64 names get their own series, and the \
-         rest are grouped under `(other)`.",
+        "Number of authenticated requests, by token name. The first 64 names get their own \
+         series, and the rest are grouped under `(other)`.",
         token: &[OVERFLOW_LABEL];
     BYTES: Counter = "a3_token_bytes_total",
         "Size of request and response bodies in bytes, by token name.",

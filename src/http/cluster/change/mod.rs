@@ -102,7 +102,7 @@ async fn leave(
     path = "/cluster/members/{node}",
     operation_id = "changeMember",
     tag = "cluster",
-    params(("node" = inline(NodeText), Path, description = "The member to change.")),
+    params(("node" = inline(NodeText), Path, description = "The member to update.")),
     request_body(content = MemberChangeBody, description = "The new weight or the new zone."),
     responses((
         status = 202,

@@ -34,7 +34,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     tag = "cluster",
     responses((
         status = 200,
-        description = "The members and the remaining copies.",
+        description = "The status of each member and of the surviving copies.",
         body = RecoveryBody
     )),
 )]

@@ -59,7 +59,7 @@ impl CsvLayout {
     /// Detects the layout, or returns `None` if more input is needed.
     ///
     /// # Errors
-    /// If there is no header, or it contains an unknown column.
+    /// Fails if there is no header, or it contains an unknown column.
     pub(in crate::http::export_import) fn detect(
         start: &[u8],
         at_eof: bool,
@@ -210,7 +210,7 @@ fn parse_columns(
         };
 
         let reason = if column.is_some() && columns.contains(&column) {
-            format!("given more than once in line {line}. {TWO_ROW_HEADER_ADVICE}")
+            format!("duplicate column name in line {line}. {TWO_ROW_HEADER_ADVICE}")
         } else if column.is_none() && !name.is_empty() {
             format!(
                 "unknown column in line {line}; remove it, rename it to value, content_type or \
@@ -243,7 +243,7 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
     let next_row = lines.next().map(|(_, line)| guess_cells(line)).unwrap_or_default();
     if is_group_heading(&cells, &next_row) {
         return bad_header(format!(
-            "column not found; {actual}, which does not give each column its own name. \
+            "column not found; {actual}, which has missing or duplicate column names. \
              {TWO_ROW_HEADER_ADVICE}. Then choose the key with --key-column NAME (REST: \
              ?key_column=NAME). If there is no header, add the first line key,value"
         ));
@@ -357,7 +357,7 @@ mod tests {
         assert!(detail("$(id),name\n").contains("--key-column NAME "));
         assert!(detail("").ends_with("the body is blank"));
         assert!(detail("\nkey,notes\n").starts_with("notes: unknown column in line 2"));
-        assert!(detail("key,Key\n").starts_with("Key: given more than once in line 1"));
+        assert!(detail("key,Key\n").starts_with("Key: duplicate column name in line 1"));
         assert!(detail("a,1\nkey,value\n").contains("line 1 above it has several cells"));
         assert!(detail("key,valuea,1b,2").contains("--data-binary"));
         assert!(detail(&"x\n".repeat(100)).contains("line 1 is \"x\""));

@@ -58,7 +58,7 @@ impl ParsedOperation {
     /// Parses one element of a batch's `ops` list.
     ///
     /// # Errors
-    /// A problem that lists everything that is wrong with the operation.
+    /// Fails with a problem that lists everything that is wrong with the operation.
     pub(super) fn parse(value: Value, defaults: &Defaults<'_>) -> Result<Self, Problem> {
         let Value::Object(fields) = value else {
             return Err(Problem::new(Code::BadBody, "the operation is not a JSON object"));
@@ -216,7 +216,7 @@ impl JsonFields {
     fn integer(&mut self, name: &'static str) -> Option<i64> {
         let read =
             |value: Value| if value.is_null() { Some(None) } else { value.as_i64().map(Some) };
-        self.take(name, Some(None), "a whole number of at most 64 bits", read).flatten()
+        self.take(name, Some(None), "a signed 64-bit integer", read).flatten()
     }
 
     fn key(&mut self) -> Option<Result<Key, Problem>> {

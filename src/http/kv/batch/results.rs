@@ -26,7 +26,7 @@ impl<'a> BatchBody<'a> {
             Ok(item) => match node_results.next() {
                 Some(node_result) => ResultBody::from_result(item, node_result),
                 None => ResultBody::from_problem(
-                    Problem::new(Code::Internal, "the operation has no result"),
+                    Problem::new(Code::Internal, "the operation returned no result"),
                     None,
                 ),
             },

@@ -85,12 +85,12 @@ const OVERLOADED_RESPONSE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\n\
     \"detail\":\"too many connections\",\"code\":\"overloaded\",\"retryable\":true}\n\n";
 
 metrics::table! {
-    HTTP_CONNECTIONS: Gauge = "a3_http_connections", "Open HTTP connections.";
+    HTTP_CONNECTIONS: Gauge = "a3_http_connections", "Number of open HTTP connections.";
     HTTP_CUT: Counter = "a3_http_connections_cut_total",
-        "HTTP connections and streams that were closed after a timeout or rejected because a limit \
+        "Number of HTTP connections and streams closed after a timeout or rejected because a limit \
          was reached.";
     WITHOUT_TLS: Counter = "a3_http_requests_without_tls_total",
-        "Remote requests served without TLS because `HTTP_INSECURE` is set.";
+        "Number of remote requests served without TLS because `HTTP_INSECURE` is set.";
 }
 
 /// A client connection, either in plaintext or over TLS.
