@@ -129,7 +129,7 @@ impl UnaryCalls {
             // A reply proves that the peer handled the proposal. If the reply is from another
             // instance or invalid, the outcome is unknown.
             (Err(error), PeerRequest::Propose { .. }) => {
-                tracing::warn!(%error, "the reply to a proposal is invalid");
+                tracing::warn!(%error, "invalid reply to a proposal");
                 Err(PeerError::Lost)
             }
             (result, _) => result,

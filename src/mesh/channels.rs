@@ -58,7 +58,7 @@ impl Channels {
     /// stays open until its last call finishes.
     ///
     /// # Errors
-    /// [`PeerError::Unreachable`] if the address is invalid.
+    /// Returns [`PeerError::Unreachable`] if the address is invalid.
     pub(super) fn get_or_create(
         &self,
         address: &str,
@@ -102,7 +102,7 @@ impl PooledChannel {
     /// accepts a call of any size.
     ///
     /// # Errors
-    /// [`PeerError::Overloaded`] if the connection is at its limit. Nothing was sent.
+    /// Returns [`PeerError::Overloaded`] if the connection is at its limit. Nothing was sent.
     pub(super) fn reserve(&self, bytes: usize) -> Result<[SemaphorePermit<'_>; 2], PeerError> {
         let limits = &*self.limits;
         // The count fits in a `u32`, because no message is longer than 4 GiB.

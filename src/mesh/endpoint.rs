@@ -52,7 +52,7 @@ impl hyper::rt::Executor<Pin<Box<dyn Future<Output = ()> + Send>>> for Connectio
 /// Returns an endpoint for `host:port`. Triggering `cancel` closes its connections.
 ///
 /// # Errors
-/// [`PeerError::Unreachable`] if the address is invalid.
+/// Returns [`PeerError::Unreachable`] if the address is invalid.
 pub(super) fn endpoint(
     address: &str,
     options: &Options,

@@ -187,7 +187,7 @@ fn restore_values(message: &mut impl Divisible, values: Vec<(u32, Vec<u8>)>) -> 
 }
 
 fn invalid_pieces() -> Status {
-    Status::invalid_argument("the pieces of a value cannot be reassembled")
+    Status::invalid_argument("cannot reassemble the value from its chunks")
 }
 
 #[cfg(test)]

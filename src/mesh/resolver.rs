@@ -95,7 +95,7 @@ impl Resolver {
     }
 
     /// Starts a lookup, unless one is already running for this name.
-    #[expect(clippy::disallowed_methods, reason = "the system resolver blocks")]
+    #[expect(clippy::disallowed_methods, reason = "getaddrinfo is a blocking call")]
     fn start_lookup(&self, name: &str) -> watch::Receiver<CacheEntry> {
         let mut names = self.names.lock();
         if names.len() >= NAMES_MAX {

@@ -30,7 +30,7 @@ use super::wire::{self, CallMessage, Malformed, proto, status};
 /// requests. Dropping the future stops the server, too.
 ///
 /// # Errors
-/// If the listener fails.
+/// Fails if the listener returns an error.
 pub async fn serve(
     listener: TcpListener,
     handler: Arc<dyn PeerHandler>,

@@ -122,7 +122,7 @@ impl Node {
     /// [`Self::join_cluster`] has returned.
     ///
     /// # Errors
-    /// The clock reservation or the access tokens could not be read. Nothing was written.
+    /// Fails if the clock reservation or the access tokens could not be read. Nothing was written.
     pub async fn start(options: Options, ports: Ports) -> Result<Arc<Self>, StoreError> {
         let reserved = ports.store.clock_reservation().await?;
         let access = ports.store.access_list().await?;
@@ -196,7 +196,7 @@ impl Node {
     /// Finds the node's cluster, or bootstraps a new one. From then on the node serves clients.
     ///
     /// # Errors
-    /// The node cannot join without an operator's intervention, or the store failed.
+    /// Fails if the node cannot join without an operator's intervention, or the store failed.
     pub async fn join_cluster(&self) -> Result<(), BootstrapError> {
         self.join_cluster_as(JoinMode::Any).await
     }
@@ -205,7 +205,7 @@ impl Node {
     /// replacement of the member with this node's number.
     ///
     /// # Errors
-    /// Like [`Self::join_cluster`]. It also fails if the cluster rejects the node in this role.
+    /// Fails like [`Self::join_cluster`], and also if the cluster rejects the node in this role.
     pub async fn join_cluster_as(&self, mode: JoinMode) -> Result<(), BootstrapError> {
         if self.parts.options.needs_tokens {
             self.access.mark_new_instance().await?;
@@ -250,7 +250,7 @@ impl Node {
 
     /// Marks the node as stopping, and tells the other members through gossip.
     pub async fn announce_leave(&self) {
-        self.record_event("is stopping: it takes no new requests");
+        self.record_event("is stopping and no longer accepts requests");
         self.self_report.set_state(NodeState::Draining);
         self.conditional.retire();
         self.gossip.leave().await;
@@ -260,7 +260,8 @@ impl Node {
     /// skip past it. This is the last step of a clean shutdown, after all tasks have stopped.
     ///
     /// # Errors
-    /// The store failed. The hybrid clock will then restart up to two seconds ahead.
+    /// Fails if the store returns an error. The hybrid clock will then restart up to two seconds
+    /// ahead.
     pub async fn close(&self) -> Result<(), StoreError> {
         self.parts.store.release_clock(self.parts.clock.close()).await
     }

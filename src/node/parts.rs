@@ -116,7 +116,7 @@ impl NodeParts {
     /// Adopts a newer topology: see [`Routing::adopt`].
     ///
     /// # Errors
-    /// The topology could not be saved; the previous one stays current.
+    /// Fails if the topology could not be saved; the previous one stays current.
     pub async fn adopt(&self, topology: Arc<Topology>) -> Result<(), StoreError> {
         self.routing.adopt(&*self.store, &*self.peers, topology).await
     }

@@ -32,7 +32,8 @@ impl Node {
     /// Reads a key; see [`Coordinator::get`] and [`ConditionalWrites::get`].
     ///
     /// # Errors
-    /// Too few replicas replied, or the node has no topology yet ([`FailureKind::NotReady`]).
+    /// Fails if too few replicas replied, or the node has no topology yet
+    /// ([`FailureKind::NotReady`]).
     pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
         let deadline = get.deadline;
         self.get_with_backpressure(get, || deadline).await
@@ -118,7 +119,7 @@ impl Node {
     /// Fetches the last value of a page if it was too large to be listed; see [`Lister::complete`].
     ///
     /// # Errors
-    /// The value could not be read.
+    /// Fails if the value could not be read.
     pub async fn complete_page(
         &self,
         page: &mut KeyPage,
@@ -188,7 +189,7 @@ impl Node {
     /// Previews which slots a topology change would move, without starting the change.
     ///
     /// # Errors
-    /// The change is not possible now.
+    /// Fails if the change is not possible now.
     pub async fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
         self.change_driver.plan(request).await
     }
@@ -235,7 +236,7 @@ impl Node {
     /// identifies the topology that lists them.
     ///
     /// # Errors
-    /// The recovery is not possible. Nothing was changed.
+    /// Fails if the recovery is not possible. Nothing was changed.
     pub async fn recover(
         &self,
         epoch: Epoch,

@@ -119,12 +119,12 @@ pub trait PeerHandler: Send + Sync {
     /// node's instance.
     ///
     /// # Errors
-    /// [`PeerError::ForeignCluster`] or [`PeerError::WrongRecipient`] if the message was not meant
-    /// for this node. In that case, the call has no effect.
+    /// Returns [`PeerError::ForeignCluster`] or [`PeerError::WrongRecipient`] if the message was
+    /// not meant for this node. In that case, the call has no effect.
     fn admit(&self, from: &Header, to: Option<InstanceId>) -> Result<(), PeerError>;
 
-    /// Records the sender's wall clock from a reply's header. `sent_at` is when the request was sent,
-    /// which bounds how stale the reading can be.
+    /// Records the sender's wall clock from a reply's header. `sent_at` is when the request was
+    /// sent, which bounds how stale the reading can be.
     fn hear_clock(&self, from: &Header, sent_at: Instant);
 
     /// Queues the requests of one message. `instance` identifies the sender, and is `None` for this

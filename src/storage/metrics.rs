@@ -14,7 +14,7 @@ metrics::table! {
     STORE_COMMIT_BATCH: Histogram = "a3_store_commit_batch_requests",
         "Number of requests in each group commit.";
     STORE_CHECKPOINTS: Counter = "a3_store_checkpoints_total",
-        "Checkpoints of the write-ahead log.";
+        "Number of write-ahead log checkpoints.";
     STORE_CACHE_HITS: Counter = "a3_store_cache_hits_total",
         "Reads served from the record cache.";
     STORE_CACHE_MISSES: Counter = "a3_store_cache_misses_total",

@@ -220,7 +220,7 @@ impl StoreStatus {
             (false, true) => {
                 log::error!("the disk is full; new values are rejected until space is freed")
             }
-            (true, false) => log::info!("the disk has space again; writes are accepted"),
+            (true, false) => log::info!("disk space is available again; resuming writes"),
             _ => {}
         }
         true

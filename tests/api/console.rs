@@ -282,7 +282,7 @@ async fn event_stream_ends_when_the_node_stops() {
     assert_eq!((&last["state"], &last["ready"]), (&"draining".into(), &false.into()));
     assert_eq!(
         events_named(&whole, "event").last().unwrap()["text"],
-        "is stopping: it takes no new requests"
+        "is stopping and no longer accepts requests"
     );
 }
 

@@ -214,7 +214,7 @@ async fn probe_for_balancers_fails_when_most_members_are_gone() {
 
         if size == 3 {
             let problem = node.get("/readyz?majority&verbose").await.problem(503, "not-ready");
-            assert!(problem.to_string().contains("reaches only 1 of 3 members"), "{problem}");
+            assert!(problem.to_string().contains("can reach only 1 of 3 members"), "{problem}");
             assert_eq!(
                 node.request("GET", "/readyz", &[("a3-majority", "true")], "").await.status,
                 503

@@ -68,7 +68,8 @@ impl PendingForwards {
     /// Queues a proposal and returns its id.
     ///
     /// # Errors
-    /// [`PeerError::Overloaded`] if too many proposals or bytes are in flight. Nothing was queued.
+    /// Returns [`PeerError::Overloaded`] if too many proposals or bytes are in flight. Nothing was
+    /// queued.
     pub(super) fn push(
         &mut self,
         request: proto::ProposeRequest,

@@ -35,6 +35,6 @@ pub(in crate::mesh) fn read_reply(wire: proto::Forwarded) -> Result<PeerReply, P
 
 /// Logs an invalid reply and returns `Lost`, because the proposal may have been executed.
 fn invalid_reply_error(error: Malformed) -> PeerError {
-    tracing::warn!(%error, "the reply to a proposal is invalid");
+    tracing::warn!(%error, "invalid reply to a proposal");
     PeerError::Lost
 }

@@ -60,7 +60,7 @@ fn write_span(span: Span) -> u32 {
 }
 
 fn read_span(wire: u32) -> Result<Span, Malformed> {
-    decode_span(wire).ok_or_else(|| "a span is invalid".into())
+    decode_span(wire).ok_or_else(|| "invalid Merkle tree span".into())
 }
 
 fn decode_span(wire: u32) -> Option<Span> {

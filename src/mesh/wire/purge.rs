@@ -24,7 +24,7 @@ oneof!(purge_request::Step = PurgeStep {
     Raise(purge_request::Floors { floors }) = Raise { floors },
     Drop(purge_request::Floors { floors }) = Drop { drops: floors },
     Status(true) = Status {},
-} else "the purge step is unknown");
+} else "unknown purge step");
 message!(purge_request::SlotFloor { slot, floor, ..Default::default() } =
     (Slot, Floor): (slot, floor));
 message!(purge_request::SlotFloor { slot, floor, up_to } = DropRequest);
@@ -37,7 +37,7 @@ oneof!(purge_reply::Said = PurgeReply {
     Raised(true) = Raised {},
     Dropped(result) = Dropped(result),
     Status(status) = Status(status),
-} else "the purge reply is of an unknown kind");
+} else "unknown purge reply type");
 message!(
     purge_reply::Survey { slot, floor, tombstones, orphans, promised, oldest, oldest_orphan } =
         SlotSurvey

@@ -68,7 +68,7 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
     use request::Request;
 
     let key = read("key", request.key)?;
-    let inner = match request.request.ok_or("the request is of an unknown kind")? {
+    let inner = match request.request.ok_or("unknown request type")? {
         Request::Read(proto::Read { version_only, hints, known_checksum }) => {
             let version = known_checksum.map_or(ReadPart::Version, ReadPart::Confirmation);
             let part = if version_only { version } else { ReadPart::Record };

@@ -35,7 +35,7 @@ pub(in crate::mesh) trait CallMessage: Sized {
     type Value;
 
     /// # Errors
-    /// If the value belongs to a different kind of call.
+    /// Fails if the value belongs to a different kind of call.
     fn write(value: Self::Value) -> Result<Self, Malformed>;
     fn read(self) -> Result<Self::Value, Malformed>;
 }
@@ -105,7 +105,7 @@ macro_rules! oneof {
 
             fn from_wire(wire: Option<$message>) -> Result<Self, Malformed> {
                 type Message = $message;
-                Ok(match wire.ok_or("the field is missing or of an unknown kind")? {
+                Ok(match wire.ok_or("the field is missing or has an unknown type")? {
                     $(Message::$variant $fields => { convert!(from $fields); Self::$value $parts })+
                     $(_ => return Err($error.into()),)?
                 })

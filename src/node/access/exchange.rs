@@ -36,7 +36,7 @@ impl AccessTokens {
     /// happen before the instance saves its first topology.
     ///
     /// # Errors
-    /// The store failed.
+    /// Fails if the store returns an error.
     pub(crate) async fn mark_new_instance(&self) -> Result<(), StoreError> {
         let store = &self.parts.store;
         let identity = store.identity();
@@ -274,7 +274,7 @@ impl AccessTokens {
     /// Answers [`PeerRequest::Access`].
     ///
     /// # Errors
-    /// `Refused` if the request's entries could not be saved.
+    /// Returns `Refused` if the request's entries could not be saved.
     pub(crate) async fn serve_sync(
         &self,
         from: Header,

@@ -95,7 +95,7 @@ impl AccessTokens {
     /// back, so that administrators can see every token in use.
     ///
     /// # Errors
-    /// The reason why the token is not accepted.
+    /// Returns the reason why the token was rejected.
     pub fn check(&self, token: &AccessToken) -> Result<(), TokenRejection> {
         let now_ms = self.parts.clock.wall_ms();
         let is_unlisted = {
@@ -156,7 +156,7 @@ impl AccessTokens {
     /// a revocation, it checks with the other members first.
     ///
     /// # Errors
-    /// The token was not added, and must not be signed.
+    /// Fails if the token could not be added, in which case it must not be signed.
     pub async fn add(
         &self,
         mut token: AccessToken,
@@ -223,7 +223,7 @@ impl AccessTokens {
     /// ID.
     ///
     /// # Errors
-    /// The token is unknown, or too few members have stored the revocation.
+    /// Fails if the token is unknown, or too few members have stored the revocation.
     pub async fn revoke(
         &self,
         id: &AccessId,

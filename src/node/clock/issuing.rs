@@ -179,7 +179,7 @@ impl NodeClock {
                 )
             }
             (true, false) => {
-                log::info!(off_ms, "the wall clock is correct again, so this node accepts writes")
+                log::info!(off_ms, "the wall clock is correct again; resuming writes")
             }
             _ => {}
         }

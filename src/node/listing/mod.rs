@@ -113,8 +113,8 @@ impl Lister {
     /// without the value, so that the caller can reserve memory before [`Self::complete`] reads it.
     ///
     /// # Errors
-    /// A slot is unavailable and `partial` is false, or the deadline passes before any key is
-    /// resolved.
+    /// Fails if a slot is unavailable and `partial` is false, or the deadline passes before any key
+    /// is resolved.
     pub async fn list_page(
         &self,
         request: ListRequest,
@@ -129,7 +129,7 @@ impl Lister {
     /// Reads the huge value that [`Self::list_page`] omitted, if there is one.
     ///
     /// # Errors
-    /// The read failed for a reason other than corruption.
+    /// Fails if the value cannot be read for a reason other than corruption.
     pub async fn complete(&self, page: &mut KeyPage, deadline: Instant) -> Result<(), Failure> {
         let Some(ListedKey { key, .. }) = page.items.pop_if(|item| item.lacks_huge_value()) else {
             return Ok(());

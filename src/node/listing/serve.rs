@@ -10,7 +10,7 @@ impl Lister {
     /// scan, because it may be missing keys.
     ///
     /// # Errors
-    /// `Refused` if this node cannot scan the slots.
+    /// Returns `Refused` if this node cannot scan the slots.
     pub async fn serve_scan(
         &self,
         from: NodeNum,

@@ -49,11 +49,11 @@ impl Node {
         let (ok, detail) = if topology.is_none() {
             (false, "has not joined a cluster yet".to_owned())
         } else if replies < required {
-            (false, format!("reaches only {replies} of {total} members"))
+            (false, format!("can reach only {replies} of {total} members"))
         } else if is_stuck {
             (false, "is waiting for a stalled disk write".to_owned())
         } else {
-            (true, format!("reaches at least {required} of {total} members"))
+            (true, format!("can reach at least {required} of {total} members"))
         };
 
         let check = Check { name: "majority", ok, detail };

@@ -83,7 +83,7 @@ impl Routing {
     /// refuses, because its data may be incomplete.
     ///
     /// # Errors
-    /// The request must not be served. The error contains the reply to send to `from`.
+    /// Fails if the request must not be served. The error contains the reply to send to `from`.
     pub fn check_peer_epoch(
         &self,
         me: NodeNum,
@@ -128,7 +128,7 @@ impl Routing {
     /// activates it. Ignores any other topology.
     ///
     /// # Errors
-    /// The topology could not be saved; the previous one stays current.
+    /// Fails if the topology could not be saved; the previous one stays current.
     pub async fn adopt(
         &self,
         store: &dyn Store,
@@ -206,7 +206,7 @@ impl Routing {
     /// the number of deleted records and registers.
     ///
     /// # Errors
-    /// The store failed. The call is safe to retry.
+    /// Fails if the store returns an error. The call is safe to retry.
     pub async fn drop_slots(
         &self,
         store: &dyn Store,

@@ -164,7 +164,7 @@ fn describe_reply(reply: &ReplicaReply) -> (&'static str, String) {
         ReplicaReply::Preempted { .. } => return ("preempted", "by a higher ballot".into()),
         ReplicaReply::Refused(refusal) => return ("rejected", refusal.to_string()),
         ReplicaReply::WrongEpoch { topology } => {
-            return ("rejected", format!("it uses the newer epoch {}", topology.epoch));
+            return ("rejected", format!("it is already at epoch {}", topology.epoch));
         }
     };
     (label, String::new())

@@ -69,7 +69,7 @@ impl ActiveWatch {
     /// cancel safe.
     ///
     /// # Errors
-    /// The watch has ended.
+    /// Fails if the watch has ended.
     pub async fn next(&mut self, deadline: Instant) -> Result<WatchUpdate, WatchEnd> {
         loop {
             let is_new = |change: &KeyChange| {

@@ -27,7 +27,7 @@ impl Watches {
     /// long the watch may take to start.
     ///
     /// # Errors
-    /// A read failed.
+    /// Fails if the key cannot be read.
     pub async fn wait<R>(
         self: &Arc<Self>,
         key: &Key,

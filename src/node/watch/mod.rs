@@ -128,7 +128,7 @@ impl Watches {
     /// identifies the caller, so that memory is shared fairly between clients.
     ///
     /// # Errors
-    /// The cursor has become invalid, or too few members replied in time.
+    /// Fails if the cursor has become invalid, or too few members replied in time.
     pub async fn start_watch(
         self: &Arc<Self>,
         client: &str,

@@ -122,7 +122,7 @@ impl LogReader {
     /// before the deadline. This method is cancel safe.
     ///
     /// # Errors
-    /// The watch may have missed a change, or can no longer hear from enough members.
+    /// Fails if the watch may have missed a change, or can no longer hear from enough members.
     pub(super) async fn next(&mut self, deadline: Instant) -> Result<Vec<KeyChange>, WatchEnd> {
         if self.has_silent_member()
             && !self

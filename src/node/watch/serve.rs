@@ -13,8 +13,8 @@ impl Watches {
     /// none, it waits for one for as long as the request allows.
     ///
     /// # Errors
-    /// `Refused` if this node cannot serve its log, or `Overloaded` if too many requests are
-    /// waiting.
+    /// Returns `Refused` if this node cannot serve its log, or `Overloaded` if too many requests
+    /// are waiting.
     pub async fn serve_changes(
         &self,
         from: NodeNum,

@@ -10,9 +10,9 @@
 //! past. Each step is on disk on every replica before the next one starts:
 //!
 //! 1. *Survey*: check that all replicas have the same floor. If not, first store the maximum of
-//!    each field on all replicas, except those that [missed](super::missed_floors) a purge. Until
-//!    the floors were equal, a replica could still accept a write based on an old value. To cover
-//!    such writes, the cutoff must not be earlier than any clock reading in the replies.
+//!    each field on all replicas, except those that [missed](super::missed_floors) a purge. A
+//!    replica with a lower floor may have accepted a write based on an old value. To cover such
+//!    writes, the purge waits until the cutoff reaches the time when the floors were found equal.
 //! 2. *Seal*: replicas start to reject all ballots up to the cutoff. A record that was accepted
 //!    under such a ballot may already have been chosen. If it is newer than the stored record, it
 //!    is proposed again, accepted and written.
@@ -45,8 +45,8 @@ use a3_types::{
 
 use crate::topology::ring::Ring;
 
-/// How old a ballot must be before a purge may rule it out, not counting clock skew. This is longer
-/// than any request may take.
+/// The minimum age of a ballot that a purge may seal, not counting clock skew. This is longer than
+/// any request may take.
 const SEAL_AGE_MS: u64 = 120_000;
 /// The maximum number of keys with unfinished Paxos writes that a replica reports per slot.
 pub const UNSETTLED_MAX: usize = 256;
@@ -151,7 +151,7 @@ pub enum PurgeAction {
 /// register.
 pub type SurveyReply = (Hlc, Floor, Option<Hlc>);
 
-/// The floors that all home replicas are known to have, and the time when that became known.
+/// For each slot, the floor that all home replicas have stored, and when a survey first showed it.
 #[derive(Clone, Debug, Default)]
 pub struct CompleteFloors {
     epoch: Option<Epoch>,
@@ -159,13 +159,14 @@ pub struct CompleteFloors {
 }
 
 impl CompleteFloors {
-    /// Decides the next purge step for a slot, given the replies of all its home replicas. `seal`
-    /// is the cutoff for a new floor. Tombstones written up to `grace_cutoff` are past the grace
-    /// period.
+    /// Decides the next purge step for a slot, given the survey replies of all its home replicas.
     ///
-    /// The floor is raised only if some tombstone is past the grace period. If the current floor
-    /// already covers that tombstone, this purge drops it. Otherwise the next purge does: `seal` is
-    /// never earlier than `grace_cutoff`, so the new floor will cover the tombstone.
+    /// - `seal` is the time to which the floor would be raised.
+    /// - `grace_cutoff` is the time `GC_GRACE` ago. The floor is raised only if the slot has a
+    ///   tombstone or an orphaned register that is at least this old.
+    ///
+    /// Dropping a tombstone takes two floors: the first one covers its write time, and it is
+    /// dropped once the second one is stored (see the module documentation).
     pub fn next(
         &mut self,
         epoch: Epoch,

@@ -87,7 +87,10 @@ impl Spread {
             })
             .collect();
         if !mismatches.is_empty() {
-            warnings.push(format!("the slots do not match the weights: {}", mismatches.join(", ")));
+            warnings.push(format!(
+                "the slot counts do not match the weights: {}",
+                mismatches.join(", ")
+            ));
         }
 
         Self { shares, even: mismatches.is_empty(), narrow, warnings }

@@ -83,7 +83,7 @@ pub enum WatchGone {
     #[error("the replicas no longer retain all changes since the cursor (slot {0})")]
     Forgotten(Slot),
     /// The watched slots may now belong to different members or instances.
-    #[error("the topology changed from epoch {from} to {to} since the cursor")]
+    #[error("the topology changed from epoch {from} to {to} since the cursor was issued")]
     Epoch { from: Epoch, to: Epoch },
     #[error("the cursor belongs to another cluster")]
     Foreign,

@@ -377,7 +377,7 @@ impl BackupJob {
         if is_quota_exhausted(&error, self.database()) {
             Err(BackupError::DiskFull("the disk quota was exhausted during the backup".into()))
         } else if was_interrupted && is_out_of_space.load(Ordering::Relaxed) {
-            Err(BackupError::DiskFull("the disk became full during the backup".into()))
+            Err(BackupError::DiskFull("the disk filled up during the backup".into()))
         } else {
             Err(sqlite_error(error))
         }
@@ -491,7 +491,7 @@ fn sqlite_error(error: rusqlite::Error) -> BackupError {
     match error.sqlite_error_code() {
         Some(ErrorCode::OperationInterrupted) => backup_error("the backup was canceled"),
         Some(ErrorCode::DiskFull) => {
-            BackupError::DiskFull("the disk became full during the backup".into())
+            BackupError::DiskFull("the disk filled up during the backup".into())
         }
         _ if is_damage(&error) => BackupError::Damaged(error.to_string()),
         _ => backup_error(error),

@@ -99,7 +99,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Open(#[from] OpenError),
     #[error(
-        "{}: this directory already has data ({found}); restore into an empty one",
+        "{}: this directory already contains data ({found}); restore into an empty one",
         path.display()
     )]
     NotEmpty { path: PathBuf, found: String },

@@ -35,7 +35,10 @@ pub(super) fn for_each_record<E: From<InvalidBackup>>(
         let raw_key =
             row.get_ref(RECORD_COLUMN_COUNT).ok().and_then(row::bytes_of).unwrap_or_default();
         let damaged = |reason: &str| {
-            InvalidBackup::Damaged(format!("the record for {}: {reason}", raw_key.escape_ascii()))
+            InvalidBackup::Damaged(format!(
+                "invalid record for {}: {reason}",
+                raw_key.escape_ascii()
+            ))
         };
 
         let stored_slot: i64 = row.get(RECORD_COLUMN_COUNT + 1).map_err(InvalidBackup::from)?;
@@ -74,7 +77,10 @@ fn verify_registers(conn: &Connection, seed: TokenSeed) -> Result<u64, InvalidBa
     while let Some(row) = rows.next()? {
         let raw_key = row.get_ref(1).ok().and_then(row::bytes_of).unwrap_or_default();
         let damaged = |reason: &str| {
-            InvalidBackup::Damaged(format!("the register for {}: {reason}", raw_key.escape_ascii()))
+            InvalidBackup::Damaged(format!(
+                "invalid register for {}: {reason}",
+                raw_key.escape_ascii()
+            ))
         };
 
         let key = Key::new(raw_key.to_vec()).map_err(|_| damaged("the key is invalid"))?;
@@ -106,7 +112,7 @@ pub(super) fn for_each_hint<E: From<InvalidBackup>>(
         let raw_key =
             row.get_ref(RECORD_COLUMN_COUNT).ok().and_then(row::bytes_of).unwrap_or_default();
         let damaged = |reason: &str| {
-            InvalidBackup::Damaged(format!("a hint for {}: {reason}", raw_key.escape_ascii()))
+            InvalidBackup::Damaged(format!("invalid hint for {}: {reason}", raw_key.escape_ascii()))
         };
 
         let slot: i64 = row.get(RECORD_COLUMN_COUNT + 1).map_err(InvalidBackup::from)?;

@@ -20,7 +20,7 @@ const CHUNK_BYTES: usize = 1024 * 1024;
 /// cannot be opened. Neither is an error, because nothing more can be done for the files in them.
 ///
 /// # Errors
-/// If the sync fails, in which case the entries may not be on disk.
+/// Fails if the directory cannot be synced, in which case the entries may not be on disk.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     let result = match File::open(path) {
         Ok(directory) => directory.sync_all(),

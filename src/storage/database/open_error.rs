@@ -32,7 +32,7 @@ pub enum OpenError {
         path.display(), supported = migrations::SCHEMA_VERSION
     )]
     NewerSchema { path: PathBuf, found: u32 },
-    #[error("{}: the identity of this data directory cannot be used: {reason}", path.display())]
+    #[error("{}: cannot load the identity of this data directory: {reason}", path.display())]
     Identity { path: PathBuf, reason: String },
     #[error(
         "{}: the database is missing, and no other member of cluster {cluster} has a copy of \

@@ -40,7 +40,7 @@ impl FreePages {
     /// Reads the freelist directly from the database file.
     ///
     /// # Errors
-    /// If the file cannot be read, or its freelist contradicts its header.
+    /// Fails if the file cannot be read, or its freelist contradicts its header.
     pub(crate) fn read(file: &File) -> io::Result<Self> {
         let damaged = || io::Error::other("the list of free pages is damaged");
         let mut page = [0; PAGE_BYTES as usize];

@@ -73,7 +73,7 @@ impl Engine {
     /// database.
     ///
     /// # Errors
-    /// If the file is not a database, was written by a newer release, or is not writable.
+    /// Fails if the file is not a database, was written by a newer release, or is not writable.
     pub fn open(
         path: &Path,
         node: NodeNum,
@@ -127,7 +127,7 @@ impl Engine {
     /// Applies a batch in order, in one transaction. Returns one outcome per mutation.
     ///
     /// # Errors
-    /// If the batch was not applied, or its outcome is unknown. See [`BatchError`].
+    /// Fails if the batch was not applied, or its outcome is unknown. See [`BatchError`].
     pub fn apply(
         &mut self,
         now: BatchTime,
@@ -172,7 +172,7 @@ impl Engine {
     /// slots. Consumes the engine, because any later mutation would silently invalidate them.
     ///
     /// # Errors
-    /// If the write fails, in which case the next startup recounts the slots.
+    /// Fails if the sums cannot be written, in which case the next startup recounts the slots.
     pub fn save_sums(self) -> Result<(), BatchError> {
         saved_counters::save(&self.conn, &self.counters).map_err(|e| BatchError::from_sqlite(&e))
     }

@@ -33,7 +33,7 @@ const SELECT_KEYS: &str = "SELECT key FROM records WHERE slot = ?1 AND key > ?2 
 /// Returns the next page of the slot's records and registers, starting past the key `after`.
 ///
 /// # Errors
-/// [`StoreError::Damaged`] if any part of the page is damaged.
+/// Returns [`StoreError::Damaged`] if any part of the page is damaged.
 pub(crate) fn read_page(
     conn: &Connection,
     metrics: &Metrics,

@@ -54,7 +54,7 @@ pub(crate) fn save(conn: &Connection, counters: &Counters) -> rusqlite::Result<(
 /// cannot be reused after a crash. Leaves the connection's sync mode set to `durability`.
 ///
 /// # Errors
-/// If the checksum cannot be deleted, in which case nothing may be written.
+/// Fails if the checksum cannot be deleted, in which case nothing may be written.
 pub(crate) fn restore(
     conn: &Connection,
     counters: &Counters,

@@ -37,7 +37,7 @@ const OMITTED_TOMBSTONES_MAX: usize = 2_048;
 /// Returns one page of the scan. It is empty if the node has not joined a cluster (no `seed`).
 ///
 /// # Errors
-/// [`StoreError::Damaged`] if the page cannot be read.
+/// Returns [`StoreError::Damaged`] if the page cannot be read.
 pub(crate) fn read_page(
     conn: &Connection,
     metrics: &Metrics,

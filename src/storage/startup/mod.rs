@@ -115,7 +115,8 @@ fn apply_renewal(dir: &DataDir, options: &Options, identity: &Identity) -> Resul
 /// because the readable rows have to be served either way.
 ///
 /// # Errors
-/// [`OpenError::Damaged`] if the database is damaged, or another variant if it cannot be opened.
+/// Returns [`OpenError::Damaged`] if the database is damaged, or another variant if it cannot be
+/// opened.
 fn open_checked(
     dir: &DataDir,
     options: &Options,

@@ -49,7 +49,7 @@ const DEFERRED_HEADER_FIELDS: [(usize, &[u8]); 2] = [(44, &[0, 0, 0, 4]), (56, &
 /// Checks the file's header, and describes the problem if there is one. An empty file is valid.
 ///
 /// # Errors
-/// If the file cannot be read.
+/// Fails if the file cannot be read.
 pub(crate) fn check_header(path: &Path) -> io::Result<Option<&'static str>> {
     let mut bytes = Vec::with_capacity(100);
     File::open(path)?.take(100).read_to_end(&mut bytes)?;
@@ -76,7 +76,7 @@ pub(crate) fn check_header(path: &Path) -> io::Result<Option<&'static str>> {
 /// crashed if it had touched an unreadable page.
 ///
 /// # Errors
-/// If the file cannot be read for any reason other than a bad page.
+/// Fails if the file cannot be read for any reason other than a bad page.
 pub(super) fn is_readable(path: &Path, bytes: u64, after_crash: bool) -> io::Result<bool> {
     let limit = if after_crash || bytes <= STARTUP_CHECK_BYTES_MAX {
         MMAP_BYTES.into()
@@ -98,7 +98,7 @@ pub(super) fn is_checked_at_startup(bytes: u64, after_crash: bool) -> bool {
 /// this may take seconds.
 ///
 /// # Errors
-/// If the database cannot be read for any reason other than damage.
+/// Fails if the database cannot be read for any reason other than damage.
 pub(crate) fn check_contents(
     conn: &Connection,
     check_pages: bool,
@@ -137,7 +137,7 @@ fn find_damage(conn: &Connection, check_pages: bool) -> rusqlite::Result<Option<
 /// Runs SQLite's integrity check, and returns the first problem that it finds.
 ///
 /// # Errors
-/// If the pages cannot be read.
+/// Fails if the pages cannot be read.
 pub(crate) fn check_integrity(conn: &Connection) -> rusqlite::Result<Option<String>> {
     // `quick_check` would miss out-of-order rows in a `WITHOUT ROWID` table.
     let found: String = conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;

@@ -19,8 +19,8 @@ use crate::tables::singletons;
 /// changes are on disk when this returns.
 ///
 /// # Errors
-/// [`OpenError::Damaged`] if the database is damaged, and [`OpenError::Sqlite`] if
-/// it cannot be written.
+/// Returns [`OpenError::Damaged`] if the database is damaged, and [`OpenError::Sqlite`] if it
+/// cannot be written.
 pub(crate) fn forget_promises(
     database: &Path,
     conn: &Connection,

@@ -28,7 +28,7 @@ impl FloorTable {
     /// Loads the purge floors of all slots.
     ///
     /// # Errors
-    /// [`StoreError::Damaged`] if a floor is damaged or cannot be read.
+    /// Returns [`StoreError::Damaged`] if a floor is damaged or cannot be read.
     pub(crate) fn load(conn: &Connection) -> Result<Arc<Self>, StoreError> {
         let mut floors = vec![SlotFloor::default(); Slot::COUNT];
         let damaged =

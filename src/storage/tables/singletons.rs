@@ -127,9 +127,10 @@ pub(crate) fn delete_sums_checksum(conn: &Connection) -> rusqlite::Result<()> {
 /// missing, which could silently lose a vote or a clock reservation.
 ///
 /// # Errors
-/// [`StoreError::Damaged`] if a value has an unknown name.
+/// Returns [`StoreError::Damaged`] if a value has an unknown name.
 pub(crate) fn check_names(conn: &Connection) -> Result<(), StoreError> {
-    let damaged = |reason: String| StoreError::Damaged(format!("the facts table: {reason}"));
+    let damaged =
+        |reason: String| StoreError::Damaged(format!("cannot read the facts table: {reason}"));
     let names = read_names(conn).map_err(|e| damaged(e.to_string()))?;
 
     let known = [TOPOLOGY_KEY, PROPOSAL_KEY, CLOCK_KEY, VOTE_KEY, SUMS_KEY, MARK_KEY, ACCESS_KEY];

@@ -55,7 +55,7 @@ impl SlotWalk {
     /// Advances to the next row, and returns where it belongs.
     ///
     /// # Errors
-    /// If the row is out of order, or its key is invalid.
+    /// Fails if the row is out of order, or its key is invalid.
     pub(crate) fn advance(&mut self, row: &Row<'_>) -> rusqlite::Result<RowPlacement> {
         let (slot, raw_key) = slot_and_key(row)?;
         let order = (self.last_slot, self.key()).cmp(&(slot, raw_key));

@@ -12,8 +12,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::singletons;
 
 pub(crate) fn load(conn: &Connection) -> Result<AccessList, StoreError> {
-    let damaged =
-        |reason: String| StoreError::Damaged(format!("the stored access tokens: {reason}"));
+    let damaged = |reason: String| {
+        StoreError::Damaged(format!("cannot load the stored access tokens: {reason}"))
+    };
 
     let mut list = AccessList::default();
     list.merge(AccessEntries::decode(&singletons::legacy_tokens(conn)?).map_err(damaged)?);

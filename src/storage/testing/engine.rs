@@ -58,7 +58,7 @@ impl Engine {
     /// Returns the verified contents of these leaves of one slot.
     ///
     /// # Errors
-    /// [`StoreError::Damaged`] if the slot cannot be read.
+    /// Returns [`StoreError::Damaged`] if the slot cannot be read.
     pub fn leaf_contents(
         &self,
         seed: TokenSeed,
@@ -72,7 +72,7 @@ impl Engine {
     /// were looked up.
     ///
     /// # Errors
-    /// [`StoreError::Damaged`] if a page of the database cannot be read.
+    /// Returns [`StoreError::Damaged`] if a page of the database cannot be read.
     pub fn records(&self, keys: &[(Slot, Key)]) -> Result<RecordPage, StoreError> {
         leaf_contents::load_records(&self.conn, &self.metrics, keys)
     }

@@ -356,7 +356,9 @@ fn backup_is_exported_without_a_cluster() {
     );
 
     let bytes = std::fs::read(&backup_file.options.file).unwrap();
-    for (text, found) in [(&b"value 77"[..], "k77"), (&[1; 3000], "a hint for hinted: checksum")] {
+    for (text, found) in
+        [(&b"value 77"[..], "k77"), (&[1; 3000], "invalid hint for hinted: checksum")]
+    {
         let mut bytes = bytes.clone();
         flip(&mut bytes, text, 0);
         std::fs::write(&backup_file.options.file, bytes).unwrap();

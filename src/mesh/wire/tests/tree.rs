@@ -177,7 +177,7 @@ fn malformed_digest_requests_are_rejected() {
     assert!(read(vec![0x1fff; CHUNK_HASH_SPANS_MAX], &[7; 32]).is_ok());
     assert_rejected(read(vec![1; CHUNK_HASH_SPANS_MAX + 1], b""), "the request has too many spans");
     for no_span in [0, 2, 0x20, 0x8000_0000, 0x0010_0000, u32::MAX] {
-        assert_rejected(read(vec![no_span], b""), "spans: a span is invalid");
+        assert_rejected(read(vec![no_span], b""), "spans: invalid Merkle tree span");
     }
     assert_rejected(
         read(vec![0x10, 0x100], b""),

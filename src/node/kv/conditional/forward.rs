@@ -157,7 +157,7 @@ impl ConditionalWrites {
             Ok(_) => ForwardResult::Lost(PeerError::Protocol("sent an unexpected reply".into())),
             Err(error) if error.may_have_executed() => ForwardResult::Lost(error),
             Err(error) => {
-                log::debug!(%to, %error, "a replica rejected a proposal");
+                log::debug!(%to, %error, "a replica rejected a forwarded proposal");
                 ForwardResult::NotExecuted
             }
         }

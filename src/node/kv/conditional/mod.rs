@@ -139,7 +139,7 @@ impl ConditionalWrites {
             self.parts.clock.conservative_now_ms().saturating_sub(sent_at.ms()),
         );
         if age > self.parts.options.results_kept / 2 {
-            return Err(PeerError::Refused("the proposal was sent too long ago".into()));
+            return Err(PeerError::Refused("the proposal has expired".into()));
         }
         Ok(())
     }
@@ -147,7 +147,7 @@ impl ConditionalWrites {
     /// Proposes an operation that another node forwarded.
     ///
     /// # Errors
-    /// This node is not accepting proposals. Nothing was written.
+    /// Fails if this node is not accepting proposals. Nothing was written.
     pub async fn serve_proposal(
         self: &Arc<Self>,
         proposal: Proposal,

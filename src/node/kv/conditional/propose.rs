@@ -65,8 +65,8 @@ impl ConditionalWrites {
     /// Proposes an operation from this node, batched with any others that are waiting for the key.
     ///
     /// # Errors
-    /// This node must not propose, because it has no topology, is not a member, or has a skewed
-    /// clock. Nothing was written.
+    /// Fails if this node must not propose, because it has no topology, is not a member, or has a
+    /// skewed clock. Nothing was written.
     pub(super) async fn propose(
         self: &Arc<Self>,
         mut proposal: Proposal,

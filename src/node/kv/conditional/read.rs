@@ -18,7 +18,7 @@ impl ConditionalWrites {
     /// Reads a key at `linearizable`.
     ///
     /// # Errors
-    /// Too few home replicas replied, or the register could not decide an expiry in time.
+    /// Fails if too few home replicas replied, or the register could not decide an expiry in time.
     pub async fn get(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
         let level = get.level;
         let started_at = self.coordinator.begin_operation();

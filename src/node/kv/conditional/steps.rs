@@ -58,7 +58,7 @@ pub(super) fn record_verdict(verdict: &Verdict) {
 pub(super) fn record_forward(recorder: &Recorder, to: NodeNum) -> u64 {
     recorder.record_note(
         "forward",
-        &format!("{to} is the first reachable home replica, so it proposes"),
+        &format!("{to} is the first reachable home replica, so it is the proposer"),
     );
     recorder.add(TraceStepKind::Send, to, "propose", "");
     recorder.elapsed_us()

@@ -24,7 +24,7 @@ impl Coordinator {
     /// Waits until it is safe to issue a timestamp for a write of `key` at `level`.
     ///
     /// # Errors
-    /// This node's clock is wrong, or too few nodes replied. Nothing was written.
+    /// Fails if this node's clock is wrong, or too few nodes replied. Nothing was written.
     pub(crate) async fn check_clock(
         &self,
         ring: &Ring,

@@ -231,8 +231,8 @@ impl Coordinator {
     /// were stored are removed again.
     ///
     /// # Errors
-    /// A majority of home replicas did not reply in time, this node's clock is wrong, or the node
-    /// is not ready. Some replicas may have the record.
+    /// Fails if a majority of home replicas did not reply in time, this node's clock is wrong, or
+    /// the node is not ready. Some replicas may have the record.
     pub(super) async fn import_until_deadline(
         &self,
         import: &mut ActiveImport,

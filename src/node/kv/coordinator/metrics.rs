@@ -27,7 +27,7 @@ metrics::table! {
         "Writes acknowledged to the client without having been stored by a majority of the home \
          replicas.";
     READ_REPAIRS: Counter = "a3_read_repair_total",
-        "Reads that found different copies and repaired them.";
+        "Reads that triggered a read repair.";
     FALLBACK_REQUESTS: Counter = "a3_stand_ins_total",
         "Requests sent to a fallback in place of a home replica.";
 }

@@ -36,7 +36,7 @@ impl Coordinator {
     /// read starts over, so the ring that was finally used is returned as well.
     ///
     /// # Errors
-    /// Fewer than a majority of some write set replied. Nothing was written.
+    /// Fails if fewer than a majority of some write set replied. Nothing was written.
     pub(super) async fn read_prior_versions(
         &self,
         mut ring: Arc<Ring>,

@@ -47,7 +47,8 @@ impl Coordinator {
     /// Reads a key at any level but `linearizable`.
     ///
     /// # Errors
-    /// Too few replicas replied for the level, or their differences could not be repaired in time.
+    /// Fails if too few replicas replied for the level, or their differences could not be repaired
+    /// in time.
     pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
         let level = get.level;
         let started_at = self.begin_operation();

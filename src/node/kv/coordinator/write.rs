@@ -207,7 +207,7 @@ impl Coordinator {
     /// replicas that are known to have it.
     ///
     /// # Errors
-    /// No majority acknowledged the record in time. Some replicas may have it.
+    /// Fails if no majority acknowledged the record in time. Some replicas may have it.
     pub(crate) async fn write_back(
         &self,
         machine: WriteMachine,

@@ -113,8 +113,8 @@ pub enum LineRefusal {
     )]
     NeedsAdmin { ahead_ms: u64 },
     #[error(
-        "its version claims over a billion conditional writes; only an administrator may import \
-         it, unless you set restamp=true"
+        "its version has a conditional-write counter above one billion; only an administrator \
+         may import it, unless you set restamp=true"
     )]
     CountNeedsAdmin,
     #[error("its expiry time is too far in the future")]
@@ -143,7 +143,7 @@ impl Node {
     /// Writes a stream of lines, and calls `on_result` with the result of each.
     ///
     /// # Errors
-    /// A line could not be written, or reading the input failed.
+    /// Fails if a line could not be written, or reading the input failed.
     pub async fn import<E>(
         &self,
         lines: impl Stream<Item = Result<ImportLine, E>> + Unpin,

@@ -46,9 +46,9 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 metrics::table! {
     GOSSIP_MEMBERS: Gauge = "a3_gossip_members",
-        "Cluster members, by gossip state.", state: &["alive", "suspect", "down"];
+        "Number of cluster members, by gossip state.", state: &["alive", "suspect", "down"];
     GOSSIP_PACKETS: Counter = "a3_gossip_packets_total",
-        "Gossip packets, by direction.", direction: DIRECTIONS;
+        "Gossip packets sent or received, by direction.", direction: DIRECTIONS;
     GOSSIP_REJECTED: Counter = "a3_gossip_packets_rejected_total",
         "Gossip packets rejected because they were invalid or addressed to another node.";
     GOSSIP_RENEWALS: Counter = "a3_gossip_renewals_total",

@@ -265,7 +265,7 @@ impl AntiEntropy {
         }
 
         if !partners.is_empty() && self.parts.routing.epoch() == ring.epoch() {
-            let text = "is setting its database aside because a register is damaged, and will \
+            let text = "is moving its database aside because a register is damaged, and will \
                         rejoin as a new instance";
             self.parts.events.record(self.parts.me, EventKind::Damage, text);
             self.parts.store.set_aside("the promised ballot in a damaged register was lost");

@@ -51,7 +51,7 @@ const DROP_INTERVAL: Duration = Duration::from_secs(60);
 
 metrics::table! {
     HINTS_PENDING: Gauge = "a3_hints_pending",
-        "Hints stored on this node, by target.", target: AT_RUNTIME;
+        "Number of hints stored on this node, by target.", target: AT_RUNTIME;
     HINTS_BYTES: Gauge = "a3_hints_bytes",
         "Size of the hints stored on this node, in bytes, by target.", target: AT_RUNTIME;
     HINTS_OLDEST: Gauge = "a3_hints_oldest_age_seconds",

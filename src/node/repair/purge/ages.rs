@@ -1,8 +1,9 @@
 //! Decides which timestamps are old enough to be sealed or purged.
 //!
-//! Age is normally measured against the median clock. However, if the hybrid clock has jumped far
-//! ahead of real time, its timestamps do not age by that measure. In that case each attempt records
-//! a timestamp that every member's clock has passed, and measures its age from that moment.
+//! A timestamp's age is normally its distance from the cluster's median wall clock. But if a wrong
+//! clock once pushed the hybrid clocks a year ahead, new tombstones would not look old for a year.
+//! In that case, each purge attempt records the lowest hybrid clock reading among the members.
+//! Timestamps up to that reading then age from that moment, as measured by the monotonic clock.
 //!
 //! These observations are kept in memory only, so after a restart the affected tombstones have to
 //! wait for another `GC_GRACE`.
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 
 use super::{Purge, STEP_TIMEOUT};
 
-/// The timestamps that every member's clock has passed, indexed by milliseconds since `started_at`.
+/// The history of the members' lowest hybrid clock reading, by milliseconds since `started_at`.
 #[derive(Debug)]
 pub(super) struct PassedTimestamps {
     started_at: Instant,
@@ -57,7 +58,10 @@ impl Purge {
         RegisterAge { now: self.parts.clock.median_time().earlier, promised_up_to }
     }
 
-    /// If the hybrid clock is ahead of real time, records a timestamp that all members have passed.
+    /// Reads every member's hybrid clock and records the lowest reading, so that
+    /// [`Self::cutoff_for_age`] can tell the age of timestamps that lie in the future.
+    ///
+    /// Does nothing unless this node's hybrid clock is well ahead of the median wall clock.
     pub(super) async fn record_passed_timestamp(&self, ring: &Ring) {
         let clock = &self.parts.clock;
         let topology = ring.topology();

@@ -225,7 +225,7 @@ impl<'a> Attempt<'a> {
                     // The list was truncated, so the remaining writes must wait for the next
                     // attempt.
                     let reason =
-                        "it has more unfinished conditional writes than one attempt can finish";
+                        "it has too many unfinished conditional writes to complete in one attempt";
                     self.candidates.remove(&result.slot);
                     self.blockers.insert(node, reason.to_owned());
                 }

@@ -10,7 +10,7 @@
 //!   retried until every replica has received it, so the replicas do not differ for long.
 //!
 //! A node that restarts forgets its pending drops. That is harmless, because any remaining
-//! tombstone triggers another floor, and is dropped along with that one.
+//! tombstone triggers another purge, which drops it.
 
 mod ages;
 mod attempt;
@@ -268,8 +268,8 @@ metrics::table! {
         "Age of the oldest tombstone that this node is responsible for purging, in seconds, as of \
          the last check; 0 if there is none.";
     TOMBSTONES_WAITING: Gauge = "a3_tombstones_waiting_members",
-        "Members that are keeping this node from purging tombstones, for example because they are \
-         down or hold undelivered hints. `GET /tombstones` lists the reasons.";
+        "Number of members that prevent this node from purging tombstones, for example because \
+         they are down or hold undelivered hints. `GET /tombstones` lists the reasons.";
     FLOOR_LAST_RAISED: Gauge = "a3_floor_last_raised_timestamp_seconds",
         "Unix time at which this node last raised a slot's purge floor; 0 if it has not done so \
          since startup.";

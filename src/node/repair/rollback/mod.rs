@@ -131,8 +131,7 @@ impl RollbackDetector {
         if is_first {
             log::error!("{}", self.wait_reason().unwrap_or_default());
             let text = format!(
-                "lost acknowledged data: its disk was rolled back to an older state than {} has \
-                 seen",
+                "lost acknowledged data: its disk was rolled back (detected by {})",
                 rollback.member
             );
             self.parts.events.record(self.me.node, EventKind::Damage, text);
@@ -146,9 +145,8 @@ impl RollbackDetector {
 
         match rollback {
             Some(rollback) => Some(format!(
-                "{node} lost acknowledged data: its disk was rolled back to an older state than \
-                 {} has seen. This node will reject all requests until enough replicas are up to \
-                 restore the data",
+                "{node} lost acknowledged data: its disk was rolled back (detected by {}). This \
+                 node will reject all requests until enough replicas are up to restore the data",
                 rollback.member
             )),
             None if self.awaits_member() => Some(format!(

@@ -274,7 +274,7 @@ impl Bootstrap {
                 }
                 Ok(_) => {
                     rejections.retry_reason = Some(format!(
-                        "{address} has not decided on the join request yet, or the topology \
+                        "{address} has not approved the join request yet, or the topology \
                          changed"
                     ));
                 }

@@ -70,7 +70,7 @@ const RETRY_JITTER_MS: u64 = 300;
 
 metrics::table! {
     TRANSFER_SLOTS: Gauge = "a3_transfer_slots_pending",
-        "Slots that this node still has to fetch to complete a rebuild or topology change.";
+        "Number of slots that this node must still fetch to complete a rebuild or topology change.";
     TRANSFER_KEYS: Counter = "a3_transfer_keys_total",
         "Keys sent to or received from peers during rebuilds and topology changes.",
         direction: DIRECTIONS;
@@ -368,7 +368,7 @@ impl SlotTransfer {
                     } else {
                         self.consensus.publish(std::iter::once(source)).await;
                     }
-                    format!("it has a different topology, with epoch {theirs}")
+                    format!("it has a different topology (epoch {theirs})")
                 }
                 Err(FetchError::Peer(error)) => error.to_string(),
             };

@@ -40,8 +40,8 @@ use crate::{OpenError, disk_space};
 
 metrics::table! {
     pub(crate) STORE_SET_ASIDE: Counter = "a3_store_set_aside_total",
-        "Databases set aside at startup because of lost or damaged data. When this happens, the \
-         node starts as a new instance.";
+        "Number of databases moved aside at startup because of lost or damaged data. When this \
+         happens, the node starts as a new instance.";
 }
 
 pub(crate) const DATABASE_FILE: &str = "a3.db";
@@ -90,7 +90,7 @@ struct IdentityFile {
 /// process is using the directory.
 ///
 /// # Errors
-/// If the identity file exists but cannot be read or parsed.
+/// Fails if the identity file exists but cannot be read or parsed.
 pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
     let path = dir.join(IDENTITY_FILE);
     match fs::read(&path) {
@@ -111,7 +111,7 @@ pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
 /// not bootstrap a separate cluster.
 ///
 /// # Errors
-/// If the directory is in use, or a file cannot be moved.
+/// Fails if the directory is in use, or a file cannot be moved.
 pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, OpenError> {
     let dir = DataDir::open(path)?;
     let missing = || OpenError::Identity { path: dir.identity_path(), reason: "missing".into() };
@@ -270,15 +270,15 @@ impl DataDir {
             Some(false) | None => !self.wal_path().try_exists()?,
         };
         let log_lost = last_run.running && log_lost;
-        Ok(log_lost.then(|| "its write-ahead log is missing after an unclean stop".into()))
+        Ok(log_lost.then(|| "its write-ahead log is missing after an unclean shutdown".into()))
     }
 
     /// Moves the damaged database aside, and durably creates the identity of a new instance.
     ///
     /// # Errors
-    /// [`OpenError::DatabaseLost`] or [`OpenError::Damaged`] if no other member has the records, in
-    /// which case nothing is moved. This does not apply to a node that never joined a cluster,
-    /// since it has no records.
+    /// Returns [`OpenError::DatabaseLost`] or [`OpenError::Damaged`] if no other member has the
+    /// records, in which case nothing is moved. This does not apply to a node that never joined a
+    /// cluster, since it has no records.
     pub(super) fn set_aside(
         &self,
         old: Identity,

@@ -30,7 +30,7 @@ use crate::topology::views::{MemberProbe, RecoveryView};
 pub enum RecoveryFailure {
     #[error("the node has not joined a cluster yet")]
     NotReady,
-    #[error("it is not known yet whether {0} is lost: {1}; try again in a minute")]
+    #[error("cannot determine yet whether {0} is lost: {1}; try again in a minute")]
     Unclear(NodeNum, String),
     #[error("no recovery is needed: the reachable members can replace or remove the others")]
     NotNeeded,
