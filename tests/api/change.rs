@@ -199,12 +199,12 @@ async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
     let second = plan(&node, json!({"change": "leave", "node": "n1"}))
         .await
         .problem(409, "change-under-way");
-    assert!(second["detail"].as_str().unwrap().contains("n3 changes its weight"), "{second}");
+    assert!(second["detail"].as_str().unwrap().contains("n3 gets another weight"), "{second}");
 
     let ring = node.get("/cluster/ring").await.json();
     let moving = &ring["moving"];
     let slots = ring["slots"].as_array().unwrap();
-    assert_eq!((&moving["since"], &moving["text"]), (since, &"n3 changes its weight".into()));
+    assert_eq!((&moving["since"], &moving["text"]), (since, &"n3 gets another weight".into()));
     let moves: Vec<&Value> = slots.iter().filter(|slot| slot.get("before").is_some()).collect();
     assert_eq!(moving["slots"], moves.len());
     assert!(

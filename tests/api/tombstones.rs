@@ -65,7 +65,7 @@ async fn purge_waits_for_a_missing_member_until_it_returns() {
     .await;
 
     cluster.restart(3).await;
-    eventually("no member is blocking the purge", async || {
+    eventually("no member delays the purge", async || {
         let report = cluster.at(2).get("/tombstones").await.json();
         (report["waiting_for"] == json!([]) && counts(&report)[2].is_u64()).then_some(())
     })

@@ -20,7 +20,7 @@ fn plan_is_printed_and_starts_nothing() {
     let (code, stdout, stderr) = node.run(&["plan", "leave", "n2"]);
     assert_eq!((code, stderr.as_str()), (0, ""));
     assert!(
-        stdout.starts_with("plan: n2 leaves (from epoch 3)\n170 of 256 slots change replicas\n"),
+        stdout.starts_with("plan: n2 leaves (from epoch 3)\n170 of 256 slots get other replicas\n"),
         "{stdout}"
     );
     assert_eq!(node.requests(), [r#"POST /cluster/plan {"change":"leave","node":"n2"}"#]);

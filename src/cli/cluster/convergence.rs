@@ -53,7 +53,7 @@ fn render(report: &ConvergenceBody) -> String {
     text.push_str(&format!("\n\n{}", pair_table(&report.pairs)));
     for scrub in &report.scrubs {
         text.push_str(&format!(
-            "\n{} last completed a full scan: {}",
+            "\n{} last read all its rows: {}",
             scrub.node,
             output::format_time(scrub.ended_ms)
         ));
@@ -133,10 +133,8 @@ mod tests {
         assert!(lines[4].contains("unknown: unreachable"), "{text}");
         assert!(lines[4].ends_with('-'), "{text}");
 
-        let scrubs = [
-            "n1 last completed a full scan: 01 Jan 1970 00:00:02",
-            "n3 last completed a full scan: -",
-        ];
+        let scrubs =
+            ["n1 last read all its rows: 01 Jan 1970 00:00:02", "n3 last read all its rows: -"];
         assert_eq!(lines[5..7], scrubs);
         assert_eq!(lines[8..], ["n1 and n2 differ in", "  k", r"  $'a\x1bb'", r"  $'\xff'"]);
     }

@@ -162,7 +162,7 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
 
     let is_slow =
         health.sick.iter().any(|degradation| degradation.cause == Degradation::Slow.as_str());
-    let fails = if is_slow { "is slow or fails" } else { "fails" };
+    let fails = if is_slow { "late or fails" } else { "fails" };
     if read_only > 0 {
         lines.push(format!("{fails}: writes in {read_only} of {slots_total} slots"));
     }
@@ -188,9 +188,9 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
         lines.push("fails: listings and exports; a3 ls --partial lists the other slots".to_owned());
     }
     if health.slots_uncovered > 0 {
-        lines.push("fails: prefix watches and cluster backups".to_owned());
+        lines.push("fails: prefix watches, and backups of the cluster".to_owned());
     } else if *slots_unavailable > 0 {
-        lines.push("fails: cluster backups".to_owned());
+        lines.push("fails: backups of the cluster".to_owned());
     }
 
     lines

@@ -345,7 +345,7 @@ impl DevCluster {
         self.members[index].saved.stopped = false;
         self.members[index].saved.left = false;
         self.save()?;
-        output::print_line(&format!("n{node} (pid {pid}) was restarted"))
+        output::print_line(&format!("n{node} (pid {pid}) was started again"))
     }
 
     /// Resumes the given node, or all nodes if `only` is `None`.

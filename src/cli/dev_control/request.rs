@@ -175,26 +175,26 @@ impl ControlRequest {
                 format!("the clock of n{node} is {} {direction}", time(ms.unsigned_abs()))
             }
             Self::Disk { node, fault } => match fault {
-                Some(DiskFault::Full) => format!("n{node}'s disk is full"),
+                Some(DiskFault::Full) => format!("the disk of n{node} is full"),
                 Some(DiskFault::Frozen) => format!("n{node}'s disk is frozen"),
-                None => format!("n{node}'s disk is working again"),
+                None => format!("the disk of n{node} works again"),
             },
             Self::Load { on: true, .. } => {
                 "the clients have started, with all counters at zero".into()
             }
             Self::Load { on: false, .. } => "the clients have stopped".into(),
             Self::Drop { node } => {
-                format!("{} will apply its next write but drop the response", one_or_each(node))
+                format!("{} will apply its next write, and lose the response", one_or_each(node))
             }
             Self::TakeDrop { node } => {
                 format!("n{node} has applied a write, and lost the response")
             }
             Self::Heal { node, only: Some(kind), .. } => {
-                format!("the fault \"{}\" on {} is healed", kind.name(), one_or_each(node))
+                format!("the fault \"{}\" of {} is healed", kind.name(), one_or_each(node))
             }
             Self::Heal { node: None, .. } => "all faults are healed".into(),
             Self::Heal { node: Some(node), from, .. } if from.is_empty() => {
-                format!("all faults on n{node} are healed")
+                format!("the faults of n{node} are healed")
             }
             Self::Heal { node: Some(node), from, .. } => {
                 format!("n{node} can reach {} again", names(from))

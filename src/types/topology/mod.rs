@@ -107,9 +107,9 @@ impl fmt::Display for TopologyChange {
         match self {
             TopologyChange::Join { node } => write!(f, "{node} joins"),
             TopologyChange::Leave { node } => write!(f, "{node} leaves"),
-            TopologyChange::Weight { node, .. } => write!(f, "{node} changes its weight"),
-            TopologyChange::Zone { node, .. } => write!(f, "{node} moves to another zone"),
-            TopologyChange::ReplicationFactor => f.write_str("the replication factor changes"),
+            TopologyChange::Weight { node, .. } => write!(f, "{node} gets another weight"),
+            TopologyChange::Zone { node, .. } => write!(f, "{node} gets another zone"),
+            TopologyChange::ReplicationFactor => f.write_str("another replication factor"),
         }
     }
 }
@@ -172,7 +172,7 @@ impl Topology {
     pub fn change_text(&self) -> Option<String> {
         let moving = self.moving.as_ref()?;
         Some(if self.is_recovery() {
-            "lost copies are being restored after a recovery".into()
+            "copies are made again after a recovery".into()
         } else {
             moving.change.to_string()
         })

@@ -75,7 +75,7 @@ def test_prefix(cluster: Cluster) -> None:
     assert "deleted after the backup: config/gone" in a3(*restore, code=1)
     assert "to restore 1 key and replace 1 value, add --yes" in a3(*restore, "--overwrite", code=2)
     preview = a3(*restore, "--overwrite", "--dry-run")
-    assert preview.startswith("different  config/changed\nmissing    config/gone\n") and "would be kept: config/new" in preview
+    assert preview.startswith("different  config/changed\nmissing    config/gone\n") and "would stay: config/new" in preview
     assert "no key that begins with konfig/" in a3(*restore, "--prefix", "konfig/", "--overwrite", "--yes", code=1)
     a3(*restore, "--prefix", "", "--overwrite", "--yes", code=2)
     assert exported(node) == before

@@ -172,8 +172,8 @@ impl Differences {
 
         line(&self.missing, "missing key", missing_effect)
             + &line(&self.different, "different value", different_effect)
-            + &line(&self.new, "new key", "would be kept")
-            + &format!("{} unchanged, {} expired since the backup", self.same, self.expired)
+            + &line(&self.new, "new key", "would stay")
+            + &format!("{} the same, {} expired since the backup", self.same, self.expired)
     }
 }
 

@@ -252,17 +252,14 @@ impl Restore<'_> {
         let differences = self.compare_all_parts().await?;
 
         self.print_note(&if self.args.overwrite {
-            differences.summary("would be restored", "would be replaced")
+            differences.summary("would return", "would be replaced")
         } else if self.args.missing {
-            differences.summary("would be restored", "would be kept")
+            differences.summary("would return", "would stay")
         } else {
-            differences.summary(
-                "would be restored, unless deleted in this cluster",
-                "would be kept, if newer than the backup",
-            )
+            differences.summary("would return, unless deleted here", "would stay, if newer")
         });
         if self.args.includes_tokens() && self.backup.manifest.tokens.is_some() {
-            self.print_note("The access tokens would also be restored.");
+            self.print_note("The access tokens would return, too.");
         }
 
         Ok(differences)

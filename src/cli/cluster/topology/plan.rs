@@ -100,7 +100,7 @@ pub(super) fn render(plan: &PlanBody) -> String {
     }
 
     let bytes = human_bytes(*bytes_estimate);
-    lines.push(format!("{slots} of 256 slots change replicas"));
+    lines.push(format!("{slots} of 256 slots get other replicas"));
     lines.push(format!(
         "moves {}, about {bytes}; the minimum is {copies_ideal}",
         pluralize(copies, "slot copy")

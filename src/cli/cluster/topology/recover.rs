@@ -144,7 +144,7 @@ fn render(recovery: &RecoveryBody) -> String {
     let rows: Vec<_> = recovery.members.iter().map(row).collect();
     let table = output::render_rows(&["NODE", "STATE", "ADDRESS", "INSTANCE", "REASON"], &rows);
 
-    let mut sections = vec![format!("{} is at epoch {}", recovery.node, recovery.epoch), table];
+    let mut sections = vec![format!("{} has epoch {}", recovery.node, recovery.epoch), table];
     if recovery.refused.is_none() {
         sections.push(describe_risks(recovery));
     }
@@ -210,7 +210,7 @@ mod tests {
 
         let text = render(&from_json(&report).unwrap());
         for part in [
-            "n1 is at epoch 7",
+            "n1 has epoch 7",
             "250 of 256 slots have no complete copy",
             "3 of 256",
             "2 of 256",

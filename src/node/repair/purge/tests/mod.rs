@@ -355,7 +355,7 @@ async fn floor_is_not_raised_during_a_topology_change() {
     assert_eq!(cluster.attempt_after(HOUR_MS).await, [], "there is nothing to purge");
 
     cluster.delete(&[ONE, TWO, THREE], "k");
-    let reason = blocked_by(ONE, "the topology is changing: n2 changes its weight");
+    let reason = blocked_by(ONE, "the topology is changing: n2 gets another weight");
     assert_eq!(cluster.attempt_after(HOUR_MS).await, reason);
     assert_eq!(cluster.attempt_after(HOUR_MS).await, reason);
     assert_eq!(
