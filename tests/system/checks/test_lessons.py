@@ -9,8 +9,8 @@ import pytest
 from cluster import SETTINGS, adjacent_ports, program, run, say
 from release import Release, since
 
-# Lessons mostly wait, so several clusters run them side by side.
-LESSONS_PER_CLUSTER = 4
+# Lessons mostly wait, so a few clusters run side by side. More would starve each other on two cores.
+LESSONS_PER_CLUSTER = 7
 # Some lessons add nodes.
 NODES_MAX = 8
 
