@@ -72,7 +72,7 @@ pub(super) struct DevClients {
     origins: Vec<String>,
     recent_warnings: Mutex<BTreeMap<String, Instant>>,
     /// The rate limiter's clock, which each logged request advances by [`LOG_INTERVAL`].
-    logged_until: Mutex<Instant>,
+    rate_limit_clock: Mutex<Instant>,
 }
 
 impl DevClients {
@@ -82,7 +82,7 @@ impl DevClients {
             panel: options.dev.clone()?,
             origins: options.cors_origins.clone(),
             recent_warnings: Mutex::default(),
-            logged_until: Mutex::new(Instant::now()),
+            rate_limit_clock: Mutex::new(Instant::now()),
         }))
     }
 
@@ -123,7 +123,7 @@ impl DevClients {
     }
 
     fn may_log(&self) -> bool {
-        let mut logged_until = self.logged_until.lock();
+        let mut logged_until = self.rate_limit_clock.lock();
         let now = Instant::now();
         let may_log = *logged_until < now + LOG_BURST;
         if may_log {

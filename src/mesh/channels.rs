@@ -27,7 +27,7 @@ pub(super) struct Channels(Mutex<OpenChannels>);
 struct OpenChannels {
     by_address: BTreeMap<String, (u64, PooledChannel)>,
     /// A counter that is incremented on every lookup and serves as the timestamp for LRU eviction.
-    uses: u64,
+    lru_clock: u64,
 }
 
 impl OpenChannels {
@@ -65,8 +65,8 @@ impl Channels {
         shared: &MeshContext,
     ) -> Result<PooledChannel, PeerError> {
         let mut open = self.0.lock();
-        open.uses += 1;
-        let now = open.uses;
+        open.lru_clock += 1;
+        let now = open.lru_clock;
         if let Some((last_used, pooled)) = open.by_address.get_mut(address) {
             *last_used = now;
             return Ok(pooled.clone());

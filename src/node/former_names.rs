@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use a3_ports::{
     Announcement, Clock, Header, InfoVersion, NodeInfo, PeerError, PeerReply, PeerRequest, Peers,
-    Store,
+    Store, StoreError,
 };
 use a3_protocol::access::{AccessEntries, TokenRejection};
 use a3_protocol::listing::{KeyPage, ListRequest};
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use crate::Node;
 use crate::access::AccessTokens;
-use crate::clock::NodeClock;
+use crate::clock::{NodeClock, WallClock};
 use crate::kv::batch::BatchError;
 use crate::kv::conditional::ConditionalWrites;
 use crate::kv::coordinator::Coordinator;
@@ -37,6 +37,7 @@ use crate::listing::{Lister, ListingFailure};
 use crate::parts::NodeParts;
 use crate::peers::gossip::Gossip;
 use crate::report::self_report::SelfReport;
+use crate::report::stop::StopView;
 use crate::shared::directory::{Liveness, MemberDirectory, MemberEntry};
 use crate::shared::event_log::{Event, EventKind, EventLog};
 use crate::shared::health::PeerHealthTable;
@@ -187,6 +188,14 @@ impl Node {
     pub async fn replaced(&self) -> BootstrapError {
         self.wait_until_replaced().await
     }
+
+    pub fn was_transient(&self) -> bool {
+        self.was_joining_or_leaving()
+    }
+
+    pub async fn stop_check(&self, stopping: NodeNum) -> Option<StopView> {
+        self.assess_stopping(stopping).await
+    }
 }
 
 #[doc(hidden)]
@@ -222,6 +231,10 @@ impl NodeClock {
 
     pub fn unheard(&self) -> Vec<NodeNum> {
         self.unsampled_members()
+    }
+
+    pub fn check_wall(&self) -> WallClock {
+        self.check_wall_clock()
     }
 }
 
@@ -289,6 +302,16 @@ impl Routing {
 
     pub fn epoch_without(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
         self.epoch_if_unlisted(node, instance)
+    }
+
+    pub async fn adopt_after(
+        &self,
+        epoch: Epoch,
+        store: &dyn Store,
+        peers: &dyn Peers,
+        topology: Arc<Topology>,
+    ) -> Result<bool, StoreError> {
+        self.adopt_if_at_epoch(epoch, store, peers, topology).await
     }
 }
 

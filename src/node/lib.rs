@@ -112,7 +112,7 @@ pub struct Node {
     access: Arc<AccessTokens>,
     callers: Callers,
     last_majority_check: LastMajorityCheck,
-    was_transient: AtomicBool,
+    was_joining_or_leaving: AtomicBool,
     /// Cached because every message needs it. It never changes once it is set.
     cluster: OnceLock<ClusterId>,
 }
@@ -161,7 +161,7 @@ impl Node {
             access,
             callers: Callers::default(),
             last_majority_check: LastMajorityCheck::default(),
-            was_transient: AtomicBool::default(),
+            was_joining_or_leaving: AtomicBool::default(),
             cluster: OnceLock::new(),
             parts,
         });
@@ -276,7 +276,7 @@ impl Node {
                     return stop.into();
                 }
                 let is_transient = topology.transient_member() == Some(self.parts.me);
-                self.was_transient.store(is_transient, Ordering::Relaxed);
+                self.was_joining_or_leaving.store(is_transient, Ordering::Relaxed);
             }
             epoch.changed().await;
         }
@@ -284,8 +284,8 @@ impl Node {
 
     /// Whether the node was joining or leaving just before [`Self::wait_until_replaced`] resolved.
     /// If so, it was removed by its own leave or aborted join, rather than unexpectedly.
-    pub fn was_transient(&self) -> bool {
-        self.was_transient.load(Ordering::Relaxed)
+    pub fn was_joining_or_leaving(&self) -> bool {
+        self.was_joining_or_leaving.load(Ordering::Relaxed)
     }
 
     /// Resolves when the node must restart because its disk was reset to an older state.
@@ -332,7 +332,7 @@ fn to_peer_error(failure: kv::request::Failure) -> PeerError {
 
 impl PeerHandler for Node {
     fn header(&self, to: Option<InstanceId>) -> Header {
-        let (mark, known_mark) = self.rollback.marks_for(to);
+        let (mark, known_mark) = self.rollback.disk_marks_for(to);
         Header {
             cluster: self.cluster_id(),
             node: self.identity.node,

@@ -45,7 +45,7 @@ impl ChangeBuffer {
 /// The recent changes of a store, for watches.
 #[derive(Default)]
 pub struct ChangeLog {
-    boot: u64,
+    boot_id: u64,
     buffer: Mutex<ChangeBuffer>,
     added: Notify,
 }
@@ -53,7 +53,7 @@ pub struct ChangeLog {
 impl ChangeLog {
     /// Creates an empty log. `boot` identifies this run of the node's process.
     pub fn new(boot: u64) -> Self {
-        Self { boot, ..Self::default() }
+        Self { boot_id: boot, ..Self::default() }
     }
 
     /// Sets the log's memory limit.
@@ -89,7 +89,7 @@ impl ChangeLog {
 
     /// Returns the position of the newest change.
     pub fn head(&self) -> LogPosition {
-        LogPosition { boot: self.boot, seq: self.buffer.lock().head }
+        LogPosition { boot: self.boot_id, seq: self.buffer.lock().head }
     }
 
     /// Returns a page of the matching changes after `from`. For a single-key watch, it contains
@@ -114,9 +114,9 @@ impl ChangeLog {
     ) -> ChangesPage {
         let buffer = self.buffer.lock();
         let last_evicted = buffer.head - buffer.changes.len() as u64;
-        let at = |seq| LogPosition { boot: self.boot, seq };
+        let at = |seq| LogPosition { boot: self.boot_id, seq };
         let valid_position = from.filter(|from| {
-            from.boot == self.boot && (last_evicted..=buffer.head).contains(&from.seq)
+            from.boot == self.boot_id && (last_evicted..=buffer.head).contains(&from.seq)
         });
         let Some(from) = valid_position else {
             return ChangesPage { at: at(buffer.head), ..ChangesPage::default() };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use a3_types::{
     AccessId, AccessToken, Announcement, Ballot, ClusterId, Degradation, DiskReport, HealthReport,
     InstanceId, Key, KeyChange, Level, LogPosition, NodeNum, Record, RecordInfo, ReplicaResult,
-    ReplyError, ScanPage, Slot, SlotFloor, SlotSet, Topology,
+    ReplyError, ScanPage, Slot, SlotFloor, SlotSet, Topology, Version,
 };
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -36,13 +36,14 @@ use crate::topology::change::InvalidChange;
 use crate::topology::consensus::VoteRound;
 use crate::topology::recovery::MemberCondition;
 use crate::topology::ring::{Placement, Ring, SlotHealth};
+use crate::topology::slot_sources::SlotSources;
 use crate::topology::spread::Spread;
 use crate::watch::WatchMachine;
 
 #[doc(hidden)]
 impl Ability {
     pub fn in_time(node: NodeNum, health_view: &ClusterHealthView) -> Self {
-        Self::unless_slow(node, health_view)
+        Self::for_node_unless_slow(node, health_view)
     }
 
     pub fn allowed(node: NodeNum, ring: &Ring) -> Self {
@@ -241,7 +242,7 @@ impl Marks {
     }
 
     pub fn remembered(&self, instance: InstanceId) -> u64 {
-        self.remembered_mark(instance)
+        self.remembered_disk_mark(instance)
     }
 }
 
@@ -315,6 +316,10 @@ impl ProposerMachine {
     pub fn required(&self) -> usize {
         self.quorum_size()
     }
+
+    pub fn continue_above(&mut self, base: Version) {
+        self.start_versions_above(base)
+    }
 }
 
 #[doc(hidden)]
@@ -372,6 +377,13 @@ impl ScanStep {
 #[doc(hidden)]
 impl SlotHealth {
     pub const StoodIn: Self = Self::SloppyQuorum;
+}
+
+#[doc(hidden)]
+impl SlotSources {
+    pub fn to_rebuild(placement: &Placement, me: NodeNum) -> Self {
+        Self::for_rebuild(placement, me)
+    }
 }
 
 #[doc(hidden)]

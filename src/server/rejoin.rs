@@ -33,7 +33,7 @@ pub(super) async fn after_shutdown(
         return outcome;
     }
 
-    let witnessed_removal = node.was_transient();
+    let witnessed_removal = node.was_joining_or_leaving();
     if witnessed_removal { idle(config, stop).await } else { restart_as_new_node(config) }
 }
 

@@ -148,7 +148,7 @@ impl Checkpointer {
 
             let usage = self.disk.measure(conn, &self.status);
             self.disk.ensure_spare_file(&usage);
-            let is_too_long = usage.log > self.disk.log_limit() / 4 * 5;
+            let is_too_long = usage.wal_bytes > self.disk.log_limit() / 4 * 5;
             if has_written || is_too_long {
                 self.step(conn, is_too_long);
             }
@@ -313,13 +313,13 @@ impl Checkpointer {
     }
 
     fn publish_sizes(&self) {
-        let DiskUsage { length, allocated, log, .. } = self.disk.measure_files();
-        self.counters.set_file_sizes(length.min(allocated), log);
+        let DiskUsage { length, allocated, wal_bytes, .. } = self.disk.measure_files();
+        self.counters.set_file_sizes(length.min(allocated), wal_bytes);
     }
 }
 
 fn is_worth_vacuuming(usage: &DiskUsage) -> bool {
-    usage.live <= VACUUM_BYTES_MAX
-        && usage.length >= usage.live + 2 * VACUUM_BYTES_MAX
-        && usage.free > 2 * usage.live
+    usage.used_bytes <= VACUUM_BYTES_MAX
+        && usage.length >= usage.used_bytes + 2 * VACUUM_BYTES_MAX
+        && usage.free > 2 * usage.used_bytes
 }

@@ -44,7 +44,7 @@ pub(crate) struct PointRead {
     pub(crate) slot: Slot,
     pub(crate) key: Key,
     pub(crate) part: ReadPart,
-    pub(crate) hints: bool,
+    pub(crate) include_hints: bool,
     pub(crate) reply_to: ReplyTo,
 }
 
@@ -163,7 +163,7 @@ impl ReaderThread {
         // simply gets its own snapshot.
         let in_transaction = self.execute("BEGIN").is_ok();
         let started_at = Instant::now();
-        for PointRead { slot, key, part, hints, reply_to } in reads.drain(..) {
+        for PointRead { slot, key, part, include_hints, reply_to } in reads.drain(..) {
             if started_at.elapsed() > BATCH_TIME_BUDGET
                 && row::large_bytes(conn, slot, &key) > PAGE_BYTES_MAX
             {
@@ -171,7 +171,7 @@ impl ReaderThread {
                 continue;
             }
 
-            let targets = if hints { &targets[..] } else { &[] };
+            let targets = if include_hints { &targets[..] } else { &[] };
             let reply = reply_to_read(&source, &self.floors, now, slot, &key, part, targets);
             reply_to.send(Ok(self.values.hold(reply)));
         }

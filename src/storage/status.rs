@@ -22,7 +22,7 @@ pub(crate) struct StoreStatus {
     time: AtomicU64,
     /// The last committed value of the counter that lets peers detect a disk rollback
     /// (`protocol::repair::rollback`).
-    mark: AtomicU64,
+    disk_mark: AtomicU64,
     failure: watch::Sender<Option<StoreError>>,
     /// Whether the log may still be copied into the database.
     may_checkpoint: AtomicBool,
@@ -36,7 +36,7 @@ pub(crate) struct StoreStatus {
     commit_due_at: Mutex<Option<Instant>>,
     /// Whether other members also store these records, in which case a damaged database is rebuilt
     /// instead of served.
-    replaceable: AtomicBool,
+    has_other_replicas: AtomicBool,
     damage: OnceLock<String>,
 }
 
@@ -50,7 +50,7 @@ impl StoreStatus {
             metrics,
             clock,
             time,
-            mark: AtomicU64::new(mark),
+            disk_mark: AtomicU64::new(mark),
             failure: watch::Sender::new(None),
             may_checkpoint: AtomicBool::new(true),
             is_out_of_space: AtomicBool::new(false),
@@ -58,7 +58,7 @@ impl StoreStatus {
             fault: Mutex::new(None),
             fault_changed: Condvar::new(),
             commit_due_at: Mutex::new(None),
-            replaceable: AtomicBool::new(false),
+            has_other_replicas: AtomicBool::new(false),
             damage: OnceLock::new(),
         }
     }
@@ -68,12 +68,12 @@ impl StoreStatus {
     }
 
     pub(crate) fn mark(&self) -> u64 {
-        self.mark.load(Ordering::Acquire)
+        self.disk_mark.load(Ordering::Acquire)
     }
 
     /// Publishes a new value of the rollback counter once it has been committed.
-    pub(crate) fn set_mark(&self, mark: u64) {
-        self.mark.store(mark, Ordering::Release);
+    pub(crate) fn set_disk_mark(&self, mark: u64) {
+        self.disk_mark.store(mark, Ordering::Release);
     }
 
     pub(crate) fn hlc(&self) -> Hlc {
@@ -111,7 +111,7 @@ impl StoreStatus {
     }
 
     pub(crate) fn set_replaceable(&self, replaceable: bool) {
-        self.replaceable.store(replaceable, Ordering::Relaxed);
+        self.has_other_replicas.store(replaceable, Ordering::Relaxed);
     }
 
     /// Stops the store if one of its threads found a damaged page and other members have the
@@ -125,7 +125,9 @@ impl StoreStatus {
 
     /// Stops the store because of this `damage`, if other members have the records.
     pub(crate) fn stop_for_damage(&self, damage: &str) {
-        if self.replaceable.load(Ordering::Relaxed) && self.damage.set(damage.to_owned()).is_ok() {
+        if self.has_other_replicas.load(Ordering::Relaxed)
+            && self.damage.set(damage.to_owned()).is_ok()
+        {
             self.fail(format!(
                 "the database is damaged ({damage}); it will be moved aside and rebuilt when the \
                  node restarts"

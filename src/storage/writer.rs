@@ -276,7 +276,7 @@ impl MutationReplyTo {
 
     /// Reports that the mutation may have been applied. For a replica request, dropping the
     /// `ReplyTo` sends `Lost`.
-    fn send_lost(self, error: &StoreError) {
+    fn send_unknown_outcome(self, error: &StoreError) {
         if let MutationReplyTo::Caller(caller) = self {
             let _ = caller.send(Err(error.clone()));
         }
@@ -416,7 +416,7 @@ impl WriterThread {
         if let Some(Mutation::Mark(mark)) = mutations.last()
             && let Some(MutationOutcome::Done) = outcomes.last()
         {
-            self.status.set_mark(*mark);
+            self.status.set_disk_mark(*mark);
         }
         for (receiver, outcome) in receivers.zip(outcomes) {
             receiver.send(outcome, &self.values);
@@ -463,7 +463,7 @@ fn reject_all(
 
 fn report_all_lost(receivers: impl Iterator<Item = MutationReplyTo>, error: &StoreError) {
     for receiver in receivers {
-        receiver.send_lost(error);
+        receiver.send_unknown_outcome(error);
     }
 }
 

@@ -9,9 +9,9 @@ use crate::memory::MemoryPlan;
 use crate::trace::TraceStepKind;
 use crate::{
     AccessId, AccessToken, Addition, ClusterId, Content, Edit, HashSum, HealthReport, Hlc,
-    IdempotencyId, Identity, Key, KeyChange, Leaf, LeafEntry, LeafSet, Level, NewContent, NodeInfo,
-    PrefixRules, Record, RecordInfo, RecordSummary, ReplicaResult, ReplyError, ResultId, Slot,
-    Span, Token, TokenSeed, Ttl, Version,
+    IdempotencyHistory, IdempotencyId, Identity, Key, KeyChange, Leaf, LeafEntry, LeafSet, Level,
+    NewContent, NodeInfo, PrefixRules, Record, RecordInfo, RecordSummary, ReplicaResult,
+    ReplyError, ResultId, Slot, Span, Token, TokenSeed, Ttl, Version,
 };
 
 #[doc(hidden)]
@@ -72,6 +72,13 @@ impl HashSum {
 impl HealthReport {
     pub fn differs_much(&self, other: &Self) -> bool {
         self.differs_significantly(other)
+    }
+}
+
+#[doc(hidden)]
+impl IdempotencyHistory {
+    pub fn needed_at(&self, now: Hlc) -> Self {
+        self.unexpired_at(now)
     }
 }
 

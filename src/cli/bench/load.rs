@@ -66,7 +66,7 @@ pub(super) struct Phase {
     pub(super) spec: RequestSpec,
     /// The servers' URLs, which are assigned to the connections in round-robin order.
     pub(super) urls: Vec<String>,
-    pub(super) connections: usize,
+    pub(super) connection_count: usize,
     /// The number of keys that requests choose from.
     pub(super) keys: u64,
     /// With a fixed rate, the interval between one connection's requests. Latency is then measured
@@ -86,7 +86,7 @@ pub(super) async fn run(phase: Phase, tally: BenchTally) -> Arc<Mutex<BenchTally
     let next_key = Arc::new(AtomicU64::new(0));
 
     let mut connections = JoinSet::new();
-    for number in 0..phase.connections {
+    for number in 0..phase.connection_count {
         let mut connection = BenchConnection::new(
             Arc::clone(&phase),
             Arc::clone(&tally),
@@ -133,8 +133,8 @@ impl BenchConnection {
         let mut rng = SmallRng::seed_from_u64(SystemEntropy::default().u64());
         let stagger = phase
             .interval
-            .map(|interval| interval.mul_f64(number as f64 / phase.connections as f64));
-        let key_count = (phase.keys / phase.connections as u64).clamp(1, OWN_KEYS_MAX);
+            .map(|interval| interval.mul_f64(number as f64 / phase.connection_count as f64));
+        let key_count = (phase.keys / phase.connection_count as u64).clamp(1, OWN_KEYS_MAX);
 
         Self {
             get_template: Template::get(&phase.spec, host),
@@ -222,7 +222,7 @@ impl BenchConnection {
     /// Conditionally updates one of this connection's own keys.
     async fn update_own_key(&mut self, index: usize) -> io::Result<Option<u16>> {
         let known_etag = self.etags[index];
-        let key = self.number + index as u64 * self.phase.connections as u64;
+        let key = self.number + index as u64 * self.phase.connection_count as u64;
         let response = self.send(BenchRequest::PutIf(known_etag), key).await?;
 
         let is_definite = matches!(response.status, 200 | 201 | 412);
@@ -257,7 +257,9 @@ impl BenchConnection {
         let request = match &operation {
             BenchRequest::Get => self.get_template.fill(key, salt),
             BenchRequest::Put => self.put_template.fill(key, salt),
-            BenchRequest::PutIf(etag) => self.put_if_template.fill_if(key, salt, etag.as_ref()),
+            BenchRequest::PutIf(etag) => {
+                self.put_if_template.fill_conditional(key, salt, etag.as_ref())
+            }
         };
         stream.write_all(request).await?;
 

@@ -258,7 +258,7 @@ impl Bench {
         let consistency = if is_preload { None } else { self.consistency };
         let rate = if is_preload { None } else { self.rate };
 
-        let connections = usize::from(self.connections);
+        let connection_count = usize::from(self.connections);
         Ok(Phase {
             workload,
             spec: RequestSpec {
@@ -269,10 +269,10 @@ impl Bench {
                 authorization,
             },
             urls,
-            connections,
+            connection_count,
             keys: self.keys,
             interval: rate
-                .map(|rate| Duration::from_secs_f64(connections as f64 / f64::from(rate))),
+                .map(|rate| Duration::from_secs_f64(connection_count as f64 / f64::from(rate))),
             measure_from,
             ends_at,
         })

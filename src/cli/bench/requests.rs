@@ -97,7 +97,8 @@ impl Template {
         }
     }
 
-    /// Returns a conditional put, whose condition is set by [`Self::fill_if`]. Only a3 supports it.
+    /// Returns a conditional put, whose condition is set by [`Self::fill_conditional`]. Only a3
+    /// supports it.
     pub(super) fn put_if(spec: &RequestSpec, host: &str, rng: &mut impl RngCore) -> Self {
         let value = spec.random_value(rng);
         let line = format!("{}\r\n", " ".repeat(CONDITION_BYTES));
@@ -178,7 +179,7 @@ impl Template {
     }
 
     /// Like [`Self::fill`], but requires the key to match `etag`, or to be absent if it is `None`.
-    pub(super) fn fill_if(&mut self, key: u64, salt: u64, etag: Option<&Etag>) -> &[u8] {
+    pub(super) fn fill_conditional(&mut self, key: u64, salt: u64, etag: Option<&Etag>) -> &[u8] {
         if let Some(offset) = self.condition_offset {
             let line = &mut self.bytes[offset..offset + CONDITION_BYTES];
             let (name, value) = etag.map_or((IF_ABSENT, &b""[..]), |etag| (IF_MATCH, etag.bytes()));
@@ -296,7 +297,7 @@ mod tests {
             (Some("\"1-1-2\""), "If-Match: \"1-1-2\"".to_owned()),
         ] {
             let etag = etag.map(|text| Etag::parse(text.as_bytes()).unwrap());
-            let (head, value) = split(put.fill_if(7, 1, etag.as_ref()));
+            let (head, value) = split(put.fill_conditional(7, 1, etag.as_ref()));
 
             assert!(
                 head.starts_with(

@@ -20,7 +20,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that responded to a probe.
 struct ProbedNode {
     address: String,
-    passed: bool,
+    passed_probe: bool,
 }
 
 impl Client {
@@ -97,19 +97,19 @@ impl Client {
     /// 2. A node that is ready.
     /// 3. Any node that responds, since it can at least explain why it is not ready.
     async fn first_ready(&self, host: &Host, addresses: &[String]) -> Result<String, CliError> {
-        if let Ok(node) = self.first_passing(addresses, Probe::Majority, READY_TIMEOUT).await
-            && node.passed
+        if let Ok(node) = self.first_healthy_node(addresses, Probe::Majority, READY_TIMEOUT).await
+            && node.passed_probe
         {
             return Ok(node.address);
         }
 
-        let mut best = self.first_passing(addresses, Probe::Ready, READY_TIMEOUT).await;
+        let mut best = self.first_healthy_node(addresses, Probe::Ready, READY_TIMEOUT).await;
 
         // If no node responded, probe again and give slow nodes the rest of `--timeout`.
         let limit = host.timeout().unwrap_or(READY_TIMEOUT + LIVENESS_TIMEOUT);
         let remaining = limit.saturating_sub(READY_TIMEOUT);
         if best.is_err() && !remaining.is_zero() {
-            best = self.first_passing(addresses, Probe::Ready, remaining).await;
+            best = self.first_healthy_node(addresses, Probe::Ready, remaining).await;
         }
 
         best.map(|node| node.address)
@@ -117,7 +117,7 @@ impl Client {
 
     /// Probes all nodes concurrently, and returns the first one in the list that passes. If none
     /// does, returns the first one that responded.
-    async fn first_passing(
+    async fn first_healthy_node(
         &self,
         addresses: &[String],
         kind: Probe,
@@ -125,8 +125,8 @@ impl Client {
     ) -> Result<ProbedNode, CliError> {
         let probe = |name: String| async move {
             let address = resolve(&name).await?;
-            let passed = self.probe(&address, kind, limit).await? == 200;
-            Ok::<_, CliError>(ProbedNode { address, passed })
+            let passed_probe = self.probe(&address, kind, limit).await? == 200;
+            Ok::<_, CliError>(ProbedNode { address, passed_probe })
         };
         let mut probes: FuturesOrdered<_> = addresses.iter().cloned().map(probe).collect();
 
@@ -134,7 +134,7 @@ impl Client {
         let mut failures = Vec::new();
         while let Some(result) = probes.next().await {
             match result {
-                Ok(node) if node.passed => return Ok(node),
+                Ok(node) if node.passed_probe => return Ok(node),
                 Ok(node) => first_responder = first_responder.or(Some(node)),
                 Err(error) => failures.push(error.to_string()),
             }

@@ -112,11 +112,11 @@ impl Totals {
 #[derive(Debug, Default)]
 struct Usage {
     limit: usize,
-    current: Option<(Vec<u8>, Totals)>,
+    current_group: Option<(Vec<u8>, Totals)>,
     /// At most `limit` groups, ordered by size (largest first) and then by name.
-    largest: BTreeMap<(Reverse<u64>, Vec<u8>), Totals>,
+    largest_groups: BTreeMap<(Reverse<u64>, Vec<u8>), Totals>,
     other_groups: u64,
-    others: Totals,
+    other_totals: Totals,
     total: Totals,
 }
 
@@ -125,29 +125,29 @@ impl Usage {
         let key = Totals { keys: 1, bytes };
         self.total.add(key);
 
-        match &mut self.current {
+        match &mut self.current_group {
             Some((name, sum)) if name.as_slice() == group => sum.add(key),
             _ => {
                 self.finish_group();
-                self.current = Some((group.to_vec(), key));
+                self.current_group = Some((group.to_vec(), key));
             }
         }
     }
 
     fn finish_group(&mut self) {
-        let Some((name, sum)) = self.current.take() else { return };
-        self.largest.insert((Reverse(sum.bytes), name), sum);
+        let Some((name, sum)) = self.current_group.take() else { return };
+        self.largest_groups.insert((Reverse(sum.bytes), name), sum);
 
-        if self.largest.len() > self.limit
-            && let Some((_, smallest)) = self.largest.pop_last()
+        if self.largest_groups.len() > self.limit
+            && let Some((_, smallest)) = self.largest_groups.pop_last()
         {
             self.other_groups += 1;
-            self.others.add(smallest);
+            self.other_totals.add(smallest);
         }
     }
 
     fn to_json(&self) -> Value {
-        let groups = self.largest.iter().map(|((_, name), sum)| {
+        let groups = self.largest_groups.iter().map(|((_, name), sum)| {
             let (prefix, base64) = encode_key(name);
             let mut group = json!({ "prefix": prefix, "keys": sum.keys, "bytes": sum.bytes });
             if let Some(base64) = base64 {
@@ -156,7 +156,7 @@ impl Usage {
             group
         });
 
-        let Self { total, others, other_groups, .. } = self;
+        let Self { total, other_totals: others, other_groups, .. } = self;
         json!({
             "keys": total.keys,
             "bytes": total.bytes,
@@ -172,9 +172,14 @@ impl Usage {
         };
 
         let mut lines = vec![format!("{:>10}  SHARE  {:>9}  PREFIX", "BYTES", "KEYS")];
-        lines.extend(self.largest.iter().map(|((_, name), sum)| line(sum, &display_key(name))));
+        lines.extend(
+            self.largest_groups.iter().map(|((_, name), sum)| line(sum, &display_key(name))),
+        );
         if self.other_groups > 0 {
-            lines.push(line(&self.others, &format!("({})", pluralize(self.other_groups, "other"))));
+            lines.push(line(
+                &self.other_totals,
+                &format!("({})", pluralize(self.other_groups, "other")),
+            ));
         }
         lines.push(line(&self.total, "(total)"));
         lines.join("\n")
@@ -197,7 +202,7 @@ mod tests {
         let mut usage = Usage { limit: 2, ..Usage::default() };
         for n in 0..1000 {
             usage.add(format!("{n:03}/").as_bytes(), 2);
-            assert!(usage.largest.len() <= 2);
+            assert!(usage.largest_groups.len() <= 2);
         }
         for _ in 0..3 {
             usage.add(b"\xff/", 1);

@@ -31,7 +31,7 @@ const CLOCK_OFFSET_MS: RangeInclusive<u64> = 100..=900;
 /// Generates a sequence of faults from a seed. Each round injects every kind of fault once.
 struct ChaosSchedule {
     seed: u64,
-    draws: u64,
+    draw_count: u64,
     /// The kinds of fault that remain to be injected in this round.
     round: Vec<FaultKind>,
 }
@@ -45,13 +45,13 @@ struct ChaosFault {
 
 impl ChaosSchedule {
     fn new(seed: u64) -> Self {
-        Self { seed, draws: 0, round: Vec::new() }
+        Self { seed, draw_count: 0, round: Vec::new() }
     }
 
     /// Draws a random number. This uses a hash because `rand`'s output may change between versions.
     fn draw(&mut self, range: RangeInclusive<u64>) -> u64 {
-        self.draws += 1;
-        let hash = xxh3_64_with_seed(&self.draws.to_le_bytes(), self.seed);
+        self.draw_count += 1;
+        let hash = xxh3_64_with_seed(&self.draw_count.to_le_bytes(), self.seed);
         range.start() + hash % (range.end() - range.start() + 1)
     }
 

@@ -59,15 +59,16 @@ impl DevCluster {
     /// Fails if a port is in use.
     pub(super) fn new(binary: PathBuf, plan: DevClusterPlan) -> Result<Self, CliError> {
         let saved = plan.saved_nodes()?;
-        let added = saved.iter().map(|saved| saved.node).filter(|node| *node > plan.founders);
-        let numbers = (1..=plan.founders).chain(added);
+        let added =
+            saved.iter().map(|saved| saved.node).filter(|node| *node > plan.initial_node_count);
+        let numbers = (1..=plan.initial_node_count).chain(added);
         let mut all = numbers.map(|number| plan.node(number)).collect::<Result<Vec<_>, _>>()?;
 
         // Choose all ports before any node starts, because the nodes use each other as seeds.
         let mut members = Vec::new();
         for index in 0..all.len() {
             let mut node = all[index].clone();
-            if node.number <= plan.founders {
+            if node.number <= plan.initial_node_count {
                 plan.claim_ports(&mut node, &all)?;
             } else {
                 plan.choose_mesh_port(&mut node, &all);
@@ -94,7 +95,7 @@ impl DevCluster {
     /// Starts every node that was not saved as stopped. If one fails to start, the others are
     /// killed.
     pub(super) fn start(mut self, ca: Option<PathBuf>) -> Result<Self, CliError> {
-        self.plan.ca = ca;
+        self.plan.ca_path = ca;
         for index in 0..self.members.len() {
             if !self.members[index].saved.stopped {
                 self.launch(index)?;
@@ -118,7 +119,14 @@ impl DevCluster {
         let has_data = node.data_dir.read_dir().is_ok_and(|mut files| files.next().is_some());
         let result = self.collector.connect(NodeNum(node.number), has_data).and_then(|events| {
             let dir = &self.plan.dir;
-            DevProcess::start(&self.binary, &arguments, &node.log, dir, plans.len(), events.into())
+            DevProcess::start(
+                &self.binary,
+                &arguments,
+                &node.log_path,
+                dir,
+                plans.len(),
+                events.into(),
+            )
         });
         let new_process =
             result.map_err(|e| CliError::Failed(format!("cannot start {}: {e}", node.name)))?;
@@ -143,7 +151,7 @@ impl DevCluster {
         for member in &mut self.members {
             if let Some((_, status)) = member.try_wait()? {
                 let message = format!("{} {} while starting", member.node.name, exit_text(status));
-                return Err(error_with_log(&message, &member.node.log));
+                return Err(error_with_log(&message, &member.node.log_path));
             }
         }
         Ok(())
@@ -185,7 +193,7 @@ impl DevCluster {
             // next run, so save it as stopped. Do the same for an added node that the user stopped.
             let has_failed = status.code().is_some_and(|code| code != 0);
             let stays_stopped =
-                if process.stopping { number > self.plan.founders } else { has_failed };
+                if process.stopping { number > self.plan.initial_node_count } else { has_failed };
             if stays_stopped {
                 self.members[index].saved.stopped = true;
                 self.members[index].saved.left = has_left;
@@ -217,7 +225,7 @@ impl DevCluster {
             return output::print_line(&format!("{name} (pid {pid}) has left the cluster"));
         }
 
-        let log = node.log.display();
+        let log = node.log_path.display();
         output::print_line(&format!("{name} (pid {pid}) {}; its log is {log}", exit_text(status)))?;
         let command = self.command_line(&format!("start {}", node.number));
         output::print_verbatim(&format!("  to start it again: {command}"))
@@ -241,7 +249,7 @@ impl DevCluster {
             .members
             .iter()
             .map(|m| &m.saved)
-            .filter(|saved| saved.node > self.plan.founders || saved.stopped)
+            .filter(|saved| saved.node > self.plan.initial_node_count || saved.stopped)
             .collect();
         self.plan.save(&saved)
     }
@@ -435,7 +443,7 @@ impl DevNode {
             http: self.node.http_host().to_string(),
             mesh: self.node.mesh_address(),
             data_dir: self.node.data_dir.clone(),
-            log: self.node.log.clone(),
+            log: self.node.log_path.clone(),
             left: self.saved.left,
         }
     }

@@ -327,7 +327,7 @@ async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Re
                     node.name,
                     READY_TIMEOUT.as_secs()
                 );
-                return Err(error_with_log(&message, &node.log));
+                return Err(error_with_log(&message, &node.log_path));
             }
             sleep(POLL_INTERVAL).await;
         }

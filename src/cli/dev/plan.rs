@@ -31,9 +31,9 @@ pub(super) struct DevNodePlan {
     /// If the default port would exceed 65535, this is 0 until a free port is chosen.
     mesh_port: u16,
     /// Keeps the node's ports reserved. See [`reserve`].
-    _reserved: Arc<[TcpSocket]>,
+    _port_reservations: Arc<[TcpSocket]>,
     pub(super) data_dir: PathBuf,
-    pub(super) log: PathBuf,
+    pub(super) log_path: PathBuf,
 }
 
 impl DevNodePlan {
@@ -106,7 +106,7 @@ pub(super) struct SavedDevNode {
 #[derive(Clone, Debug)]
 pub(super) struct DevClusterPlan {
     /// The number of nodes that bootstrap the cluster. Their numbers begin at 1.
-    pub(super) founders: u16,
+    pub(super) initial_node_count: u16,
     rf: u8,
     /// The first REST port. If `None`, each node uses any free port.
     base_port: Option<u16>,
@@ -114,7 +114,7 @@ pub(super) struct DevClusterPlan {
     mesh_base_port: Option<u16>,
     pub(super) dir: PathBuf,
     /// The CA file, if the cluster is secured.
-    pub(super) ca: Option<PathBuf>,
+    pub(super) ca_path: Option<PathBuf>,
 }
 
 impl DevClusterPlan {
@@ -123,15 +123,22 @@ impl DevClusterPlan {
     /// # Errors
     /// Fails if the ports exceed 65535, or overlap.
     pub(super) fn new(
-        founders: u16,
+        initial_node_count: u16,
         rf: u8,
         base_port: Option<u16>,
         mesh_base_port: Option<u16>,
         dir: &Path,
     ) -> Result<Self, CliError> {
-        let plan = Self { founders, rf, base_port, mesh_base_port, dir: dir.into(), ca: None };
+        let plan = Self {
+            initial_node_count,
+            rf,
+            base_port,
+            mesh_base_port,
+            dir: dir.into(),
+            ca_path: None,
+        };
         // If the last node's ports are valid, so are all the others.
-        plan.node(founders)?;
+        plan.node(initial_node_count)?;
         Ok(plan)
     }
 
@@ -177,9 +184,9 @@ impl DevClusterPlan {
             name: format!("n{number}"),
             http_port,
             mesh_port,
-            _reserved: reserved.into(),
+            _port_reservations: reserved.into(),
             data_dir: self.dir.join(format!("node{number}")),
-            log: self.dir.join(format!("node{number}.log")),
+            log_path: self.dir.join(format!("node{number}.log")),
         })
     }
 
@@ -232,16 +239,18 @@ impl DevClusterPlan {
 
         // Omit the seeds in a single-node cluster, so that the node bootstraps immediately instead
         // of searching for peers first.
-        if self.founders > 1 || node.number > 1 {
-            let seeds = all.iter().filter(|n| n.number <= self.founders || n.number < node.number);
-            flag("cluster-size", self.founders.to_string().into());
+        if self.initial_node_count > 1 || node.number > 1 {
+            let seeds = all
+                .iter()
+                .filter(|n| n.number <= self.initial_node_count || n.number < node.number);
+            flag("cluster-size", self.initial_node_count.to_string().into());
             flag(
                 "seeds",
                 seeds.map(DevNodePlan::mesh_address).collect::<Vec<_>>().join(",").into(),
             );
         }
 
-        if let Some(ca) = &self.ca {
+        if let Some(ca) = &self.ca_path {
             flag("cluster-ca", ca.into());
         }
         flag("data-dir", node.data_dir.clone().into());
@@ -271,8 +280,11 @@ impl DevClusterPlan {
     /// Returns the number of nodes, including any that were added in earlier runs.
     pub(super) fn member_count(&self) -> Result<usize, CliError> {
         let saved = self.saved_nodes()?;
-        let added = saved.iter().filter(|saved| saved.node > self.founders && !saved.left).count();
-        Ok(usize::from(self.founders) + added)
+        let added = saved
+            .iter()
+            .filter(|saved| saved.node > self.initial_node_count && !saved.left)
+            .count();
+        Ok(usize::from(self.initial_node_count) + added)
     }
 
     /// Saves the nodes for the next run.

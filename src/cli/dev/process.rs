@@ -132,7 +132,7 @@ impl DevProcess {
 pub(super) struct StatePipe {
     file: File,
     /// The rest of the line that is being written.
-    rest: Bytes,
+    unsent_bytes: Bytes,
     /// The latest line, which is waiting for the current one to be written.
     next: Option<Bytes>,
 }
@@ -140,7 +140,7 @@ pub(super) struct StatePipe {
 impl StatePipe {
     fn new(pipe: OwnedFd) -> io::Result<Self> {
         fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
-        Ok(Self { file: pipe.into(), rest: Bytes::new(), next: None })
+        Ok(Self { file: pipe.into(), unsent_bytes: Bytes::new(), next: None })
     }
 
     pub(super) fn send(&mut self, line: Bytes) {
@@ -151,13 +151,13 @@ impl StatePipe {
     /// Writes as much as the pipe accepts without blocking.
     pub(super) fn flush(&mut self) {
         loop {
-            if self.rest.is_empty() {
+            if self.unsent_bytes.is_empty() {
                 let Some(next) = self.next.take() else { return };
-                self.rest = next;
+                self.unsent_bytes = next;
             }
 
-            match self.file.write(&self.rest) {
-                Ok(written @ 1..) => self.rest.advance(written),
+            match self.file.write(&self.unsent_bytes) {
+                Ok(written @ 1..) => self.unsent_bytes.advance(written),
                 // The pipe is full, or the node has exited.
                 _ => return,
             }

@@ -46,13 +46,13 @@ pub(super) struct RunningCluster {
     /// Background tasks, which must be stopped before the nodes are.
     pub(super) tasks: Tasks,
     faults: FaultSet,
-    drops: BTreeSet<u16>,
+    pending_response_drops: BTreeSet<u16>,
     /// A timestamped log of the faults that were injected and healed.
     pub(super) history: VecDeque<String>,
     logs: LogReader,
     load: Option<CounterWorkload>,
     steps: ConsoleSteps,
-    serial: u64,
+    state_version: u64,
     state_sent_at: Instant,
 }
 
@@ -67,12 +67,12 @@ impl RunningCluster {
             cluster,
             tasks: Tasks::default(),
             faults: FaultSet::default(),
-            drops: BTreeSet::new(),
+            pending_response_drops: BTreeSet::new(),
             history: VecDeque::new(),
             logs: LogReader::default(),
             load: None,
             steps: ConsoleSteps::new(dir, custom_lessons)?,
-            serial: 0,
+            state_version: 0,
             state_sent_at: Instant::now(),
         };
 
@@ -182,7 +182,7 @@ impl RunningCluster {
     }
 
     fn take_drop(&mut self, node: u16) -> Result<bool, CliError> {
-        let was_pending = self.drops.remove(&node);
+        let was_pending = self.pending_response_drops.remove(&node);
         if was_pending {
             let effect = ControlRequest::TakeDrop { node }.effect();
             self.add_to_history(&effect);
@@ -245,15 +245,19 @@ impl RunningCluster {
             ControlRequest::Disk { node, fault } => {
                 self.faults.set_disk(self.member(*node)?, *fault)
             }
-            ControlRequest::Drop { node } => self.drops.extend(self.select_nodes(*node)?),
+            ControlRequest::Drop { node } => {
+                self.pending_response_drops.extend(self.select_nodes(*node)?)
+            }
             ControlRequest::Heal { node, from, only } => {
-                let before = (self.faults.clone(), self.drops.len());
+                let before = (self.faults.clone(), self.pending_response_drops.len());
                 let was_any_paused = self.cluster.rows().iter().any(|row| row.state == PAUSED);
                 self.heal(*node, from, *only)?;
 
                 // Every lesson begins by healing, so stay quiet if nothing changed. Restarted
                 // nodes are announced separately.
-                if (self.faults.clone(), self.drops.len()) == before && !was_any_paused {
+                if (self.faults.clone(), self.pending_response_drops.len()) == before
+                    && !was_any_paused
+                {
                     return Ok(());
                 }
             }
@@ -292,7 +296,7 @@ impl RunningCluster {
             }
         }
 
-        self.drops.retain(|other| node.is_some_and(|node| node != *other));
+        self.pending_response_drops.retain(|other| node.is_some_and(|node| node != *other));
         self.cluster.resume(node);
         self.cluster.restart_stopped(node)
     }
@@ -316,7 +320,7 @@ impl RunningCluster {
                 | (FaultKind::Freeze, Some(DiskFault::Frozen)) => self.faults.set_disk(node, None),
                 (FaultKind::Fill | FaultKind::Freeze, _) => {}
                 (FaultKind::Drop, _) => {
-                    self.drops.remove(&number);
+                    self.pending_response_drops.remove(&number);
                 }
             }
         }
@@ -358,10 +362,10 @@ impl RunningCluster {
 
     pub(super) fn state(&self) -> DevState {
         DevState {
-            serial: self.serial,
+            serial: self.state_version,
             nodes: self.cluster.rows(),
             faults: self.faults.clone(),
-            drops: self.drops.clone(),
+            drops: self.pending_response_drops.clone(),
             load: self.load.as_ref().map(CounterWorkload::report),
             step: self.steps.progress(),
             setup: self.steps.setup(),
@@ -372,7 +376,7 @@ impl RunningCluster {
     /// updates do not fill up their pipes.
     fn send_state(&mut self, is_change: bool) -> Result<(), CliError> {
         self.record_faults();
-        self.serial += 1;
+        self.state_version += 1;
         let line = format!("{}\n", to_json(&self.state())?);
         self.cluster.send(&line.into(), is_change);
         self.state_sent_at = Instant::now();

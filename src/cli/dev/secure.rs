@@ -23,7 +23,7 @@ pub(super) struct DevSecurity {
     /// An access token with admin permissions.
     pub(super) token: PathBuf,
     /// Options for `curl -K`: the certificate and the token.
-    curl: PathBuf,
+    curl_config: PathBuf,
 }
 
 impl DevSecurity {
@@ -44,7 +44,7 @@ impl DevSecurity {
             ca: file,
             certificate: dir.join("ca.pem"),
             token: dir.join("admin.token"),
-            curl: dir.join("curl.conf"),
+            curl_config: dir.join("curl.conf"),
         };
 
         // A token that is stored in a file can leak, so issue an ordinary client token instead of
@@ -65,7 +65,7 @@ impl DevSecurity {
         for (file, content) in [
             (&files.certificate, ca.certificates_pem().as_str()),
             (&files.token, token.as_str()),
-            (&files.curl, curl.as_str()),
+            (&files.curl_config, curl.as_str()),
         ] {
             replace(file, content)
                 .map_err(|e| CliError::Failed(format!("cannot write {}: {e}", file.display())))?;
@@ -75,7 +75,7 @@ impl DevSecurity {
 
     /// Returns a `curl` command prefix that authenticates with the cluster.
     pub(super) fn curl_command(&self) -> String {
-        format!("curl -K {}", quoted_path(&self.curl))
+        format!("curl -K {}", quoted_path(&self.curl_config))
     }
 }
 

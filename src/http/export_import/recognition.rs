@@ -196,9 +196,9 @@ pub(super) struct BodyRecords {
     line_bytes_max: usize,
     decoder: TextDecoder,
     /// Buffers the start of the body until its layout is known.
-    start: BytesMut,
+    detection_buffer: BytesMut,
     detection_attempts: usize,
-    /// Detection is retried once `start` reaches this length. The threshold doubles each time, so
+    /// Detection is retried once the buffer is this long. The threshold doubles each time, so
     /// that a body that arrives in tiny chunks does not take quadratic time.
     detection_threshold: usize,
     splitter: Option<Splitter>,
@@ -214,7 +214,7 @@ impl BodyRecords {
             declared_format,
             line_bytes_max,
             decoder: TextDecoder::default(),
-            start: BytesMut::new(),
+            detection_buffer: BytesMut::new(),
             detection_attempts: 0,
             detection_threshold: 1,
             splitter: None,
@@ -244,14 +244,14 @@ impl BodyRecords {
             Some(Splitter::Values(values)) => values.push(text),
             Some(Splitter::Csv(rows)) => rows.push(text),
             None => {
-                self.start.extend_from_slice(&text);
+                self.detection_buffer.extend_from_slice(&text);
                 let has_line =
                     text.contains(&b'\n') && self.detection_attempts < EAGER_DETECTIONS_MAX;
-                let has_grown =
-                    self.start.len() >= self.detection_threshold.min(DETECTION_BYTES_MAX);
+                let has_grown = self.detection_buffer.len()
+                    >= self.detection_threshold.min(DETECTION_BYTES_MAX);
                 if at_eof || has_line || has_grown {
                     self.detection_attempts += 1;
-                    self.detection_threshold = 2 * self.start.len();
+                    self.detection_threshold = 2 * self.detection_buffer.len();
                     self.select_parser(at_eof)?;
                 }
             }
@@ -262,8 +262,12 @@ impl BodyRecords {
     /// Tries to detect the layout and, if that succeeds, hands the buffered input to its parser.
     fn select_parser(&mut self, at_eof: bool) -> Result<(), Problem> {
         let key_columns = self.key_columns.clone();
-        let layout =
-            BodyLayout::detect(&self.start, at_eof, self.declared_format, key_columns.as_ref())?;
+        let layout = BodyLayout::detect(
+            &self.detection_buffer,
+            at_eof,
+            self.declared_format,
+            key_columns.as_ref(),
+        )?;
         let Some(layout) = layout else {
             return Ok(());
         };
@@ -271,7 +275,7 @@ impl BodyRecords {
         self.format_description =
             layout.describe(if self.decoder.is_utf16() { "UTF-16" } else { "UTF-8" });
 
-        let start = self.start.split().freeze();
+        let start = self.detection_buffer.split().freeze();
         let line_bytes_max = self.line_bytes_max;
         self.splitter = Some(match layout {
             BodyLayout::JsonLines => {
@@ -308,7 +312,7 @@ impl BodyRecords {
     /// Returns how many bytes are buffered for the current partial line.
     pub(super) fn buffered_bytes(&self) -> usize {
         match &self.splitter {
-            None => self.start.len(),
+            None => self.detection_buffer.len(),
             Some(Splitter::Lines(lines)) => lines.buffered_bytes(),
             Some(Splitter::Values(values)) => values.buffered_bytes(),
             Some(Splitter::Csv(rows)) => rows.buffered_bytes(),

@@ -61,7 +61,7 @@ pub(super) struct PendingForwards {
     next_id: u64,
     bytes: usize,
     queue: Batcher<proto::Forward>,
-    abandoned: Vec<u64>,
+    abandoned_ids: Vec<u64>,
 }
 
 impl PendingForwards {
@@ -92,13 +92,13 @@ impl PendingForwards {
     }
 
     pub(super) fn has_queued(&self) -> bool {
-        !self.queue.is_empty() || !self.abandoned.is_empty()
+        !self.queue.is_empty() || !self.abandoned_ids.is_empty()
     }
 
     /// Moves queued proposals into a message. They count as sent from then on.
     pub(super) fn fill(&mut self, message: &mut proto::Requests) {
         message.proposals = self.queue.drain_batch().map(|(_, forward)| forward).collect();
-        message.abandoned = std::mem::take(&mut self.abandoned);
+        message.abandoned = std::mem::take(&mut self.abandoned_ids);
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<PendingForward> {
@@ -111,7 +111,7 @@ impl PendingForwards {
     pub(super) fn abandon(&mut self, id: u64) {
         let Some(forward) = self.remove(id) else { return };
         if self.queue.remove(|queued| queued.id == id).is_empty() {
-            self.abandoned.push(id);
+            self.abandoned_ids.push(id);
             forward.complete(Err(PeerError::TimedOut));
         } else {
             forward.complete(Err(PeerError::Overloaded));
@@ -130,7 +130,7 @@ impl PendingForwards {
     /// Fails sent proposals with `error`, and queued proposals with `Unreachable`.
     pub(super) fn fail_all(&mut self, error: &PeerError) {
         self.fail_queued();
-        self.abandoned.clear();
+        self.abandoned_ids.clear();
         self.bytes = 0;
         for forward in std::mem::take(&mut self.by_id).into_values() {
             forward.complete(Err(error.clone()));

@@ -150,7 +150,7 @@ impl AccessTokens {
     fn update_completeness(&self, replies: &Replies) {
         if self.satisfies(quorum::has_every_revocation, replies) {
             let cluster = self.parts.routing.topology().map(|topology| topology.cluster_id);
-            self.state.lock().complete_for = cluster;
+            self.state.lock().synced_cluster = cluster;
         }
     }
 

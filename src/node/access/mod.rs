@@ -67,9 +67,9 @@ impl Acknowledgements {
 struct AccessState {
     list: AccessList,
     /// The entries that differ from those on disk.
-    unsaved: BTreeSet<AccessId>,
+    unsaved_ids: BTreeSet<AccessId>,
     /// Set to the cluster's ID once the list is known to contain every revocation in that cluster.
-    complete_for: Option<ClusterId>,
+    synced_cluster: Option<ClusterId>,
 }
 
 pub struct AccessTokens {
@@ -100,7 +100,7 @@ impl AccessTokens {
         let now_ms = self.parts.clock.wall_ms();
         let is_unlisted = {
             let state = self.state.lock();
-            state.list.check_token(token, state.complete_for, now_ms)?
+            state.list.check_token(token, state.synced_cluster, now_ms)?
         };
         if is_unlisted {
             self.merge(AccessEntries::single(token.clone(), false));
@@ -121,7 +121,7 @@ impl AccessTokens {
 
     /// Whether the list has every revocation that succeeded before this node started.
     pub(crate) fn is_complete(&self) -> bool {
-        self.state.lock().complete_for.is_some()
+        self.state.lock().synced_cluster.is_some()
     }
 
     pub fn list(&self) -> AccessEntries {
@@ -255,7 +255,7 @@ impl AccessTokens {
         let mut state = self.state.lock();
         let changed = state.list.merge(entries);
         if !changed.is_empty() {
-            state.unsaved.extend(changed);
+            state.unsaved_ids.extend(changed);
             self.changed.send_replace(());
         }
     }
@@ -267,14 +267,14 @@ impl AccessTokens {
             let now_ms = self.parts.clock.median_time().earlier.ms();
             let mut state = self.state.lock();
             let dropped = state.list.drop_expired(now_ms);
-            state.unsaved.extend(dropped);
+            state.unsaved_ids.extend(dropped);
         }
     }
 
     async fn save(&self) -> Result<(), StoreError> {
         let _guard = self.save_lock.lock().await;
         let changes: Vec<_> = {
-            let AccessState { list, unsaved, .. } = &*self.state.lock();
+            let AccessState { list, unsaved_ids: unsaved, .. } = &*self.state.lock();
             unsaved.iter().map(|id| (id.clone(), list.get(id).cloned())).collect()
         };
         if changes.is_empty() {
@@ -284,7 +284,7 @@ impl AccessTokens {
         self.parts.store.save_tokens(changes.clone()).await?;
 
         // An entry that changed again during the save remains unsaved.
-        let AccessState { list, unsaved, .. } = &mut *self.state.lock();
+        let AccessState { list, unsaved_ids: unsaved, .. } = &mut *self.state.lock();
         for (id, _) in changes.iter().filter(|(id, saved)| list.get(id) == saved.as_ref()) {
             unsaved.remove(id);
         }
@@ -296,7 +296,7 @@ impl AccessTokens {
         let Err(error) = self.save().await else { return Ok(()) };
 
         let state = self.state.lock();
-        let has_unsaved = entries.0.keys().any(|id| state.unsaved.contains(id));
+        let has_unsaved = entries.0.keys().any(|id| state.unsaved_ids.contains(id));
         if has_unsaved { Err(error) } else { Ok(()) }
     }
 }

@@ -62,7 +62,7 @@ impl NodeClock {
         }
 
         // Beyond the reservation, a crash could cause the same timestamp to be issued again.
-        if timestamp > state.reserved {
+        if timestamp > state.reserved_up_to {
             state.highest_requested = state.highest_requested.max(timestamp);
             return None;
         }
@@ -200,22 +200,22 @@ impl NodeClock {
         let wall_ms = self.confirmed_wall_ms(&mut state).max(self.wall_ms().min(needed_ms));
         let target = Hlc::from_ms((needed_ms + HYBRID_MARGIN_MS).max(wall_ms + WALL_MARGIN_MS));
 
-        let has_waiters = state.highest_requested > state.reserved;
+        let has_waiters = state.highest_requested > state.reserved_up_to;
         let in_use = state.last_issued_at.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT);
-        let is_running_out = in_use && target.ms() >= state.reserved.ms() + EXTENSION_MS_MIN;
+        let is_running_out = in_use && target.ms() >= state.reserved_up_to.ms() + EXTENSION_MS_MIN;
 
         // Keep the reservation close to the timestamps received from peers. Otherwise, after a
         // crash, this node could reject them as being too far in the future.
         let is_far_ahead = last.ms() > wall_ms.saturating_add(self.skew_max_ms);
-        let trails_peers = last.ms() > state.reserved.ms() + self.skew_max_ms / 2
-            || (is_far_ahead && last > state.reserved);
+        let trails_peers = last.ms() > state.reserved_up_to.ms() + self.skew_max_ms / 2
+            || (is_far_ahead && last > state.reserved_up_to);
 
         (has_waiters || is_running_out || trails_peers).then_some(target)
     }
 
     fn on_reserved(&self, limit: Hlc) {
         let mut state = self.state.lock();
-        state.reserved = state.reserved.max(limit);
+        state.reserved_up_to = state.reserved_up_to.max(limit);
         state.highest_requested = Hlc::ZERO;
         drop(state);
         self.extension_finished.notify_waiters();

@@ -82,7 +82,7 @@ struct ClockState {
     /// The epoch of the topology whose member list `median_clock` is using.
     epoch: Epoch,
     /// The reservation on disk. Timestamps may be issued up to it.
-    reserved: Hlc,
+    reserved_up_to: Hlc,
     /// When the last timestamp was issued. `None` if there was none, or if the store has failed
     /// since.
     last_issued_at: Option<Instant>,
@@ -135,7 +135,7 @@ impl NodeClock {
                 median_clock: MedianClock::default(),
                 timeline: Timeline::default(),
                 epoch: Epoch::default(),
-                reserved,
+                reserved_up_to: reserved,
                 last_issued_at: None,
                 highest_requested: Hlc::ZERO,
                 failures: 0,
@@ -323,7 +323,7 @@ impl NodeClock {
     }
 
     /// Compares the wall clock with the clocks of the other members.
-    pub fn check_wall(&self) -> WallClock {
+    pub fn check_wall_clock(&self) -> WallClock {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         let mut state = self.state.lock();

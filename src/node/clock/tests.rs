@@ -313,7 +313,7 @@ async fn unconfirmed_wall_clock_gets_into_no_header_ballot_or_reservation() {
     let world = World::of_three();
     world.wall.set(NOW_MS + HOUR_MS);
     let (clock, _driver) = world.start().await;
-    assert_eq!(clock.check_wall(), WallClock::Unconfirmed);
+    assert_eq!(clock.check_wall_clock(), WallClock::Unconfirmed);
 
     clock.observe(Hlc::from_ms(NOW_MS));
     let ballot = clock.issue_confirmed(Hlc::ZERO).await.unwrap();
@@ -325,7 +325,10 @@ async fn unconfirmed_wall_clock_gets_into_no_header_ballot_or_reservation() {
     );
 
     clock.observe_wall(NodeNum(2), NOW_MS + HOUR_MS, Duration::ZERO);
-    assert_eq!((clock.check_wall(), clock.now().ms()), (WallClock::Confirmed, NOW_MS + HOUR_MS));
+    assert_eq!(
+        (clock.check_wall_clock(), clock.now().ms()),
+        (WallClock::Confirmed, NOW_MS + HOUR_MS)
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,7 +14,7 @@ use crate::parts::NodeParts;
 
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
-    has_enough: AtomicBool,
+    has_enough_callers: AtomicBool,
     state: Mutex<WaitState>,
 }
 
@@ -26,14 +26,14 @@ struct WaitState {
 
 impl Callers {
     pub(crate) fn record(&self, node: NodeNum) {
-        if !self.has_enough.load(Ordering::Relaxed) {
+        if !self.has_enough_callers.load(Ordering::Relaxed) {
             self.state.lock().callers.insert(node);
         }
     }
 
     /// Returns the members that have yet to connect. Call this only after the node has joined.
     pub(crate) fn missing_callers(&self, parts: &NodeParts) -> Vec<NodeNum> {
-        if self.has_enough.load(Ordering::Relaxed) {
+        if self.has_enough_callers.load(Ordering::Relaxed) {
             return Vec::new();
         }
 
@@ -45,7 +45,7 @@ impl Callers {
         let mut state = self.state.lock();
         let wait_time = state.waiting_since.get_or_insert_with(Instant::now).elapsed();
         let awaited = reached::missing_connections(&reachable_peers, &state.callers, wait_time);
-        self.has_enough.fetch_or(awaited.is_empty(), Ordering::Relaxed);
+        self.has_enough_callers.fetch_or(awaited.is_empty(), Ordering::Relaxed);
         awaited
     }
 }

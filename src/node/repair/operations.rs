@@ -58,11 +58,11 @@ impl OperationProgress {
         (compared_peers > 0).then(|| total * peers.max(compared_peers) / compared_peers)
     }
 
-    pub(crate) fn add_done(&self, leaves: u64) {
+    pub(crate) fn add_completed_leaves(&self, leaves: u64) {
         self.done.fetch_add(leaves, Ordering::Relaxed);
     }
 
-    pub(crate) fn add_differing(&self, differing: u64) {
+    pub(crate) fn add_differences(&self, differing: u64) {
         self.differing.fetch_add(differing, Ordering::Relaxed);
     }
 
@@ -270,7 +270,7 @@ mod tests {
 
         progress.expect_peers(2);
         progress.add_peer(40);
-        progress.add_done(10);
+        progress.add_completed_leaves(10);
         tokio::time::advance(std::time::Duration::from_secs(5)).await;
         let view = operations.view(id).unwrap();
         assert_eq!(
@@ -279,7 +279,7 @@ mod tests {
             "the estimate assumes that the second peer has as many leaves as the first"
         );
 
-        progress.add_done(30);
+        progress.add_completed_leaves(30);
         assert_eq!(operations.view(id).unwrap().eta_ms, Some(5_000), "between two peers");
 
         progress.add_peer(0);

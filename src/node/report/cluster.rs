@@ -108,7 +108,8 @@ impl Node {
             if serves(node) { Ability::allowed_by_topology(node, &ring) } else { Ability::Nothing }
         };
         let eventual_ability = |node| Ability::for_node(node, &health_view).min(limit(node));
-        let timely_ability = |node| Ability::unless_slow(node, &health_view).min(limit(node));
+        let timely_ability =
+            |node| Ability::for_node_unless_slow(node, &health_view).min(limit(node));
 
         let placements = || Slot::all().map(|slot| ring.placement(slot));
         let slots_without_writes =
@@ -116,7 +117,7 @@ impl Node {
         let slots_without_conditions =
             placements().filter(|p| !can_serve_conditional_writes(p, timely_ability)).count();
 
-        let health = if slots.full == Slot::COUNT && health_view.degraded().is_empty() {
+        let health = if slots.fully_available == Slot::COUNT && health_view.degraded().is_empty() {
             ClusterHealth::Healthy
         } else if placements().all(|placement| can_serve_writes(placement, eventual_ability)) {
             ClusterHealth::Degraded
@@ -128,8 +129,8 @@ impl Node {
         let live_owners = ring.topology().slot_owners().filter(|m| !down.contains(&m.node)).count();
         Some(HealthView {
             health,
-            slots_full: slots.full,
-            slots_at_quorum: slots.full + slots.quorum_only,
+            slots_full: slots.fully_available,
+            slots_at_quorum: slots.fully_available + slots.quorum_only,
             slots_unavailable: slots.unavailable,
             slots_total: Slot::COUNT,
             slots_uncovered: placements().filter(|p| !p.is_covered_by(serves)).count(),
@@ -247,7 +248,7 @@ impl Node {
 /// The number of slots at each level of availability.
 #[derive(Default)]
 struct SlotCounts {
-    full: usize,
+    fully_available: usize,
     quorum_only: usize,
     unavailable: usize,
 }
@@ -257,7 +258,7 @@ impl SlotCounts {
         let mut counts = Self::default();
         for slot in Slot::all() {
             match ring.placement(slot).health(&serves) {
-                SlotHealth::Full => counts.full += 1,
+                SlotHealth::Full => counts.fully_available += 1,
                 SlotHealth::Quorum => counts.quorum_only += 1,
                 SlotHealth::SloppyQuorum => {}
                 SlotHealth::Lost => counts.unavailable += 1,

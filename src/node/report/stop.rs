@@ -42,7 +42,7 @@ impl MemberReports {
     fn ability(&self, node: NodeNum) -> Ability {
         let is_serving = self.infos.get(&node).is_some_and(|info| info.state == NodeState::Serving);
         if is_serving && !self.health_view.has_degradation(node, Degradation::Unreached) {
-            Ability::unless_slow(node, &self.health_view)
+            Ability::for_node_unless_slow(node, &self.health_view)
         } else {
             Ability::Nothing
         }
@@ -56,7 +56,7 @@ impl MemberReports {
 
 impl Node {
     /// Returns what would happen if `stopping` were stopped now, or `None` if it is not a member.
-    pub async fn stop_check(&self, stopping: NodeNum) -> Option<StopView> {
+    pub async fn assess_stopping(&self, stopping: NodeNum) -> Option<StopView> {
         let ring = self.parts.routing.ring()?;
         let topology = ring.topology();
         topology.member(stopping)?;

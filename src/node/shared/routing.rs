@@ -143,7 +143,7 @@ impl Routing {
     ///
     /// # Errors
     /// See [`Self::adopt`].
-    pub async fn adopt_after(
+    pub async fn adopt_if_at_epoch(
         &self,
         epoch: Epoch,
         store: &dyn Store,
@@ -371,11 +371,14 @@ mod tests {
         let before = routing.epoch();
         let peers = FakePeers::new();
         assert_eq!(
-            routing.adopt_after(Epoch(7), &*store, &*peers, Arc::new(alone.clone())).await,
+            routing.adopt_if_at_epoch(Epoch(7), &*store, &*peers, Arc::new(alone.clone())).await,
             Ok(false)
         );
         assert_eq!(routing.epoch(), before, "another topology came first");
-        assert_eq!(routing.adopt_after(before, &*store, &*peers, Arc::new(alone)).await, Ok(true));
+        assert_eq!(
+            routing.adopt_if_at_epoch(before, &*store, &*peers, Arc::new(alone)).await,
+            Ok(true)
+        );
         assert_eq!(store.record(&key), None);
     }
 

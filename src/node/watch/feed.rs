@@ -37,12 +37,12 @@ pub(super) struct Progress {
     pub(super) cursor: Arc<Cursor>,
     pub(super) busy_members: Vec<NodeNum>,
     /// The sequence number of the last change that the reader reported.
-    pub(super) reports: u64,
+    pub(super) last_sequence: u64,
 }
 
 impl Progress {
     pub(super) fn from_cursor(cursor: Cursor) -> Self {
-        Self { cursor: Arc::new(cursor), busy_members: Vec::new(), reports: 0 }
+        Self { cursor: Arc::new(cursor), busy_members: Vec::new(), last_sequence: 0 }
     }
 }
 
@@ -67,8 +67,8 @@ struct FeedState {
     /// The lengths of all prefixes that were ever subscribed to. Only these need to be looked up.
     prefix_lengths: BTreeSet<usize>,
     last_subscription_number: u64,
-    /// The value of [`Progress::reports`] when the newest subscription was created.
-    reports_at_last_subscribe: u64,
+    /// The value of [`Progress::last_sequence`] when the newest subscription was created.
+    sequence_at_last_subscribe: u64,
 }
 
 #[derive(Default)]
@@ -89,7 +89,7 @@ impl Feed {
             by_prefix: BTreeMap::new(),
             prefix_lengths: BTreeSet::new(),
             last_subscription_number: 0,
-            reports_at_last_subscribe: 0,
+            sequence_at_last_subscribe: 0,
         };
         Arc::new(Self {
             bytes_max,
@@ -102,7 +102,7 @@ impl Feed {
     pub(super) fn subscribe(self: &Arc<Self>, prefix: &Bytes) -> Subscription {
         let mut state = self.state.lock();
         state.last_subscription_number += 1;
-        state.reports_at_last_subscribe = state.progress.reports;
+        state.sequence_at_last_subscribe = state.progress.last_sequence;
 
         let number = state.last_subscription_number;
         let inbox = Arc::<Inbox>::default();
@@ -143,7 +143,7 @@ impl Feed {
     ) {
         let mut state = self.state.lock();
         let repeats =
-            repeats.iter().filter(|(_, report)| *report <= state.reports_at_last_subscribe);
+            repeats.iter().filter(|(_, report)| *report <= state.sequence_at_last_subscribe);
         let repeats = repeats.map(|(change, report)| (change, Some(*report)));
         let changes = changes.iter().map(|change| (change, None));
 
@@ -301,7 +301,7 @@ impl Subscription {
     fn take(&mut self, batch: &Arc<Batch>, is_new: impl Fn(&KeyChange) -> bool) -> WatchUpdate {
         let (changes, rest) = batch.take(self.next_entry, |entry| {
             entry.change.key.as_bytes().starts_with(&self.prefix)
-                && entry.earlier_report.is_none_or(|report| report <= self.start.reports)
+                && entry.earlier_report.is_none_or(|report| report <= self.start.last_sequence)
                 && is_new(&entry.change)
         });
         self.feed.was_read.store(true, Ordering::Relaxed);

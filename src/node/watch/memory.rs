@@ -46,13 +46,13 @@ struct ClientQueue {
     /// most one waiter there, so clients are served round-robin.
     permit: tokio::sync::Mutex<()>,
     /// Limits how much of the pool this client may use.
-    share: Arc<Semaphore>,
+    client_quota: Arc<Semaphore>,
 }
 
 /// The memory reserved for one reader, which is released on drop.
 pub(super) struct ReaderMemory {
-    fixed: OwnedSemaphorePermit,
-    share: OwnedSemaphorePermit,
+    base_memory: OwnedSemaphorePermit,
+    client_quota: OwnedSemaphorePermit,
     reported: OwnedSemaphorePermit,
     _queue: Arc<ClientQueue>,
 }
@@ -117,8 +117,8 @@ impl WatchMemory {
         let _waiting = self.waiters.enter();
         let _permit = queue.permit.lock().await;
         Some(ReaderMemory {
-            share: Arc::clone(&queue.share).acquire_many_owned(bytes).await.ok()?,
-            fixed: Arc::clone(&self.readers).acquire_many_owned(bytes).await.ok()?,
+            client_quota: Arc::clone(&queue.client_quota).acquire_many_owned(bytes).await.ok()?,
+            base_memory: Arc::clone(&self.readers).acquire_many_owned(bytes).await.ok()?,
             reported: Arc::clone(&self.reported).try_acquire_many_owned(0).ok()?,
             _queue: Arc::clone(&queue),
         })
@@ -130,8 +130,8 @@ impl WatchMemory {
             return queue;
         }
 
-        let share = Arc::new(Semaphore::new(self.share_bytes()));
-        let queue = Arc::new(ClientQueue { permit: tokio::sync::Mutex::default(), share });
+        let client_quota = Arc::new(Semaphore::new(self.share_bytes()));
+        let queue = Arc::new(ClientQueue { permit: tokio::sync::Mutex::default(), client_quota });
         queues.retain(|_, queue| queue.strong_count() > 0);
         queues.insert(key, Arc::downgrade(&queue));
         queue
@@ -160,7 +160,7 @@ impl ReaderMemory {
     /// Releases everything except the memory that `reported` needs.
     pub(super) fn keep_only(&mut self, reported: &ReportedVersions) {
         let kept_bytes = reported.bytes().min(REPORTED_BYTES_MIN);
-        for permit in [&mut self.fixed, &mut self.share] {
+        for permit in [&mut self.base_memory, &mut self.client_quota] {
             drop(permit.split(permit.num_permits().saturating_sub(kept_bytes)));
         }
     }

@@ -103,6 +103,6 @@ fn progress(reader: &LogReader) -> Progress {
     Progress {
         cursor: Arc::new(reader.machine.cursor()),
         busy_members: reader.machine.busy_members(reader.now_ms()),
-        reports: reader.machine.last_sequence(),
+        last_sequence: reader.machine.last_sequence(),
     }
 }

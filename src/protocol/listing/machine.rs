@@ -132,7 +132,7 @@ pub struct ListingMachine {
     sources: ScanSources,
     /// The next position to process, or `None` once all keys have been processed.
     position: Option<Bytes>,
-    unsure_key: Option<UnresolvedKey>,
+    unresolved_key: Option<UnresolvedKey>,
     items: Vec<ListedKey>,
     common_prefixes: Vec<Bytes>,
     keys_examined: usize,
@@ -163,7 +163,7 @@ impl ListingMachine {
             request,
             sources: ScanSources::new(health_view),
             position,
-            unsure_key: None,
+            unresolved_key: None,
             items: Vec::new(),
             common_prefixes: Vec::new(),
             keys_examined: 0,
@@ -194,7 +194,7 @@ impl ListingMachine {
 
         self.ring = ring;
         self.sources = ScanSources::new(self.sources.health_view());
-        self.unsure_key = None;
+        self.unresolved_key = None;
         self.start(reachability)
     }
 
@@ -262,7 +262,7 @@ impl ListingMachine {
         result: Result<(Option<RecordInfo>, Coverage), ()>,
     ) -> Vec<ScanToSend> {
         let Some(unsure_key) =
-            self.unsure_key.take_if(|unsure_key| unsure_key.is_damaged || result.is_ok())
+            self.unresolved_key.take_if(|unsure_key| unsure_key.is_damaged || result.is_ok())
         else {
             // The read failed, so we cannot tell whether the key was deleted. End the page before
             // this key.
@@ -291,7 +291,7 @@ impl ListingMachine {
     }
 
     pub fn state(&self) -> ListingState {
-        match &self.unsure_key {
+        match &self.unresolved_key {
             _ if self.is_failed() => ListingState::Failed,
             Some(unsure_key) if !unsure_key.is_damaged && self.checks_left == 0 => {
                 ListingState::Met
@@ -324,7 +324,7 @@ impl ListingMachine {
         let coverage = self.coverage.min(self.sources.coverage());
         let is_exhausted =
             self.sources.active().all(|source| source.next.is_none() && source.entries.is_empty());
-        let is_last_page = is_exhausted && !self.is_failed() && self.unsure_key.is_none();
+        let is_last_page = is_exhausted && !self.is_failed() && self.unresolved_key.is_none();
 
         KeyPage {
             strict: coverage == Coverage::Strict,
@@ -360,7 +360,7 @@ impl ListingMachine {
 
     /// Processes keys in order until the page is full or more input is needed.
     fn walk(&mut self) {
-        while self.unsure_key.is_none()
+        while self.unresolved_key.is_none()
             && !self.is_full()
             && self.position.is_some()
             && !self.is_failed()
@@ -396,7 +396,7 @@ impl ListingMachine {
         self.has_seen_lag |= any_live && !is_live;
 
         if any_damaged || (is_live && may_be_deleted) {
-            self.unsure_key =
+            self.unresolved_key =
                 Some(UnresolvedKey { key, is_damaged: any_damaged, skipping_sources });
         } else {
             self.list_if_live(key, newest, &skipping_sources);
@@ -486,8 +486,8 @@ impl ListingMachine {
             if source.pending || !source.entries.is_empty() {
                 continue;
             }
-            source.omitted_max = if omits_tombstones {
-                source.omitted_max.saturating_mul(8).max(INITIAL_OMISSION_LIMIT)
+            source.omitted_tombstones_max = if omits_tombstones {
+                source.omitted_tombstones_max.saturating_mul(8).max(INITIAL_OMISSION_LIMIT)
             } else {
                 0
             };
@@ -498,12 +498,12 @@ impl ListingMachine {
                 prefix: request.prefix.clone(),
                 from,
                 delimiter: request.delimiter.clone(),
-                samples: source.samples,
+                samples: source.keys_per_prefix,
                 limit: scan_limit(remaining, &source.slots, !request.delimiter.is_empty()),
                 values: request.values,
                 omits_huge: true,
                 now: self.now,
-                omitted_max: source.omitted_max,
+                omitted_max: source.omitted_tombstones_max,
             };
             source.pending = true;
             scans.push(ScanToSend { number, to: source.node, scan });

@@ -39,11 +39,11 @@ pub(super) struct ScanSource {
     pub(super) next: Option<Bytes>,
     pub(super) pending: bool,
     /// How many live keys the node should return per common prefix before skipping the rest.
-    pub(super) samples: u32,
+    pub(super) keys_per_prefix: u32,
     /// Whether any reply from this source has omitted tombstones.
-    pub(super) has_omitted: bool,
+    pub(super) has_omitted_tombstones: bool,
     /// How many tombstones per slot the last scan was allowed to omit.
-    pub(super) omitted_max: u32,
+    pub(super) omitted_tombstones_max: u32,
 }
 
 impl ScanSource {
@@ -54,9 +54,9 @@ impl ScanSource {
             entries: VecDeque::new(),
             next: Some(from),
             pending: false,
-            samples: 1,
-            has_omitted: false,
-            omitted_max: 0,
+            keys_per_prefix: 1,
+            has_omitted_tombstones: false,
+            omitted_tombstones_max: 0,
         }
     }
 
@@ -64,7 +64,7 @@ impl ScanSource {
     /// passed.
     pub(super) fn on_page(&mut self, page: ScanPage, ring: &Ring, position: &Bytes) {
         self.pending = false;
-        self.has_omitted |= page.has_omitted;
+        self.has_omitted_tombstones |= page.has_omitted;
         self.next = page.next.map(|next| next.max(position.clone()));
         self.entries = page
             .entries
@@ -77,7 +77,7 @@ impl ScanSource {
     /// Whether this source may have omitted a tombstone for `key`, which must be the walk's next
     /// key.
     pub(super) fn may_have_omitted(&self, key: &Key, ring: &Ring) -> bool {
-        self.has_omitted
+        self.has_omitted_tombstones
             && self.entries.front().is_none_or(|entry| entry.key != *key)
             && self.slots.contains(ring.token(key).slot())
     }
@@ -114,7 +114,7 @@ impl ScanSource {
 
     fn restart_from(&mut self, next: Bytes) {
         self.next = Some(next);
-        self.samples = self.samples.saturating_mul(2);
+        self.keys_per_prefix = self.keys_per_prefix.saturating_mul(2);
     }
 
     /// Drops the buffered entries before `position`, or all of them if it is `None`.

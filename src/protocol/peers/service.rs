@@ -37,7 +37,7 @@ impl Ability {
     }
 
     /// Like [`Self::for_node`], but treats a slow member as down, since it may not respond in time.
-    pub fn unless_slow(node: NodeNum, health_view: &ClusterHealthView) -> Self {
+    pub fn for_node_unless_slow(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         if health_view.has_degradation(node, Degradation::Slow) {
             Self::Nothing
         } else {

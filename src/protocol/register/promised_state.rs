@@ -46,7 +46,7 @@ impl<'a> PromisedState<'a> {
                 if state.version() > floor_version || is_current_row {
                     Cow::Borrowed(&state.recent)
                 } else {
-                    Cow::Owned(state.recent.needed_at(now))
+                    Cow::Owned(state.recent.unexpired_at(now))
                 }
             }
             _ => Cow::Owned(IdempotencyHistory::NONE),
@@ -66,7 +66,7 @@ impl<'a> PromisedState<'a> {
 
     /// Whether any replica has accepted a record that is newer than all stored copies, under any
     /// ballot. The slot cannot be purged until a later accept replaces that record.
-    pub(super) fn has_unwritten(&self) -> bool {
+    pub(super) fn has_unapplied_accept(&self) -> bool {
         let mut accepted = self.promises.iter().filter_map(|(_, p)| p.accepted.as_ref());
         accepted.any(|a| a.ballot >= self.floor_ballot && a.version() > self.row_version())
     }

@@ -26,7 +26,7 @@ use super::rollback::INSTANCES_MAX;
 
 /// Whether a replica has missed the purge that raised the slot's floor to `floor`. `own` is that
 /// replica's purge state.
-pub fn has_missed(topology: &Topology, own: &SlotFloor, floor: Hlc) -> bool {
+pub fn has_missed_purge(topology: &Topology, own: &SlotFloor, floor: Hlc) -> bool {
     topology.features >= Features::DISK_REPORTS && own.sealed.max(own.floor.written) < floor
 }
 
@@ -75,7 +75,7 @@ impl ReportedFloors {
         for (instance, (epoch, floors)) in &self.0 {
             let member = topology.members.iter().find(|member| member.instance == *instance);
             for (slot, floor) in floors {
-                if !has_missed(topology, &own(*slot), *floor) {
+                if !has_missed_purge(topology, &own(*slot), *floor) {
                     continue;
                 }
 
@@ -101,7 +101,10 @@ impl ReportedFloors {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {MissedFloors as Missed, is_established_replica as is_settled_replica};
+pub use {
+    MissedFloors as Missed, has_missed_purge as has_missed,
+    is_established_replica as is_settled_replica,
+};
 
 #[cfg(test)]
 mod tests {
@@ -138,12 +141,12 @@ mod tests {
         let transferred = SlotFloor { floor, ..SlotFloor::default() };
         let topology = initial_topology(3, 3);
 
-        let found =
-            [sealed(49), sealed(50), transferred].map(|own| has_missed(&topology, &own, FLOOR));
+        let found = [sealed(49), sealed(50), transferred]
+            .map(|own| has_missed_purge(&topology, &own, FLOOR));
         assert_eq!(found, [true, false, false]);
 
         let mixed = Topology { features: Features::default(), ..topology };
-        assert!(!has_missed(&mixed, &sealed(49), FLOOR));
+        assert!(!has_missed_purge(&mixed, &sealed(49), FLOOR));
     }
 
     #[test]

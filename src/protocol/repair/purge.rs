@@ -62,7 +62,7 @@ pub fn seal_age_ms(grace_ms: u64, skew_max_ms: u64) -> u64 {
 /// Whether the node is responsible for purging the slot, which is the job of its lowest-numbered
 /// replica. Purging pauses during a topology change, because new replicas may still lack old
 /// writes.
-pub fn owns_floor(ring: &Ring, node: NodeNum, slot: Slot) -> bool {
+pub fn is_purge_owner(ring: &Ring, node: NodeNum, slot: Slot) -> bool {
     ring.topology().moving.is_none()
         && ring.placement(slot).write_sets.iter().flatten().min() == Some(&node)
 }
@@ -215,6 +215,10 @@ pub fn next_floor(floor: &Floor, sealed: Hlc, greatest: Version) -> Floor {
 pub fn drop_up_to(before: &Floor, grace_cutoff: Hlc) -> Hlc {
     before.written.min(grace_cutoff)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use is_purge_owner as owns_floor;
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,9 @@
 //! Detects a disk that went back in time: an older copy was restored, or the disk lost writes.
 //!
-//! The database contains a counter called the *mark*, which is incremented as part of a commit, at
-//! most once per second. A node includes its mark in every message, and each member keeps the
-//! highest mark of every instance in memory. Every message also echoes the mark that the sender
-//! remembers for the recipient.
+//! The database contains a counter called the *disk mark*, which is incremented as part of a
+//! commit, at most once per second. A node includes its mark in every message, and each member
+//! keeps the highest mark of every instance in memory. Every message also echoes the mark that the
+//! sender remembers for the recipient.
 //!
 //! **The rule.** A member can never remember a higher mark than the one on the node's disk, unless
 //! that disk has been *rolled back*.
@@ -54,15 +54,15 @@ pub struct ReceivedMarks {
 /// Tracks the marks of this node and its peers, in order to detect a rollback.
 #[derive(Debug)]
 pub struct Marks {
-    mark_at_start: u64,
+    disk_mark_at_start: u64,
     peers: BTreeMap<InstanceId, PeerMark>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerMark {
-    mark: u64,
+    disk_mark: u64,
     /// The highest mark that other members have relayed for this peer.
-    relayed_mark: u64,
+    relayed_disk_mark: u64,
     is_checked: bool,
 }
 
@@ -70,7 +70,7 @@ impl Marks {
     /// Creates the tracker. Each member's first message is checked against `mark_at_start`, a disk
     /// mark from before this process started.
     pub fn new(mark_at_start: u64) -> Self {
-        Self { mark_at_start, peers: BTreeMap::new() }
+        Self { disk_mark_at_start: mark_at_start, peers: BTreeMap::new() }
     }
 
     /// Checks the marks in a message, and then stores them. `own` is this node's mark on disk.
@@ -81,14 +81,14 @@ impl Marks {
         let (member, instance) = received.from;
         let known = self.peers.get(&instance).copied().unwrap_or_default();
         if let Some(remembered) = received.remembered {
-            let held = if known.is_checked { own } else { self.mark_at_start };
+            let held = if known.is_checked { own } else { self.disk_mark_at_start };
             if remembered > held {
                 return Err(RolledBack { member, remembered, held });
             }
         }
 
         if let Some(peer) = self.peer_entry(instance) {
-            peer.mark = peer.mark.max(received.mark.unwrap_or_default());
+            peer.disk_mark = peer.disk_mark.max(received.mark.unwrap_or_default());
             peer.is_checked |= received.remembered.is_some();
         }
         Ok(())
@@ -105,7 +105,7 @@ impl Marks {
         me: InstanceId,
         own: Option<u64>,
     ) -> Result<(), RolledBack> {
-        let held = own.unwrap_or(self.mark_at_start);
+        let held = own.unwrap_or(self.disk_mark_at_start);
         for (instance, mark) in report.marks.iter().copied() {
             if instance == me && mark > held {
                 return Err(RolledBack { member: report.node, remembered: mark, held });
@@ -113,7 +113,7 @@ impl Marks {
             if let Some(peer) = self.peer_entry(instance)
                 && instance != me
             {
-                peer.relayed_mark = peer.relayed_mark.max(mark);
+                peer.relayed_disk_mark = peer.relayed_disk_mark.max(mark);
             }
         }
         Ok(())
@@ -123,7 +123,8 @@ impl Marks {
     pub fn marks_to_relay(&self, topology: &Topology) -> Vec<(InstanceId, u64)> {
         let instances = topology.members.iter().map(|member| member.instance);
         let known = instances.filter_map(|instance| Some((instance, self.peers.get(&instance)?)));
-        let marks = known.map(|(instance, peer)| (instance, peer.mark.max(peer.relayed_mark)));
+        let marks =
+            known.map(|(instance, peer)| (instance, peer.disk_mark.max(peer.relayed_disk_mark)));
         marks.filter(|(_, mark)| *mark > 0).collect()
     }
 
@@ -144,8 +145,8 @@ impl Marks {
     }
 
     /// Returns the highest mark received directly from an instance, or 0 if there was none.
-    pub fn remembered_mark(&self, instance: InstanceId) -> u64 {
-        self.peers.get(&instance).map_or(0, |peer| peer.mark)
+    pub fn remembered_disk_mark(&self, instance: InstanceId) -> u64 {
+        self.peers.get(&instance).map_or(0, |peer| peer.disk_mark)
     }
 }
 
@@ -161,7 +162,8 @@ pub fn can_be_renewed(ring: &Ring, me: NodeNum, serving: &BTreeSet<NodeNum>) -> 
     // their Paxos state and then wait for each other.
     let has_sources = |slot: Slot| {
         let placement = ring.placement(slot);
-        !placement.is_home(me) || SlotSources::to_rebuild(placement, me).is_satisfied(serving, None)
+        !placement.is_home(me)
+            || SlotSources::for_rebuild(placement, me).is_satisfied(serving, None)
     };
     !serving.is_empty() && has_votes && Slot::all().all(has_sources)
 }
@@ -187,7 +189,7 @@ pub fn renewal(ring: &Ring, me: NodeNum, rollback: RolledBack) -> Renewal {
 pub fn only_copies(ring: &Ring, me: NodeNum) -> Vec<Slot> {
     let is_only_copy = |slot: &Slot| {
         let placement = ring.placement(*slot);
-        placement.is_home(me) && SlotSources::to_rebuild(placement, me).all().is_empty()
+        placement.is_home(me) && SlotSources::for_rebuild(placement, me).all().is_empty()
     };
     Slot::all().filter(is_only_copy).collect()
 }
@@ -242,13 +244,13 @@ mod tests {
         let mut marks = Marks::new(0);
         assert_eq!(marks.receive(&received(ONE, 5, None), 0), Ok(()));
         assert_eq!(
-            (marks.is_compared(ONE), marks.is_any_compared(), marks.remembered_mark(ONE)),
+            (marks.is_compared(ONE), marks.is_any_compared(), marks.remembered_disk_mark(ONE)),
             (false, false, 5)
         );
 
         marks.receive(&received(ONE, 3, Some(0)), 0).unwrap();
         assert_eq!(
-            (marks.is_compared(ONE), marks.remembered_mark(ONE)),
+            (marks.is_compared(ONE), marks.remembered_disk_mark(ONE)),
             (true, 5),
             "late messages change nothing"
         );
@@ -271,7 +273,7 @@ mod tests {
         running.receive(&received(older, 105, Some(0)), 0).unwrap();
         restarted.receive_relayed(&report(&running, third), first, None).unwrap();
         assert_eq!(
-            restarted.remembered_mark(older),
+            restarted.remembered_disk_mark(older),
             0,
             "the mark may be from the node's current run"
         );

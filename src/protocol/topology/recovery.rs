@@ -120,7 +120,7 @@ pub fn is_needed(topology: &Topology, conditions: &Conditions) -> bool {
     let is_stuck = |node: &NodeNum, slot: Slot| {
         let placement = ring.placement(slot);
         placement.is_home(*node)
-            && !SlotSources::to_rebuild(placement, *node).is_satisfied(&intact, None)
+            && !SlotSources::for_rebuild(placement, *node).is_satisfied(&intact, None)
     };
     conditions
         .keys()

@@ -67,14 +67,14 @@ impl Ring {
         // Walk the ring backwards, so that `nearest` always begins with the owners of the following
         // slots. The ring wraps around, so the first lap only initializes that order.
         for slot in Slot::all().rev() {
-            put_first(&mut nearest, topology.home_replicas(slot));
+            move_to_front(&mut nearest, topology.home_replicas(slot));
         }
 
         // The second lap records the order at each slot.
         let mut placements = Vec::with_capacity(Slot::COUNT);
         for slot in Slot::all().rev() {
             placements.push(Arc::new(compute_placement(&topology, slot, &nearest)));
-            put_first(&mut nearest, topology.home_replicas(slot));
+            move_to_front(&mut nearest, topology.home_replicas(slot));
         }
         placements.reverse();
 
@@ -101,7 +101,7 @@ impl Ring {
 }
 
 /// Moves `homes` to the front of `members`, in the order in which `homes` lists them.
-fn put_first(members: &mut [NodeNum], homes: &[NodeNum]) {
+fn move_to_front(members: &mut [NodeNum], homes: &[NodeNum]) {
     members.sort_by_key(|node| homes.iter().position(|home| home == node).unwrap_or(homes.len()));
 }
 

@@ -76,7 +76,7 @@ impl SlotSources {
     }
 
     /// Returns the sources for a new instance of a home replica.
-    pub fn to_rebuild(placement: &Placement, me: NodeNum) -> Self {
+    pub fn for_rebuild(placement: &Placement, me: NodeNum) -> Self {
         let mut sets: SmallVec<[SourceQuorum; 2]> = SmallVec::new();
         for (index, set) in placement.write_sets.iter().enumerate() {
             let others = other_replicas(set, me);
@@ -224,7 +224,7 @@ mod tests {
             assert!(!enough || meets_every_majority, "{before:?} {responders:?}");
         }
 
-        let rebuilt = SlotSources::to_rebuild(&placement(&[&[1, 2], &[1, 3]]), NodeNum(1));
+        let rebuilt = SlotSources::for_rebuild(&placement(&[&[1, 2], &[1, 3]]), NodeNum(1));
         assert!(
             !is_enough_without(&rebuilt, &[3], Some(2)),
             "a new instance does not count itself"
@@ -233,26 +233,26 @@ mod tests {
 
     #[test]
     fn rebuild_needs_a_majority_of_the_others_in_each_write_set() {
-        let one = SlotSources::to_rebuild(&placement(&[&[1, 2, 3]]), NodeNum(1));
+        let one = SlotSources::for_rebuild(&placement(&[&[1, 2, 3]]), NodeNum(1));
         assert!(!is_enough(&one, &[2]));
         assert!(is_enough(&one, &[2, 3]));
-        assert!(is_enough(&SlotSources::to_rebuild(&placement(&[&[1, 2]]), NodeNum(1)), &[2]));
+        assert!(is_enough(&SlotSources::for_rebuild(&placement(&[&[1, 2]]), NodeNum(1)), &[2]));
 
-        let only = SlotSources::to_rebuild(&placement(&[&[1]]), NodeNum(1));
+        let only = SlotSources::for_rebuild(&placement(&[&[1]]), NodeNum(1));
         assert!(only.all().is_empty());
         assert!(is_enough(&only, &[]));
 
-        let moved = SlotSources::to_rebuild(&placement(&[&[1], &[3]]), NodeNum(1));
+        let moved = SlotSources::for_rebuild(&placement(&[&[1], &[3]]), NodeNum(1));
         assert!(!is_enough(&moved, &[]), "no other replica had a copy");
         assert!(is_enough(&moved, &[3]), "no other replica had a copy");
 
         let moving = placement(&[&[1, 2, 3], &[3, 4, 5]]);
-        let gets = SlotSources::to_rebuild(&moving, NodeNum(4));
+        let gets = SlotSources::for_rebuild(&moving, NodeNum(4));
         assert!(!is_enough(&gets, &[3, 5]));
         assert!(!is_enough(&gets, &[1, 2]));
         assert!(is_enough(&gets, &[2, 3, 5]));
 
-        let gives = SlotSources::to_rebuild(&moving, NodeNum(1));
+        let gives = SlotSources::for_rebuild(&moving, NodeNum(1));
         assert!(is_enough(&gives, &[2, 3]));
         assert!(!is_enough(&gives, &[3, 4]));
     }

@@ -41,12 +41,12 @@ pub struct Spread {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ZoneKey<'a> {
     Named(&'a str),
-    Own(NodeNum),
+    Unzoned(NodeNum),
 }
 
 impl<'a> ZoneKey<'a> {
     fn for_member(member: &'a Member) -> Self {
-        member.zone.as_deref().map_or(ZoneKey::Own(member.node), ZoneKey::Named)
+        member.zone.as_deref().map_or(ZoneKey::Unzoned(member.node), ZoneKey::Named)
     }
 }
 

@@ -221,7 +221,7 @@ struct Digest {
 }
 
 struct VerifiedBackup {
-    about: BackupMetadata,
+    metadata: BackupMetadata,
     digest: Digest,
     contents: Contents,
 }
@@ -237,7 +237,7 @@ enum Contents {
 impl BackupJob {
     fn run(&self, permit: BackupPermit, client: oneshot::Sender<Result<Backup, BackupError>>) {
         match self.prepare() {
-            Ok(VerifiedBackup { about, digest: Digest { bytes, sha256 }, contents }) => {
+            Ok(VerifiedBackup { metadata: about, digest: Digest { bytes, sha256 }, contents }) => {
                 self.report_success(bytes);
 
                 let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
@@ -294,14 +294,14 @@ impl BackupJob {
         )
         .map_err(sqlite_error)?;
 
-        let about = self.verify(&conn)?;
-        super::write_description(&conn, &about).map_err(sqlite_error)?;
+        let metadata = self.verify(&conn)?;
+        super::write_description(&conn, &metadata).map_err(sqlite_error)?;
         conn.close().map_err(|(_, error)| sqlite_error(error))?;
 
         let mut file = File::open(&self.source.copy).map_err(backup_error)?;
         let digest = self.hash(&mut file)?;
         file.rewind().map_err(backup_error)?;
-        Ok(VerifiedBackup { about, digest, contents: Contents::Copy(file) })
+        Ok(VerifiedBackup { metadata, digest, contents: Contents::Copy(file) })
     }
 
     fn prepare_in_place(&self) -> Result<VerifiedBackup, BackupError> {
@@ -313,14 +313,14 @@ impl BackupJob {
             return Err(BackupError::DiskFull(reason.into()));
         };
         snapshot.map_err(sqlite_error)?;
-        let about = self.verify(&conn)?;
+        let metadata = self.verify(&conn)?;
 
         let file = Arc::clone(&self.source.file);
-        let description = super::description_page(&about);
+        let description = super::description_page(&metadata);
         let mut pages = SnapshotPages::new(conn, file, description).map_err(backup_error)?;
         let digest = self.hash(&mut pages)?;
         pages.position = 0;
-        Ok(VerifiedBackup { about, digest, contents: Contents::InPlace(Box::new(pages)) })
+        Ok(VerifiedBackup { metadata, digest, contents: Contents::InPlace(Box::new(pages)) })
     }
 
     fn database(&self) -> &Path {

@@ -274,7 +274,7 @@ fn remove_restored_files(dir: &Path) -> io::Result<()> {
 /// A copy of the backup that has been verified and migrated, with the backup metadata removed.
 struct VerifiedCopy {
     conn: Connection,
-    about: BackupMetadata,
+    metadata: BackupMetadata,
     topology: Topology,
 }
 
@@ -288,18 +288,18 @@ struct Restore<'a> {
 impl Restore<'_> {
     fn verify_copy(&self) -> Result<VerifiedCopy, RestoreError> {
         let mut conn = self.open_copy()?;
-        let about = self.check_description(&conn)?;
+        let metadata = self.check_description(&conn)?;
         self.require_intact(page_check::check_integrity(&conn))?;
 
         self.migrate(&mut conn)?;
         self.require_intact(page_check::check_contents(&conn, false))?;
-        self.verify_rows(&conn, &about)?;
+        self.verify_rows(&conn, &metadata)?;
 
         let topology = singletons::load_topology(&conn)
             .map_err(|e| self.invalid(e))?
-            .filter(|t| t.cluster_id == about.cluster && t.epoch == about.epoch)
+            .filter(|t| t.cluster_id == metadata.cluster && t.epoch == metadata.epoch)
             .ok_or_else(|| self.invalid("it has no valid topology for its cluster"))?;
-        Ok(VerifiedCopy { conn, about, topology })
+        Ok(VerifiedCopy { conn, metadata, topology })
     }
 
     fn open_copy(&self) -> Result<Connection, RestoreError> {
@@ -380,9 +380,9 @@ impl Restore<'_> {
         copy: VerifiedCopy,
         entropy: &dyn Entropy,
     ) -> Result<(RestoreSummary, Identity), RestoreError> {
-        let VerifiedCopy { conn, about, mut topology } = copy;
+        let VerifiedCopy { conn, metadata, mut topology } = copy;
         let instance = InstanceId(entropy.uuid());
-        let peers = topology.members.iter().filter(|member| member.node != about.node);
+        let peers = topology.members.iter().filter(|member| member.node != metadata.node);
         let known_addresses: Vec<String> = peers.map(|peer| peer.mesh_address.clone()).collect();
 
         let rebuilding = !known_addresses.is_empty();
@@ -393,22 +393,30 @@ impl Restore<'_> {
             Some(self.admit_sole_member(&conn, &topology, instance)?)
         };
 
-        let only_copies = only_copies(&Ring::new(topology.clone().into()), about.node);
-        let retention =
-            Retention { hints: false, only_copies: &only_copies, topology: next_topology.as_ref() };
+        let only_copies = only_copies(&Ring::new(topology.clone().into()), metadata.node);
+        let retention = Retention {
+            keep_hints: false,
+            sole_copy_slots: &only_copies,
+            topology: next_topology.as_ref(),
+        };
         delete_promises(&conn, &retention).map_err(|e| self.sqlite_error(&e))?;
-        rebuild_lists(&conn, TokenSeed::for_cluster(about.cluster))
+        rebuild_lists(&conn, TokenSeed::for_cluster(metadata.cluster))
             .map_err(|e| self.sqlite_error(&e))?;
         conn.close().map_err(|(_, e)| self.sqlite_error(&e))?;
 
         let identity = Identity {
-            cluster: Some(about.cluster),
+            cluster: Some(metadata.cluster),
             known_addresses,
             rebuilding,
-            ..Identity::fresh(about.node, instance)
+            ..Identity::fresh(metadata.node, instance)
         };
         Ok((
-            RestoreSummary { members: topology.members.len(), about, instance, rebuilding },
+            RestoreSummary {
+                members: topology.members.len(),
+                about: metadata,
+                instance,
+                rebuilding,
+            },
             identity,
         ))
     }

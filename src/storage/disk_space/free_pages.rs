@@ -99,7 +99,7 @@ pub(crate) struct Reclaimer {
     /// The page at which the current pass over the file resumes, or `None` between passes.
     next_page: Option<u64>,
     /// The bytes in use when the current pass began.
-    live_before: u64,
+    used_bytes_at_start: u64,
     /// The unused bytes that the last pass could not reclaim.
     unreclaimed_bytes: u64,
     has_failed: bool,
@@ -108,13 +108,14 @@ pub(crate) struct Reclaimer {
 impl Reclaimer {
     /// Starts a pass if enough space is unused. Returns whether a pass is running.
     pub(crate) fn is_due(&mut self, usage: &DiskUsage) -> bool {
-        let unused = usage.allocated.saturating_sub(usage.live);
+        let unused = usage.allocated.saturating_sub(usage.used_bytes);
         if self.next_page.is_none() && !self.has_failed {
             self.unreclaimed_bytes = self.unreclaimed_bytes.min(unused);
-            if unused - self.unreclaimed_bytes >= UNUSED_BYTES_MIN.max(usage.live / UNUSED_DIVISOR)
+            if unused - self.unreclaimed_bytes
+                >= UNUSED_BYTES_MIN.max(usage.used_bytes / UNUSED_DIVISOR)
             {
                 self.next_page = Some(0);
-                self.live_before = usage.live;
+                self.used_bytes_at_start = usage.used_bytes;
             }
         }
         self.next_page.is_some()
@@ -126,7 +127,8 @@ impl Reclaimer {
             Ok(next_page) => {
                 // Pages that were freed behind the cursor are left for the next pass.
                 let allocated = file.metadata().map_or(0, |file| file.blocks() * 512);
-                self.unreclaimed_bytes = allocated.saturating_sub(self.live_before.max(usage.live));
+                self.unreclaimed_bytes =
+                    allocated.saturating_sub(self.used_bytes_at_start.max(usage.used_bytes));
                 self.next_page = next_page;
             }
             Err(error) => {

@@ -54,10 +54,10 @@ pub(crate) struct DiskUsage {
     /// The disk space that the database file occupies, which excludes holes.
     pub(crate) allocated: u64,
     /// The size of the pages in use, including those that so far exist only in the log.
-    pub(crate) live: u64,
-    pub(crate) log: u64,
+    pub(crate) used_bytes: u64,
+    pub(crate) wal_bytes: u64,
     /// The part of the log that has not been checkpointed. Copying it may take this much space.
-    pub(crate) uncopied_log: u64,
+    pub(crate) uncheckpointed_bytes: u64,
 }
 
 impl DiskUsage {
@@ -75,14 +75,14 @@ impl DiskUsage {
         let free = self.free as i64;
         let reserve = self.reserve() as i64;
         // On a compressing file system, the allocated size can be smaller than the live data.
-        let unused = (self.allocated as i64 - self.live as i64).max(-(self.log as i64));
+        let unused = (self.allocated as i64 - self.used_bytes as i64).max(-(self.wal_bytes as i64));
         // New values can reuse free pages, but the log needs actual free disk space.
         (free + unused - reserve).min(self.space_for_deletes() - reserve / 4)
     }
 
     /// Returns the size to which the database can grow, given what else is on the disk.
     fn capacity(&self) -> i64 {
-        self.live as i64 + self.headroom()
+        self.used_bytes as i64 + self.headroom()
     }
 
     /// Returns the space available for deletes and other writes without a value. If the log grew by
@@ -91,7 +91,7 @@ impl DiskUsage {
         if self.total == 0 {
             return i64::MAX / 2;
         }
-        self.free as i64 - self.uncopied_log as i64 - self.reserve() as i64 / 4
+        self.free as i64 - self.uncheckpointed_bytes as i64 - self.reserve() as i64 / 4
     }
 }
 
@@ -122,8 +122,16 @@ impl Disk {
         let (total, free) = filesystem_space(&self.database).unwrap_or_default();
         let database = fs::metadata(&self.database);
         let (length, allocated) = database.map_or((0, 0), |file| (file.len(), file.blocks() * 512));
-        let log = fs::metadata(&self.wal).map_or(0, |file| file.len());
-        DiskUsage { total, free, length, allocated, live: length, log, uncopied_log: 0 }
+        let wal_bytes = fs::metadata(&self.wal).map_or(0, |file| file.len());
+        DiskUsage {
+            total,
+            free,
+            length,
+            allocated,
+            used_bytes: length,
+            wal_bytes,
+            uncheckpointed_bytes: 0,
+        }
     }
 
     /// Stops the store if one of its files was deleted or replaced. Writes to the open file would
@@ -157,12 +165,12 @@ impl Disk {
         self.check_files(status);
 
         let mut usage = self.measure_files();
-        usage.live = live_bytes(conn).unwrap_or(usage.live);
-        usage.uncopied_log =
+        usage.used_bytes = live_bytes(conn).unwrap_or(usage.used_bytes);
+        usage.uncheckpointed_bytes =
             checkpoint(conn, &CheckpointMode::Noop).map_or(0, |(_, log)| log.uncopied_bytes());
 
         if usage.total > 0 {
-            let limit = ((usage.free + usage.log) / LOG_DIVISOR).max(LOG_BYTES_MIN);
+            let limit = ((usage.free + usage.wal_bytes) / LOG_DIVISOR).max(LOG_BYTES_MIN);
             self.log_limit.store(limit.min(self.wal_bytes_max), Ordering::Relaxed);
         }
 
@@ -170,8 +178,8 @@ impl Disk {
             // Simulate a disk on which only the reserve is left.
             usage = DiskUsage {
                 free: usage.reserve(),
-                allocated: usage.live,
-                uncopied_log: 0,
+                allocated: usage.used_bytes,
+                uncheckpointed_bytes: 0,
                 ..usage
             };
         }
@@ -312,9 +320,9 @@ mod tests {
             free: free_mib * MIB,
             length: allocated,
             allocated,
-            live: 300 * MIB,
-            log: MIB,
-            uncopied_log: 0,
+            used_bytes: 300 * MIB,
+            wal_bytes: MIB,
+            uncheckpointed_bytes: 0,
         }
     }
 
@@ -345,7 +353,11 @@ mod tests {
     fn last_quarter_of_the_reserve_is_for_the_checkpoint_and_the_node() {
         let delete = write(Content::Tombstone);
         assert!(!admits(usage(3, 0), &delete, Client));
-        assert!(!admits(DiskUsage { uncopied_log: 8 * MIB, ..usage(11, 0) }, &delete, Client));
+        assert!(!admits(
+            DiskUsage { uncheckpointed_bytes: 8 * MIB, ..usage(11, 0) },
+            &delete,
+            Client
+        ));
         assert!(admits(usage(0, 0), &Mutation::ReserveClock(Hlc(1)), Client));
     }
 
@@ -394,7 +406,7 @@ mod tests {
     fn prefix_watermark_ignores_deletes_and_unrelated_files() {
         assert!(!is_prefix_full(usage(20, 0), &write(Content::Tombstone), Client));
 
-        let shared = DiskUsage { live: MIB, allocated: MIB, ..usage(40, 0) };
+        let shared = DiskUsage { used_bytes: MIB, allocated: MIB, ..usage(40, 0) };
         let unknown = DiskUsage::default();
         let full = usage(12, 0);
         for usage in [shared, unknown, full] {

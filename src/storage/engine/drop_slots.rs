@@ -130,12 +130,12 @@ fn next_records(
         let (stored_slot, raw_key) = slot_walk::slot_and_key(row)?;
         match placement {
             RowPlacement::End => break,
-            RowPlacement::Stray
+            RowPlacement::WrongSlot
                 if stored_slot != i64::from(slot.0) && seed.token(raw_key).slot() != slot =>
             {
                 continue;
             }
-            RowPlacement::Stray | RowPlacement::Here(_) => {}
+            RowPlacement::WrongSlot | RowPlacement::InSlot(_) => {}
         }
 
         let size = row::row_size(row, raw_key)?;

@@ -165,12 +165,12 @@ impl Batch<'_> {
         let totals = self.hint_counters().targets.entry(target).or_default();
         totals.count = totals.count.saturating_sub(1);
         totals.bytes = totals.bytes.saturating_sub(hint.row.size.bytes);
-        self.reduced_targets.insert(target);
+        self.targets_with_removed_hints.insert(target);
     }
 
     /// Refreshes the oldest-hint timestamp of every node for which this batch removed a hint.
     pub(super) fn update_oldest_hints(&mut self) -> rusqlite::Result<()> {
-        for target in std::mem::take(&mut self.reduced_targets) {
+        for target in std::mem::take(&mut self.targets_with_removed_hints) {
             // The union takes two index lookups, instead of a scan of all the target's hints.
             let oldest = self
                 .engine

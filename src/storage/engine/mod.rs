@@ -60,7 +60,7 @@ pub struct Engine {
     durability: SyncMode,
     hint_bytes_max: u64,
     /// The number of rows in the `results` table.
-    pub(crate) results: Cell<u64>,
+    pub(crate) result_row_count: Cell<u64>,
     pub(crate) result_log: Arc<ResultLog>,
     /// How many results of idempotent writes the result log may hold. Any more are stored in the
     /// `results` table.
@@ -90,7 +90,9 @@ impl Engine {
         saved_counters::restore(&conn, &counters, durability).map_err(sqlite_error)?;
 
         Ok(Self {
-            results: Cell::new(crate::tables::results::count(&conn).map_err(sqlite_error)? as u64),
+            result_row_count: Cell::new(
+                crate::tables::results::count(&conn).map_err(sqlite_error)? as u64,
+            ),
             result_log: Arc::new(ResultLog::load(&conn).map_err(sqlite_error)?),
             logged_results_max: 0,
             conn,
@@ -272,12 +274,12 @@ pub(crate) struct Batch<'e> {
     put: CachedStatement<'e>,
     pub(crate) hints_stored: u64,
     /// The number of rows in the `results` table, including this batch's changes.
-    table_results: u64,
+    result_row_count: u64,
     log: results::LogChanges,
     /// The purge floors that this batch has raised or deleted.
     pub(crate) changed_floors: BTreeMap<Slot, SlotFloor>,
     /// The targets that had a hint removed, and whose oldest hint may therefore have changed.
-    pub(crate) reduced_targets: BTreeSet<NodeNum>,
+    pub(crate) targets_with_removed_hints: BTreeSet<NodeNum>,
     pub(crate) changes: Vec<KeyChange>,
     /// The records with which to refill the cache entries that this batch has invalidated.
     cached_rows: Vec<(Key, Option<Record>)>,
@@ -298,10 +300,10 @@ impl<'e> Batch<'e> {
             metrics: &engine.metrics,
             put: conn.prepare_cached(row::PUT_RECORD)?,
             hints_stored: 0,
-            table_results: engine.results.get(),
+            result_row_count: engine.result_row_count.get(),
             log: results::LogChanges::default(),
             changed_floors: BTreeMap::new(),
-            reduced_targets: BTreeSet::new(),
+            targets_with_removed_hints: BTreeSet::new(),
             changes: Vec::new(),
             cached_rows: Vec::new(),
             disk_changes: Vec::new(),
@@ -341,7 +343,7 @@ impl<'e> Batch<'e> {
             Mutation::Proposal(topology) => singletons::save_proposal(conn, topology).map(done),
             Mutation::Tokens(changes) => tokens::save(conn, changes).map(done),
             Mutation::Vote(vote) => singletons::save_vote(conn, vote).map(done),
-            Mutation::Mark(mark) => singletons::save_mark(conn, *mark).map(done),
+            Mutation::Mark(mark) => singletons::save_disk_mark(conn, *mark).map(done),
             Mutation::ReserveClock(until) => singletons::reserve_clock(conn, *until).map(done),
             Mutation::ReleaseClock(last) => singletons::release_clock(conn, *last).map(done),
             Mutation::MergeEntries(entries) => self.merge_entries(entries),
@@ -431,7 +433,7 @@ impl<'e> Batch<'e> {
                 if let Some(old_id) = large {
                     row::delete_large_value(conn, old_id)?;
                 }
-                RecordColumns::with_large(key, record, id)
+                RecordColumns::with_large_value(key, record, id)
             }
             None => RecordColumns::store_value(conn, key, record, large)?,
         };
@@ -506,7 +508,7 @@ impl<'e> Batch<'e> {
         self.engine.counters.apply(self.counter_changes);
         self.engine.floors.set(self.changed_floors.into_iter());
         self.engine.cache.on_commit(&self.cached_rows);
-        self.engine.results.set(self.table_results);
+        self.engine.result_row_count.set(self.result_row_count);
         self.engine.result_log.on_commit(self.log.added, &self.log.removed);
         self.engine.changes.add(self.changes);
         self.metrics.hints_stored.increment(self.hints_stored);

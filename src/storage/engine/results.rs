@@ -34,7 +34,7 @@ impl Batch<'_> {
     ) -> Result<Option<IdempotencyRecord>, RegisterReadError> {
         let conn = &self.engine.conn;
         let mut rows = Vec::new();
-        if self.table_results > 0 {
+        if self.result_row_count > 0 {
             rows.extend(results::find(conn, slot, id)?);
         }
         for position in self.engine.result_log.positions(slot, id, &self.log.added) {
@@ -49,7 +49,7 @@ impl Batch<'_> {
     }
 
     pub(super) fn result_count(&self) -> u64 {
-        self.table_results + self.logged_results() as u64
+        self.result_row_count + self.logged_results() as u64
     }
 
     fn logged_results(&self) -> usize {
@@ -89,7 +89,7 @@ impl Batch<'_> {
             let row = params![slot.0, id_bytes, result.until_ms as i64, bytes, checksum];
             match conn.prepare_cached(INSERT)?.execute(row)? {
                 0 => drop(conn.prepare_cached(UPDATE)?.execute(row)?),
-                _ => self.table_results += 1,
+                _ => self.result_row_count += 1,
             }
         }
         Ok(())
@@ -137,7 +137,7 @@ impl Batch<'_> {
         let remaining = (limit - due.len()) as i64;
         let deleted =
             conn.prepare_cached(DELETE_DUE)?.execute([now.ms() as i64, remaining])? as u64;
-        self.table_results = self.table_results.saturating_sub(deleted);
+        self.result_row_count = self.result_row_count.saturating_sub(deleted);
         Ok(deleted + due.len() as u64)
     }
 }

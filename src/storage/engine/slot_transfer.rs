@@ -149,9 +149,9 @@ fn check_complete(
         let placement = walk.advance(row)?;
         let (_, raw_key) = slot_walk::slot_and_key(row)?;
         match placement {
-            RowPlacement::Here(_) if next.is_some_and(|next| raw_key > next.as_bytes()) => break,
-            RowPlacement::Here(_) => {}
-            RowPlacement::Stray => {
+            RowPlacement::InSlot(_) if next.is_some_and(|next| raw_key > next.as_bytes()) => break,
+            RowPlacement::InSlot(_) => {}
+            RowPlacement::WrongSlot => {
                 return Err(UnreadableRow::new(raw_key.escape_ascii(), "key is in the wrong slot"));
             }
             RowPlacement::End => break,

@@ -27,7 +27,7 @@ struct State {
     last_commit: CommitNumber,
     /// For each key group, the latest commit that changed one of its keys. That commit may still be
     /// in progress.
-    changed_by: Box<[CommitNumber]>,
+    last_commit_by_group: Box<[CommitNumber]>,
 }
 
 /// Counts the commits since the store was opened.
@@ -56,7 +56,7 @@ impl RecordCache {
         Self(Mutex::new(State {
             entries: Cache::with_weighter(bytes_max, EntryWeighter),
             last_commit: CommitNumber::default(),
-            changed_by: vec![CommitNumber::default(); KEY_GROUPS].into(),
+            last_commit_by_group: vec![CommitNumber::default(); KEY_GROUPS].into(),
         }))
     }
 
@@ -82,7 +82,7 @@ impl RecordCache {
         let key = key.detached();
         let entry = Entry::Row(row.cloned());
         let mut state = self.0.lock();
-        if state.changed_by[group_of(&key)] <= as_of {
+        if state.last_commit_by_group[group_of(&key)] <= as_of {
             state.entries.insert(key, entry);
         }
     }
@@ -91,7 +91,7 @@ impl RecordCache {
     /// key was cached.
     pub(crate) fn hide(&self, key: &Key) -> bool {
         let mut state = self.0.lock();
-        state.changed_by[group_of(key)] = state.next_commit();
+        state.last_commit_by_group[group_of(key)] = state.next_commit();
 
         let Some(mut entry) = state.entries.peek_mut(key) else { return false };
         *entry = Entry::Hidden;
@@ -102,7 +102,7 @@ impl RecordCache {
     pub(crate) fn clear(&self) {
         let mut state = self.0.lock();
         let next_commit = state.next_commit();
-        state.changed_by.fill(next_commit);
+        state.last_commit_by_group.fill(next_commit);
         state.entries.clear();
     }
 

@@ -69,11 +69,11 @@ struct RecountState {
     has_exact_totals: bool,
     has_exact_sums: bool,
     /// How many times the slot's Merkle hashes have been invalidated.
-    times_uncertain: u64,
+    invalidation_count: u64,
     /// Whether the last recount failed.
     has_failed: bool,
     /// Whether a write was rejected because of a damaged row.
-    rejecting: bool,
+    has_rejected_write: bool,
 }
 
 impl RecountState {
@@ -81,16 +81,16 @@ impl RecountState {
         is_due: true,
         has_exact_totals: false,
         has_exact_sums: false,
-        times_uncertain: 0,
+        invalidation_count: 0,
         has_failed: false,
-        rejecting: false,
+        has_rejected_write: false,
     };
 
     fn mark_uncertain(&mut self) {
         self.is_due = true;
         self.has_exact_sums = false;
-        self.times_uncertain += 1;
-        self.rejecting = false;
+        self.invalidation_count += 1;
+        self.has_rejected_write = false;
     }
 }
 
@@ -132,7 +132,7 @@ pub(crate) struct SlotRecount {
 pub(crate) struct CounterSnapshot {
     count: SlotCount,
     leaves: Vec<HashSum>,
-    times_uncertain: u64,
+    invalidation_count: u64,
 }
 
 /// The counters of a store, shared by its threads and by callers that need totals.
@@ -202,11 +202,11 @@ impl Counters {
     /// opening the matching database snapshot.
     pub(crate) fn snapshot(&self, slot: Slot) -> CounterSnapshot {
         let rows = self.rows.lock();
-        let times_uncertain = rows.recounts[slot.index()].times_uncertain;
+        let invalidation_count = rows.recounts[slot.index()].invalidation_count;
         CounterSnapshot {
             count: rows.slots[slot.index()],
             leaves: rows.tree.leaves(slot),
-            times_uncertain,
+            invalidation_count,
         }
     }
 
@@ -228,7 +228,7 @@ impl Counters {
         let recount = &mut rows.recounts[slot.index()];
         recount.has_exact_totals = true;
         recount.has_exact_sums =
-            found.leaves.is_some() && recount.times_uncertain == baseline.times_uncertain;
+            found.leaves.is_some() && recount.invalidation_count == baseline.invalidation_count;
     }
 
     /// Invalidates a slot's Merkle hashes and schedules a recount.
@@ -239,7 +239,7 @@ impl Counters {
 
     /// Records that a write was rejected because of a damaged row in this slot.
     pub(crate) fn on_write_rejected(&self, slot: Slot) {
-        self.rows.lock().recounts[slot.index()].rejecting = true;
+        self.rows.lock().recounts[slot.index()].has_rejected_write = true;
     }
 
     /// Records that a recount failed, so that it is retried later.
@@ -376,7 +376,9 @@ impl Counters {
             file_bytes: self.file_bytes.load(Ordering::Relaxed),
             wal_bytes: self.wal_bytes.load(Ordering::Relaxed),
             writable,
-            rejecting: Slot::all().filter(|slot| rows.recounts[slot.index()].rejecting).collect(),
+            rejecting: Slot::all()
+                .filter(|slot| rows.recounts[slot.index()].has_rejected_write)
+                .collect(),
         }
     }
 }

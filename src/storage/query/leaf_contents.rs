@@ -30,9 +30,9 @@ pub(crate) struct LeafScan {
     leaves: [bool; Leaf::PER_SLOT],
     contents: LeafContents,
     /// The key after which to continue. It is empty at the start of the slot.
-    after: Vec<u8>,
+    resume_after: Vec<u8>,
     /// Whether the scan has finished the records and moved on to the registers.
-    at_registers: bool,
+    is_scanning_registers: bool,
 }
 
 impl LeafScan {
@@ -48,8 +48,8 @@ impl LeafScan {
             slot,
             leaves: is_selected,
             contents: LeafContents::default(),
-            after: Vec::new(),
-            at_registers: false,
+            resume_after: Vec::new(),
+            is_scanning_registers: false,
         }
     }
 
@@ -74,16 +74,16 @@ impl LeafScan {
         let slot = self.slot;
         let mut rows_read = 0;
         let mut bytes = 0;
-        let mut walk = SlotWalk::new(self.seed, slot, &self.after);
+        let mut walk = SlotWalk::new(self.seed, slot, &self.resume_after);
         let mut select = conn.prepare_cached(row::SCAN_METADATA_AFTER)?;
-        let mut rows = select.query(params![slot.0, self.after])?;
+        let mut rows = select.query(params![slot.0, self.resume_after])?;
 
         while let Some(row) = rows.next()? {
             let placement = walk.advance(row)?;
             let (stored_slot, raw_key) = slot_walk::slot_and_key(row)?;
             let token = match placement {
                 RowPlacement::End => break,
-                RowPlacement::Stray => {
+                RowPlacement::WrongSlot => {
                     metrics.report_damaged_row(
                         slot,
                         &raw_key.escape_ascii(),
@@ -92,7 +92,7 @@ impl LeafScan {
                     self.contents.strays.push((stored_slot, raw_key.to_vec()));
                     continue;
                 }
-                RowPlacement::Here(token) => token,
+                RowPlacement::InSlot(token) => token,
             };
 
             rows_read += 1;
@@ -141,7 +141,12 @@ impl LeafScan {
         metrics: &Metrics,
     ) -> rusqlite::Result<Option<Vec<u8>>> {
         let len_before = self.contents.lost.len();
-        let next = register::find_lost(conn, self.slot, &self.after, &mut self.contents.lost)?;
+        let next = register::find_damaged_registers(
+            conn,
+            self.slot,
+            &self.resume_after,
+            &mut self.contents.lost,
+        )?;
         for raw_key in &self.contents.lost[len_before..] {
             metrics.report_damaged_row(self.slot, &raw_key.escape_ascii(), &"unreadable register");
         }
@@ -151,16 +156,16 @@ impl LeafScan {
 
 impl ChunkedScan for LeafScan {
     fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool> {
-        let next = if self.at_registers {
+        let next = if self.is_scanning_registers {
             self.read_registers(conn, metrics)
         } else {
             self.read_records(conn, metrics)
         }?;
 
-        let registers_follow = !self.at_registers && self.leaves == [true; Leaf::PER_SLOT];
+        let registers_follow = !self.is_scanning_registers && self.leaves == [true; Leaf::PER_SLOT];
         let has_more = next.is_some() || registers_follow;
-        self.at_registers |= next.is_none();
-        self.after = next.unwrap_or_default();
+        self.is_scanning_registers |= next.is_none();
+        self.resume_after = next.unwrap_or_default();
         Ok(has_more)
     }
 }

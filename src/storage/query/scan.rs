@@ -89,7 +89,7 @@ struct ScanRange {
     /// The number of rows to read in the next chunk.
     chunk_rows: usize,
     /// The total number of rows requested by all earlier chunks.
-    rows_before: usize,
+    rows_requested: usize,
     /// The number of tombstones omitted so far.
     omitted: usize,
     omitted_max: usize,
@@ -130,7 +130,7 @@ impl<'a> ScanMerge<'a> {
             buffer: VecDeque::new(),
             next: Some(from.clone()),
             chunk_rows,
-            rows_before: 0,
+            rows_requested: 0,
             omitted: 0,
             omitted_max: OMITTED_TOMBSTONES_MAX.min(scan.omitted_max as usize),
         };
@@ -288,8 +288,8 @@ impl<'a> ScanMerge<'a> {
 
         // Grow the chunks slowly. A slot that has more keys on this page than estimated usually has
         // only a few more.
-        range.rows_before += range.chunk_rows;
-        range.chunk_rows = (range.rows_before / 2).clamp(2, CHUNK_ROWS_MAX);
+        range.rows_requested += range.chunk_rows;
+        range.chunk_rows = (range.rows_requested / 2).clamp(2, CHUNK_ROWS_MAX);
         if range.next.is_some()
             && let Some((last, _)) = range.buffer.back()
         {
@@ -347,8 +347,8 @@ fn read_records(
 
     while let Some(row) = rows.next()? {
         match walk.advance(row)? {
-            RowPlacement::Here(_) => {}
-            RowPlacement::Stray => {
+            RowPlacement::InSlot(_) => {}
+            RowPlacement::WrongSlot => {
                 let (_, raw_key) = slot_walk::slot_and_key(row)?;
                 metrics.report_damaged_row(
                     slot,

@@ -55,7 +55,7 @@ fn read_hlc(row: &Row<'_>, column: usize) -> rusqlite::Result<Hlc> {
 pub(crate) struct SurveyScan {
     pub(crate) survey: SlotSurvey,
     has_tombstone_count: bool,
-    after: Vec<u8>,
+    resume_after: Vec<u8>,
 }
 
 impl SurveyScan {
@@ -65,7 +65,7 @@ impl SurveyScan {
             tombstones: tombstones.unwrap_or_default(),
             ..SlotSurvey::empty(slot, floor)
         };
-        Self { survey: found, has_tombstone_count: tombstones.is_some(), after: Vec::new() }
+        Self { survey: found, has_tombstone_count: tombstones.is_some(), resume_after: Vec::new() }
     }
 
     fn survey_tombstones(&mut self, conn: &Connection) -> rusqlite::Result<()> {
@@ -86,12 +86,12 @@ impl SurveyScan {
 impl ChunkedScan for SurveyScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
         let slot = self.survey.slot;
-        if self.after.is_empty() {
+        if self.resume_after.is_empty() {
             self.survey_tombstones(conn)?;
         }
 
         let mut select = conn.prepare_cached(SCAN_REGISTERS)?;
-        let mut rows = select.query(params![slot.0, self.after, CHUNK_ROWS_MAX as i64])?;
+        let mut rows = select.query(params![slot.0, self.resume_after, CHUNK_ROWS_MAX as i64])?;
         let mut rows_read = 0;
         while let Some(row) = rows.next()? {
             rows_read += 1;
@@ -106,7 +106,7 @@ impl ChunkedScan for SurveyScan {
             }
 
             if rows_read == CHUNK_ROWS_MAX {
-                self.after = read_raw_key(row, 0)?;
+                self.resume_after = read_raw_key(row, 0)?;
             }
         }
         Ok(rows_read == CHUNK_ROWS_MAX)
@@ -118,19 +118,19 @@ pub(crate) struct GreatestTombstoneScan {
     pub(crate) greatest: Version,
     slot: Slot,
     up_to: Hlc,
-    after: (i64, Vec<u8>),
+    resume_after: (i64, Vec<u8>),
 }
 
 impl GreatestTombstoneScan {
     pub(crate) fn new(slot: Slot, up_to: Hlc) -> Self {
-        Self { greatest: Version::default(), slot, up_to, after: (-1, Vec::new()) }
+        Self { greatest: Version::default(), slot, up_to, resume_after: (-1, Vec::new()) }
     }
 }
 
 impl ChunkedScan for GreatestTombstoneScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
         let mut select = conn.prepare_cached(row::SELECT_LISTED_TOMBSTONES)?;
-        let (written, raw_key) = &self.after;
+        let (written, raw_key) = &self.resume_after;
         let up_to = self.up_to.0 as i64;
         let mut rows =
             select.query(params![self.slot.0, written, raw_key, up_to, CHUNK_ROWS_MAX as i64])?;
@@ -147,7 +147,7 @@ impl ChunkedScan for GreatestTombstoneScan {
             }
 
             if rows_read == CHUNK_ROWS_MAX {
-                self.after = (row.get(row::RECORD_COLUMN_COUNT + 1)?, raw_key);
+                self.resume_after = (row.get(row::RECORD_COLUMN_COUNT + 1)?, raw_key);
             }
         }
         Ok(rows_read == CHUNK_ROWS_MAX)
@@ -158,19 +158,19 @@ impl ChunkedScan for GreatestTombstoneScan {
 pub(crate) struct HintedSlotsScan {
     pub(crate) hinted_slots: SlotSet,
     up_to: Hlc,
-    after: (i64, i64, Vec<u8>),
+    resume_after: (i64, i64, Vec<u8>),
 }
 
 impl HintedSlotsScan {
     pub(crate) fn new(up_to: Hlc) -> Self {
-        Self { hinted_slots: SlotSet::NONE, up_to, after: (-1, -1, Vec::new()) }
+        Self { hinted_slots: SlotSet::NONE, up_to, resume_after: (-1, -1, Vec::new()) }
     }
 }
 
 impl ChunkedScan for HintedSlotsScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
         let mut select = conn.prepare_cached(SCAN_HINTS)?;
-        let (target, slot, raw_key) = &self.after;
+        let (target, slot, raw_key) = &self.resume_after;
         let mut rows = select.query(params![target, slot, raw_key, CHUNK_ROWS_MAX as i64])?;
 
         let mut rows_read = 0;
@@ -187,7 +187,7 @@ impl ChunkedScan for HintedSlotsScan {
         drop(rows);
 
         let has_more = last.is_some();
-        self.after = last.unwrap_or_default();
+        self.resume_after = last.unwrap_or_default();
         Ok(has_more)
     }
 }
@@ -197,12 +197,12 @@ impl ChunkedScan for HintedSlotsScan {
 pub(crate) struct UnsettledScan {
     pub(crate) result: SealResult,
     floor: SlotFloor,
-    after: Vec<u8>,
+    resume_after: Vec<u8>,
 }
 
 impl UnsettledScan {
     pub(crate) fn new(slot: Slot, floor: SlotFloor) -> Self {
-        Self { result: SealResult::empty(slot), floor, after: Vec::new() }
+        Self { result: SealResult::empty(slot), floor, resume_after: Vec::new() }
     }
 
     /// Adds the key to the result if its register holds an unfinished write. Returns the number of
@@ -257,7 +257,7 @@ impl ChunkedScan for UnsettledScan {
         let mut select = conn.prepare_cached(register::SCAN_HEADS)?;
         let mut rows = select.query(params![
             slot.0,
-            std::mem::take(&mut self.after),
+            std::mem::take(&mut self.resume_after),
             CHUNK_ROWS_MAX as i64
         ])?;
 
@@ -281,7 +281,7 @@ impl ChunkedScan for UnsettledScan {
                 return Ok(false);
             }
             if rows_read == CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_MAX {
-                self.after = raw_key;
+                self.resume_after = raw_key;
                 return Ok(true);
             }
         }

@@ -52,7 +52,7 @@ pub struct Options {
 pub(crate) struct CheckOutcome {
     /// Whether the database's pages were checked at startup or need no check. If this is `false`,
     /// they are checked in the background.
-    pub(crate) are_checked: bool,
+    pub(crate) pages_checked: bool,
     /// The role for read connections. They avoid memory mapping if the file has an unreadable page.
     pub(crate) reader: Role,
 }
@@ -81,7 +81,7 @@ pub(crate) fn open(
     };
 
     if identity.unconfirmed_mark.is_none() {
-        let mark = singletons::load_mark(&engine.conn)
+        let mark = singletons::load_disk_mark(&engine.conn)
             .map_err(|e| OpenError::damaged(&dir.database_path(), &e))?;
         identity.unconfirmed_mark = Some(mark);
     }
@@ -171,7 +171,7 @@ fn open_checked(
     match page_check::check_contents(&engine.conn, check_pages) {
         Ok(None) => {
             let are_checked = check_pages || !replaceable || bytes == 0;
-            Ok((engine, CheckOutcome { are_checked, reader }))
+            Ok((engine, CheckOutcome { pages_checked: are_checked, reader }))
         }
         Ok(Some(reason)) => Err(damaged(reason)),
         Err(error) => Err(OpenError::sqlite(&path, &error)),

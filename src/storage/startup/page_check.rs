@@ -119,7 +119,7 @@ fn find_damage(conn: &Connection, check_pages: bool) -> rusqlite::Result<Option<
         singletons::load_proposal(conn).map(drop).err(),
         singletons::load_vote(conn).map(drop).err(),
         singletons::clock_reservation(conn).map(drop).err(),
-        singletons::load_mark(conn).map(drop).err(),
+        singletons::load_disk_mark(conn).map(drop).err(),
         tokens::load(conn).map(drop).err(),
         FloorTable::load(conn).map(drop).err(),
         singletons::check_names(conn).err(),

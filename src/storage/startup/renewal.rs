@@ -25,7 +25,7 @@ pub(crate) fn forget_promises(
     database: &Path,
     conn: &Connection,
     keeps_instance_above: Option<u64>,
-    only_copies: &[Slot],
+    sole_copy_slots: &[Slot],
 ) -> Result<(), OpenError> {
     let sqlite_error = |e: rusqlite::Error| OpenError::sqlite(database, &e);
     let topology = match keeps_instance_above {
@@ -33,9 +33,10 @@ pub(crate) fn forget_promises(
         None => None,
     };
 
-    let retention = Retention { hints: true, only_copies, topology: topology.as_ref() };
+    let retention = Retention { keep_hints: true, sole_copy_slots, topology: topology.as_ref() };
     delete_promises(conn, &retention).map_err(sqlite_error)?;
-    singletons::save_mark(conn, keeps_instance_above.unwrap_or_default()).map_err(sqlite_error)?;
+    singletons::save_disk_mark(conn, keeps_instance_above.unwrap_or_default())
+        .map_err(sqlite_error)?;
 
     // The identity file still says that there is a log, so the next startup must find one even if
     // this process is killed now.
@@ -69,9 +70,9 @@ pub(super) fn renewed_identity(identity: Identity, entropy: &dyn Entropy) -> Ide
 
 /// The data that [`delete_promises`] keeps, besides records, tokens and the clock reservation.
 pub(crate) struct Retention<'a> {
-    pub(crate) hints: bool,
+    pub(crate) keep_hints: bool,
     /// Slots that no other node has. Their registers and purge floors are kept.
-    pub(crate) only_copies: &'a [Slot],
+    pub(crate) sole_copy_slots: &'a [Slot],
     pub(crate) topology: Option<&'a Topology>,
 }
 
@@ -83,12 +84,12 @@ pub(crate) fn delete_promises(
     conn.pragma_update(None, "synchronous", "FULL")?;
     let transaction = conn.unchecked_transaction()?;
 
-    if !retention.hints {
+    if !retention.keep_hints {
         clear_table(&transaction, "hints", "")?;
     }
 
     let only_copies: Vec<String> =
-        retention.only_copies.iter().map(|slot| slot.0.to_string()).collect();
+        retention.sole_copy_slots.iter().map(|slot| slot.0.to_string()).collect();
     let only_copies = only_copies.join(",");
     clear_table(&transaction, "registers", &only_copies)?;
     transaction.execute_batch(&format!(

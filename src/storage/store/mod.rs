@@ -109,15 +109,15 @@ impl SqliteStore {
                 .collect::<Result<_, _>>()?,
             counter: connect(Role::UnmappedReader)?,
             checkpointer: connect(Role::Checkpointer)?,
-            page_checker: if pages.are_checked {
+            page_checker: if pages.pages_checked {
                 None
             } else {
                 Some(connect(Role::UnmappedReader)?)
             },
         };
 
-        let mark =
-            singletons::load_mark(&engine.conn).map_err(|e| OpenError::damaged(&database, &e))?;
+        let mark = singletons::load_disk_mark(&engine.conn)
+            .map_err(|e| OpenError::damaged(&database, &e))?;
         let status = Arc::new(StoreStatus::new(clock, mark));
         status.set_replaceable(identity.has_peers());
 

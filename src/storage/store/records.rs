@@ -40,7 +40,9 @@ impl RecordStore for SqliteStore {
                         self.status.metrics.cache_hits.increment(1);
                         reply_to.send(Ok(reply));
                     }
-                    None => reads.push(PointRead { slot, key, part, hints, reply_to }),
+                    None => {
+                        reads.push(PointRead { slot, key, part, include_hints: hints, reply_to })
+                    }
                 }
             } else if let Some(mutation) = to_mutation(token, request) {
                 let reply_to = MutationReplyTo::Replica(reply_to);

@@ -235,7 +235,7 @@ pub(crate) fn read(
 /// Checks the next chunk of a slot's registers, and adds the raw keys of damaged ones to `lost`. No
 /// replica can repair those, since their promises are unknown. Returns the key after which to
 /// continue, if any.
-pub(crate) fn find_lost(
+pub(crate) fn find_damaged_registers(
     conn: &Connection,
     slot: Slot,
     after: &[u8],

@@ -420,7 +420,7 @@ impl<'a> RecordColumns<'a> {
     }
 
     /// Returns the columns for a record whose large value is already stored under this ID.
-    pub(crate) fn with_large(key: &Key, record: &'a Record, id: i64) -> Self {
+    pub(crate) fn with_large_value(key: &Key, record: &'a Record, id: i64) -> Self {
         Self { large_value_id: Some(id), ..Self::from_record(key, record).0 }
     }
 
@@ -440,7 +440,7 @@ impl<'a> RecordColumns<'a> {
                 None
             }
             (Some(value), _) if value.len() >= HUGE_VALUE_BYTES_MIN => {
-                Some(put_huge(conn, old, value)?)
+                Some(write_value_as_blob(conn, old, value)?)
             }
             (Some(value), Some(id)) => {
                 conn.prepare_cached("REPLACE INTO large_values VALUES (?1, ?2)")?
@@ -480,7 +480,7 @@ impl<'a> RecordColumns<'a> {
 
 /// Stores a value under this ID or a new one. Uses blob I/O, because SQLite would copy a bound
 /// parameter twice.
-fn put_huge(conn: &Connection, id: Option<i64>, value: &[u8]) -> rusqlite::Result<i64> {
+fn write_value_as_blob(conn: &Connection, id: Option<i64>, value: &[u8]) -> rusqlite::Result<i64> {
     let mut put = conn.prepare_cached("REPLACE INTO large_values VALUES (?1, zeroblob(?2))")?;
     let id = put.insert(params![id, value.len() as i64])?;
 

@@ -90,14 +90,14 @@ pub(crate) fn release_clock(conn: &Connection, last: Hlc) -> rusqlite::Result<()
 }
 
 /// Returns the counter that lets peers detect a disk rollback (`protocol::repair::rollback`).
-pub(crate) fn load_mark(conn: &Connection) -> Result<u64, StoreError> {
+pub(crate) fn load_disk_mark(conn: &Connection) -> Result<u64, StoreError> {
     let Some(body) = load(conn, MARK_KEY)? else { return Ok(0) };
     body.try_into()
         .map(u64::from_be_bytes)
         .map_err(|_| StoreError::Damaged("the stored rollback counter has the wrong length".into()))
 }
 
-pub(crate) fn save_mark(conn: &Connection, mark: u64) -> rusqlite::Result<()> {
+pub(crate) fn save_disk_mark(conn: &Connection, mark: u64) -> rusqlite::Result<()> {
     save(conn, MARK_KEY, &mark.to_be_bytes())
 }
 

@@ -19,9 +19,9 @@ use crate::tables::row::{self, COLUMN_LARGE, LoadedRow, RECORD_COLUMN_COUNT};
 /// Where a row belongs, relative to the slot that is being walked.
 pub(crate) enum RowPlacement {
     /// The row belongs to the slot, and its key hashes to this token.
-    Here(Token),
+    InSlot(Token),
     /// The row's key does not hash to its slot column, so one of the two is damaged.
-    Stray,
+    WrongSlot,
     /// The row belongs to a later slot, so the walk is over.
     End,
 }
@@ -69,9 +69,9 @@ impl SlotWalk {
 
         let token = self.seed.token(raw_key);
         Ok(if slot != i64::from(token.slot().0) {
-            RowPlacement::Stray
+            RowPlacement::WrongSlot
         } else if token.slot() == self.slot {
-            RowPlacement::Here(token)
+            RowPlacement::InSlot(token)
         } else {
             RowPlacement::End
         })

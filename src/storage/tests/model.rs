@@ -274,7 +274,7 @@ fn check_tables(map: &MapRows, engine: &Engine) {
             .query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0))
             .unwrap()
     };
-    assert_eq!(engine.results.get() as usize, map.results.len());
+    assert_eq!(engine.result_row_count.get() as usize, map.results.len());
     assert_eq!(rows("registers") as usize, map.registers.len());
 
     let hinted = map.hints.values().map(|hint| (&hint.key, &hint.record));

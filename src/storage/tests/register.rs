@@ -446,13 +446,13 @@ fn stored_results_survive_a_restart_until_they_expire() {
         engine.apply(BatchTime::default(), &[expire]).unwrap().remove(0)
     };
 
-    assert_eq!(engine.results.get(), 2);
+    assert_eq!(engine.result_row_count.get(), 2);
     assert_eq!(expire(&mut engine, 4), MutationOutcome::Dropped(0));
     let results = found(&mut engine, "k");
     assert_eq!((&results.matches[..], results.has_overflow), (&overflow[1..], true));
     assert_eq!(found(&mut engine, "other"), Default::default());
 
-    engine.results.set(a3_types::limits::STORED_RESULTS_MAX);
+    engine.result_row_count.set(a3_types::limits::STORED_RESULTS_MAX);
     assert!(found(&mut engine, "k").is_full);
     assert_eq!(expire(&mut engine, 5), MutationOutcome::Dropped(2));
     assert_eq!(found(&mut engine, "k"), Default::default());

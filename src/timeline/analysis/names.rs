@@ -19,9 +19,10 @@ pub(super) struct ShortNames<'a> {
 impl<'a> ShortNames<'a> {
     pub(super) fn from_entries(entries: &[TimedObservation<'a>]) -> Self {
         let observations = || entries.iter().map(|entry| entry.observation);
-        let records = observations().filter_map(record_in).map(|record| (record.version, record));
-        let versions: BTreeSet<_> = observations().filter_map(version_in).collect();
-        let ballots: BTreeSet<_> = observations().filter_map(ballot_in).collect();
+        let records =
+            observations().filter_map(observed_record).map(|record| (record.version, record));
+        let versions: BTreeSet<_> = observations().filter_map(observed_version).collect();
+        let ballots: BTreeSet<_> = observations().filter_map(observed_ballot).collect();
 
         Self {
             versions: Vec::from_iter(versions),
@@ -62,7 +63,7 @@ impl<'a> ShortNames<'a> {
 }
 
 /// Returns the record whose contents an observation reveals.
-fn record_in(observation: Observation<'_>) -> Option<RecordExcerpt<'_>> {
+fn observed_record(observation: Observation<'_>) -> Option<RecordExcerpt<'_>> {
     match observation {
         Observation::Row { copy, .. } | Observation::Hint { copy, .. } => copy,
         Observation::Response { response, .. } if response.value.is_some() => {
@@ -72,7 +73,7 @@ fn record_in(observation: Observation<'_>) -> Option<RecordExcerpt<'_>> {
     }
 }
 
-fn version_in(observation: Observation<'_>) -> Option<Version> {
+fn observed_version(observation: Observation<'_>) -> Option<Version> {
     match observation {
         Observation::Row { copy, .. } | Observation::Hint { copy, .. } => Some(copy?.version),
         Observation::Request(request) => match request.condition? {
@@ -95,7 +96,7 @@ fn version_in(observation: Observation<'_>) -> Option<Version> {
     }
 }
 
-fn ballot_in(observation: Observation<'_>) -> Option<Ballot> {
+fn observed_ballot(observation: Observation<'_>) -> Option<Ballot> {
     match observation {
         Observation::Sent { subject, .. } => match subject.id {
             SubjectId::Prepare(ballot) | SubjectId::Accept(ballot) => Some(ballot),

@@ -157,7 +157,7 @@ impl Canvas {
     }
 
     /// Draws a line that ends in a cross.
-    pub(super) fn dead_end(&mut self, from: Point, (x, y): Point) {
+    pub(super) fn draw_line_with_cross(&mut self, from: Point, (x, y): Point) {
         self.line(Layer::Arrows, from, (x, y), Stroke::solid(Paint::ALERT, 1.0));
 
         let stroke = Stroke::solid(Paint::ALERT, 1.8);

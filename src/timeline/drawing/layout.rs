@@ -44,7 +44,7 @@ pub(super) struct Geometry<'a> {
     pub(super) x: Vec<f32>,
     pub(super) is_drawn: Vec<bool>,
     /// Maps each request to its response, each fault to its end, and each message to its arrival.
-    pub(super) end: BTreeMap<usize, usize>,
+    pub(super) end_by_start: BTreeMap<usize, usize>,
     /// The events whose label is drawn above their node's band.
     pub(super) captions: BTreeSet<usize>,
     /// The vertical center of each request and fault.
@@ -65,7 +65,7 @@ impl<'a> Geometry<'a> {
             if !matches!(event.kind, EventKind::Lost | EventKind::Reply)
                 && let Some(cause) = event.follows
             {
-                geometry.end.insert(cause, index);
+                geometry.end_by_start.insert(cause, index);
             }
         }
 
@@ -116,7 +116,7 @@ impl<'a> Geometry<'a> {
                     self.captions.insert(index);
                 }
             }
-            if !self.end.contains_key(&index) {
+            if !self.end_by_start.contains_key(&index) {
                 self.right = self.right.max(x + min_width(event, None) + 10.0);
             }
             self.x.push(x);
@@ -128,7 +128,7 @@ impl<'a> Geometry<'a> {
 
     /// Returns the right end of a request or a fault.
     pub(super) fn end_x(&self, index: usize, event: &TimelineEvent) -> f32 {
-        match self.end.get(&index) {
+        match self.end_by_start.get(&index) {
             Some(end) => self.x[*end],
             None if event.kind == EventKind::Fault => self.right,
             None => self.x[index] + min_width(event, None),
@@ -161,7 +161,7 @@ impl<'a> Geometry<'a> {
 
         for lane in lanes {
             // A response with a note needs space for a tag above its box.
-            let mut ends = lane.events.iter().filter_map(|index| self.end.get(index));
+            let mut ends = lane.events.iter().filter_map(|index| self.end_by_start.get(index));
             if ends.any(|end| events[*end].note.is_some()) {
                 y += 16.0;
             }

@@ -78,7 +78,7 @@ impl Figure<'_> {
         ] {
             match stroke {
                 Some(stroke) => self.canvas.arrow((x, y), (x + 22.0, y), stroke),
-                None => self.canvas.dead_end((x, y), (x + 18.0, y)),
+                None => self.canvas.draw_line_with_cross((x, y), (x + 18.0, y)),
             }
             x = self.legend_text(x + 27.0, y, name);
         }

@@ -15,17 +15,18 @@ impl Figure<'_> {
     pub(super) fn draw_operation(&mut self, index: usize) {
         let Some(&y) = self.geometry.lane_y.get(&index) else { return };
         let request = &self.events[index];
-        let response = self.geometry.end.get(&index).map(|end| &self.events[*end]);
+        let response = self.geometry.end_by_start.get(&index).map(|end| &self.events[*end]);
         let start = self.geometry.x[index];
         let end = self.geometry.end_x(index, request);
 
         let box_bottom = y + OPERATION_HEIGHT / 2.0;
         let (_, band_top) = self.anchor(index, y);
         self.canvas.arrow((start, box_bottom), (start, band_top), CLIENT_STROKE);
-        let (_, band_top) = self.anchor(*self.geometry.end.get(&index).unwrap_or(&index), y);
+        let (_, band_top) =
+            self.anchor(*self.geometry.end_by_start.get(&index).unwrap_or(&index), y);
         match response {
             Some(response) if response.failed => {
-                self.canvas.dead_end((end, band_top), (end, box_bottom + 12.0))
+                self.canvas.draw_line_with_cross((end, band_top), (end, box_bottom + 12.0))
             }
             Some(_) => self.canvas.arrow((end, band_top), (end, box_bottom), CLIENT_STROKE),
             None => {}
@@ -150,7 +151,7 @@ impl Figure<'_> {
 
     /// Draws a lost message or reply at the last point that it is known to have reached.
     fn draw_lost_message(&mut self, event: &TimelineEvent, last_seen: usize) {
-        if self.geometry.end.contains_key(&last_seen) {
+        if self.geometry.end_by_start.contains_key(&last_seen) {
             // The message was merely late, and its arrival is drawn as a normal arrow.
             return;
         }
@@ -159,7 +160,7 @@ impl Figure<'_> {
         let target_y = self.band_y(if is_reply { &event.node } else { &event.peer });
         let from = self.anchor(last_seen, target_y);
         let short_of_target = target_y - (BAND_HEIGHT / 2.0 + 12.0).copysign(target_y - from.1);
-        self.canvas.dead_end(from, (from.0 + 7.0, short_of_target));
+        self.canvas.draw_line_with_cross(from, (from.0 + 7.0, short_of_target));
     }
 
     pub(super) fn draw_badge(

@@ -180,7 +180,7 @@ impl IdempotencyHistory {
 
     /// Returns the results that have not expired by `now`.
     #[must_use]
-    pub fn needed_at(&self, now: Hlc) -> Self {
+    pub fn unexpired_at(&self, now: Hlc) -> Self {
         Self(self.0.iter().filter(|result| result.until_ms > now.ms()).copied().collect())
     }
 

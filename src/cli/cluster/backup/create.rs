@@ -93,7 +93,7 @@ fn prune_old_backups(
     keep: usize,
     output: Output,
 ) -> Result<(), CliError> {
-    let (mut backups, _) = ClusterBackup::list_in(dir)?;
+    let (mut backups, _) = ClusterBackup::list_directory(dir)?;
     // Put the new backup first, even if a wrong clock gave another one a later date.
     backups.sort_by_key(|other| other.path != new.path);
 
@@ -118,7 +118,7 @@ fn prune_old_backups(
 
 fn resume_or_begin(dir: &Path, cluster_id: &str) -> Result<ClusterBackup, CliError> {
     let now_ms = SystemClock.wall_ms();
-    let (backups, _) = ClusterBackup::list_in(dir)?;
+    let (backups, _) = ClusterBackup::list_directory(dir)?;
     let latest = backups.into_iter().find(|backup| backup.manifest.cluster_id == cluster_id);
 
     if let Some(backup) = latest

@@ -189,7 +189,9 @@ impl ClusterBackup {
     }
 
     /// Returns the backups in `dir`, newest first, and a separate list of the unreadable ones.
-    pub(super) fn list_in(dir: &Path) -> Result<(Vec<Self>, Vec<UnreadableBackup>), CliError> {
+    pub(super) fn list_directory(
+        dir: &Path,
+    ) -> Result<(Vec<Self>, Vec<UnreadableBackup>), CliError> {
         let entries = fs::read_dir(dir).map_err(|e| CliError::for_path(dir, e))?;
 
         let mut backups = Vec::new();

@@ -444,7 +444,7 @@ fn choose_backup(
         return Ok((backup, None));
     }
 
-    let (backups, mut unreadable) = ClusterBackup::list_in(path)?;
+    let (backups, mut unreadable) = ClusterBackup::list_directory(path)?;
     // `latest_complete` passes over backups without keys. Verify those first, in case a damaged
     // manifest only makes a backup look empty.
     for empty in backups.iter().filter(|backup| backup.manifest.keys == 0) {

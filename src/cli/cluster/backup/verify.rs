@@ -69,7 +69,7 @@ impl Damage {
 pub(super) fn run(path: &Path, output: Output) -> Result<(), CliError> {
     let (backups, unreadable) = match ClusterBackup::open(path)? {
         Some(backup) => (vec![backup], Vec::new()),
-        None => ClusterBackup::list_in(path)?,
+        None => ClusterBackup::list_directory(path)?,
     };
     let mut failures: Vec<String> =
         unreadable.iter().map(|(_, reason)| reason.to_string()).collect();

@@ -44,7 +44,7 @@ impl LearnerCommand {
 
 /// The reason why a lesson ends early.
 enum LessonExit {
-    Again,
+    Restart,
     Next,
     Quit,
     Failed(CliError),
@@ -92,7 +92,7 @@ impl Page {
     }
 
     /// Whether printing `text` and a prompt would scroll `row` off the screen.
-    fn would_hide(&self, row: usize, text: &str) -> bool {
+    fn would_scroll_off(&self, row: usize, text: &str) -> bool {
         let Some(size) = TerminalSize::from_stream(io::stdout()) else { return false };
         let rows_to_keep = self.rows - row;
 
@@ -123,7 +123,7 @@ impl<'a> Dialog<'a> {
                 Ok(()) | Err(LessonExit::Next) => {
                     completed_lessons.set(completed_lessons.get() + 1)
                 }
-                Err(LessonExit::Again) => {}
+                Err(LessonExit::Restart) => {}
                 Err(LessonExit::Quit) => break,
                 Err(LessonExit::Failed(error)) => return Err(error),
             }
@@ -301,7 +301,7 @@ impl<'a> Dialog<'a> {
     /// Prints newline-terminated text. Waits for Enter first if `row` would scroll off the screen.
     async fn show_paged(&mut self, row: usize, lines: &str) -> Result<(), LessonExit> {
         let Some(lines) = lines.strip_suffix('\n') else { return Ok(()) };
-        if self.page.would_hide(row, lines) {
+        if self.page.would_scroll_off(row, lines) {
             self.wait_for_enter("Press Enter to continue").await?;
             self.page.rows += PROMPT_ROWS;
         }
@@ -371,7 +371,7 @@ impl<'a> Dialog<'a> {
 
             match line.as_deref() {
                 None | Some("quit" | "exit" | "q") => return Err(LessonExit::Quit),
-                Some("again") => return Err(LessonExit::Again),
+                Some("again") => return Err(LessonExit::Restart),
                 Some("next") => return Err(LessonExit::Next),
                 Some("help" | "?") => self.print_paragraph(HELP)?,
                 // Strip the `$` prompt, in case the learner pasted it along with a command.

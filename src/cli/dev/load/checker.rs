@@ -22,7 +22,7 @@ pub(super) struct IncrementAttempt {
     node: u16,
     begin_ms: u64,
     /// The version and ID of the newest increment that was acknowledged before the attempt began.
-    must_see: Option<(Version, usize)>,
+    last_acked_at_start: Option<(Version, usize)>,
 }
 
 impl IncrementAttempt {
@@ -61,48 +61,48 @@ struct Increment {
     read_ms: Range<u64>,
     /// When the write finished, or `None` while it is in progress.
     written_ms: Option<u64>,
-    acknowledged: Option<Version>,
+    acked_version: Option<Version>,
 }
 
 /// Counts the attempts that finished within one second.
 #[derive(Clone, Copy, Debug, Default)]
-struct SecondTotals {
-    answered: u32,
-    refused: u32,
-    stale: u32,
+struct PerSecondCounts {
+    completed_requests: u32,
+    rejected_requests: u32,
+    stale_reads: u32,
 }
 
 #[derive(Debug)]
 pub(super) struct CounterChecker {
     /// The running totals. The remaining fields of the report are computed on demand.
     totals: CounterReport,
-    refused_at: BTreeMap<u16, u64>,
+    rejections_by_node: BTreeMap<u16, u64>,
     /// Every increment so far. An increment's ID is its index.
     increments: Vec<Increment>,
     /// The newest version that was read or acknowledged, and the increment that wrote it.
     newest: Option<(Version, Option<usize>)>,
     newest_acknowledged: Option<(Version, usize)>,
     /// The counter values that atomic increments have returned.
-    sums: BTreeSet<u64>,
-    seconds: Vec<SecondTotals>,
+    returned_values: BTreeSet<u64>,
+    seconds: Vec<PerSecondCounts>,
 }
 
 impl CounterChecker {
     pub(super) fn new(way: IncrementStrategy, key: String) -> Self {
         Self {
             totals: CounterReport { way, keys: vec![key.clone()], key, ..CounterReport::default() },
-            refused_at: BTreeMap::new(),
+            rejections_by_node: BTreeMap::new(),
             increments: Vec::new(),
             newest: None,
             newest_acknowledged: None,
-            sums: BTreeSet::new(),
+            returned_values: BTreeSet::new(),
             seconds: Vec::new(),
         }
     }
 
     /// Starts an attempt. Call this before sending its first request.
     pub(super) fn begin_attempt(&self, node: u16, now_ms: u64) -> IncrementAttempt {
-        IncrementAttempt { node, begin_ms: now_ms, must_see: self.newest_acknowledged }
+        IncrementAttempt { node, begin_ms: now_ms, last_acked_at_start: self.newest_acknowledged }
     }
 
     /// Records a successful read. Returns the ID of the new increment and the value to write.
@@ -125,15 +125,15 @@ impl CounterChecker {
             read_version: version,
             read_ms: attempt.begin_ms..now_ms,
             written_ms: None,
-            acknowledged: None,
+            acked_version: None,
         });
         self.newest = self.newest.max(version.map(|version| (version, parent)));
 
-        if let Some((newer, missed)) = attempt.must_see
+        if let Some((newer, missed)) = attempt.last_acked_at_start
             && version < Some(newer)
         {
             self.totals.old += 1;
-            self.totals_at(now_ms).stale += 1;
+            self.totals_at(now_ms).stale_reads += 1;
             self.totals.last_old =
                 vec![self.increments[missed].write(), self.increments[id].read()];
         }
@@ -153,16 +153,16 @@ impl CounterChecker {
 
         let (reason, consequence) = match outcome {
             IncrementOutcome::Acknowledged(version) => {
-                increment.acknowledged = Some(version);
+                increment.acked_version = Some(version);
                 self.newest = self.newest.max(Some((version, Some(id))));
                 self.newest_acknowledged = self.newest_acknowledged.max(Some((version, id)));
                 self.totals.acknowledged += 1;
-                self.totals_at(now_ms).answered += 1;
+                self.totals_at(now_ms).completed_requests += 1;
                 return;
             }
             IncrementOutcome::ConditionFailed => {
                 self.totals.conflicts += 1;
-                self.totals_at(now_ms).answered += 1;
+                self.totals_at(now_ms).completed_requests += 1;
                 return;
             }
             IncrementOutcome::NotApplied(reason) => (reason, "nothing was written"),
@@ -195,22 +195,22 @@ impl CounterChecker {
             return;
         }
 
-        self.sums.extend(sum);
+        self.returned_values.extend(sum);
         self.totals.acknowledged += 1;
-        self.totals_at(now_ms).answered += 1;
+        self.totals_at(now_ms).completed_requests += 1;
     }
 
     fn record_refusal(&mut self, operation: CounterOperation) {
         self.totals.refused += 1;
-        *self.refused_at.entry(operation.node).or_default() += 1;
-        self.totals_at(operation.end_ms).refused += 1;
+        *self.rejections_by_node.entry(operation.node).or_default() += 1;
+        self.totals_at(operation.end_ms).rejected_requests += 1;
         self.totals.last_refused = vec![operation];
     }
 
-    fn totals_at(&mut self, now_ms: u64) -> &mut SecondTotals {
+    fn totals_at(&mut self, now_ms: u64) -> &mut PerSecondCounts {
         let second = (now_ms / 1000) as usize;
         if self.seconds.len() <= second {
-            self.seconds.resize(second + 1, SecondTotals::default());
+            self.seconds.resize(second + 1, PerSecondCounts::default());
         }
         &mut self.seconds[second]
     }
@@ -223,22 +223,27 @@ impl CounterChecker {
         // After reversing, the increment that wrote the count n is at index n - 1.
         path.reverse();
 
-        let surviving = path.iter().filter(|id| self.increments[**id].acknowledged.is_some());
-        let lost = self.totals.acknowledged - (surviving.count() + self.sums.len()) as u64;
+        let surviving = path.iter().filter(|id| self.increments[**id].acked_version.is_some());
+        let lost =
+            self.totals.acknowledged - (surviving.count() + self.returned_values.len()) as u64;
 
-        let series = |field: fn(&SecondTotals) -> u32| -> Vec<u32> {
+        let series = |field: fn(&PerSecondCounts) -> u32| -> Vec<u32> {
             let totals = seconds.clone().map(|second| self.seconds.get(second as usize));
             totals.map(|totals| totals.map_or(0, field)).collect()
         };
         CounterReport {
-            counter: self.sums.last().copied().unwrap_or(path.len() as u64),
+            counter: self.returned_values.last().copied().unwrap_or(path.len() as u64),
             lost,
-            last_lost: if lost == 0 { Vec::new() } else { self.last_lost(&path) },
-            refused_at: self.refused_at.iter().map(|(node, count)| (*node, *count)).collect(),
+            last_lost: if lost == 0 { Vec::new() } else { self.last_lost_update(&path) },
+            refused_at: self
+                .rejections_by_node
+                .iter()
+                .map(|(node, count)| (*node, *count))
+                .collect(),
             per_second: PerSecond {
-                answered: series(|totals| totals.answered),
-                refused: series(|totals| totals.refused),
-                old: series(|totals| totals.stale),
+                answered: series(|totals| totals.completed_requests),
+                refused: series(|totals| totals.rejected_requests),
+                old: series(|totals| totals.stale_reads),
             },
             ..self.totals.clone()
         }
@@ -246,10 +251,10 @@ impl CounterChecker {
 
     /// Returns the operations of the most recent lost increment and of the surviving increment that
     /// wrote the same count. If there is no such survivor, uses the last increment in `path`.
-    fn last_lost(&self, path: &[usize]) -> Vec<CounterOperation> {
+    fn last_lost_update(&self, path: &[usize]) -> Vec<CounterOperation> {
         let survivor_of = |increment: &Increment| path.get(increment.count as usize - 1);
         let is_lost = |(id, increment): &(usize, &Increment)| {
-            increment.acknowledged.is_some() && survivor_of(increment) != Some(id)
+            increment.acked_version.is_some() && survivor_of(increment) != Some(id)
         };
         let Some((_, lost)) = self.increments.iter().enumerate().rev().find(is_lost) else {
             return Vec::new();
@@ -281,12 +286,12 @@ impl Increment {
     }
 
     fn write(&self) -> CounterOperation {
-        let suffix = if self.acknowledged.is_some() { "" } else { ", without an acknowledgement" };
+        let suffix = if self.acked_version.is_some() { "" } else { ", without an acknowledgement" };
         CounterOperation {
             node: self.node,
             kind: CounterOperationKind::Write,
             value: Some(self.count),
-            version: self.acknowledged.map(|version| version.to_string()),
+            version: self.acked_version.map(|version| version.to_string()),
             begin_ms: self.read_ms.end,
             end_ms: self.written_ms.unwrap_or(self.read_ms.end),
             text: format!("n{} writes {}{suffix}", self.node, self.count),

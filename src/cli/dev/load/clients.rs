@@ -74,7 +74,7 @@ impl StrategyCounters {
 
     pub(super) fn report(&self, seconds: Range<u64>) -> CounterReport {
         let reports =
-            self.counters.iter().map(|counter| counter.judge.lock().report(seconds.clone()));
+            self.counters.iter().map(|counter| counter.checker.lock().report(seconds.clone()));
         let latency_ms = self.latency.lock().mean_ms(seconds.end);
         CounterReport { latency_ms, ..reports.reduce(CounterReport::merge).unwrap_or_default() }
     }
@@ -88,7 +88,7 @@ struct SharedCounter {
     path: String,
     started_at: Instant,
     timeout: Duration,
-    judge: Mutex<CounterChecker>,
+    checker: Mutex<CounterChecker>,
 }
 
 impl SharedCounter {
@@ -110,13 +110,13 @@ impl SharedCounter {
             path,
             started_at,
             timeout,
-            judge: Mutex::new(CounterChecker::new(strategy, key)),
+            checker: Mutex::new(CounterChecker::new(strategy, key)),
         }
     }
 
     /// Tries to increment the counter, and returns whether the attempt completed without an error.
     async fn increment(&self, client: &Client, node: u16, host: &Host) -> bool {
-        let attempt = self.judge.lock().begin_attempt(node, self.now_ms());
+        let attempt = self.checker.lock().begin_attempt(node, self.now_ms());
         if self.strategy == IncrementStrategy::Add {
             self.add_atomically(client, host, attempt).await
         } else {
@@ -133,7 +133,7 @@ impl SharedCounter {
         let result = self.send(client, host, Method::PATCH, HeaderMap::new(), Bytes::new()).await;
         let sum = result.as_ref().ok().and_then(|response| response.json().ok()?["value"].as_u64());
 
-        self.judge.lock().on_atomic_increment(attempt, classify(result), sum, self.now_ms());
+        self.checker.lock().on_atomic_increment(attempt, classify(result), sum, self.now_ms());
         sum.is_some()
     }
 
@@ -146,12 +146,13 @@ impl SharedCounter {
         let current = match self.read(client, host).await {
             Ok(response) => response,
             Err(reason) => {
-                self.judge.lock().on_refused_read(attempt, &reason, self.now_ms());
+                self.checker.lock().on_refused_read(attempt, &reason, self.now_ms());
                 return false;
             }
         };
         let version = current.header("a3-version").and_then(|text| text.parse().ok());
-        let (id, value) = self.judge.lock().on_read(attempt, version, &current.body, self.now_ms());
+        let (id, value) =
+            self.checker.lock().on_read(attempt, version, &current.body, self.now_ms());
 
         let mut headers = HeaderMap::new();
         if self.strategy == IncrementStrategy::Conditional {
@@ -166,7 +167,7 @@ impl SharedCounter {
             outcome,
             IncrementOutcome::Acknowledged(_) | IncrementOutcome::ConditionFailed
         );
-        self.judge.lock().on_write(id, outcome, self.now_ms());
+        self.checker.lock().on_write(id, outcome, self.now_ms());
         is_answered
     }
 

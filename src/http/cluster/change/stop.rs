@@ -65,7 +65,7 @@ async fn ok_to_stop(
 
     let deadline = Instant::now() + params.wait.unwrap_or_default();
     loop {
-        let view = api.node.stop_check(node).await.ok_or_else(|| no_such_member(&name))?;
+        let view = api.node.assess_stopping(node).await.ok_or_else(|| no_such_member(&name))?;
         if view.reasons.is_empty() {
             let slots_without_conditions = view.cost.with_two_copies;
             return Ok(Json(OkToStopBody { node: node.into(), slots_without_conditions }));

@@ -232,7 +232,11 @@ impl CsvRows {
     }
 
     /// Returns a cell's column name and text, or `None` for an empty cell in an unnamed column.
-    fn named_cell(&self, row: CsvRow, index: usize) -> Result<Option<(&str, &str)>, LineError> {
+    fn column_name_and_text(
+        &self,
+        row: CsvRow,
+        index: usize,
+    ) -> Result<Option<(&str, &str)>, LineError> {
         let cell = self.cell(row, index);
         match (self.layout.columns[index].as_deref(), std::str::from_utf8(cell)) {
             (Some(column), Ok(text)) => Ok(Some((column, text))),
@@ -251,7 +255,7 @@ impl CsvRows {
     fn row_to_json(&self, row: CsvRow) -> Result<String, LineError> {
         let mut pairs = Vec::new();
         for index in 0..self.layout.columns.len() {
-            if let Some((column, text)) = self.named_cell(row, index)? {
+            if let Some((column, text)) = self.column_name_and_text(row, index)? {
                 pairs.push(format!("{}:{}", json!(column), json!(text)));
             }
         }
@@ -263,7 +267,7 @@ impl CsvRows {
         let columns = &self.layout.columns;
         let mut fields = LineFields::default();
         for index in 0..columns.len() {
-            if let Some((column, text)) = self.named_cell(row, index)?
+            if let Some((column, text)) = self.column_name_and_text(row, index)?
                 && !text.is_empty()
             {
                 set_field(&mut fields, column, text)?;

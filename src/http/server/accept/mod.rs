@@ -142,9 +142,9 @@ struct Server<H> {
     stream_rules: StreamRules,
     tls: Option<Arc<RestTls>>,
     /// Whether other machines may send requests without TLS.
-    allows_plain: bool,
+    allows_plaintext: bool,
     plaintext_requests: Counter,
-    cut_connections: Counter,
+    aborted_connections: Counter,
 }
 
 impl<H: Handler> Server<H> {
@@ -155,11 +155,11 @@ impl<H: Handler> Server<H> {
             idle: options.idle_timeout,
             write: options.write_timeout,
         };
-        let cut_connections = metrics::counter(HTTP_CUT, &[]);
+        let aborted_connections = metrics::counter(HTTP_CUT, &[]);
         let stream_rules = StreamRules {
             tasks: tasks.clone(),
             write_timeout: options.write_timeout,
-            timed_out: cut_connections.clone(),
+            timed_out: aborted_connections.clone(),
         };
 
         Self {
@@ -175,9 +175,9 @@ impl<H: Handler> Server<H> {
             ),
             deadlines,
             tls: options.tls.clone(),
-            allows_plain: options.allows_plain,
+            allows_plaintext: options.allows_plain,
             plaintext_requests: metrics::counter(WITHOUT_TLS, &[]),
-            cut_connections,
+            aborted_connections,
         }
     }
 
@@ -204,7 +204,7 @@ impl<H: Handler> Server<H> {
 
     fn spawn_connection(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
         let Some(permit) = self.admission.admit(peer.ip(), self.draining.child_token()) else {
-            self.cut_connections.increment(1);
+            self.aborted_connections.increment(1);
             // A plaintext reply would make a TLS client think that this node does not support TLS.
             if self.tls.is_none() {
                 // Best effort: never wait for a client that is being turned away.
@@ -288,7 +288,7 @@ impl<H: Handler> Server<H> {
 
         if let Err(error) = result {
             if is_timeout(&*error) {
-                self.cut_connections.increment(1);
+                self.aborted_connections.increment(1);
             }
             tracing::debug!(error, "client connection closed with an error");
         }
@@ -297,7 +297,7 @@ impl<H: Handler> Server<H> {
     /// Marks a plaintext request from another machine for rejection, or counts it if HTTP_INSECURE
     /// allows it.
     fn on_missing_tls(&self, request: &mut Request<Incoming>) {
-        if !self.allows_plain {
+        if !self.allows_plaintext {
             request.extensions_mut().insert(MissingTls);
         } else if !is_health_check(request.uri().path()) {
             self.plaintext_requests.increment(1);
@@ -327,7 +327,7 @@ impl<H: Handler> Server<H> {
                 None
             }
             Err(_) => {
-                self.cut_connections.increment(1);
+                self.aborted_connections.increment(1);
                 None
             }
         }

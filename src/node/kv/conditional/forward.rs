@@ -118,7 +118,7 @@ impl ConditionalWrites {
         let mut live = replicas.to_vec();
         live.retain(|node| self.parts.health.is_reachable(*node));
         self.parts.health.view().order_for_proposals(&mut live, replicas.len());
-        if self.retired.load(Ordering::Relaxed) {
+        if self.is_stopping.load(Ordering::Relaxed) {
             live.retain(|node| *node != self.parts.me);
         }
         live

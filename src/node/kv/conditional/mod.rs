@@ -58,7 +58,7 @@ pub struct ConditionalWrites {
     /// A permit for each batch that is being decided.
     permits: Semaphore,
     /// Set when this node is stopping, so that it leaves proposals to other nodes.
-    retired: AtomicBool,
+    is_stopping: AtomicBool,
     metrics: Metrics,
 }
 
@@ -70,7 +70,7 @@ impl ConditionalWrites {
             queue: ProposalQueue::default(),
             unused_ballots: UnusedBallots::new(parts.options.memory.cache_bytes / 8),
             permits: Semaphore::new(CONCURRENT_BATCHES),
-            retired: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             metrics: Metrics::new(),
         })
     }
@@ -79,7 +79,7 @@ impl ConditionalWrites {
     /// does not compete with the proposer that takes over. It still proposes if no other home
     /// replica can.
     pub fn retire(&self) {
-        self.retired.store(true, Ordering::Relaxed);
+        self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// Applies a write if its condition holds, and at most once per `Idempotency-Key`.
@@ -154,7 +154,7 @@ impl ConditionalWrites {
         followers: Vec<Proposal>,
         timeout: Duration,
     ) -> Result<PeerReply, PeerError> {
-        if self.retired.load(Ordering::Relaxed) {
+        if self.is_stopping.load(Ordering::Relaxed) {
             return Err(PeerError::Refused("the node is stopping".into()));
         }
         if self.parts.health.is_frozen() {

@@ -274,7 +274,7 @@ impl ConditionalWrites {
         self.metrics.ballots.increment(1);
 
         let slot = batch.ring.token(batch.key).slot();
-        batch.machine.lock().continue_above(batch.ring.topology().base_after_loss(slot));
+        batch.machine.lock().start_versions_above(batch.ring.topology().base_after_loss(slot));
 
         if let Some(unused_ballot) = batch.unused_ballot {
             let reachability = self.coordinator.reachability();

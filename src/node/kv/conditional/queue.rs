@@ -48,7 +48,7 @@ pub(super) struct ProposalQueue {
 #[derive(Debug, Default)]
 struct KeyQueues {
     queues: BTreeMap<Key, KeyQueue>,
-    tickets: usize,
+    ticket_count: usize,
     last_ticket_number: u64,
 }
 
@@ -58,9 +58,9 @@ struct KeyQueue {
     /// The ticket numbers and state machine of the batch that is being decided.
     running: Option<(Vec<u64>, Arc<Mutex<ProposerMachine>>)>,
     has_task: bool,
-    tickets: usize,
+    ticket_count: usize,
     /// When the last delayed response to a failed condition is due.
-    last_loser_at: Option<Instant>,
+    last_rejection_due_at: Option<Instant>,
     /// The key's record after the last batch, if known. `Some(None)` means that it has no record.
     last_known: Option<Option<Record>>,
 }
@@ -100,11 +100,11 @@ impl ProposalQueue {
     /// Returns `None` if the queue already has [`OPERATIONS_MAX`] operations.
     pub(super) fn enqueue(&self, proposal: Proposal, deadline: Instant) -> Option<QueueTicket<'_>> {
         let mut keys = self.keys.lock();
-        if keys.tickets >= OPERATIONS_MAX {
+        if keys.ticket_count >= OPERATIONS_MAX {
             return None;
         }
 
-        keys.tickets += 1;
+        keys.ticket_count += 1;
         keys.last_ticket_number += 1;
         let number = keys.last_ticket_number;
         let key = proposal.key.clone();
@@ -113,7 +113,7 @@ impl ProposalQueue {
         let queue = keys.queues.entry(key.clone()).or_default();
         let context = TraceContext::current();
         queue.waiting.push_back(WaitingOperation { number, proposal, deadline, context, reply });
-        queue.tickets += 1;
+        queue.ticket_count += 1;
 
         let needs_task = !std::mem::replace(&mut queue.has_task, true);
         Some(QueueTicket { queue: self, key, number, deadline, result, needs_task })
@@ -121,7 +121,7 @@ impl ProposalQueue {
 
     /// Whether the queue is so full that each caller should add only one operation.
     pub(super) fn is_busy(&self) -> bool {
-        self.keys.lock().tickets >= BUSY_OPERATIONS_MIN
+        self.keys.lock().ticket_count >= BUSY_OPERATIONS_MIN
     }
 
     /// Takes up to `limit` of a key's operations. If it returns `None`, the key's task must exit.
@@ -199,7 +199,7 @@ impl QueueTicket<'_> {
     /// That state was current at some point after this operation arrived, so it is safe to report.
     pub(super) async fn pause_as_loser(self) -> Option<Option<Record>> {
         let now = Instant::now();
-        let pause = (self.schedule_loser(now) - now).min(self.deadline.duration_since(now) / 2);
+        let pause = (self.schedule_rejection(now) - now).min(self.deadline.duration_since(now) / 2);
         if !pause.is_zero() {
             trace::record_note(
                 "pause",
@@ -212,11 +212,11 @@ impl QueueTicket<'_> {
     }
 
     /// Schedules this delayed response after the previous one, and returns when it is due.
-    fn schedule_loser(&self, now: Instant) -> Instant {
+    fn schedule_rejection(&self, now: Instant) -> Instant {
         let mut keys = self.queue.keys.lock();
         let Some(queue) = keys.queues.get_mut(&self.key) else { return now };
-        let next = queue.last_loser_at.map_or(now, |last| last + LOSER_INTERVAL);
-        *queue.last_loser_at.insert(next.clamp(now, now + LOSER_PAUSE_MAX))
+        let next = queue.last_rejection_due_at.map_or(now, |last| last + LOSER_INTERVAL);
+        *queue.last_rejection_due_at.insert(next.clamp(now, now + LOSER_PAUSE_MAX))
     }
 }
 
@@ -230,7 +230,7 @@ impl KeyQueue {
 
 impl KeyQueues {
     fn remove_if_unused(&mut self, key: &Key) {
-        if self.queues.get(key).is_some_and(|queue| queue.tickets == 0 && !queue.has_task) {
+        if self.queues.get(key).is_some_and(|queue| queue.ticket_count == 0 && !queue.has_task) {
             self.queues.remove(key);
         }
     }
@@ -239,9 +239,9 @@ impl KeyQueues {
 impl Drop for QueueTicket<'_> {
     fn drop(&mut self) {
         let mut keys = self.queue.keys.lock();
-        keys.tickets -= 1;
+        keys.ticket_count -= 1;
         if let Some(queue) = keys.queues.get_mut(&self.key) {
-            queue.tickets -= 1;
+            queue.ticket_count -= 1;
             queue.remove_waiting(self.number);
         }
         keys.remove_if_unused(&self.key);

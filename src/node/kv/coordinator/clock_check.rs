@@ -32,7 +32,7 @@ impl Coordinator {
         level: Level,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        if self.parts.clock.check_wall() == WallClock::Confirmed {
+        if self.parts.clock.check_wall_clock() == WallClock::Confirmed {
             return Ok(());
         }
 
@@ -61,7 +61,7 @@ impl Coordinator {
         let mut replied = vec![self.parts.me];
         let mut pending = self.unsampled_peers(ring);
         loop {
-            match clock.check_wall() {
+            match clock.check_wall_clock() {
                 WallClock::Confirmed => return Ok(()),
                 WallClock::Skewed { by_ms } => return skew_error(by_ms),
                 WallClock::Unconfirmed => {}

@@ -20,7 +20,7 @@ pub(super) struct PriorVersions {
     /// The greatest version that any replica has stored or purged.
     pub(super) newest: Version,
     /// Whether a replica had a live value.
-    pub(super) live: bool,
+    pub(super) has_live_value: bool,
 }
 
 type PriorVersion = (Option<RecordSummary>, Floor);
@@ -110,7 +110,7 @@ fn merge_replies(replies: &Replies<PriorVersion>) -> PriorVersions {
         prior.newest = prior.newest.max(floor.version);
         if let Some(summary) = summary {
             prior.newest = prior.newest.max(summary.version);
-            prior.live |= summary.live;
+            prior.has_live_value |= summary.live;
         }
     }
     prior

@@ -37,7 +37,7 @@ struct ActiveRead {
 
 /// Why the driver stopped waiting for a read's replies.
 enum ReadOutcome {
-    State(QuorumState),
+    Finished(QuorumState),
     TimedOut,
     /// A replica replied with a newer topology.
     NewerTopology(Arc<Topology>),
@@ -81,8 +81,8 @@ impl Coordinator {
             match self.drive_read(&mut read, requests).await {
                 // Checking for expiry needs recent samples of the peers' clocks. Ours are stale,
                 // probably because this process was suspended, so read again.
-                ReadOutcome::State(QuorumState::Met) if self.needs_peer_clocks(&read) => {}
-                ReadOutcome::State(QuorumState::Met) => {
+                ReadOutcome::Finished(QuorumState::Met) if self.needs_peer_clocks(&read) => {}
+                ReadOutcome::Finished(QuorumState::Met) => {
                     match self.repair_and_finish(read, &ring).await {
                         Ok(found) => {
                             if get.purpose == ReadPurpose::Range {
@@ -100,7 +100,9 @@ impl Coordinator {
                 ReadOutcome::NewerTopology(topology) => {
                     ring = self.parts.adopt_topology(topology, get.level, get.deadline).await?
                 }
-                ReadOutcome::State(_) => return Err(read_failure(&read, FailureKind::Unavailable)),
+                ReadOutcome::Finished(_) => {
+                    return Err(read_failure(&read, FailureKind::Unavailable));
+                }
                 ReadOutcome::TimedOut => return Err(read_failure(&read, FailureKind::TimedOut)),
             }
         }
@@ -147,7 +149,7 @@ impl Coordinator {
         loop {
             match read.machine.state() {
                 QuorumState::Waiting => {}
-                state => return ReadOutcome::State(state),
+                state => return ReadOutcome::Finished(state),
             }
 
             let requests = match in_flight.next_event(&read.inbox, read.deadline, health).await {
@@ -161,7 +163,7 @@ impl Coordinator {
                 }
                 RequestEvent::Silence(silent) => read.machine.on_silence(&silent, &reachability),
                 RequestEvent::Deadline if read.machine.on_deadline() == QuorumState::Met => {
-                    return ReadOutcome::State(QuorumState::Met);
+                    return ReadOutcome::Finished(QuorumState::Met);
                 }
                 RequestEvent::Deadline => return ReadOutcome::TimedOut,
             };

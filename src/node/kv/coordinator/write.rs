@@ -30,7 +30,7 @@ use crate::trace::{self, debug_log};
 
 /// Why the driver stopped waiting for a write's replies.
 enum WriteOutcome {
-    State(WriteState),
+    Finished(WriteState),
     TimedOut,
     /// A replica replied with a newer topology.
     NewerTopology(Arc<Topology>),
@@ -105,7 +105,7 @@ impl Coordinator {
         let mut write = self.late_replies.track(ActiveWrite {
             machine: match put.level {
                 Level::Linearizable => {
-                    WriteMachine::ordered(Arc::clone(placement), version, prior.live)
+                    WriteMachine::ordered(Arc::clone(placement), version, prior.has_live_value)
                 }
                 level => WriteMachine::plain(Arc::clone(placement), level, version),
             },
@@ -148,7 +148,7 @@ impl Coordinator {
         let mut permit = None;
         loop {
             match end {
-                WriteOutcome::State(WriteState::Met) => return Ok(build_receipt(write, level)),
+                WriteOutcome::Finished(WriteState::Met) => return Ok(build_receipt(write, level)),
                 // The topology has changed, so the key may have different replicas now.
                 WriteOutcome::NewerTopology(topology) => {
                     let old_ring = ring;
@@ -160,7 +160,7 @@ impl Coordinator {
                     end = self.resend_to_new_replicas(write, &old_ring, &ring).await;
                 }
                 // A replica has a newer version. Retry once, with a timestamp above it.
-                WriteOutcome::State(WriteState::Restamp { above }) => {
+                WriteOutcome::Finished(WriteState::Restamp { above }) => {
                     self.metrics.restamps.increment(1);
                     steps::record_restamp(&write.inbox);
                     let issued = self.parts.new_version(&ring, above, write.deadline).await;
@@ -171,14 +171,14 @@ impl Coordinator {
                     let requests = write.machine.restart(version, &self.reachability());
                     end = self.drive(write, requests).await;
                 }
-                WriteOutcome::State(_) if should_retry_after_overload(write) => {
+                WriteOutcome::Finished(_) if should_retry_after_overload(write) => {
                     if !self.backpressure.wait(&mut permit, write.deadline).await {
                         return Err(self.fail_write(write, false));
                     }
                     let requests = write.machine.retry_overloaded();
                     end = self.drive(write, requests).await;
                 }
-                WriteOutcome::State(_) => return Err(self.fail_write(write, false)),
+                WriteOutcome::Finished(_) => return Err(self.fail_write(write, false)),
                 WriteOutcome::TimedOut => return Err(self.fail_write(write, true)),
             }
         }
@@ -232,9 +232,9 @@ impl Coordinator {
 
         let requests = write.machine.start(&self.reachability());
         match self.drive(&mut write, requests).await {
-            WriteOutcome::State(WriteState::Met) => Ok(write.machine.acked().collect()),
+            WriteOutcome::Finished(WriteState::Met) => Ok(write.machine.acked().collect()),
             WriteOutcome::TimedOut => Err(self.write_failure(&write, FailureKind::TimedOut)),
-            WriteOutcome::State(_) => Err(self.write_failure(&write, FailureKind::Unavailable)),
+            WriteOutcome::Finished(_) => Err(self.write_failure(&write, FailureKind::Unavailable)),
             WriteOutcome::NewerTopology(topology) => {
                 // The caller will retry under the newer topology.
                 self.parts.adopt_topology(topology, write.machine.level(), deadline).await?;
@@ -258,7 +258,7 @@ impl Coordinator {
         loop {
             match write.machine.state() {
                 WriteState::Waiting => {}
-                state => return WriteOutcome::State(state),
+                state => return WriteOutcome::Finished(state),
             }
 
             let requests = match in_flight.next_event(&write.inbox, write.deadline, health).await {

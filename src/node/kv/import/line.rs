@@ -35,10 +35,10 @@ const RMW_COUNT_MAX: u32 = u32::MAX / 2;
 
 /// The write to perform for one line of an import.
 enum LineWrite {
-    Exact(Arc<Mutex<ActiveImport>>),
+    OriginalVersion(Arc<Mutex<ActiveImport>>),
     /// Content to write under a new version. The second field holds the record that an earlier
     /// attempt may have stored, so that a retry reuses its version.
-    New(NewContent, Option<Arc<Mutex<ActiveImport>>>),
+    NewVersion(NewContent, Option<Arc<Mutex<ActiveImport>>>),
     /// The expiry tombstone of a value.
     Expired(Arc<Mutex<ActiveImport>>),
 }
@@ -91,7 +91,7 @@ impl Node {
         self.check_joined(Level::Quorum)?;
 
         let outcome = match write {
-            LineWrite::New(content, earlier_attempt) => {
+            LineWrite::NewVersion(content, earlier_attempt) => {
                 let key = line.key.clone();
                 let content = content.clone();
                 let level = match new_writes {
@@ -104,7 +104,7 @@ impl Node {
                 let put = Put { key, content, level, deadline };
                 self.coordinator.import_new(put, earlier_attempt).await?
             }
-            LineWrite::Exact(active_import) => {
+            LineWrite::OriginalVersion(active_import) => {
                 self.coordinator.import(active_import, deadline).await?
             }
             LineWrite::Expired(active_import) => {
@@ -119,7 +119,7 @@ impl Node {
             ImportOutcome::Done(ImportVerdict::Stored) => LineResult::Stored,
             ImportOutcome::Done(ImportVerdict::Unchanged) => LineResult::Unchanged,
             ImportOutcome::Done(ImportVerdict::Older { .. }) => LineResult::Older(match write {
-                LineWrite::Exact(import) | LineWrite::New(_, Some(import)) => {
+                LineWrite::OriginalVersion(import) | LineWrite::NewVersion(_, Some(import)) => {
                     import.lock().await.skip_reason()
                 }
                 _ => None,
@@ -129,7 +129,7 @@ impl Node {
             // This node issued the version itself, so the problem is clock skew rather than bad
             // input.
             ImportOutcome::Refused(Refusal::ClockSkew { .. })
-                if matches!(write, LineWrite::New(..)) =>
+                if matches!(write, LineWrite::NewVersion(..)) =>
             {
                 return Err(Failure::unsent(FailureKind::Unavailable, Level::Quorum));
             }
@@ -170,7 +170,7 @@ impl Node {
         options: Options,
     ) -> Result<LineWrite, LineResult> {
         let now = self.parts.clock.median_time();
-        let new_write = |content| LineWrite::New(content, None);
+        let new_write = |content| LineWrite::NewVersion(content, None);
         match &line.entry {
             ImportEntry::New { content, expires_at_ms } => {
                 new_content(content.clone(), *expires_at_ms, now).map(new_write)
@@ -193,7 +193,7 @@ impl Node {
                 // another backup could come back.
                 Ok(match record.tombstone_if_expired(now.earlier, &line.key) {
                     Some(tombstone) => LineWrite::Expired(active_import(tombstone)),
-                    None => LineWrite::Exact(active_import(record)),
+                    None => LineWrite::OriginalVersion(active_import(record)),
                 })
             }
         }

@@ -92,7 +92,7 @@ pub struct AntiEntropy {
     repair_lock: AsyncMutex<()>,
     comparison_permits: Semaphore,
     /// When the last scrub finished, in Unix milliseconds, or 0 if none has.
-    scrubbed_ms: AtomicU64,
+    last_scrub_ms: AtomicU64,
     history: AgreementHistory,
     metrics: Metrics,
     /// The number of client requests when we last replied to a peer's round. If it has grown since,
@@ -106,7 +106,7 @@ impl AntiEntropy {
             parts: parts.clone(),
             repair_lock: AsyncMutex::new(()),
             comparison_permits: Semaphore::new(CONCURRENT_COMPARISONS),
-            scrubbed_ms: AtomicU64::new(0),
+            last_scrub_ms: AtomicU64::new(0),
             history: AgreementHistory::default(),
             metrics: Metrics::new(),
             last_request_count: AtomicU64::new(0),
@@ -258,7 +258,7 @@ impl AntiEntropy {
     ) -> Result<PairConvergence, RoundError> {
         if peer == self.parts.me {
             return Ok(PairConvergence {
-                scrubbed_ms: self.scrubbed_ms.load(Ordering::Relaxed),
+                scrubbed_ms: self.last_scrub_ms.load(Ordering::Relaxed),
                 ..PairConvergence::default()
             });
         }

@@ -90,7 +90,7 @@ impl AntiEntropy {
                 Instant::now() + if is_clean { SCRUB_INTERVAL } else { SCRUB_RETRY_INTERVAL };
             if result.read_error.is_none() {
                 let now_ms = self.parts.clock.wall_ms();
-                self.scrubbed_ms.store(now_ms, Ordering::Relaxed);
+                self.last_scrub_ms.store(now_ms, Ordering::Relaxed);
                 self.metrics.last_scrub.set(now_ms as f64 / 1000.0);
             }
         }

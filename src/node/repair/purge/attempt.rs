@@ -104,7 +104,7 @@ impl<'a> Attempt<'a> {
     async fn choose_candidates(&mut self, seal_cutoff: Hlc, grace_cutoff: Hlc) {
         let ring = self.ring;
         let own_slots: Vec<Slot> = Slot::all()
-            .filter(|slot| purge::owns_floor(ring, self.purge.parts.me, *slot))
+            .filter(|slot| purge::is_purge_owner(ring, self.purge.parts.me, *slot))
             .collect();
         let mut survey = self.survey(&own_slots).await;
         self.purge.publish_oldest_tombstone(survey.oldest_tombstone);

@@ -149,13 +149,17 @@ impl Purge {
         loop {
             returns.changed().await;
             let status = self.status.lock();
-            if status.waiting_for.iter().any(|(node, reason)| self.has_returned(*node, reason)) {
+            if status
+                .waiting_for
+                .iter()
+                .any(|(node, reason)| self.has_blocker_recovered(*node, reason))
+            {
                 return;
             }
         }
     }
 
-    fn has_returned(&self, blocker: NodeNum, reason: &str) -> bool {
+    fn has_blocker_recovered(&self, blocker: NodeNum, reason: &str) -> bool {
         reason == UNREACHABLE && self.parts.health.is_reachable(blocker)
     }
 
@@ -203,7 +207,7 @@ impl Purge {
     fn status(&self) -> PurgeStatus {
         let mut status = self.status.lock().clone();
         status.tombstones = self.parts.store.totals().tombstones;
-        status.waiting_for.retain(|(node, reason)| !self.has_returned(*node, reason));
+        status.waiting_for.retain(|(node, reason)| !self.has_blocker_recovered(*node, reason));
         status
     }
 

@@ -5,7 +5,7 @@
 //! `topology::transfer`).
 
 use a3_ports::{PeerError, PeerReply, StoreError};
-use a3_protocol::repair::missed_floors::has_missed;
+use a3_protocol::repair::missed_floors::has_missed_purge;
 use a3_protocol::repair::purge;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
@@ -115,12 +115,12 @@ impl Purge {
         if !slots.iter().all(|slot| ring.placement(slot).is_home(self.parts.me)) {
             return Err("it is not a home replica of every slot in the request");
         }
-        if !slots.iter().all(|slot| purge::owns_floor(ring, from, slot)) {
+        if !slots.iter().all(|slot| purge::is_purge_owner(ring, from, slot)) {
             return Err("another node is responsible for purging one of the slots");
         }
 
         let is_missed = |(slot, floor): &(Slot, Floor)| {
-            has_missed(ring.topology(), &self.parts.store.floor(*slot), floor.written)
+            has_missed_purge(ring.topology(), &self.parts.store.floor(*slot), floor.written)
         };
         if matches!(step, PurgeStep::Raise { floors } if floors.iter().any(is_missed)) {
             self.parts.missed.floors_needed.notify_one();

@@ -44,12 +44,12 @@ pub(crate) struct RollbackDetector {
     me: Identity,
     marks: Mutex<Marks>,
     /// Set once a member has confirmed our disk mark, and the result is saved in the identity file.
-    may_send_marks: AtomicBool,
+    may_send_disk_marks: AtomicBool,
     /// Wakes the task that updates the identity file.
-    marks_compared: Notify,
+    disk_marks_compared: Notify,
     rolled_back: Mutex<Option<RolledBack>>,
     /// Set once the startup check has finished without finding a rollback.
-    startup_passed: AtomicBool,
+    startup_check_passed: AtomicBool,
     restart_needed: watch::Sender<bool>,
 }
 
@@ -61,20 +61,20 @@ impl RollbackDetector {
             me,
             parts: parts.clone(),
             marks: Mutex::new(Marks::new(initial_mark)),
-            may_send_marks: AtomicBool::new(false),
-            marks_compared: Notify::new(),
+            may_send_disk_marks: AtomicBool::new(false),
+            disk_marks_compared: Notify::new(),
             rolled_back: Mutex::default(),
-            startup_passed: AtomicBool::new(false),
+            startup_check_passed: AtomicBool::new(false),
             restart_needed: watch::Sender::new(false),
         })
     }
 
     /// Returns the disk marks for an outgoing header: our own, and the last one received from `to`.
-    pub(crate) fn marks_for(&self, to: Option<InstanceId>) -> (Option<u64>, Option<u64>) {
+    pub(crate) fn disk_marks_for(&self, to: Option<InstanceId>) -> (Option<u64>, Option<u64>) {
         let Some(to) = to else { return (None, None) };
         let marks = self.marks.lock();
-        let may_send = self.may_send_marks.load(Ordering::Acquire) && marks.is_compared(to);
-        (may_send.then(|| self.parts.store.mark()), Some(marks.remembered_mark(to)))
+        let may_send = self.may_send_disk_marks.load(Ordering::Acquire) && marks.is_compared(to);
+        (may_send.then(|| self.parts.store.mark()), Some(marks.remembered_disk_mark(to)))
     }
 
     /// Checks an incoming header for evidence of a disk rollback. Call this before processing the
@@ -97,20 +97,20 @@ impl RollbackDetector {
             ReceivedMarks { from: (from.node, from.instance), mark: from.mark, remembered };
         let result = self.marks.lock().receive(&reported, self.parts.store.mark());
         match result {
-            Ok(()) if remembered.is_some() && !self.may_send_marks.load(Ordering::Relaxed) => {
-                self.marks_compared.notify_one()
+            Ok(()) if remembered.is_some() && !self.may_send_disk_marks.load(Ordering::Relaxed) => {
+                self.disk_marks_compared.notify_one()
             }
             Ok(()) => {}
             Err(rollback) => {
                 self.record_rollback(rollback);
-                self.marks_compared.notify_one();
+                self.disk_marks_compared.notify_one();
             }
         }
 
         // Let messages through during startup. No clients are being served yet, and we need the
         // replies to find out which members are up.
         match self.wait_reason() {
-            Some(reason) if self.startup_passed.load(Ordering::SeqCst) => {
+            Some(reason) if self.startup_check_passed.load(Ordering::SeqCst) => {
                 Err(PeerError::Refused(reason))
             }
             _ => Ok(()),
@@ -183,11 +183,11 @@ impl RollbackDetector {
             let rollback = {
                 let rolled_back = self.rolled_back.lock();
                 let passed = rolled_back.is_none() && !self.awaits_member();
-                self.startup_passed.store(passed, Ordering::SeqCst);
+                self.startup_check_passed.store(passed, Ordering::SeqCst);
                 *rolled_back
             };
-            if self.startup_passed.load(Ordering::SeqCst) {
-                self.marks_compared.notify_one();
+            if self.startup_check_passed.load(Ordering::SeqCst) {
+                self.disk_marks_compared.notify_one();
                 return Ok(());
             }
 
@@ -224,11 +224,11 @@ impl RollbackDetector {
     /// After a rollback, it must use the mark that revealed the rollback.
     pub(crate) async fn update_identity_loop(self: Arc<Self>) {
         loop {
-            self.marks_compared.notified().await;
+            self.disk_marks_compared.notified().await;
             let rollback = *self.rolled_back.lock();
             let is_due = rollback.is_some() || self.marks.lock().is_any_compared();
-            let is_done = rollback.is_none() && self.may_send_marks.load(Ordering::Relaxed);
-            if !self.startup_passed.load(Ordering::SeqCst) || !is_due || is_done {
+            let is_done = rollback.is_none() && self.may_send_disk_marks.load(Ordering::Relaxed);
+            if !self.startup_check_passed.load(Ordering::SeqCst) || !is_due || is_done {
                 continue;
             }
 
@@ -251,7 +251,7 @@ impl RollbackDetector {
                 self.restart_needed.send_replace(true);
                 return;
             }
-            self.may_send_marks.store(result.is_ok(), Ordering::Release);
+            self.may_send_disk_marks.store(result.is_ok(), Ordering::Release);
         }
     }
 

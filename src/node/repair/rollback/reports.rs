@@ -44,11 +44,11 @@ impl RollbackDetector {
         }
 
         let current_mark =
-            self.may_send_marks.load(Ordering::Acquire).then(|| self.parts.store.mark());
+            self.may_send_disk_marks.load(Ordering::Acquire).then(|| self.parts.store.mark());
         let result = self.marks.lock().receive_relayed(report, self.me.instance, current_mark);
         if let Err(rollback) = result {
             self.record_rollback(rollback);
-            self.marks_compared.notify_one();
+            self.disk_marks_compared.notify_one();
         }
 
         self.parts.missed.update(|floors| floors.insert(report));

@@ -20,7 +20,7 @@ enum SearchResult {
     /// A member replied. Contains its topology if that is newer than ours.
     OwnCluster(Option<Arc<Topology>>),
     /// The only replies came from another cluster. Contains its ID and one of its addresses.
-    Foreign(ClusterId, String),
+    OtherCluster(ClusterId, String),
     NoReply,
 }
 
@@ -41,8 +41,9 @@ impl Bootstrap {
         let started_at = Instant::now();
         loop {
             match self.search_once(topology).await {
-                SearchResult::Foreign(..) if started_at.elapsed() < FOREIGN_CLUSTER_TIMEOUT => {}
-                SearchResult::Foreign(theirs, there) => {
+                SearchResult::OtherCluster(..)
+                    if started_at.elapsed() < FOREIGN_CLUSTER_TIMEOUT => {}
+                SearchResult::OtherCluster(theirs, there) => {
                     return Err(BootstrapConflict::Foreign { mine, theirs, there });
                 }
                 SearchResult::OwnCluster(newer) => return Ok(newer),
@@ -65,7 +66,7 @@ impl Bootstrap {
                 Ok(PeerReply::Topology { topology: Some(topology) })
                     if topology.cluster_id != mine =>
                 {
-                    result = SearchResult::Foreign(topology.cluster_id, address);
+                    result = SearchResult::OtherCluster(topology.cluster_id, address);
                 }
                 Ok(PeerReply::Topology { topology: Some(theirs) }) => {
                     return SearchResult::OwnCluster(
@@ -78,7 +79,7 @@ impl Bootstrap {
                 Err(PeerError::ForeignCluster(theirs))
                     if self.parts.seed_addresses().contains(&address) =>
                 {
-                    result = SearchResult::Foreign(theirs, address);
+                    result = SearchResult::OtherCluster(theirs, address);
                 }
                 Err(_) => {}
             }

@@ -66,7 +66,7 @@ impl DownMember {
 struct OpenVote {
     epoch: Epoch,
     /// How many periodic checks have found the proposal still undecided since it was first seen.
-    checks: u32,
+    undecided_checks: u32,
 }
 
 /// Agrees with the other members on the next topology.
@@ -191,16 +191,16 @@ impl TopologyConsensus {
             return None;
         }
 
-        let checks = match previous {
-            Some(previous) if previous.epoch == vote.epoch => previous.checks + 1,
+        let undecided_checks = match previous {
+            Some(previous) if previous.epoch == vote.epoch => previous.undecided_checks + 1,
             _ => 0,
         };
         // Proceed only half of the time, so that members do not keep preempting each other's
         // ballots.
-        if checks >= OPEN_VOTE_CHECKS_MAX && self.parts.entropy.below(2) == 0 {
+        if undecided_checks >= OPEN_VOTE_CHECKS_MAX && self.parts.entropy.below(2) == 0 {
             self.finish_stale_proposal().await;
         }
-        Some(OpenVote { epoch: vote.epoch, checks })
+        Some(OpenVote { epoch: vote.epoch, undecided_checks })
     }
 
     /// Fetches the topology from a member that reports a higher epoch, preferring live members.

@@ -43,10 +43,10 @@ impl SlotTransfer {
             digests,
             owns_rows: was_replica && is_serving,
             is_serving,
-            differing: BTreeMap::new(),
+            differing_leaves: BTreeMap::new(),
             floor,
             initial_floor: floor,
-            dropped: None,
+            pruned_leaves: None,
             has_fetched: false,
             requested_from_all: LeafSet::ALL,
             received_tokens: BTreeSet::new(),
@@ -81,7 +81,7 @@ impl SlotTransfer {
             return self.compare(ring, slot, source, digests, existing).await;
         }
 
-        if existing.has_rows() && !existing.differing.contains_key(&source) {
+        if existing.has_rows() && !existing.differing_leaves.contains_key(&source) {
             self.compare_with(ring, slot, source, existing).await?;
         }
         Ok(existing.leaves_to_fetch(source))
@@ -97,7 +97,7 @@ impl SlotTransfer {
     ) -> Result<(), FetchError> {
         let digests = existing.digests.clone().unwrap_or_default();
         let differing = self.compare(ring, slot, source, digests, existing).await?;
-        existing.differing.insert(source, differing);
+        existing.differing_leaves.insert(source, differing);
         Ok(())
     }
 
@@ -116,7 +116,7 @@ impl SlotTransfer {
                 existing.raise_floor(&floor);
                 Ok(differing)
             }
-            PeerReply::WrongEpoch { epoch } => Err(FetchError::Epoch(epoch)),
+            PeerReply::WrongEpoch { epoch } => Err(FetchError::EpochMismatch(epoch)),
             _ => Err(protocol_error("expected a slot comparison in the reply")),
         }
     }
@@ -129,11 +129,11 @@ impl SlotTransfer {
         existing: &mut ExistingRows,
     ) -> Result<(), StoreError> {
         let leaves = existing
-            .differing
+            .differing_leaves
             .values()
             .fold(LeafSet::ALL, |all, differing| all.intersection(differing));
-        existing.dropped = Some((leaves, existing.floor));
-        self.drop_leaves(ring, slot, leaves, existing).await
+        existing.pruned_leaves = Some((leaves, existing.floor));
+        self.drop_rows_in_leaves(ring, slot, leaves, existing).await
     }
 
     /// Drops the rows that are below the purge floor and that no source sent. This replaces
@@ -146,13 +146,13 @@ impl SlotTransfer {
         existing: &ExistingRows,
     ) -> Result<(), StoreError> {
         if existing.drops_after_fetch() {
-            self.drop_leaves(ring, slot, existing.requested_from_all, existing).await
+            self.drop_rows_in_leaves(ring, slot, existing.requested_from_all, existing).await
         } else {
             Ok(())
         }
     }
 
-    async fn drop_leaves(
+    async fn drop_rows_in_leaves(
         &self,
         ring: &Ring,
         slot: Slot,

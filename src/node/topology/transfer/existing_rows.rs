@@ -58,13 +58,13 @@ pub(super) struct ExistingRows {
     /// Whether this member serves the slot during the transfer.
     pub(super) is_serving: bool,
     /// For each source, the leaves in which it differs from the existing rows.
-    pub(super) differing: BTreeMap<NodeNum, LeafSet>,
+    pub(super) differing_leaves: BTreeMap<NodeNum, LeafSet>,
     /// The highest floor that any source has reported.
     pub(super) floor: Floor,
     /// The floor that was known when the transfer started.
     pub(super) initial_floor: Floor,
     /// The leaves from which rows were dropped, and the purge floor that was used to select them.
-    pub(super) dropped: Option<(LeafSet, Floor)>,
+    pub(super) pruned_leaves: Option<(LeafSet, Floor)>,
     /// Whether the fetch from at least one source has completed.
     pub(super) has_fetched: bool,
     /// The leaves that we requested from every source.
@@ -104,8 +104,10 @@ impl ExistingRows {
     /// Returns the leaves to request from `source`: those that differ, plus those from which we
     /// have dropped rows.
     pub(super) fn leaves_to_fetch(&self, source: NodeNum) -> LeafSet {
-        let dropped = self.dropped.map_or(LeafSet::NONE, |(leaves, _)| leaves);
-        self.differing.get(&source).map_or(LeafSet::ALL, |differing| differing.union(&dropped))
+        let dropped = self.pruned_leaves.map_or(LeafSet::NONE, |(leaves, _)| leaves);
+        self.differing_leaves
+            .get(&source)
+            .map_or(LeafSet::ALL, |differing| differing.union(&dropped))
     }
 
     pub(super) fn raise_floor(&mut self, floor: &Floor) {
@@ -118,6 +120,7 @@ impl ExistingRows {
         if self.is_serving {
             return self.initial_floor == self.floor;
         }
-        !self.drops_before_fetch() || self.dropped.is_some_and(|(_, floor)| floor == self.floor)
+        !self.drops_before_fetch()
+            || self.pruned_leaves.is_some_and(|(_, floor)| floor == self.floor)
     }
 }

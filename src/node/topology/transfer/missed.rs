@@ -101,7 +101,7 @@ impl SlotTransfer {
 
         if self.parts.routing.epoch() != ring.epoch() {
             // The new topology may have dropped the slot, along with the rows we just fetched.
-            return Err(FetchError::Epoch(self.parts.routing.epoch()));
+            return Err(FetchError::EpochMismatch(self.parts.routing.epoch()));
         }
         self.parts.store.raise_floors(vec![(slot, floor)]).await.map_err(FetchError::Store)
     }

@@ -46,7 +46,7 @@ use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
 use a3_ports::{PeerError, PeerReply, PeerRequest, SlotEntry, StoreError, log};
-use a3_protocol::repair::missed_floors::has_missed;
+use a3_protocol::repair::missed_floors::has_missed_purge;
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
 use a3_protocol::topology::slot_sources::SlotSources;
@@ -111,7 +111,7 @@ impl Metrics {
 /// Why a slot was not fetched from a source.
 enum FetchError {
     /// The source is at a different epoch.
-    Epoch(Epoch),
+    EpochMismatch(Epoch),
     Peer(PeerError),
     Store(StoreError),
 }
@@ -138,7 +138,8 @@ impl SlotTransfer {
             return None;
         }
 
-        let TransferStatus { slots, done, stuck, .. } = &*self.status.lock();
+        let TransferStatus { slots, slots_done: done, stall_description: stuck, .. } =
+            &*self.status.lock();
         let stuck = stuck.as_ref().map_or_else(String::new, |reason| format!("; {reason}"));
         Some(format!(
             "is a new instance and is fetching its slots from the other members: {done} of {slots} \
@@ -189,7 +190,7 @@ impl SlotTransfer {
             return Ok(true);
         }
 
-        let sources = |slot: Slot| SlotSources::to_rebuild(ring.placement(slot), self.parts.me);
+        let sources = |slot: Slot| SlotSources::for_rebuild(ring.placement(slot), self.parts.me);
         let slots = Slot::all().map(|slot| PendingSlot::new(slot, sources(slot))).collect();
         self.fetch(&ring, slots).await
     }
@@ -211,7 +212,7 @@ impl SlotTransfer {
             };
 
             let stuck = remaining.iter().find_map(PendingSlot::stall_reason);
-            self.status.lock().stuck.clone_from(&stuck);
+            self.status.lock().stall_description.clone_from(&stuck);
             if remaining.is_empty() {
                 return Ok(self.parts.routing.epoch() == ring.epoch());
             }
@@ -251,7 +252,7 @@ impl SlotTransfer {
         for mut pending in slots {
             self.metrics.slots.set(self.status.lock().remaining() as f64);
             if self.fetch_slot(ring, &mut pending, &mut failed_sources).await? {
-                self.status.lock().done += 1;
+                self.status.lock().slots_done += 1;
             } else {
                 remaining.push(pending);
             }
@@ -362,7 +363,7 @@ impl SlotTransfer {
                     continue;
                 }
                 Err(FetchError::Store(error)) => return Err(error),
-                Err(FetchError::Epoch(theirs)) => {
+                Err(FetchError::EpochMismatch(theirs)) => {
                     if theirs > ring.epoch() {
                         self.consensus.fetch_from(source).await;
                     } else {
@@ -421,7 +422,7 @@ impl SlotTransfer {
         existing: &ExistingRows,
     ) -> Result<(), StoreError> {
         let store = &self.parts.store;
-        let is_missed = has_missed(ring.topology(), &store.floor(slot), floor.written);
+        let is_missed = has_missed_purge(ring.topology(), &store.floor(slot), floor.written);
         if floor == Floor::default() || (existing.owns_rows && is_missed) {
             return Ok(());
         }
@@ -449,7 +450,7 @@ impl SlotTransfer {
                 PeerReply::SlotPage { entries, floor, next, has_results } => {
                     (entries, floor, next, has_results)
                 }
-                PeerReply::WrongEpoch { epoch } => return Err(FetchError::Epoch(epoch)),
+                PeerReply::WrongEpoch { epoch } => return Err(FetchError::EpochMismatch(epoch)),
                 _ => return Err(protocol_error("expected a page of slot entries in the reply")),
             };
             highest_floor = highest_floor.merge(&floor);
@@ -488,7 +489,9 @@ impl SlotTransfer {
             let request = PeerRequest::FetchResults { epoch: ring.epoch(), slot, after };
             let results = match self.parts.call_member(source, request, REQUEST_TIMEOUT).await {
                 Ok(PeerReply::Results(results)) => results,
-                Ok(PeerReply::WrongEpoch { epoch }) => return Err(FetchError::Epoch(epoch)),
+                Ok(PeerReply::WrongEpoch { epoch }) => {
+                    return Err(FetchError::EpochMismatch(epoch));
+                }
                 Ok(_) => {
                     return Err(protocol_error("expected a page of stored results in the reply"));
                 }

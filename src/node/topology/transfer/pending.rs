@@ -13,13 +13,13 @@ pub(super) struct TransferStatus {
     /// The epoch under which the slots are transferred.
     pub(super) epoch: Epoch,
     pub(super) slots: usize,
-    pub(super) done: usize,
+    pub(super) slots_done: usize,
     /// Whether all slots were completed before the epoch changed.
     pub(super) caught_up: bool,
     pub(super) keys: u64,
     pub(super) bytes: u64,
     /// Describes a slot that is not making progress, and the source that it is waiting for.
-    pub(super) stuck: Option<String>,
+    pub(super) stall_description: Option<String>,
 }
 
 impl TransferStatus {
@@ -28,7 +28,7 @@ impl TransferStatus {
     }
 
     pub(super) fn remaining(&self) -> usize {
-        self.slots - self.done
+        self.slots - self.slots_done
     }
 
     /// Returns the transfer's progress, or an empty report if the transfer is not for `epoch`.
@@ -39,12 +39,12 @@ impl TransferStatus {
 
         CatchUpStatus {
             slots: self.slots as u64,
-            done: self.done as u64,
+            done: self.slots_done as u64,
             caught_up: self.caught_up,
             keys: self.keys,
             bytes: self.bytes,
             hints: 0,
-            stuck: self.stuck.clone(),
+            stuck: self.stall_description.clone(),
         }
     }
 }

@@ -19,7 +19,7 @@ pub struct GossipId {
 
 impl GossipId {
     /// Returns a wildcard identity that matches whichever node listens at `address`.
-    pub(super) fn unknown_at(address: Arc<str>) -> Self {
+    pub(super) fn wildcard_for(address: Arc<str>) -> Self {
         Self {
             node: NodeNum(0),
             instance: InstanceId(Uuid::nil()),

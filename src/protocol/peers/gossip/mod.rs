@@ -143,10 +143,10 @@ impl Membership {
 
             // Send our new identity straight to the node that declared us down, so that the two
             // sides of a healed partition merge on first contact.
-            if out.renewed
+            if out.identity_renewed
                 && let Some(sender) = codec.sender()
             {
-                foca.announce(GossipId::unknown_at(sender), out)?;
+                foca.announce(GossipId::wildcard_for(sender), out)?;
             }
             Ok(())
         })
@@ -162,7 +162,7 @@ impl Membership {
         match timer.0 {
             GossipTimerKind::Foca(timer) => self.step(|foca, out| {
                 // `foca` does not notify us when a failed probe turns a member into a suspect.
-                out.notified = true;
+                out.has_notifications = true;
                 foca.handle_timer(timer, out)
             }),
             GossipTimerKind::SuspicionDeadline(suspect) => self.on_suspicion_deadline(&suspect),
@@ -186,7 +186,7 @@ impl Membership {
 
     /// Announces this node to the node at an address, which replies with the members that it knows.
     pub fn announce(&mut self, address: &str) -> Effects {
-        self.step(|foca, out| foca.announce(GossipId::unknown_at(address.into()), out))
+        self.step(|foca, out| foca.announce(GossipId::wildcard_for(address.into()), out))
     }
 
     /// Announces that this node is leaving. The membership must not be used afterwards.
@@ -206,14 +206,18 @@ impl Membership {
         let rejected = handle_event(&mut self.foca, &mut out).err().map(|error| error.to_string());
         self.codec.set_identity(self.foca.identity());
 
-        let mut effects =
-            Effects { timers: out.timers, renewed: out.renewed, rejected, ..Effects::default() };
+        let mut effects = Effects {
+            timers: out.timers,
+            renewed: out.identity_renewed,
+            rejected,
+            ..Effects::default()
+        };
         let received = self.codec.take_received();
         effects.news = received.new_versions;
 
         // Look for members whose state has changed. Most packets carry no membership updates, so
         // this scan is usually skipped.
-        if out.notified || received.has_member_updates || !self.suspects.is_empty() {
+        if out.has_notifications || received.has_member_updates || !self.suspects.is_empty() {
             self.collect_changes(&mut effects);
         }
 
@@ -286,14 +290,14 @@ fn foca_config(interval: Duration, members: usize) -> Config {
 struct CollectedEffects {
     packets: Vec<(GossipId, Bytes)>,
     timers: Vec<(Duration, Timer)>,
-    notified: bool,
-    renewed: bool,
+    has_notifications: bool,
+    identity_renewed: bool,
 }
 
 impl foca::Runtime<GossipId> for CollectedEffects {
     fn notify(&mut self, notification: Notification<'_, GossipId>) {
-        self.notified = true;
-        self.renewed |= matches!(notification.to_owned(), OwnedNotification::Rejoin(_));
+        self.has_notifications = true;
+        self.identity_renewed |= matches!(notification.to_owned(), OwnedNotification::Rejoin(_));
     }
 
     fn send_to(&mut self, to: GossipId, data: &[u8]) {

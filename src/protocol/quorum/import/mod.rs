@@ -159,19 +159,19 @@ pub struct ImportMachine {
     hints: WriteHints,
     version: Version,
     checksum: u64,
-    tombstone: bool,
-    terms: ImportOptions,
+    is_tombstone: bool,
+    options: ImportOptions,
 }
 
 impl ImportMachine {
-    pub fn new(placement: Arc<Placement>, record: &Record, terms: ImportOptions) -> Self {
+    pub fn new(placement: Arc<Placement>, record: &Record, options: ImportOptions) -> Self {
         Self {
             homes: Replies::new(placement),
             hints: WriteHints::default(),
             version: record.version,
             checksum: record.checksum,
-            tombstone: record.is_tombstone(),
-            terms,
+            is_tombstone: record.is_tombstone(),
+            options,
         }
     }
 
@@ -217,7 +217,7 @@ impl ImportMachine {
     /// deletion, even if they were written at different times.
     fn compare_content(&self, existing: &RecordSummary) -> ImportReply {
         let is_identical =
-            existing.checksum == self.checksum || (existing.tombstone && self.tombstone);
+            existing.checksum == self.checksum || (existing.tombstone && self.is_tombstone);
         if is_identical { ImportReply::Identical } else { ImportReply::Conflicting }
     }
 
@@ -281,7 +281,7 @@ impl ImportMachine {
 
         let created_key =
             self.any(ImportReply::Inserted) || self.any(ImportReply::ReplacedTombstone);
-        let take_back = created_key || (self.terms.planted && self.any(ImportReply::Identical));
+        let take_back = created_key || (self.options.planted && self.any(ImportReply::Identical));
         if self.any(ImportReply::BelowFloor)
             && (take_back || !self.homes.meets(Level::Quorum, has_record))
         {
@@ -342,7 +342,7 @@ impl ImportMachine {
             Reply::Given(given) => given.error().is_some(),
             reply => permanent_refusal(reply).is_some(),
         };
-        self.terms.hints && self.homes.any(has_record) && !self.homes.any(forbids)
+        self.options.hints && self.homes.any(has_record) && !self.homes.any(forbids)
     }
 
     /// Sends hints for unresponsive home replicas, if the remaining ones are too few for a

@@ -210,7 +210,7 @@ impl ReadMachine {
         } else if !self.has_result() {
             // No record was found, and only a home replica can confirm that there is none.
             self.replies.iter().any(|(n, reply)| reply.is_open() && self.placement().is_home(n))
-        } else if !self.has_newest() {
+        } else if !self.has_newest_record() {
             // The newest version is known, but its record has yet to arrive.
             self.fetching_from.is_some()
         } else {
@@ -365,7 +365,7 @@ impl ReadMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         let mut requests = self.query_more_replicas(reachability);
-        if self.fetching_from.is_none() && !self.has_newest() {
+        if self.fetching_from.is_none() && !self.has_newest_record() {
             self.fetching_from = self.newest().and_then(|newest| self.holders_of(newest).next());
             if let Some(to) = self.fetching_from {
                 let hints = !self.placement().is_home(to);
@@ -411,7 +411,7 @@ impl ReadMachine {
     }
 
     /// Whether we hold the full record for the newest reported copy, or no copy was reported.
-    fn has_newest(&self) -> bool {
+    fn has_newest_record(&self) -> bool {
         self.record.as_ref().map(Record::order) >= self.newest()
     }
 

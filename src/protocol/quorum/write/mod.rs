@@ -88,7 +88,7 @@ enum WriteReply {
     Acked,
     /// The replica did not store the write, and needs a timestamp above this one. It has either a
     /// newer version or a purge floor that covers the write.
-    Above(Hlc),
+    NeedsTimestampAbove(Hlc),
 }
 
 const ACKED: Reply<WriteReply> = Reply::Given(WriteReply::Acked);
@@ -119,7 +119,7 @@ pub struct WriteMachine {
     /// An earlier request may have stored this write on some replica.
     maybe_stored: bool,
     /// Some replica held a live value from a different write.
-    live_before: bool,
+    had_live_value: bool,
     /// A majority of home replicas had replied before the write was restamped.
     majority_replied: bool,
 }
@@ -135,7 +135,7 @@ impl WriteMachine {
             first_version: version,
             round: WriteRound::First,
             maybe_stored: false,
-            live_before: false,
+            had_live_value: false,
             majority_replied: true,
         }
     }
@@ -146,7 +146,7 @@ impl WriteMachine {
     pub fn ordered(placement: Arc<Placement>, version: Version, live_before: bool) -> Self {
         Self {
             round: WriteRound::Ordered,
-            live_before,
+            had_live_value: live_before,
             ..Self::plain(placement, Level::Linearizable, version)
         }
     }
@@ -236,12 +236,12 @@ impl WriteMachine {
                 if own || self.round != WriteRound::First {
                     ACKED
                 } else {
-                    Reply::Given(WriteReply::Above(by.version.hlc))
+                    Reply::Given(WriteReply::NeedsTimestampAbove(by.version.hlc))
                 }
             }
             // The timestamp is so old that a newer tombstone may have been purged.
             Ok(ReplicaReply::BelowFloor { floor }) if self.round == WriteRound::First => {
-                Reply::Given(WriteReply::Above(floor.version.hlc))
+                Reply::Given(WriteReply::NeedsTimestampAbove(floor.version.hlc))
             }
             Ok(ReplicaReply::BelowFloor { .. })
                 if self.round == (WriteRound::WriteBack { tombstone: true }) =>
@@ -259,7 +259,7 @@ impl WriteMachine {
         let own = |s: &RecordSummary| {
             s.version.same_stamp(&self.version) || s.version.same_stamp(&self.first_version)
         };
-        self.live_before |= seen.is_some_and(|s| s.live && !own(s));
+        self.had_live_value |= seen.is_some_and(|s| s.live && !own(s));
     }
 
     /// Handles a fallback's reply to `Hint`.
@@ -306,7 +306,7 @@ impl WriteMachine {
         // the first round a replica with a newer version may still acknowledge the restamped write.
         // A hint and a later acknowledgement of its home replica are one copy.
         let may_have_copy = |reply: &Reply<WriteReply>| match reply {
-            Reply::Given(WriteReply::Above(_)) => self.round == WriteRound::First,
+            Reply::Given(WriteReply::NeedsTimestampAbove(_)) => self.round == WriteRound::First,
             reply => !matches!(reply, Reply::Failed(_)),
         };
         let is_other_copy =
@@ -390,7 +390,7 @@ impl WriteMachine {
     /// Returns the timestamp that a retry must exceed, if any replica has reported one.
     fn superseding_timestamp(&self) -> Option<Hlc> {
         let above = |(_, reply): (_, &WriteReply)| {
-            if let WriteReply::Above(hlc) = reply { Some(*hlc) } else { None }
+            if let WriteReply::NeedsTimestampAbove(hlc) = reply { Some(*hlc) } else { None }
         };
         self.homes.received().filter_map(above).max()
     }
@@ -465,7 +465,7 @@ impl WriteMachine {
 
     /// Whether the write created the key, because no replica held a live value from another write.
     pub fn is_new(&self) -> bool {
-        !self.live_before
+        !self.had_live_value
     }
 
     /// Whether a majority of the home replicas in every write set has the write on disk.

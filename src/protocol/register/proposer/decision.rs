@@ -62,7 +62,7 @@ impl ProposerMachine {
         results: &NextResults<'_, '_>,
         capacity_left: usize,
     ) -> Option<Verdict> {
-        if self.withdrawn.contains(&index) {
+        if self.expired_operations.contains(&index) {
             return Some(Verdict::Conflict);
         }
 

@@ -97,7 +97,7 @@ pub struct ProposerMachine {
     key: Key,
     proposals: Vec<Proposal>,
     /// The indexes of the operations whose deadline has passed.
-    withdrawn: Vec<usize>,
+    expired_operations: Vec<usize>,
     /// How long results are kept for retries, or `None` if the cluster lacks that feature.
     result_retention_ms: Option<u64>,
     /// The version to build on if the key has no record, unless a higher version has been purged.
@@ -121,7 +121,7 @@ pub struct ProposerMachine {
     sent: Vec<SentAccept>,
     /// The key's record after this ballot's operations, or `None` if they have not been evaluated.
     /// A ballot that only finishes an earlier proposal does not evaluate them.
-    current: Option<Option<Record>>,
+    current_record: Option<Option<Record>>,
     /// The highest competing ballot that a replica has reported.
     preempted_by: Option<Ballot>,
     /// The replicas that acknowledged the last failed round, for use in error reports.
@@ -144,7 +144,7 @@ impl ProposerMachine {
             placement,
             key,
             proposals,
-            withdrawn: Vec::new(),
+            expired_operations: Vec::new(),
             result_retention_ms,
             base_version,
             base_after_loss: Version::default(),
@@ -157,7 +157,7 @@ impl ProposerMachine {
             ballot_count: 0,
             round: ProposerPhase::Idle,
             sent: Vec::new(),
-            current: None,
+            current_record: None,
             preempted_by: None,
             acked: Vec::new(),
             failures: Vec::new(),
@@ -174,7 +174,7 @@ impl ProposerMachine {
     }
 
     /// Makes new versions start above `base`, so that the versions of lost writes are not reused.
-    pub fn continue_above(&mut self, base: Version) {
+    pub fn start_versions_above(&mut self, base: Version) {
         self.base_after_loss = base;
     }
 
@@ -185,7 +185,7 @@ impl ProposerMachine {
     /// Returns the key's record or tombstone as of some instant during the last ballot, or `None`
     /// if that ballot did not evaluate its operations.
     pub fn current(&self) -> Option<&Option<Record>> {
-        self.current.as_ref()
+        self.current_record.as_ref()
     }
 
     /// Returns how many replies each round needs.
@@ -211,7 +211,7 @@ impl ProposerMachine {
         self.spare_ballot = next;
         self.is_ballot_reused = false;
         self.ballot_count += 1;
-        self.current = None;
+        self.current_record = None;
         self.ballot = ballot;
 
         // Ask the home replicas for a promise. Fallbacks never vote, since majorities must overlap.
@@ -316,7 +316,7 @@ impl ProposerMachine {
 
     /// Withdraws an operation that has timed out, and returns its verdict. Later ballots skip it.
     pub fn withdraw(&mut self, index: usize) -> Verdict {
-        self.withdrawn.push(index);
+        self.expired_operations.push(index);
         self.current_verdict(index)
     }
 
@@ -383,7 +383,7 @@ impl ProposerMachine {
         if decision.verdicts.iter().all(|verdict| matches!(verdict, Verdict::Unknown { .. })) {
             return ProposerStep::Done(decision.verdicts);
         }
-        self.current = Some(decision.current.clone());
+        self.current_record = Some(decision.current.clone());
         if !self.needs_accept(&state, &decision) {
             return self.finish_without_accept(&state, decision.verdicts);
         }
@@ -405,7 +405,7 @@ impl ProposerMachine {
         decision.has_written
             || self.proposals.iter().any(|proposal| proposal.idempotency.is_some())
             || self.may_have_written_any()
-            || state.has_unwritten()
+            || state.has_unapplied_accept()
             || decision.current.as_ref().is_some_and(is_expiry_pending)
     }
 

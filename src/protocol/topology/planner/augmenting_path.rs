@@ -136,7 +136,8 @@ impl Layout {
         paths.relax(PathStep::Slot(slot), cost, from);
 
         // A previous owner still has the data, so returning the slot to it is free.
-        let is_candidate = |m: &usize| self.zone[*m] == zone && !self.homes[slot].contains(m);
+        let is_candidate =
+            |m: &usize| self.zone_by_member[*m] == zone && !self.homes[slot].contains(m);
         for member in self.previous_homes[slot].iter().copied().filter(is_candidate) {
             paths.relax(PathStep::Member(member), cost, from);
         }
@@ -159,7 +160,7 @@ impl Layout {
         for (slot, homes) in self.homes.iter().enumerate() {
             if homes.contains(&member) {
                 let refund = i32::from(!self.previous_homes[slot].contains(&member));
-                paths.relax(PathStep::Zone(slot, self.zone[member]), cost - refund, from);
+                paths.relax(PathStep::Zone(slot, self.zone_by_member[member]), cost - refund, from);
             }
         }
     }

@@ -96,7 +96,7 @@ struct Layout {
     /// Each member's node number, which is hashed to break ties identically on every node. The
     /// hash also makes a member share its slots with many different members.
     salt: Vec<u16>,
-    zone: Vec<usize>,
+    zone_by_member: Vec<usize>,
     /// How many copies of the same slot each zone may hold.
     zone_max: Vec<usize>,
     zone_members: Vec<Vec<usize>>,
@@ -109,7 +109,7 @@ struct Layout {
 impl Layout {
     fn new(eligible: &[&Member], copies: usize, homes: Vec<Vec<usize>>) -> Self {
         let mut zones = BTreeMap::new();
-        let zone: Vec<usize> = eligible
+        let zone_by_member: Vec<usize> = eligible
             .iter()
             .map(|m| {
                 let next = zones.len();
@@ -117,7 +117,7 @@ impl Layout {
             })
             .collect();
         let mut zone_members = vec![Vec::new(); zones.len()];
-        for (member, z) in zone.iter().enumerate() {
+        for (member, z) in zone_by_member.iter().enumerate() {
             zone_members[*z].push(member);
         }
 
@@ -136,7 +136,7 @@ impl Layout {
             copies,
             quota,
             salt,
-            zone,
+            zone_by_member,
             zone_max,
             zone_members,
             previous_homes: homes.clone(),
@@ -151,7 +151,7 @@ impl Layout {
     }
 
     fn copies_in_zone(&self, slot: usize, zone: usize) -> usize {
-        self.homes[slot].iter().filter(|m| self.zone[**m] == zone).count()
+        self.homes[slot].iter().filter(|m| self.zone_by_member[**m] == zone).count()
     }
 
     fn add(&mut self, slot: usize, member: usize) {
@@ -174,11 +174,13 @@ impl Layout {
         for slot in 0..self.homes.len() {
             for zone in 0..self.zone_max.len() {
                 while self.copies_in_zone(slot, zone) > self.zone_max[zone] {
-                    self.drop_one(slot, |member, layout| layout.zone[member] == zone);
+                    self.remove_one_replica(slot, |member, layout| {
+                        layout.zone_by_member[member] == zone
+                    });
                 }
             }
             while self.homes[slot].len() > self.copies {
-                self.drop_one(slot, |_, _| true);
+                self.remove_one_replica(slot, |_, _| true);
             }
         }
 
@@ -194,7 +196,7 @@ impl Layout {
     }
 
     /// Takes the slot away from the candidate that is furthest over its quota.
-    fn drop_one(&mut self, slot: usize, is_candidate: impl Fn(usize, &Self) -> bool) {
+    fn remove_one_replica(&mut self, slot: usize, is_candidate: impl Fn(usize, &Self) -> bool) {
         let fullest = self.homes[slot]
             .iter()
             .copied()
@@ -231,7 +233,8 @@ impl Layout {
         let fits = |m: &usize| {
             self.load[*m] < self.quota[*m]
                 && !self.homes[slot].contains(m)
-                && self.copies_in_zone(slot, self.zone[*m]) < self.zone_max[self.zone[*m]]
+                && self.copies_in_zone(slot, self.zone_by_member[*m])
+                    < self.zone_max[self.zone_by_member[*m]]
         };
         let chosen = (0..self.quota.len()).filter(fits).max_by_key(|m| {
             (self.quota[*m] - self.load[*m]) as u64 * (self.tie_breaker(slot, *m) >> 32)

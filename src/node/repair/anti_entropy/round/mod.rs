@@ -152,7 +152,7 @@ impl Round<'_> {
 
         // 3. Report what was found.
         self.differing_keys.sort();
-        let scrubbed_ms = self.driver.scrubbed_ms.load(Ordering::Relaxed);
+        let scrubbed_ms = self.driver.last_scrub_ms.load(Ordering::Relaxed);
         let chunks = self.record_chunk_states(up_to_ms);
         Ok(PairConvergence {
             chunks,
@@ -218,7 +218,7 @@ impl Round<'_> {
             } else {
                 self.sync_leaves(*slot, leaves).await?;
             }
-            self.task.progress.add_done(leaves.len() as u64);
+            self.task.progress.add_completed_leaves(leaves.len() as u64);
         }
         Ok(())
     }
@@ -234,7 +234,7 @@ impl Round<'_> {
 
             // Even if the hashes are still missing, we have now compared the whole slot.
             self.unhashed_slots.remove(slot);
-            self.task.progress.add_done(all.len() as u64);
+            self.task.progress.add_completed_leaves(all.len() as u64);
         }
         Ok(())
     }
@@ -345,7 +345,7 @@ impl Round<'_> {
         let differing = (wanted.len() + records.len()) as u64;
         self.differing_count += differing;
         self.repaired_chunks[usize::from(chunk_of(slot))] |= differing > 0;
-        self.task.progress.add_differing(differing);
+        self.task.progress.add_differences(differing);
 
         // Repair in both directions.
         let last_leaf = records.last().map(|(key, _)| Leaf::from_token(self.ring.token(key)));
@@ -382,7 +382,7 @@ impl Round<'_> {
         let count = keys.len() as u64;
         self.differing_chunks[usize::from(chunk_of(slot))] |= count > 0;
         self.differing_count += count;
-        self.task.progress.add_differing(count);
+        self.task.progress.add_differences(count);
 
         // A dry run does not read the records, so it has to estimate their size.
         let totals = self.driver.parts.store.totals();

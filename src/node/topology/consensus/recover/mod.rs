@@ -186,7 +186,7 @@ impl TopologyConsensus {
         let next = Arc::new(next);
 
         let NodeParts { routing, store, peers, .. } = &self.parts;
-        if !routing.adopt_after(epoch, &**store, &**peers, Arc::clone(&next)).await? {
+        if !routing.adopt_if_at_epoch(epoch, &**store, &**peers, Arc::clone(&next)).await? {
             return Err(RecoveryFailure::Epoch(self.parts.routing.epoch()));
         }
 

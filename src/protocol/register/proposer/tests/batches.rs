@@ -25,7 +25,7 @@ fn write_after_a_loss_continues_above_it_unless_the_key_is_newer() {
     let base = v(8, 0);
     for (row, next) in [(None, v(8, 2)), (Some(v(5, 2)), v(8, 2)), (Some(v(9, 0)), v(9, 2))] {
         let mut machine = batch([proposal(1, Condition::default())], None);
-        machine.continue_above(base);
+        machine.start_versions_above(base);
         let verdict =
             single_verdict(Replicas::holding([row; 3]).run(&mut machine, b(10), [ALL; 3]));
         assert!(
