@@ -130,7 +130,7 @@ pub(super) fn parse_duration_arg(text: &str) -> Result<Duration, String> {
 
 /// Waits for an operation in the cluster, up to the time limit of `--wait=TIME`. The operation
 /// keeps running if the wait times out.
-pub(super) async fn wait_for<T>(
+pub(super) async fn with_wait_limit<T>(
     wait: Option<Option<Duration>>,
     description: &str,
     work: impl Future<Output = Result<T, CliError>>,
@@ -199,10 +199,10 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(9)).await;
             Ok(7)
         };
-        assert_eq!(wait_for(Some(None), "the repair", work()).await, Ok(7));
+        assert_eq!(with_wait_limit(Some(None), "the repair", work()).await, Ok(7));
 
         let limit = Some(Some(Duration::from_secs(5)));
-        let result = wait_for(limit, "the repair", work()).await;
+        let result = with_wait_limit(limit, "the repair", work()).await;
         let text = "the repair did not finish within 5s and is still running";
         assert_eq!(result, Err(CliError::Unavailable(text.into())));
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use a3_protocol::topology::bootstrap::JoinMode;
 use a3_types::{Features, NodeNum, PrefixRules, Ttl};
 
-use super::reader::{SettingReader, narrow};
+use super::reader::{SettingReader, narrow_integer};
 use super::table;
 
 /// Which failures an acknowledged write must survive.
@@ -139,14 +139,14 @@ impl Config {
 
 impl SettingReader<'_> {
     /// Reads all settings, without checking for conflicts between them.
-    pub(super) fn config(&mut self) -> Config {
+    pub(super) fn read_config(&mut self) -> Config {
         let seeds = self.list(&table::SEEDS);
         let node_from_host = self.node_from_host_name();
-        let node = node_from_host.unwrap_or_else(|| self.node(&seeds));
+        let node = node_from_host.unwrap_or_else(|| self.node_number(&seeds));
 
         // The pods of a StatefulSet sit behind one service, so they must all use the same ports.
         let port_offset = if node_from_host.is_some() { 1 } else { node };
-        let cluster_size = narrow(self.number(&table::CLUSTER_SIZE));
+        let cluster_size = narrow_integer(self.number(&table::CLUSTER_SIZE));
         let bind = self.ip(&table::BIND_ADDR).unwrap_or(Ipv4Addr::LOCALHOST.into());
         let advertise = self.text(&table::ADVERTISE_ADDR).unwrap_or_else(|| bind.to_string());
 
@@ -161,8 +161,8 @@ impl SettingReader<'_> {
             http_bind: self.ip(&table::HTTP_BIND_ADDR).unwrap_or(bind),
             advertise,
             cluster_ca: self.text(&table::CLUSTER_CA).map(PathBuf::from),
-            mesh_insecure: self.switch(&table::MESH_INSECURE),
-            http_insecure: self.switch(&table::HTTP_INSECURE),
+            mesh_insecure: self.boolean(&table::MESH_INSECURE),
+            http_insecure: self.boolean(&table::HTTP_INSECURE),
             tls_cert: self.text(&table::TLS_CERT).map(PathBuf::from),
             tls_key: self.text(&table::TLS_KEY).map(PathBuf::from),
             seeds,
@@ -172,15 +172,18 @@ impl SettingReader<'_> {
                 Some(node) if node > cluster_size => JoinMode::JoinOnly,
                 _ => JoinMode::Any,
             },
-            features_max: self.optional_number(&table::FEATURE_LEVEL_MAX).map(narrow).map(Features),
-            rejoin: self.switch(&table::REJOIN),
+            features_max: self
+                .optional_number(&table::FEATURE_LEVEL_MAX)
+                .map(narrow_integer)
+                .map(Features),
+            rejoin: self.boolean(&table::REJOIN),
             drain_time: self.duration(&table::DRAIN_TIME),
-            replication_factor: narrow(self.number(&table::REPLICATION_FACTOR)),
+            replication_factor: narrow_integer(self.number(&table::REPLICATION_FACTOR)),
             cluster_size,
             data_dir: self
                 .text(&table::DATA_DIR)
                 .map_or_else(|| format!("data/node{node}").into(), PathBuf::from),
-            debug_log: self.switch(&table::DEBUG_LOG),
+            debug_log: self.boolean(&table::DEBUG_LOG),
             durability: match self.text(&table::DURABILITY).as_deref() {
                 Some("normal") => Durability::Normal,
                 _ => Durability::Full,
@@ -192,7 +195,7 @@ impl SettingReader<'_> {
             hint_bytes_max: self.number(&table::HINT_BYTES_MAX),
             memory_bytes_max: self.optional_number(&table::MEMORY_BYTES_MAX),
             cache_bytes_max: self.optional_number(&table::CACHE_BYTES_MAX),
-            value_bytes_max: narrow(self.number(&table::VALUE_BYTES_MAX)),
+            value_bytes_max: narrow_integer(self.number(&table::VALUE_BYTES_MAX)),
             value_limits: self.sizes(&table::PREFIX_BYTES_MAX),
             watermarks: self.percentages(&table::PREFIX_DISK_MAX),
             default_ttls: self.ttls(&table::DEFAULT_TTL),
@@ -201,7 +204,7 @@ impl SettingReader<'_> {
             cors_origins: self.list(&table::CORS_ORIGINS),
             http_hosts: self.list(&table::HTTP_HOSTS),
             zone: self.text(&table::ZONE).filter(|zone| !zone.is_empty()),
-            weight: narrow(self.number(&table::WEIGHT)),
+            weight: narrow_integer(self.number(&table::WEIGHT)),
             log_filter: self.text(&table::LOG_FILTER).unwrap_or_default(),
             log_format: match self.text(&table::LOG_FORMAT).as_deref() {
                 Some("json") => LogFormat::Json,

@@ -57,9 +57,9 @@ impl SettingReader<'_> {
 
     /// Returns the node number. `NODE_NUM` is required if `SEEDS` is set, because otherwise several
     /// nodes in the cluster could default to the same number.
-    pub(super) fn node(&mut self, seeds: &[String]) -> u16 {
+    pub(super) fn node_number(&mut self, seeds: &[String]) -> u16 {
         if let Some(number) = self.optional_number(&table::NODE_NUM) {
-            return narrow(number);
+            return narrow_integer(number);
         }
 
         let is_unset = self.raw.get(&table::NODE_NUM).is_some_and(|s| s.text.is_none());
@@ -75,7 +75,7 @@ impl SettingReader<'_> {
 
     pub(super) fn port(&mut self, setting: &'static Setting, base: u16, node: u16) -> u16 {
         if let Some(SettingValue::Number(port)) = self.value(setting) {
-            return narrow(port);
+            return narrow_integer(port);
         }
 
         base.checked_add(node).unwrap_or_else(|| {
@@ -99,7 +99,7 @@ impl SettingReader<'_> {
         }
     }
 
-    pub(super) fn switch(&mut self, setting: &'static Setting) -> bool {
+    pub(super) fn boolean(&mut self, setting: &'static Setting) -> bool {
         matches!(self.value(setting), Some(SettingValue::Switch(true)))
     }
 
@@ -198,9 +198,11 @@ fn parse(kind: SettingKind, text: &str) -> Option<SettingValue> {
         SettingKind::Hosts => parse_list(text, is_host),
         SettingKind::Addresses => parse_list(text, is_address),
         SettingKind::Origins => parse_list(text, is_origin),
-        SettingKind::TtlRules => parse_rules(text, ttl_rule).map(SettingValue::Ttls),
-        SettingKind::SizeRules => parse_rules(text, size_rule).map(SettingValue::Sizes),
-        SettingKind::PercentRules => parse_rules(text, percent_rule).map(SettingValue::Percentages),
+        SettingKind::TtlRules => parse_rules(text, parse_ttl_rule).map(SettingValue::Ttls),
+        SettingKind::SizeRules => parse_rules(text, parse_size_rule).map(SettingValue::Sizes),
+        SettingKind::PercentRules => {
+            parse_rules(text, parse_percent_rule).map(SettingValue::Percentages)
+        }
         SettingKind::LogFilter => {
             EnvFilter::builder().parse(text).ok().map(|_| SettingValue::Text(text.to_owned()))
         }
@@ -224,18 +226,18 @@ fn parse_rules<T>(text: &str, parse_rule: fn(&str) -> Option<T>) -> Option<Prefi
     (prefixes_are_unique && rules.0.len() <= RULES_MAX).then_some(rules)
 }
 
-fn ttl_rule(text: &str) -> Option<Option<Ttl>> {
+fn parse_ttl_rule(text: &str) -> Option<Option<Ttl>> {
     if text == "none" {
         return Some(None);
     }
     Ttl::from_ms(parse_duration(text)?.as_millis().try_into().ok()?).map(Some)
 }
 
-fn size_rule(text: &str) -> Option<usize> {
-    in_range(parse_bytes(text), 1, VALUE_BYTES_CEILING as u64).map(narrow)
+fn parse_size_rule(text: &str) -> Option<usize> {
+    in_range(parse_bytes(text), 1, VALUE_BYTES_CEILING as u64).map(narrow_integer)
 }
 
-fn percent_rule(text: &str) -> Option<u8> {
+fn parse_percent_rule(text: &str) -> Option<u8> {
     in_range(text.strip_suffix('%')?.trim_end().parse().ok(), 1, 100)
 }
 
@@ -245,7 +247,7 @@ fn in_range<T: PartialOrd>(value: Option<T>, min: T, max: T) -> Option<T> {
 
 /// Converts a validated number to the type of its `Config` field. This cannot overflow, because
 /// [`parse`] has already checked the number against the setting's range, which fits that type.
-pub(super) fn narrow<T: TryFrom<u64> + Default>(number: u64) -> T {
+pub(super) fn narrow_integer<T: TryFrom<u64> + Default>(number: u64) -> T {
     T::try_from(number).unwrap_or_default()
 }
 

@@ -19,7 +19,7 @@ use super::{Config, ConfigError, table};
 /// Returns all problems, one sentence each.
 pub fn validate(raw: &RawConfig) -> Result<Config, ConfigError> {
     let mut reader = SettingReader { raw, problems: Vec::new() };
-    let mut config = reader.config();
+    let mut config = reader.read_config();
 
     check_conflicts(&config, &mut reader.problems);
     if !reader.problems.is_empty() {

@@ -52,52 +52,52 @@ macro_rules! assets {
     };
 }
 
-const HTML: &str = "text/html; charset=utf-8";
-const STYLE: &str = "text/css; charset=utf-8";
-const MODULE: &str = "text/javascript; charset=utf-8";
+const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
+const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
+const JS_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 
 /// The first file is the page, served at `/`. The others are served under `/console/`.
 const ASSETS: &[Asset] = assets! {
-    "index.html": HTML;
-    "style.css": STYLE;
+    "index.html": HTML_CONTENT_TYPE;
+    "style.css": CSS_CONTENT_TYPE;
     "icon.svg": "image/svg+xml";
-    "app.js": MODULE;
-    "api.js": MODULE;
-    "live.js": MODULE;
-    "session.js": MODULE;
-    "dom.js": MODULE;
-    "format.js": MODULE;
-    "ring.js": MODULE;
-    "cluster.js": MODULE;
-    "keys.js": MODULE;
-    "names.js": MODULE;
-    "folders.js": MODULE;
-    "removal.js": MODULE;
-    "form.js": MODULE;
-    "record.js": MODULE;
-    "value.js": MODULE;
-    "healing.js": MODULE;
-    "convergence.js": MODULE;
-    "events.js": MODULE;
+    "app.js": JS_CONTENT_TYPE;
+    "api.js": JS_CONTENT_TYPE;
+    "live.js": JS_CONTENT_TYPE;
+    "session.js": JS_CONTENT_TYPE;
+    "dom.js": JS_CONTENT_TYPE;
+    "format.js": JS_CONTENT_TYPE;
+    "ring.js": JS_CONTENT_TYPE;
+    "cluster.js": JS_CONTENT_TYPE;
+    "keys.js": JS_CONTENT_TYPE;
+    "names.js": JS_CONTENT_TYPE;
+    "folders.js": JS_CONTENT_TYPE;
+    "removal.js": JS_CONTENT_TYPE;
+    "form.js": JS_CONTENT_TYPE;
+    "record.js": JS_CONTENT_TYPE;
+    "value.js": JS_CONTENT_TYPE;
+    "healing.js": JS_CONTENT_TYPE;
+    "convergence.js": JS_CONTENT_TYPE;
+    "events.js": JS_CONTENT_TYPE;
 };
 
 /// Extra views for `a3 dev` clusters. The page loads them if the cluster snapshot that it receives
 /// from the node has a `dev` field.
 const DEV_ASSETS: &[Asset] = assets! {
-    "dev/style.css": STYLE;
-    "dev/views.js": MODULE;
-    "dev/control.js": MODULE;
-    "dev/words.js": MODULE;
-    "dev/network.js": MODULE;
-    "dev/picture.js": MODULE;
-    "dev/clients.js": MODULE;
-    "dev/faults.js": MODULE;
-    "dev/timeline.js": MODULE;
-    "dev/workbench.js": MODULE;
-    "dev/player.js": MODULE;
-    "dev/stage.js": MODULE;
-    "dev/learn.js": MODULE;
-    "dev/setup.js": MODULE;
+    "dev/style.css": CSS_CONTENT_TYPE;
+    "dev/views.js": JS_CONTENT_TYPE;
+    "dev/control.js": JS_CONTENT_TYPE;
+    "dev/words.js": JS_CONTENT_TYPE;
+    "dev/network.js": JS_CONTENT_TYPE;
+    "dev/picture.js": JS_CONTENT_TYPE;
+    "dev/clients.js": JS_CONTENT_TYPE;
+    "dev/faults.js": JS_CONTENT_TYPE;
+    "dev/timeline.js": JS_CONTENT_TYPE;
+    "dev/workbench.js": JS_CONTENT_TYPE;
+    "dev/player.js": JS_CONTENT_TYPE;
+    "dev/stage.js": JS_CONTENT_TYPE;
+    "dev/learn.js": JS_CONTENT_TYPE;
+    "dev/setup.js": JS_CONTENT_TYPE;
 };
 
 /// Returns a weak ETag, because the same file may also be sent compressed.
@@ -109,43 +109,43 @@ fn etag(asset: &Asset) -> HeaderValue {
 
 /// Serves the console's files. They are not part of the API, so OpenAPI does not describe them.
 pub(super) fn routes() -> Router<Arc<ApiState>> {
-    Router::new().route("/console/{name}", routing::get(file)).layer(CompressionLayer::new())
+    Router::new().route("/console/{name}", routing::get(serve_asset)).layer(CompressionLayer::new())
 }
 
-async fn file(
+async fn serve_asset(
     Path(name): Path<String>,
     headers: HeaderMap,
     _: NoParameters,
 ) -> Result<Response, Problem> {
-    Ok(respond(find(&ASSETS[1..], &name)?, &headers))
+    Ok(asset_response(find_asset(&ASSETS[1..], &name)?, &headers))
 }
 
 /// Serves the extra files for `a3 dev` clusters.
 pub(super) fn dev_routes() -> Router<Arc<ApiState>> {
     Router::new()
-        .route("/console/dev/{name}", routing::get(dev_file))
+        .route("/console/dev/{name}", routing::get(serve_dev_asset))
         .layer(CompressionLayer::new())
 }
 
-async fn dev_file(
+async fn serve_dev_asset(
     Path(name): Path<String>,
     headers: HeaderMap,
     _: NoParameters,
 ) -> Result<Response, Problem> {
-    Ok(respond(find(DEV_ASSETS, &format!("dev/{name}"))?, &headers))
+    Ok(asset_response(find_asset(DEV_ASSETS, &format!("dev/{name}"))?, &headers))
 }
 
-fn find(assets: &'static [Asset], name: &str) -> Result<&'static Asset, Problem> {
+fn find_asset(assets: &'static [Asset], name: &str) -> Result<&'static Asset, Problem> {
     let found = assets.iter().find(|asset| asset.name == name);
     found.ok_or_else(|| Problem::new(Code::NoSuchPage, "console asset not found"))
 }
 
 /// Returns the console's HTML page.
-pub(super) fn page(headers: &HeaderMap) -> Response {
-    respond(&ASSETS[0], headers)
+pub(super) fn page_response(headers: &HeaderMap) -> Response {
+    asset_response(&ASSETS[0], headers)
 }
 
-fn respond(asset: &Asset, request_headers: &HeaderMap) -> Response {
+fn asset_response(asset: &Asset, request_headers: &HeaderMap) -> Response {
     let etag = etag(asset);
     let lines = request_headers.get_all(IF_NONE_MATCH).iter().filter_map(|line| line.to_str().ok());
     let not_modified =
@@ -163,7 +163,7 @@ fn respond(asset: &Asset, request_headers: &HeaderMap) -> Response {
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    if asset.content_type == HTML {
+    if asset.content_type == HTML_CONTENT_TYPE {
         headers.insert(VARY, HeaderValue::from_static("accept"));
     }
     response
@@ -176,7 +176,7 @@ fn etag_matches(tag: &str, etag: &HeaderValue) -> bool {
 }
 
 /// Whether a client prefers HTML to JSON, as browsers do.
-pub(super) fn wants_page(headers: &HeaderMap) -> bool {
+pub(super) fn prefers_html(headers: &HeaderMap) -> bool {
     let html = "text/html";
     let json = "application/json";
     prefers(headers, html, json) && !prefers(headers, json, html)
@@ -200,7 +200,7 @@ mod tests {
     fn gets_page(line: &'static str) -> bool {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, HeaderValue::from_static(line));
-        wants_page(&headers)
+        prefers_html(&headers)
     }
 
     #[test]
@@ -221,7 +221,7 @@ mod tests {
         ] {
             assert!(!gets_page(accept), "{accept}");
         }
-        assert!(!wants_page(&HeaderMap::new()));
+        assert!(!prefers_html(&HeaderMap::new()));
     }
 
     #[test]
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn console_modules_have_a_header() {
-        for asset in all_assets().filter(|asset| asset.content_type == MODULE) {
+        for asset in all_assets().filter(|asset| asset.content_type == JS_CONTENT_TYPE) {
             assert!(asset.text.starts_with("/**\n * "), "{} has no header", asset.name);
         }
     }

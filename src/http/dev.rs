@@ -24,26 +24,26 @@ use super::{Api, ApiState};
 const BODY_BYTES_MAX: usize = 8 << 10;
 
 pub(super) fn routes() -> Router<Arc<ApiState>> {
-    Router::new().route("/dev", routing::get(state).post(forward))
+    Router::new().route("/dev", routing::get(state).post(forward_to_panel))
 }
 
 async fn state(State(api): Api, _: NoParameters, request: Request) -> Result<Response, Problem> {
-    Ok(Json(panel(&api, &request)?.state()).into_response())
+    Ok(Json(authorized_panel(&api, &request)?.state()).into_response())
 }
 
-async fn forward(
+async fn forward_to_panel(
     State(api): Api,
     _: NoParameters,
     request: Request,
 ) -> Result<Json<Value>, Problem> {
-    let panel = panel(&api, &request)?;
-    let body = api.bodies.read(request.into_body()).await?;
+    let panel = authorized_panel(&api, &request)?;
+    let body = api.body_budget.read(request.into_body()).await?;
     if body.bytes.len() > BODY_BYTES_MAX {
         let detail = format!("a request to a3 dev can be at most {BODY_BYTES_MAX} bytes long");
         return Err(Problem::new(Code::BodyTooLarge, detail));
     }
 
-    panel.ask(body.bytes.clone()).await.map(Json).map_err(|error| match error {
+    panel.forward_request(body.bytes.clone()).await.map(Json).map_err(|error| match error {
         DevPanelError::Refused(reason) => Problem::new(Code::BadRequest, reason),
         DevPanelError::NoReply(reason) => {
             Problem::new(Code::NotReady, reason).with_outcome(Outcome::Unknown)
@@ -52,7 +52,7 @@ async fn forward(
 }
 
 /// Returns the connection to `a3 dev`, provided that this request is allowed to use `/dev`.
-fn panel(api: &ApiState, request: &Request) -> Result<Arc<dyn DevPanel>, Problem> {
+fn authorized_panel(api: &ApiState, request: &Request) -> Result<Arc<dyn DevPanel>, Problem> {
     if !is_on_loopback(request) {
         let detail = "/dev works only on the machine that runs a3 dev; use localhost or 127.0.0.1";
         return Err(Problem::new(Code::UnknownHost, detail));

@@ -108,7 +108,7 @@ impl DevClients {
             request.log(response);
         }
 
-        if request.is_applied_write(response) && self.panel.take_drop().await {
+        if request.is_applied_write(response) && self.panel.take_pending_drop().await {
             tracing::info!("a3 dev drop: a write was applied, but its response was dropped");
             response.extensions_mut().insert(LostResponse);
             self.record_drop(&request.uri, response);

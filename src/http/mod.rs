@@ -48,7 +48,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use dev_clients::{DEV_LOG_TARGET, DEV_USER_AGENT};
 pub use openapi::openapi_json;
-pub use options::{DevPanel, DevPanelError, Options, STATE_BYTES_MAX};
+pub use options::{DevPanel, DevPanelError, Options, TFSTATE_BYTES_MAX};
 pub use probes::serve_idle;
 pub use problem::{ProblemKind, problem_kinds};
 pub use server::accept::serve;
@@ -82,20 +82,20 @@ pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 /// The state that all handlers share.
 struct ApiState {
     node: Arc<Node>,
-    bodies: BodyBudget,
+    body_budget: BodyBudget,
     default_ttls: PrefixRules<Option<a3_types::Ttl>>,
     admission: kv::admission::AdmissionControl,
-    responses: ResponseBudget,
+    response_budget: ResponseBudget,
     request_timeout: Duration,
     render_metrics: RenderMetrics,
-    streams: Arc<SharedLimit>,
+    stream_limit: Arc<SharedLimit>,
     /// Limits the number of streamed listings and exports.
-    listings: Arc<SharedLimit>,
-    watches: Arc<SharedLimit>,
-    long_polls: Arc<SharedLimit>,
-    imports: Arc<SharedLimit>,
+    listing_limit: Arc<SharedLimit>,
+    watch_limit: Arc<SharedLimit>,
+    long_poll_limit: Arc<SharedLimit>,
+    import_limit: Arc<SharedLimit>,
     /// Signs access tokens. `None` if clients need none.
-    tokens: Option<TokenSigner>,
+    token_signer: Option<TokenSigner>,
     traces: Arc<traces::RecentTraces>,
     change_progress: cluster::change::ProgressEstimator,
     /// The connection to `a3 dev`, if that is what started this node.
@@ -223,18 +223,18 @@ pub fn service(
 
     let api = Arc::new(ApiState {
         node,
-        bodies: BodyBudget::new(options),
+        body_budget: BodyBudget::new(options),
         default_ttls: options.default_ttls.clone(),
         admission: kv::admission::AdmissionControl::new(options),
-        responses: ResponseBudget::new(&options.memory),
+        response_budget: ResponseBudget::new(&options.memory),
         request_timeout: options.request_timeout,
         render_metrics,
-        streams: SharedLimit::new(cluster::events::STREAMS_MAX),
-        listings: SharedLimit::new(kv::list_stream::STREAMS_MAX),
-        watches: SharedLimit::new(kv::watch::WATCHES_MAX),
-        long_polls: SharedLimit::new(kv::LONG_POLLS_MAX.min(options.memory.requests / 2)),
-        imports: SharedLimit::new(export_import::IMPORTS_MAX),
-        tokens: options.tokens.clone(),
+        stream_limit: SharedLimit::new(cluster::events::STREAMS_MAX),
+        listing_limit: SharedLimit::new(kv::list_stream::STREAMS_MAX),
+        watch_limit: SharedLimit::new(kv::watch::WATCHES_MAX),
+        long_poll_limit: SharedLimit::new(kv::LONG_POLLS_MAX.min(options.memory.requests / 2)),
+        import_limit: SharedLimit::new(export_import::IMPORTS_MAX),
+        token_signer: options.tokens.clone(),
         traces,
         change_progress: cluster::change::ProgressEstimator::default(),
         dev: options.dev.clone(),
@@ -314,4 +314,4 @@ fn cors_layer(origins: &[String]) -> Option<CorsLayer> {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use ProblemKind as About;
+pub use {ProblemKind as About, TFSTATE_BYTES_MAX as STATE_BYTES_MAX};

@@ -16,7 +16,7 @@ use crate::security::{RestTls, TokenSigner};
 
 pub(super) const DEFAULT_VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// The size limit for Terraform state, unless a prefix rule applies or `VALUE_BYTES_MAX` is higher.
-pub const STATE_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub const TFSTATE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum length of path and query together, in bytes.
 pub(super) const URI_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of the header section, in bytes: names, values and separators.
@@ -86,8 +86,8 @@ impl Default for Options {
             body_timeout: Duration::from_secs(30),
             idle_timeout: Duration::from_secs(620),
             write_timeout: Duration::from_secs(30),
-            connections_max: MemoryPlan::AMPLE.connections,
-            memory: MemoryPlan::AMPLE,
+            connections_max: MemoryPlan::LARGEST.connections,
+            memory: MemoryPlan::LARGEST,
             cors_origins: Vec::new(),
             hosts: Vec::new(),
             own_names: Vec::new(),
@@ -114,12 +114,23 @@ pub trait DevPanel: fmt::Debug + Send + Sync {
     fn state(&self) -> Arc<RawValue>;
 
     /// Validates a request from the console and forwards it to `a3 dev`.
-    fn ask(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>>;
+    fn forward_request(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>>;
 
     /// Whether to discard the response to a write. Returns true once for each `a3 dev drop`.
-    fn take_drop(&self) -> BoxFuture<'_, bool>;
+    fn take_pending_drop(&self) -> BoxFuture<'_, bool>;
 
     fn recorder(&self) -> Option<&Recorder>;
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    fn ask(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>> {
+        self.forward_request(request)
+    }
+
+    #[doc(hidden)]
+    fn take_drop(&self) -> BoxFuture<'_, bool> {
+        self.take_pending_drop()
+    }
 }
 
 /// Why a request to `a3 dev` failed.

@@ -112,8 +112,8 @@ const LINKS: Links = Links {
     ),
 )]
 async fn index(State(api): Api, headers: HeaderMap, _: NoParameters) -> Result<Response, Problem> {
-    if console::wants_page(&headers) {
-        return Ok(console::page(&headers));
+    if console::prefers_html(&headers) {
+        return Ok(console::page_response(&headers));
     }
 
     let identity = api.node.identity();
@@ -123,7 +123,7 @@ async fn index(State(api): Api, headers: HeaderMap, _: NoParameters) -> Result<R
         node: identity.node.into(),
         instance: identity.instance.to_string(),
         cluster_id: identity.cluster.map(|id| id.to_string()),
-        secured: api.tokens.is_some(),
+        secured: api.token_signer.is_some(),
         links: LINKS,
     };
     Ok(([(VARY, "accept")], Json(index)).into_response())

@@ -28,12 +28,12 @@ pub(super) fn routes() -> Router<Arc<ApiState>> {
     Router::new()
         .route("/docs", get(redirect))
         .route("/swagger-ui", get(redirect))
-        .route("/swagger-ui/", get(async || file("index.html")))
-        .route("/swagger-ui/{name}", get(async |Path(name): Path<String>| file(&name)))
+        .route("/swagger-ui/", get(async || serve_file("index.html")))
+        .route("/swagger-ui/{name}", get(async |Path(name): Path<String>| serve_file(&name)))
         .layer(map_response(add_policy))
 }
 
-fn file(name: &str) -> Result<Response, Problem> {
+fn serve_file(name: &str) -> Result<Response, Problem> {
     let (content_type, text) = match name {
         "index.html" => ("text/html", include_str!("../../console/swagger-ui/index.html")),
         "start.js" => ("text/javascript", include_str!("../../console/swagger-ui/start.js")),

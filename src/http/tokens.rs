@@ -48,8 +48,8 @@ async fn create(
     let creator = TokenHolder::from_extensions(request.extensions());
     let signer = signer_for(&api, &request);
     let (name, grants, ttl) =
-        parse_token_request(&api.bodies.read(request.into_body()).await?.bytes)?;
-    let (signer, creator) = signer.zip(creator).ok_or_else(no_ca)?;
+        parse_token_request(&api.body_budget.read(request.into_body()).await?.bytes)?;
+    let (signer, creator) = signer.zip(creator).ok_or_else(no_ca_problem)?;
 
     let access = api.node.access();
     let token = access.new_token(name, grants, ttl);
@@ -64,7 +64,7 @@ async fn create(
 /// Returns the signer for the CA that issued the request's own token. Otherwise, a token from a CA
 /// that is being retired could create one that outlives that CA.
 fn signer_for(api: &ApiState, request: &Request) -> Option<TokenSigner> {
-    let signers = api.tokens.as_ref()?;
+    let signers = api.token_signer.as_ref()?;
     let token = extract_token(request).ok()??;
     signers.signer_of(&token)
 }
@@ -105,8 +105,9 @@ async fn restore(
     _: NoParameters,
     request: Request,
 ) -> Result<Json<TokensBody>, Problem> {
-    let creator = TokenHolder::from_extensions(request.extensions()).ok_or_else(no_ca)?;
-    let mut fields = JsonFields::from_body(&api.bodies.read(request.into_body()).await?.bytes)?;
+    let creator = TokenHolder::from_extensions(request.extensions()).ok_or_else(no_ca_problem)?;
+    let mut fields =
+        JsonFields::from_body(&api.body_budget.read(request.into_body()).await?.bytes)?;
     let cluster = api.node.identity().cluster;
     let entries = fields.take("tokens", None, "up to 100 tokens from GET /tokens", |value| {
         let tokens: Vec<TokenBody> = serde_json::from_value(value).ok()?;
@@ -143,7 +144,7 @@ async fn revoke(
     Path(text): Path<String>,
     _: NoParameters,
 ) -> Result<(Extension<TokenChange>, Json<RevocationBody>), Problem> {
-    let token = api.tokens.as_ref().ok_or_else(no_ca)?.verify(&text);
+    let token = api.token_signer.as_ref().ok_or_else(no_ca_problem)?.verify(&text);
     let id = token.as_ref().map(|token| token.id.clone()).or_else(|| AccessId::parse(&text));
     let Some(id) = id else {
         // Do not echo the input, because it may be part of a secret.
@@ -169,13 +170,13 @@ async fn revoke(
     Ok((Extension(TokenChange::Revoked(id)), Json(body)))
 }
 
-fn no_ca() -> Problem {
+fn no_ca_problem() -> Problem {
     Problem::from_code(Code::NoClusterCa)
 }
 
 fn problem_for(creator: &TokenHolder, error: AccessError) -> Problem {
     match error {
-        AccessError::Creator(reason) => creator.rejection(reason),
+        AccessError::Creator(reason) => creator.rejection_problem(reason),
         error => to_problem(&error),
     }
 }
@@ -279,7 +280,7 @@ fn parse_token_request(body: &[u8]) -> Result<(String, Grants, Option<Ttl>), Pro
     let metrics = flag("metrics");
     let admin = flag("admin");
 
-    let ttl = fields.parameter("ttl", &TTL);
+    let ttl = fields.take_parameter("ttl", &TTL);
     let build = || {
         let grants = Grants { admin: admin?, metrics: metrics?, read: read?, write: write? };
         Some((name?, grants, ttl))

@@ -175,7 +175,8 @@ async fn trace(
     let id = percent_decode(id.as_bytes()).unwrap_or_default();
     let holder = TokenHolder::from_extensions(&request.extensions);
     let sender = Requester::from_extensions(&request.extensions).name();
-    let check_access = |key| holder.as_ref().map_or(Ok(()), |holder| holder.check(key, false));
+    let check_access =
+        |key| holder.as_ref().map_or(Ok(()), |holder| holder.check_key_access(key, false));
 
     // Several clients may have used this ID. Prefer the client's own trace, and otherwise the
     // newest one that it may read.

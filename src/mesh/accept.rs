@@ -36,12 +36,12 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const PREFACE_BYTES: usize = 24;
 /// Maximum number of unfinished handshakes per IP address, so that a single host cannot use up all
 /// connections and lock out the members. A legitimate member opens fewer than ten connections.
-const HANDSHAKES_MAX: usize = 128;
+const HANDSHAKES_PER_ADDRESS_MAX: usize = 128;
 /// Minimum time between two warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// The reply to HTTP/2 without TLS: empty `SETTINGS`, then `GOAWAY` with the error code
 /// `INADEQUATE_SECURITY` (RFC 9113, sections 6.8 and 7).
-const TLS_REQUIRED: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0c";
+const TLS_REQUIRED_REPLY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0c";
 
 /// An incoming connection, which counts toward the connection limit until it is dropped.
 pub(super) struct AcceptedConnection {
@@ -88,7 +88,13 @@ pub(super) fn accept_connections(
     let sockets = accept_sockets(listener, max, Arc::clone(&warnings));
     let connections = sockets.map(move |socket| {
         let handshake = tls.is_some().then(|| handshakes.begin(socket.peer.ip()));
-        establish(socket, tls.clone(), handshake, greeting_timeout, Arc::clone(&warnings))
+        establish_connection(
+            socket,
+            tls.clone(),
+            handshake,
+            greeting_timeout,
+            Arc::clone(&warnings),
+        )
     });
     connections.buffer_unordered(max).filter_map(ready).map(Ok)
 }
@@ -102,7 +108,7 @@ struct IncomingSocket {
 
 /// Performs the TLS handshake, if TLS is enabled, and starts the timer for the HTTP/2 preface.
 /// Returns `None` if the connection is refused or the handshake times out.
-async fn establish(
+async fn establish_connection(
     socket: IncomingSocket,
     tls: Option<Arc<MemberTls>>,
     handshake: Option<CountedHandshake>,
@@ -110,8 +116,12 @@ async fn establish(
     warnings: Arc<ThrottledWarnings>,
 ) -> Option<AcceptedConnection> {
     let IncomingSocket { stream, peer, permit } = socket;
-    if handshake.as_ref().is_some_and(|handshake| handshake.number > HANDSHAKES_MAX) {
-        let reason = format!("that address already has {HANDSHAKES_MAX} handshakes in progress");
+    if handshake
+        .as_ref()
+        .is_some_and(|handshake| handshake.count_at_start > HANDSHAKES_PER_ADDRESS_MAX)
+    {
+        let reason =
+            format!("that address already has {HANDSHAKES_PER_ADDRESS_MAX} handshakes in progress");
         warnings.warn(&format!("refused a connection from {peer}: {reason}"));
         return None;
     }
@@ -191,7 +201,7 @@ async fn negotiate_tls(
 /// Sends an HTTP/2 error to tell a plaintext caller that this port requires TLS.
 async fn reject_plaintext(mut stream: TcpStream) {
     // Write errors are ignored, because the caller may have disconnected already.
-    if stream.write_all(TLS_REQUIRED).await.is_ok() && stream.shutdown().await.is_ok() {
+    if stream.write_all(TLS_REQUIRED_REPLY).await.is_ok() && stream.shutdown().await.is_ok() {
         // Closing a connection with unread bytes resets it, and the caller could miss the reply.
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
     }
@@ -207,13 +217,13 @@ struct CountedHandshake {
     address: IpAddr,
     /// How many handshakes from this address were in progress when this one began, including
     /// itself.
-    number: usize,
+    count_at_start: usize,
 }
 
 impl Handshakes {
     fn begin(self: &Arc<Self>, address: IpAddr) -> CountedHandshake {
         let number = *self.0.lock().entry(address).and_modify(|count| *count += 1).or_insert(1);
-        CountedHandshake { handshakes: Arc::clone(self), address, number }
+        CountedHandshake { handshakes: Arc::clone(self), address, count_at_start: number }
     }
 }
 
@@ -327,7 +337,7 @@ mod tests {
         let callers = async {
             let connect = async || TcpStream::connect(address).await.unwrap();
             let mut silent = Vec::new();
-            for _ in 0..HANDSHAKES_MAX {
+            for _ in 0..HANDSHAKES_PER_ADDRESS_MAX {
                 silent.push(connect().await);
             }
             assert_eq!(connect().await.read(&mut [0]).await.unwrap_or(0), 0, "it is closed");

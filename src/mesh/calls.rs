@@ -149,7 +149,7 @@ impl UnaryCalls {
             | PeerRequest::FetchResults { .. }
             | PeerRequest::Purge { .. }
             | PeerRequest::Converge { .. } => (&self.repair, message_size::repair_size(request)),
-            PeerRequest::Scan { .. } => (&self.listings, message_size::SCAN_BYTES),
+            PeerRequest::Scan { .. } => (&self.listings, message_size::SCAN_CALL_BYTES_MAX),
             PeerRequest::Changes { ask, .. } => (&self.watches, message_size::changes_size(ask)),
             _ => (&self.control, 0),
         }

@@ -59,7 +59,7 @@ impl MeshPeers {
             peers: RwLock::default(),
         });
 
-        shared.spawn.spawn(Box::pin(sweep(Arc::downgrade(&peers))));
+        shared.spawn.spawn(Box::pin(sweep_overdue_requests(Arc::downgrade(&peers))));
         peers
     }
 
@@ -120,7 +120,7 @@ impl Peers for MeshPeers {
                     let peer = Arc::clone(peer);
                     let shared = Arc::clone(&self.shared);
                     return Box::pin(async move {
-                        peer.forward(request, bytes, deadline, &shared.options).await
+                        peer.forward_proposal(request, bytes, deadline, &shared.options).await
                     });
                 }
 
@@ -145,7 +145,7 @@ impl Peers for MeshPeers {
         let target = PeerAddress { instance, address: mesh_address.to_owned() };
         if let Some(peer) = self.peer(node) {
             let lost = peer.set_target(target);
-            return self.shared.fail(lost, &PeerError::Lost);
+            return self.shared.fail_requests(lost, &PeerError::Lost);
         }
 
         let mut peers = self.peers.write();
@@ -153,7 +153,7 @@ impl Peers for MeshPeers {
             // Another task has added the peer in the meantime.
             drop(peers);
             let lost = peer.set_target(target);
-            return self.shared.fail(lost, &PeerError::Lost);
+            return self.shared.fail_requests(lost, &PeerError::Lost);
         }
 
         let options = &self.shared.options;
@@ -162,7 +162,7 @@ impl Peers for MeshPeers {
         peers.insert(node, peer.clone());
         drop(peers);
 
-        self.shared.spawn.spawn(Box::pin(link::maintain(peer, self.shared.clone())));
+        self.shared.spawn.spawn(Box::pin(link::maintain_link(peer, self.shared.clone())));
     }
 
     /// Optimistically returns true during the first connection attempt after `set_peer`. Returns
@@ -196,18 +196,18 @@ impl MeshPeers {
         let now = Instant::now();
         for peer in peers {
             let (overdue, is_up) = peer.take_overdue(now);
-            self.shared.fail(overdue.sent, &PeerError::TimedOut);
+            self.shared.fail_requests(overdue.sent, &PeerError::TimedOut);
 
             // Do not report `TimedOut` for queued requests: callers need to know that they were
             // never sent.
             let unsent = if is_up { PeerError::Overloaded } else { PeerError::Unreachable };
-            self.shared.fail(overdue.queued, &unsent);
+            self.shared.fail_requests(overdue.queued, &unsent);
         }
     }
 }
 
 /// Periodically fails requests whose deadline has passed. Exits once `MeshPeers` is dropped.
-async fn sweep(peers: Weak<MeshPeers>) {
+async fn sweep_overdue_requests(peers: Weak<MeshPeers>) {
     let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -31,7 +31,7 @@ impl MeshContext {
     /// Validates a reply's header, and updates this node's hybrid logical clock from it. Rejects a
     /// reply that comes from another cluster or an unexpected instance, or is addressed to another
     /// recipient.
-    pub(super) fn admit(
+    pub(super) fn admit_header(
         &self,
         header: Option<proto::Header>,
         expected: Option<InstanceId>,
@@ -44,21 +44,21 @@ impl MeshContext {
         Ok(header)
     }
 
-    /// Like [`Self::admit`], but also reports the peer's wall clock to the node. `sent_at` is when
-    /// the request was sent.
+    /// Like [`Self::admit_header`], but also reports the peer's wall clock to the node. `sent_at`
+    /// is when the request was sent.
     pub(super) fn admit_reply(
         &self,
         header: Option<proto::Header>,
         expected: Option<InstanceId>,
         sent_at: Instant,
     ) -> Result<(), PeerError> {
-        let header = self.admit(header, expected)?;
-        self.handler().ok_or(PeerError::Lost)?.hear_clock(&header, sent_at);
+        let header = self.admit_header(header, expected)?;
+        self.handler().ok_or(PeerError::Lost)?.record_peer_clock(&header, sent_at);
         Ok(())
     }
 
     /// Completes all requests with the same error.
-    pub(super) fn fail(&self, reply_to: Vec<ReplyTo>, error: &PeerError) {
+    pub(super) fn fail_requests(&self, reply_to: Vec<ReplyTo>, error: &PeerError) {
         for reply_to in reply_to {
             self.metrics.record_failure(error);
             reply_to.send(Err(error.clone()));

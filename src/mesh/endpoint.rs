@@ -103,7 +103,7 @@ pub(super) fn connector(
                     Err(elapsed) => return Err(std::io::Error::from(elapsed).into()),
                 },
             };
-            Ok(TokioIo::new(progress.count(stream)))
+            Ok(TokioIo::new(progress.counting_reader(stream)))
         }
     })
 }

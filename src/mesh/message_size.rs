@@ -15,16 +15,16 @@ use a3_types::{
     Span, Trace, WatchFilter,
 };
 
-use super::wire::register::is_as_stored;
+use super::wire::register::accepted_equals_stored;
 
 /// Per-request overhead in addition to the key and content: IDs, versions, checksum, framing and
 /// local bookkeeping.
-const REQUEST_BYTES: usize = 128;
+const REQUEST_OVERHEAD_BYTES: usize = 128;
 /// Per-reply overhead, in addition to the content of any records in the reply.
-const REPLY_BYTES: usize = 160;
+const REPLY_OVERHEAD_BYTES: usize = 160;
 /// Size of the state that a Paxos register has accepted, excluding the record's content and the
 /// idempotency records.
-const STATE_BYTES: usize = 128;
+const ACCEPTED_STATE_BYTES: usize = 128;
 /// Size of one idempotency record.
 const IDEMPOTENCY_RECORD_BYTES: usize = 96;
 /// Size of a request's tracing context, excluding the request ID and the `traceparent` string.
@@ -34,7 +34,7 @@ const PROPOSAL_BYTES: usize = 296;
 /// Size of one version in an `If-Match` or `If-None-Match` condition.
 const VERSION_BYTES: usize = 24;
 /// Size of the fixed part of a repair, scan or watch call, with ample space for one key.
-const COMPARISON_BYTES: usize = 4 * KEY_BYTES_MAX;
+const CALL_OVERHEAD_BYTES: usize = 4 * KEY_BYTES_MAX;
 /// Size of one span (a node of the Merkle tree) plus the digests of its sixteen children.
 const SPAN_BYTES: usize = 3 + Span::FANOUT * 8;
 /// Size of one Merkle tree leaf number in a repair request.
@@ -45,7 +45,7 @@ const TOKEN_BYTES: usize = 8;
 /// extra bytes for its protobuf tag and length.
 const NAMES_BYTES: usize = DIFFERING_KEYS_BYTES_MAX + 4 * DIFFERING_KEYS_MAX;
 /// Maximum combined size of a scan request and its reply.
-pub(super) const SCAN_BYTES: usize = COMPARISON_BYTES + SCAN_BYTES_MAX;
+pub(super) const SCAN_CALL_BYTES_MAX: usize = CALL_OVERHEAD_BYTES + SCAN_BYTES_MAX;
 /// Size of one change in a reply, excluding its key. This covers a version and a timestamp.
 const CHANGE_BYTES: usize = 64;
 /// Approximate size of an encoded topology. An estimate is enough, because it is only used for
@@ -79,7 +79,7 @@ pub(super) fn call_size(call: &ReplicaCall) -> MessageSize {
     let extra = extra + trace_size(call.trace.as_deref());
     MessageSize {
         content,
-        bytes: REQUEST_BYTES + call.request.key().as_bytes().len() + content + extra,
+        bytes: REQUEST_OVERHEAD_BYTES + call.request.key().as_bytes().len() + content + extra,
     }
 }
 
@@ -89,7 +89,9 @@ pub(super) fn reply_size(result: &ReplicaResult) -> MessageSize {
         Ok(ReplicaReply::Promised(promise)) => {
             let accepted = promise.accepted.as_ref();
             let accepted_content = match accepted {
-                Some(accepted) if !is_as_stored(promise) => content_bytes(accepted.record.as_ref()),
+                Some(accepted) if !accepted_equals_stored(promise) => {
+                    content_bytes(accepted.record.as_ref())
+                }
                 _ => 0,
             };
             let results_bytes = (promise.results.matches.len() + 1) * IDEMPOTENCY_RECORD_BYTES;
@@ -102,7 +104,7 @@ pub(super) fn reply_size(result: &ReplicaResult) -> MessageSize {
         _ => (0, 0),
     };
 
-    MessageSize { content, bytes: REPLY_BYTES + content + extra }
+    MessageSize { content, bytes: REPLY_OVERHEAD_BYTES + content + extra }
 }
 
 /// Returns the size of a proposal in bytes.
@@ -144,7 +146,7 @@ pub(super) fn repair_size(request: &PeerRequest) -> usize {
         PeerRequest::Converge { .. } => NAMES_BYTES,
         _ => return 0,
     };
-    COMPARISON_BYTES + extra
+    CALL_OVERHEAD_BYTES + extra
 }
 
 /// Returns the size of a `Changes` call and its reply, in bytes. If a single key is watched, the
@@ -154,7 +156,7 @@ pub(super) fn changes_size(request: &ChangesRequest) -> usize {
         WatchFilter::One(_) => 0,
         WatchFilter::Prefix(_) => CHANGES_BYTES_MAX + CHANGES_PAGE_MAX * CHANGE_BYTES,
     };
-    COMPARISON_BYTES + changes
+    CALL_OVERHEAD_BYTES + changes
 }
 
 fn content_bytes(record: Option<&Record>) -> usize {
@@ -162,7 +164,7 @@ fn content_bytes(record: Option<&Record>) -> usize {
 }
 
 fn state_bytes(accepted: &Accepted) -> usize {
-    STATE_BYTES + accepted.recent.entries().len() * IDEMPOTENCY_RECORD_BYTES
+    ACCEPTED_STATE_BYTES + accepted.recent.entries().len() * IDEMPOTENCY_RECORD_BYTES
 }
 
 #[cfg(test)]
@@ -304,7 +306,7 @@ mod tests {
 
             assert!(reply <= size, "{look:?}: {reply} {size}");
             assert!(
-                size <= reply + COMPARISON_BYTES + DIFFERING_KEYS_MAX * 4,
+                size <= reply + CALL_OVERHEAD_BYTES + DIFFERING_KEYS_MAX * 4,
                 "{look:?}: {reply} {size}"
             );
         }

@@ -7,7 +7,7 @@ use a3_ports::metrics::{self, Counter, DIRECTIONS, Histogram};
 use prost::Message;
 
 /// The size of the compression flag and length that gRPC puts before each message.
-const PREFIX_BYTES: usize = 5;
+const GRPC_PREFIX_BYTES: usize = 5;
 
 metrics::table! {
     MESH_MESSAGES: Counter = "a3_mesh_messages_total",
@@ -20,7 +20,7 @@ metrics::table! {
     PEER_SECONDS: Histogram = "a3_mesh_request_duration_seconds",
         "Time from queuing a request for a peer to receiving the reply, in seconds.";
     MESH_ERRORS: Counter = "a3_mesh_errors_total",
-        "Requests to peers that got no reply, by reason.", reason: &REASONS;
+        "Requests to peers that got no reply, by reason.", reason: &FAILURE_REASONS;
     ANTI_ENTROPY_BYTES: Counter = "a3_anti_entropy_bytes_total",
         "Bytes sent or received for anti-entropy, including the 5-byte gRPC prefix of each message.",
         direction: DIRECTIONS;
@@ -37,11 +37,11 @@ pub(super) struct Metrics {
     batch_size: Histogram,
     /// Time from queueing a request to its reply.
     pub(super) duration_seconds: Histogram,
-    errors: [Counter; REASONS.len()],
+    errors: [Counter; FAILURE_REASONS.len()],
 }
 
 /// The values of the `reason` label, indexed by [`reason_index`].
-const REASONS: [&str; 9] = [
+const FAILURE_REASONS: [&str; 9] = [
     "unreachable",
     "overloaded",
     "timed_out",
@@ -88,7 +88,8 @@ impl Default for Metrics {
             repair_received,
             batch_size: metrics::histogram(MESH_BATCH, &[]),
             duration_seconds: metrics::histogram(PEER_SECONDS, &[]),
-            errors: REASONS.map(|reason| metrics::counter(MESH_ERRORS, &[("reason", reason)])),
+            errors: FAILURE_REASONS
+                .map(|reason| metrics::counter(MESH_ERRORS, &[("reason", reason)])),
         }
     }
 }
@@ -124,5 +125,5 @@ impl Metrics {
 
 /// Returns the size of a message with its gRPC prefix.
 pub(super) fn framed_bytes(message: &impl Message) -> u64 {
-    (message.encoded_len() + PREFIX_BYTES) as u64
+    (message.encoded_len() + GRPC_PREFIX_BYTES) as u64
 }

@@ -26,15 +26,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of huge values per message. Normally there is only one, but a Paxos promise may
 /// carry both an accepted and a stored value. If the two are equal, an empty piece is sent in place
 /// of the second.
-const VALUES_MAX: usize = 2;
+const SPLIT_VALUES_MAX: usize = 2;
 
 /// A stream message whose values can be split into pieces.
-pub(super) trait Divisible: Default + Send + 'static {
+pub(super) trait SplittableMessage: Default + Send + 'static {
     fn piece(&mut self) -> &mut Option<Piece>;
     fn records(&mut self) -> impl Iterator<Item = &mut proto::Record>;
 }
 
-impl Divisible for proto::Requests {
+impl SplittableMessage for proto::Requests {
     fn piece(&mut self) -> &mut Option<Piece> {
         &mut self.piece
     }
@@ -49,7 +49,7 @@ impl Divisible for proto::Requests {
     }
 }
 
-impl Divisible for proto::Replies {
+impl SplittableMessage for proto::Replies {
     fn piece(&mut self) -> &mut Option<Piece> {
         &mut self.piece
     }
@@ -67,7 +67,7 @@ impl Divisible for proto::Replies {
 }
 
 /// Moves the huge values out of `message`, and yields their pieces followed by the message itself.
-pub(super) fn split_into_pieces<M: Divisible>(
+pub(super) fn split_into_pieces<M: SplittableMessage>(
     mut message: M,
     peer_reads_pieces: bool,
 ) -> impl Stream<Item = M> {
@@ -114,7 +114,7 @@ impl Reassembler {
     }
 
     /// Turns a stream that may contain pieces into a stream of complete messages.
-    pub(super) fn join<M: Divisible>(
+    pub(super) fn join<M: SplittableMessage>(
         self: &Arc<Self>,
         incoming: impl Stream<Item = Result<M, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<M, Status>> {
@@ -126,7 +126,7 @@ impl Reassembler {
         messages.fuse().boxed()
     }
 
-    async fn next_message<M: Divisible>(
+    async fn next_message<M: SplittableMessage>(
         &self,
         incoming: &mut BoxStream<'static, Result<M, Status>>,
     ) -> Result<Option<M>, Status> {
@@ -155,7 +155,7 @@ impl Reassembler {
             let starts_new_value = missing_bytes == 0;
             if starts_new_value {
                 missing_bytes = value_bytes as usize;
-                if missing_bytes > VALUE_BYTES_CEILING || values.len() == VALUES_MAX {
+                if missing_bytes > VALUE_BYTES_CEILING || values.len() == SPLIT_VALUES_MAX {
                     return Err(invalid_pieces());
                 }
                 if permit.is_none() {
@@ -174,7 +174,10 @@ impl Reassembler {
 
 /// Puts each reassembled value back into the record at the given index. An empty value stands for
 /// a copy of the previous one.
-fn restore_values(message: &mut impl Divisible, values: Vec<(u32, Vec<u8>)>) -> Result<(), Status> {
+fn restore_values(
+    message: &mut impl SplittableMessage,
+    values: Vec<(u32, Vec<u8>)>,
+) -> Result<(), Status> {
     let mut current = Bytes::new();
     for (index, value) in values {
         if !value.is_empty() {

@@ -16,7 +16,7 @@ const BYTES_PER_SECOND_MIN: u64 = 4096;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How far a call may overrun its deadline. The cap is needed because the bytes that keep arriving
 /// may belong to other calls.
-const OVERRUN_MAX: Duration = Duration::from_secs(3600);
+const DEADLINE_OVERRUN_MAX: Duration = Duration::from_secs(3600);
 
 /// The number of bytes received on a connection.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,10 @@ pub(super) struct Progress(Arc<AtomicU64>);
 
 impl Progress {
     /// Wraps a connection, so that its incoming bytes count as progress.
-    pub(super) fn count<S: AsyncRead>(self, stream: S) -> InspectReader<S, impl FnMut(&[u8])> {
+    pub(super) fn counting_reader<S: AsyncRead>(
+        self,
+        stream: S,
+    ) -> InspectReader<S, impl FnMut(&[u8])> {
         InspectReader::new(stream, move |bytes| {
             self.0.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         })
@@ -49,7 +52,7 @@ impl Progress {
             let bytes_received = self.0.load(Ordering::Relaxed) - bytes_before;
             let seconds = started_at.elapsed().as_secs().max(1);
             let is_stalled = bytes_received < BYTES_PER_SECOND_MIN * seconds;
-            if is_stalled || next_check > deadline + OVERRUN_MAX {
+            if is_stalled || next_check > deadline + DEADLINE_OVERRUN_MAX {
                 return None;
             }
             next_check = Instant::now() + CHECK_INTERVAL;
@@ -70,7 +73,7 @@ mod tests {
         let (near, mut far) = duplex(1 << 20);
         let progress = Progress::default();
         let started_at = Instant::now();
-        let mut near = progress.clone().count(near);
+        let mut near = progress.clone().counting_reader(near);
         let mut buffer = vec![0; 1 << 20];
 
         let send = async {

@@ -24,15 +24,15 @@ const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A lookup that takes at least this long is logged.
 const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_secs(1);
 /// Maximum number of cached names. The cache is cleared when it fills up.
-const NAMES_MAX: usize = 1024;
+const CACHED_NAMES_MAX: usize = 1024;
 
-type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// Resolves host names for an `HttpConnector`.
 #[derive(Clone)]
 pub struct Resolver {
     names: Arc<Mutex<BTreeMap<String, watch::Sender<CacheEntry>>>>,
-    look_up: Arc<LookUp>,
+    look_up: Arc<LookupFn>,
 }
 
 #[derive(Default)]
@@ -98,7 +98,7 @@ impl Resolver {
     #[expect(clippy::disallowed_methods, reason = "getaddrinfo is a blocking call")]
     fn start_lookup(&self, name: &str) -> watch::Receiver<CacheEntry> {
         let mut names = self.names.lock();
-        if names.len() >= NAMES_MAX {
+        if names.len() >= CACHED_NAMES_MAX {
             names.clear();
         }
 
@@ -118,7 +118,7 @@ impl Resolver {
         // Use a plain thread, because the runtime would wait for a blocking task at shutdown.
         let thread = std::thread::Builder::new().name("a3-dns".into()).spawn(move || {
             let found = look_up(&name);
-            sender.send_modify(|entry| entry.finish(&name, found, started_at.elapsed()));
+            sender.send_modify(|entry| entry.finish_lookup(&name, found, started_at.elapsed()));
         });
         if thread.is_err() {
             entry.send_modify(|entry| entry.is_running = false);
@@ -134,7 +134,7 @@ fn name_and_port(address: &str) -> Option<(&str, u16)> {
 }
 
 impl CacheEntry {
-    fn finish(&mut self, name: &str, found: io::Result<Vec<SocketAddr>>, elapsed: Duration) {
+    fn finish_lookup(&mut self, name: &str, found: io::Result<Vec<SocketAddr>>, elapsed: Duration) {
         let trouble = match found {
             Ok(addresses) => {
                 self.addresses = addresses;

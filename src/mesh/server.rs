@@ -21,7 +21,7 @@ use super::stream::link::{LANE_HEADER, LINK_HEADER, lane_name};
 use super::stream::link_registry::{LinkRegistry, StreamGuard};
 use super::stream::pending::Lane;
 use super::stream::replies::{ServedStream, StreamState};
-use super::stream::reply_queues::Bounds;
+use super::stream::reply_queues::BufferLimits;
 use super::stream::verdicts::ServedProposals;
 use super::wire::proto::mesh_server::{Mesh, MeshServer};
 use super::wire::{self, CallMessage, Malformed, proto, status};
@@ -45,7 +45,7 @@ pub async fn serve(
         handler,
         links: Arc::default(),
         reassembler: Reassembler::new(options.arriving_bytes_max),
-        bounds: Bounds {
+        bounds: BufferLimits {
             in_flight_max: options.requests_in_flight_max,
             bytes_max: options.bytes_in_flight_max,
         },
@@ -83,7 +83,7 @@ struct MeshService {
     handler: Arc<dyn PeerHandler>,
     links: Arc<LinkRegistry>,
     reassembler: Arc<Reassembler>,
-    bounds: Bounds,
+    bounds: BufferLimits,
     proposals_max: usize,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
@@ -98,7 +98,7 @@ impl MeshService {
         } else {
             Lane::Small
         };
-        self.links.join(text(LINK_HEADER), lane, self.bounds)
+        self.links.register_stream(text(LINK_HEADER), lane, self.bounds)
     }
 
     /// Starts handling the requests on an incoming stream, and returns the stream of replies.
@@ -140,7 +140,7 @@ impl MeshService {
         caller.check(&from).map_err(status::to_status)?;
         self.handler
             .admit(&from, to)
-            .map_err(|error| status::not_admitted(error, &*self.handler))?;
+            .map_err(|error| status::admission_error_status(error, &*self.handler))?;
 
         let reply = self.handler.clone().handle(from, request?).await.map_err(status::to_status)?;
 

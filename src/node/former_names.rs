@@ -16,14 +16,16 @@ use a3_protocol::access::{AccessEntries, TokenRejection};
 use a3_protocol::listing::{KeyPage, ListRequest};
 use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::median_clock::MedianTime;
+use a3_protocol::topology::change::TopologyRequest;
 use a3_protocol::watch::Cursor;
 use a3_types::{
-    AccessToken, Ballot, ChangesRequest, Epoch, Hlc, InstanceId, NodeNum, Proposal, ScanRequest,
-    Topology,
+    AccessToken, Ballot, ChangesRequest, Epoch, Hlc, InstanceId, Key, NodeNum, Proposal,
+    ScanRequest, Topology,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use crate::Node;
 use crate::access::AccessTokens;
@@ -36,6 +38,7 @@ use crate::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
 use crate::listing::{Lister, ListingFailure};
 use crate::parts::NodeParts;
 use crate::peers::gossip::Gossip;
+use crate::repair::operations::OperationView;
 use crate::report::self_report::SelfReport;
 use crate::report::stop::StopView;
 use crate::shared::directory::{Liveness, MemberDirectory, MemberEntry};
@@ -46,6 +49,7 @@ use crate::shared::routing::Routing;
 use crate::topology::bootstrap::{Bootstrap, BootstrapError};
 use crate::topology::change::ChangeFailure;
 use crate::topology::consensus::TopologyConsensus;
+use crate::topology::views::{PlanView, RecoveryView};
 use crate::trace::Recorder;
 use crate::watch::{ActiveWatch, WatchError, Watches};
 
@@ -92,6 +96,10 @@ impl ConditionalWrites {
     ) -> Result<PeerReply, PeerError> {
         self.serve_proposal(proposal, followers, timeout).await
     }
+
+    pub fn retire(&self) {
+        self.stop_proposing()
+    }
 }
 
 #[doc(hidden)]
@@ -126,6 +134,10 @@ impl Gossip {
     pub fn answer_node_info(&self, from: NodeNum, digest: &[InfoVersion]) -> PeerReply {
         self.handle_node_info(from, digest)
     }
+
+    pub fn refresh(&self) {
+        self.refresh_own_info()
+    }
 }
 
 #[doc(hidden)]
@@ -152,12 +164,20 @@ impl Lister {
     ) -> Result<KeyPage, ListingFailure> {
         self.list_page(request, deadline).await
     }
+
+    pub async fn complete(&self, page: &mut KeyPage, deadline: Instant) -> Result<(), Failure> {
+        self.fetch_omitted_value(page, deadline).await
+    }
 }
 
 #[doc(hidden)]
 impl MemberDirectory {
     pub fn all(&self) -> BTreeMap<NodeNum, MemberEntry> {
         self.entries()
+    }
+
+    pub fn count(&self, except: NodeNum, liveness: Liveness) -> usize {
+        self.count_with_liveness(except, liveness)
     }
 }
 
@@ -195,6 +215,22 @@ impl Node {
 
     pub async fn stop_check(&self, stopping: NodeNum) -> Option<StopView> {
         self.assess_stopping(stopping).await
+    }
+
+    pub fn present_ms(&self) -> u64 {
+        self.now_lower_bound_ms()
+    }
+
+    pub fn abort(&self, id: Uuid) -> Option<OperationView> {
+        self.abort_operation(id)
+    }
+
+    pub async fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
+        self.plan_change(request).await
+    }
+
+    pub async fn recovery(&self) -> Option<RecoveryView> {
+        self.preview_recovery().await
     }
 }
 
@@ -235,6 +271,14 @@ impl NodeClock {
 
     pub fn check_wall(&self) -> WallClock {
         self.check_wall_clock()
+    }
+
+    pub fn follow(&self, hlc: Hlc, wall_ms: u64) {
+        self.follow_peer_clock(hlc, wall_ms)
+    }
+
+    pub fn is_wrong(&self) -> bool {
+        self.is_wall_clock_wrong()
     }
 }
 
@@ -279,6 +323,10 @@ impl PeerHealthTable {
 
     pub fn answered(&self, node: NodeNum, latency: Duration) {
         self.on_reply(node, latency)
+    }
+
+    pub fn is_frozen(&self) -> bool {
+        self.is_own_disk_frozen()
     }
 }
 
@@ -362,6 +410,21 @@ impl Watches {
         deadline: Instant,
     ) -> Result<ActiveWatch, WatchError> {
         self.start_watch(client, prefix, cursor, deadline).await
+    }
+
+    pub async fn wait<R>(
+        self: &Arc<Self>,
+        key: &Key,
+        deadline: Instant,
+        timeout: Duration,
+        is_new: impl Fn(&ReadResult) -> bool,
+        should_stop: impl Fn() -> bool,
+        read: impl Fn() -> R,
+    ) -> Result<ReadResult, Failure>
+    where
+        R: Future<Output = Result<ReadResult, Failure>>,
+    {
+        self.long_poll(key, deadline, timeout, is_new, should_stop, read).await
     }
 }
 

@@ -230,11 +230,11 @@ impl Node {
         }
         self.transfer.rebuild().await?;
         self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).follow_topology()));
-        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).follow_floors()));
+        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).refetch_missed_slots_loop()));
 
         self.self_report.set_state(NodeState::Serving);
         self.record_event("serves clients");
-        self.gossip.refresh();
+        self.gossip.refresh_own_info();
         Ok(())
     }
 
@@ -252,7 +252,7 @@ impl Node {
     pub async fn announce_leave(&self) {
         self.record_event("is stopping and no longer accepts requests");
         self.self_report.set_state(NodeState::Draining);
-        self.conditional.retire();
+        self.conditional.stop_proposing();
         self.gossip.leave().await;
     }
 
@@ -263,7 +263,7 @@ impl Node {
     /// Fails if the store returns an error. The hybrid clock will then restart up to two seconds
     /// ahead.
     pub async fn close(&self) -> Result<(), StoreError> {
-        self.parts.store.release_clock(self.parts.clock.close()).await
+        self.parts.store.shrink_clock_reservation(self.parts.clock.close()).await
     }
 
     /// Resolves when the topology lists another instance under this node's number. The process must
@@ -357,7 +357,7 @@ impl PeerHandler for Node {
 
         self.rollback.check_header(from, to)?;
         match from.known_mark {
-            Some(_) => self.parts.clock.follow(from.hlc, from.wall_ms),
+            Some(_) => self.parts.clock.follow_peer_clock(from.hlc, from.wall_ms),
             // A sender that omits `known_mark` runs an older release, which rejects timestamps far
             // ahead of its wall clock. `observe` keeps our clock from jumping that far ahead.
             None => self.parts.clock.observe(from.hlc),
@@ -365,7 +365,7 @@ impl PeerHandler for Node {
         Ok(())
     }
 
-    fn hear_clock(&self, from: &Header, sent_at: Instant) {
+    fn record_peer_clock(&self, from: &Header, sent_at: Instant) {
         // Ignore our own clock. A node calls itself if its own address is among the seeds.
         if from.node != self.identity.node {
             self.parts.clock.observe_wall(from.node, from.wall_ms, sent_at.elapsed());

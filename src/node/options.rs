@@ -71,7 +71,7 @@ impl Options {
             drain_time: Duration::ZERO,
             features_max: None,
             prefix_rules: 0,
-            memory: MemoryPlan::AMPLE,
+            memory: MemoryPlan::LARGEST,
         }
     }
 

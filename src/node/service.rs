@@ -54,7 +54,7 @@ impl Node {
             .backpressure
             .read(read, get.deadline, begin_wait)
             .await
-            .map_err(|failure| self.with_outage(failure))
+            .map_err(|failure| self.with_replica_downtime(failure))
     }
 
     async fn get_once(&self, get: Get) -> Result<ReadResult, Failure> {
@@ -73,7 +73,7 @@ impl Node {
     /// produce a write that cannot be overwritten.
     pub async fn put(&self, put: Put) -> Result<Receipt, Failure> {
         self.check_joined(put.level)?;
-        self.coordinator.put(put).await.map_err(|failure| self.with_outage(failure))
+        self.coordinator.put(put).await.map_err(|failure| self.with_replica_downtime(failure))
     }
 
     /// Writes a key if a condition holds, and at most once per `Idempotency-Key`; see
@@ -83,7 +83,7 @@ impl Node {
     /// Besides the proposer's errors, it returns [`FailureKind::NotReady`] like [`Self::put`].
     pub async fn put_if(&self, put: ConditionalPut) -> Result<Receipt, Failure> {
         self.check_joined(Level::Linearizable)?;
-        self.conditional.put(put).await.map_err(|failure| self.with_outage(failure))
+        self.conditional.put(put).await.map_err(|failure| self.with_replica_downtime(failure))
     }
 
     /// Returns this node's number and the best home replica for a request: the nearest one for a
@@ -116,7 +116,8 @@ impl Node {
         self.lister.list_page(request, deadline).await
     }
 
-    /// Fetches the last value of a page if it was too large to be listed; see [`Lister::complete`].
+    /// Fetches the last value of a page if it was too large to be listed; see
+    /// [`Lister::fetch_omitted_value`].
     ///
     /// # Errors
     /// Fails if the value could not be read.
@@ -125,7 +126,7 @@ impl Node {
         page: &mut KeyPage,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        self.lister.complete(page, deadline).await
+        self.lister.fetch_omitted_value(page, deadline).await
     }
 
     /// Starts a watch; see [`Watches::start_watch`].
@@ -143,7 +144,7 @@ impl Node {
     }
 
     /// Reads a key until `is_new` accepts the result, `deadline` has passed or the node stops; see
-    /// [`Watches::wait`]. `timeout` limits each read.
+    /// [`Watches::long_poll`]. `timeout` limits each read.
     ///
     /// # Errors
     /// See [`Self::get`].
@@ -155,7 +156,9 @@ impl Node {
         deadline: Instant,
     ) -> Result<ReadResult, Failure> {
         let read = || self.get(Get { deadline: Instant::now() + timeout, ..get.clone() });
-        self.watches.wait(&get.key, deadline, timeout, is_new, || self.is_stopping(), read).await
+        self.watches
+            .long_poll(&get.key, deadline, timeout, is_new, || self.is_stopping(), read)
+            .await
     }
 
     /// Executes a plain or a conditional write.
@@ -190,7 +193,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the change is not possible now.
-    pub async fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
+    pub async fn plan_change(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
         self.change_driver.plan(request).await
     }
 
@@ -228,8 +231,8 @@ impl Node {
 
     /// Returns what a recovery would do now, or `None` if there is no topology yet. It queries all
     /// members, which takes up to two seconds.
-    pub async fn recovery(&self) -> Option<RecoveryView> {
-        self.consensus.recovery().await
+    pub async fn preview_recovery(&self) -> Option<RecoveryView> {
+        self.consensus.preview_recovery().await
     }
 
     /// Removes permanently lost instances, so that the remaining members can continue. `epoch`
@@ -247,7 +250,7 @@ impl Node {
 
     /// Adds the failed replicas' downtime to `failure`, so that a client can distinguish a brief
     /// restart from a long outage.
-    fn with_outage(&self, failure: Failure) -> Failure {
+    fn with_replica_downtime(&self, failure: Failure) -> Failure {
         let outages =
             failure.failed.iter().filter_map(|(node, _)| self.parts.health.down_for(*node));
         Failure { down_for: outages.max(), ..failure }

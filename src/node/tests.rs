@@ -114,10 +114,10 @@ async fn node_ignores_its_own_clock_when_it_compares_clocks() {
     let node = node(&tasks).await;
     node.parts.routing.install(topology(1, 3, 2));
 
-    node.hear_clock(&node.header(None), Instant::now());
+    node.record_peer_clock(&node.header(None), Instant::now());
     assert!(!node.parts.clock.has_peer_sample());
 
-    node.hear_clock(&Header { node: NodeNum(2), ..node.header(None) }, Instant::now());
+    node.record_peer_clock(&Header { node: NodeNum(2), ..node.header(None) }, Instant::now());
     assert!(node.parts.clock.has_peer_sample());
     tasks.crash();
 }
@@ -130,7 +130,7 @@ async fn node_stays_ready_until_most_clocks_contradict_its_own() {
     let readiness_after_sample = |from| {
         let header =
             Header { node: NodeNum(from), wall_ms: NOW_MS + 3_600_000, ..node.header(None) };
-        node.hear_clock(&header, Instant::now());
+        node.record_peer_clock(&header, Instant::now());
         let readiness = node.readiness();
         (readiness.ready, readiness.checks.iter().all(|check| check.ok))
     };

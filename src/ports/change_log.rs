@@ -26,10 +26,11 @@ const SCANNED_CHANGES_MAX: usize = 4_096;
 struct ChangeBuffer {
     changes: VecDeque<KeyChange>,
     bytes: usize,
-    /// The memory limit. It is `None` until the node calls [`ChangeLog::limit_to`] at startup.
+    /// The memory limit. It is `None` until the node calls [`ChangeLog::set_memory_limit`] at
+    /// startup.
     bytes_max: Option<usize>,
     /// The sequence number of the newest change.
-    head: u64,
+    newest_sequence: u64,
 }
 
 impl ChangeBuffer {
@@ -47,7 +48,7 @@ impl ChangeBuffer {
 pub struct ChangeLog {
     boot_id: u64,
     buffer: Mutex<ChangeBuffer>,
-    added: Notify,
+    change_added: Notify,
 }
 
 impl ChangeLog {
@@ -57,7 +58,7 @@ impl ChangeLog {
     }
 
     /// Sets the log's memory limit.
-    pub fn limit_to(&self, bytes: usize) {
+    pub fn set_memory_limit(&self, bytes: usize) {
         let mut buffer = self.buffer.lock();
         buffer.bytes_max = Some(bytes);
         buffer.trim();
@@ -65,18 +66,18 @@ impl ChangeLog {
 
     pub fn add(&self, changes: impl IntoIterator<Item = KeyChange>) {
         let mut buffer = self.buffer.lock();
-        let before = buffer.head;
+        let before = buffer.newest_sequence;
         for change in changes {
-            buffer.head += 1;
+            buffer.newest_sequence += 1;
             buffer.bytes += change.key.as_bytes().len() + CHANGE_OVERHEAD_BYTES;
             buffer.changes.push_back(change);
             buffer.trim();
         }
 
-        let grew = buffer.head > before;
+        let grew = buffer.newest_sequence > before;
         drop(buffer);
         if grew {
-            self.added.notify_waiters();
+            self.change_added.notify_waiters();
         }
     }
 
@@ -89,7 +90,7 @@ impl ChangeLog {
 
     /// Returns the position of the newest change.
     pub fn head(&self) -> LogPosition {
-        LogPosition { boot: self.boot_id, seq: self.buffer.lock().head }
+        LogPosition { boot: self.boot_id, seq: self.buffer.lock().newest_sequence }
     }
 
     /// Returns a page of the matching changes after `from`. For a single-key watch, it contains
@@ -113,13 +114,13 @@ impl ChangeLog {
         mut is_wanted: impl FnMut(&KeyChange) -> bool,
     ) -> ChangesPage {
         let buffer = self.buffer.lock();
-        let last_evicted = buffer.head - buffer.changes.len() as u64;
+        let last_evicted = buffer.newest_sequence - buffer.changes.len() as u64;
         let at = |seq| LogPosition { boot: self.boot_id, seq };
         let valid_position = from.filter(|from| {
-            from.boot == self.boot_id && (last_evicted..=buffer.head).contains(&from.seq)
+            from.boot == self.boot_id && (last_evicted..=buffer.newest_sequence).contains(&from.seq)
         });
         let Some(from) = valid_position else {
-            return ChangesPage { at: at(buffer.head), ..ChangesPage::default() };
+            return ChangesPage { at: at(buffer.newest_sequence), ..ChangesPage::default() };
         };
 
         // The offset is at most the length of the log, so the conversion cannot fail.
@@ -140,17 +141,17 @@ impl ChangeLog {
             seq += 1;
         }
 
-        ChangesPage { changes, at: at(seq), reaches: true, more: seq < buffer.head }
+        ChangesPage { changes, at: at(seq), reaches: true, more: seq < buffer.newest_sequence }
     }
 
     /// Waits until the log contains a change with a sequence number above `beyond`.
     pub async fn wait_for_change_after(&self, beyond: u64) {
         loop {
-            let added = self.added.notified();
+            let added = self.change_added.notified();
             tokio::pin!(added);
             // Register for notifications before checking the log, so that no change is missed.
             added.as_mut().enable();
-            if self.buffer.lock().head > beyond {
+            if self.buffer.lock().newest_sequence > beyond {
                 return;
             }
             added.await;
@@ -254,7 +255,7 @@ mod tests {
             (0, 10 + SCANNED_CHANGES_MAX as u64, true)
         );
 
-        log.limit_to(100 * (1024 + CHANGE_OVERHEAD_BYTES));
+        log.set_memory_limit(100 * (1024 + CHANGE_OVERHEAD_BYTES));
         log.add((0..200).map(|n| change(format!("{n:01024}"))));
         assert_eq!(log.buffer.lock().changes.len(), 100);
     }

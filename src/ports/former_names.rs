@@ -2,9 +2,11 @@
 //!
 //! Aliases of types, free functions and constants stay in the modules that export them.
 
-use a3_types::{ChangesPage, LogPosition};
+use std::sync::Arc;
 
-use crate::ChangeLog;
+use a3_types::{ChangesPage, Key, LogPosition, ReplicaReply};
+
+use crate::{ChangeLog, LeafContents, ValuePool};
 
 #[doc(hidden)]
 impl ChangeLog {
@@ -18,5 +20,23 @@ impl ChangeLog {
 
     pub fn all(&self, from: LogPosition) -> ChangesPage {
         self.unfiltered_page(from)
+    }
+
+    pub fn limit_to(&self, bytes: usize) {
+        self.set_memory_limit(bytes)
+    }
+}
+
+#[doc(hidden)]
+impl LeafContents {
+    pub fn suspects(&self) -> impl Iterator<Item = Key> {
+        self.damaged_keys()
+    }
+}
+
+#[doc(hidden)]
+impl ValuePool {
+    pub fn hold(self: &Arc<Self>, reply: ReplicaReply) -> ReplicaReply {
+        self.charge_reply(reply)
     }
 }

@@ -21,17 +21,17 @@ pub struct Metric {
     pub name: &'static str,
     pub kind: MetricKind,
     pub help: &'static str,
-    /// Each label's name and possible values, or [`AT_RUNTIME`] if the values are not known in
-    /// advance.
+    /// Each label's name and possible values, or [`RUNTIME_LABEL_VALUES`] if the values are not
+    /// known in advance.
     pub labels: &'static [(&'static str, &'static [&'static str])],
 }
 
 /// Marks a label whose values are known only at runtime, such as the names of other nodes.
-pub const AT_RUNTIME: &[&str] = &[];
+pub const RUNTIME_LABEL_VALUES: &[&str] = &[];
 pub const DIRECTIONS: &[&str] = &["sent", "received"];
 
 /// Histogram buckets, selected by the suffix of the metric's name.
-pub const BUCKETS: [(&str, &[f64]); 2] = [
+pub const HISTOGRAM_BUCKETS: [(&str, &[f64]); 2] = [
     (
         "_seconds",
         &[
@@ -92,7 +92,7 @@ pub fn register(metric: Metric) {
         MetricKind::Histogram => ::metrics::describe_histogram!(metric.name, metric.help),
     }
 
-    for series in series(&metric) {
+    for series in label_combinations(&metric) {
         match metric.kind {
             MetricKind::Counter => counter(metric, &series).absolute(0),
             MetricKind::Gauge => gauge(metric, &series).set(0.0),
@@ -102,7 +102,7 @@ pub fn register(metric: Metric) {
 }
 
 /// Returns every combination of the known label values.
-fn series(metric: &Metric) -> Vec<Vec<(&'static str, &'static str)>> {
+fn label_combinations(metric: &Metric) -> Vec<Vec<(&'static str, &'static str)>> {
     let mut combinations = vec![Vec::new()];
     for (label, values) in metric.labels {
         let mut extended = Vec::new();
@@ -138,7 +138,10 @@ pub fn remove_departed_nodes(text: &str, is_member: impl Fn(&str) -> bool) -> St
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use remove_departed_nodes as without_departed;
+pub use {
+    HISTOGRAM_BUCKETS as BUCKETS, RUNTIME_LABEL_VALUES as AT_RUNTIME,
+    remove_departed_nodes as without_departed,
+};
 
 #[cfg(test)]
 mod tests {

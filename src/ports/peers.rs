@@ -125,7 +125,7 @@ pub trait PeerHandler: Send + Sync {
 
     /// Records the sender's wall clock from a reply's header. `sent_at` is when the request was
     /// sent, which bounds how stale the reading can be.
-    fn hear_clock(&self, from: &Header, sent_at: Instant);
+    fn record_peer_clock(&self, from: &Header, sent_at: Instant);
 
     /// Queues the requests of one message. `instance` identifies the sender, and is `None` for this
     /// node's own requests. The batch is empty for the handshake of a new connection.
@@ -137,4 +137,10 @@ pub trait PeerHandler: Send + Sync {
         from: Header,
         request: PeerRequest,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>>;
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    fn hear_clock(&self, from: &Header, sent_at: Instant) {
+        self.record_peer_clock(from, sent_at)
+    }
 }

@@ -24,7 +24,7 @@ pub struct ValuePool {
 /// Reserved memory, which is released on drop.
 #[derive(Debug)]
 pub struct Reservation {
-    values: Arc<ValuePool>,
+    pool: Arc<ValuePool>,
     bytes: usize,
 }
 
@@ -46,13 +46,13 @@ impl ValuePool {
     pub fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let add = |used| (used == 0 || used + bytes <= self.bytes_max).then_some(used + bytes);
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Reservation { values: Arc::clone(self), bytes })
+        Some(Reservation { pool: Arc::clone(self), bytes })
     }
 
     /// Charges a reply's large values to the memory budget until they are dropped. If they do not
     /// fit, returns a refusal in place of the reply. Discarding a Paxos promise this way is safe,
     /// because it is the same as losing the reply on the network.
-    pub fn hold(self: &Arc<Self>, mut reply: ReplicaReply) -> ReplicaReply {
+    pub fn charge_reply(self: &Arc<Self>, mut reply: ReplicaReply) -> ReplicaReply {
         let records = match &mut reply {
             ReplicaReply::Record { record, .. } => [record.as_mut(), None],
             ReplicaReply::Promised(promise) => {
@@ -65,7 +65,7 @@ impl ValuePool {
         for Record { content, checksum, .. } in records.into_iter().flatten() {
             let Content::Value { bytes, .. } = content else { continue };
             if bytes.len() > SMALL_VALUE_BYTES_MAX {
-                let Some(held) = self.share(bytes, *checksum, is_admitted) else {
+                let Some(held) = self.share_or_reserve(bytes, *checksum, is_admitted) else {
                     return ReplicaReply::Refused(Refusal::Overloaded);
                 };
                 *bytes = Bytes::from_owner(SharedValue(held));
@@ -78,7 +78,7 @@ impl ValuePool {
     /// Shares the buffer of an identical value if there is one, and reserves memory otherwise.
     /// `is_admitted` bypasses the limit, so that a reply with two large values can still get
     /// through.
-    fn share(
+    fn share_or_reserve(
         self: &Arc<Self>,
         bytes: &Bytes,
         checksum: u64,
@@ -91,7 +91,7 @@ impl ValuePool {
 
         let reservation = if is_admitted {
             self.bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-            Reservation { values: Arc::clone(self), bytes: bytes.len() }
+            Reservation { pool: Arc::clone(self), bytes: bytes.len() }
         } else {
             self.reserve(bytes.len())?
         };
@@ -110,13 +110,13 @@ impl AsRef<[u8]> for SharedValue {
 
 impl Drop for PooledValue {
     fn drop(&mut self) {
-        self.reservation.values.by_checksum.lock().remove(&self.checksum);
+        self.reservation.pool.by_checksum.lock().remove(&self.checksum);
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.values.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.pool.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -138,12 +138,12 @@ mod tests {
     fn exhausted_budget_admits_only_small_or_shared_values() {
         let values = ValuePool::new(1);
         let large = SMALL_VALUE_BYTES_MAX + 1;
-        let passes = |byte, bytes| values.hold(reply(byte, bytes)) == reply(byte, bytes);
+        let passes = |byte, bytes| values.charge_reply(reply(byte, bytes)) == reply(byte, bytes);
 
-        let first = values.hold(reply(1, large));
+        let first = values.charge_reply(reply(1, large));
         assert!(passes(1, large));
         assert!(passes(2, large - 1));
-        assert!(values.hold(reply(2, large)) == ReplicaReply::Refused(Refusal::Overloaded));
+        assert!(values.charge_reply(reply(2, large)) == ReplicaReply::Refused(Refusal::Overloaded));
 
         drop(first);
         assert!(passes(2, large));

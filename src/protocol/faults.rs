@@ -38,7 +38,7 @@ pub struct NetworkFaults<N> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LinkCut {
     /// How many overlapping faults keep the link cut.
-    faults: u32,
+    fault_count: u32,
     started_at: Duration,
 }
 
@@ -51,13 +51,16 @@ impl<N> Default for NetworkFaults<N> {
 impl<N: Copy + Ord> NetworkFaults<N> {
     /// Cuts one direction of a link. Cuts nest, so each one needs its own call to [`Self::heal`].
     pub fn cut(&mut self, from: N, to: N, now: Duration) {
-        self.cuts.entry((from, to)).or_insert(LinkCut { faults: 0, started_at: now }).faults += 1;
+        self.cuts
+            .entry((from, to))
+            .or_insert(LinkCut { fault_count: 0, started_at: now })
+            .fault_count += 1;
     }
 
     /// Undoes one call to [`Self::cut`].
     pub fn heal(&mut self, from: N, to: N) {
         match self.cuts.get_mut(&(from, to)) {
-            Some(cut) if cut.faults > 1 => cut.faults -= 1,
+            Some(cut) if cut.fault_count > 1 => cut.fault_count -= 1,
             _ => {
                 self.cuts.remove(&(from, to));
             }
@@ -92,10 +95,10 @@ impl<N: Copy + Ord> NetworkFaults<N> {
 impl NetworkFaults<NodeNum> {
     /// Replaces the active faults. A link that is already cut keeps its original start time.
     pub fn set_faults(&mut self, faults: &FaultSet, now: Duration) {
-        let links = faults.links();
+        let links = faults.cut_links();
         self.cuts.retain(|link, _| links.contains(link));
         for link in links {
-            self.cuts.entry(link).or_insert(LinkCut { faults: 1, started_at: now });
+            self.cuts.entry(link).or_insert(LinkCut { fault_count: 1, started_at: now });
         }
 
         self.delays.clear();
@@ -161,13 +164,13 @@ impl FaultSet {
     }
 
     /// Whether messages pass between two nodes without loss or delay.
-    pub fn is_clear(&self, one: NodeNum, other: NodeNum) -> bool {
+    pub fn is_link_healthy(&self, one: NodeNum, other: NodeNum) -> bool {
         !self.cuts.contains(&(one.min(other), one.max(other)))
             && !self.slow_ms.iter().any(|(slow, _)| [one, other].contains(slow))
     }
 
     /// Returns how far ahead a node's clock is, in milliseconds.
-    pub fn clock_ms(&self, node: NodeNum) -> i64 {
+    pub fn clock_offset_ms(&self, node: NodeNum) -> i64 {
         self.clock_ms.iter().find(|(skewed, _)| *skewed == node).map_or(0, |(_, ms)| *ms)
     }
 
@@ -175,12 +178,12 @@ impl FaultSet {
         let slow = self.slow_ms.iter().map(|(node, ms)| FaultName::Slow(*node, *ms));
         let clocks = self.clock_ms.iter().map(|(node, ms)| FaultName::Clock(*node, *ms));
         let disks = self.disks.iter().map(|(node, fault)| FaultName::Disk(*node, *fault));
-        let cuts = FaultName::from_cuts(&self.links()).into_iter();
+        let cuts = FaultName::from_cuts(&self.cut_links()).into_iter();
         cuts.chain(slow).chain(clocks).chain(disks).collect()
     }
 
     /// Returns both directions of each cut link.
-    fn links(&self) -> BTreeSet<(NodeNum, NodeNum)> {
+    fn cut_links(&self) -> BTreeSet<(NodeNum, NodeNum)> {
         self.cuts.iter().flat_map(|(one, other)| [(*one, *other), (*other, *one)]).collect()
     }
 }
@@ -328,8 +331,8 @@ mod tests {
         assert_eq!(texts(&faults.names()), ["cut n3 n1,n2", "slow n1 200ms", "clock n2 -90s"]);
 
         faults.heal_link(N3, N2);
-        assert!(faults.is_clear(N2, N3));
-        assert!(!faults.is_clear(N1, N2));
+        assert!(faults.is_link_healthy(N2, N3));
+        assert!(!faults.is_link_healthy(N1, N2));
 
         let links = BTreeSet::from([(N1, N2), (N2, N1), (N3, N1)]);
         assert_eq!(texts(&FaultName::from_cuts(&links)), ["cut n1 n2", "cut n3 n1 one way"]);

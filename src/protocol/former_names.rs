@@ -5,19 +5,22 @@
 #![expect(non_upper_case_globals, reason = "the constants stand in for renamed enum variants")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use a3_types::{
     AccessId, AccessToken, Announcement, Ballot, ClusterId, Degradation, DiskReport, HealthReport,
-    InstanceId, Key, KeyChange, Level, LogPosition, NodeNum, Record, RecordInfo, ReplicaResult,
-    ReplyError, ScanPage, Slot, SlotFloor, SlotSet, Topology, Version,
+    IdempotencyHistory, InstanceId, Key, KeyChange, Level, LogPosition, NodeNum, Record,
+    RecordInfo, ReplicaResult, ReplyError, ScanPage, Slot, SlotFloor, SlotSet, Topology, Version,
 };
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::access::{AccessEntries, AccessList, TokenRejection};
-use crate::faults::FaultName;
+use crate::faults::{FaultName, FaultSet};
 use crate::listing::{Coverage, ListingMachine, ScanPageBuilder, ScanStep, ScanToSend};
+use crate::peers::gossip::Membership;
+use crate::peers::health::PeerHealth;
 use crate::peers::health_view::ClusterHealthView;
 use crate::peers::latency::LatencyWindow;
 use crate::peers::median_clock::{Median, MedianClock, MedianTime};
@@ -28,17 +31,18 @@ use crate::quorum::{
     WriteToSend,
 };
 use crate::register::{ProposerMachine, ProposerStep};
-use crate::repair::handoff::HandoffSchedule;
+use crate::repair::handoff::{HandoffSchedule, HintRoute};
 use crate::repair::missed_floors::{MissedFloors, ReportedFloors};
-use crate::repair::rollback::{Marks, RolledBack};
+use crate::repair::purge::RegisterRetention;
+use crate::repair::rollback::{DiskMarkTracker, RollbackEvidence};
 use crate::topology::bootstrap::{BootstrapConflict, BootstrapMachine, JoinMode};
 use crate::topology::change::InvalidChange;
 use crate::topology::consensus::VoteRound;
 use crate::topology::recovery::MemberCondition;
 use crate::topology::ring::{Placement, Ring, SlotHealth};
 use crate::topology::slot_sources::SlotSources;
-use crate::topology::spread::Spread;
-use crate::watch::WatchMachine;
+use crate::topology::spread::SlotDistribution;
+use crate::watch::{Cursor, WatchMachine};
 
 #[doc(hidden)]
 impl Ability {
@@ -132,6 +136,18 @@ impl BootstrapMachine {
     pub fn waiting(&self) -> String {
         self.waiting_reason()
     }
+
+    pub fn addresses<'a>(&'a self, known: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
+        self.announcement_targets(known)
+    }
+
+    pub fn expire(&mut self, now: Duration) {
+        self.expire_silent_peers(now)
+    }
+
+    pub fn members(&self) -> impl Iterator<Item = &String> {
+        self.existing_cluster_addresses()
+    }
 }
 
 #[doc(hidden)]
@@ -158,6 +174,10 @@ impl ClusterHealthView {
     pub fn has(&self, node: NodeNum, degradation: Degradation) -> bool {
         self.has_degradation(node, degradation)
     }
+
+    pub fn slowness_ms(&self, node: NodeNum) -> u32 {
+        self.slow_round_trip_ms(node)
+    }
 }
 
 #[doc(hidden)]
@@ -168,9 +188,60 @@ impl Coverage {
 }
 
 #[doc(hidden)]
+impl DiskMarkTracker {
+    pub fn receive_passed_on(
+        &mut self,
+        report: &DiskReport,
+        me: InstanceId,
+        own: Option<u64>,
+    ) -> Result<(), RollbackEvidence> {
+        self.receive_relayed(report, me, own)
+    }
+
+    pub fn to_pass_on(&self, topology: &Topology) -> Vec<(InstanceId, u64)> {
+        self.marks_to_relay(topology)
+    }
+
+    pub fn remembered(&self, instance: InstanceId) -> u64 {
+        self.remembered_disk_mark(instance)
+    }
+
+    pub fn is_compared(&self, instance: InstanceId) -> bool {
+        self.is_checked_against(instance)
+    }
+
+    pub fn is_any_compared(&self) -> bool {
+        self.is_checked_against_any_peer()
+    }
+}
+
+#[doc(hidden)]
+impl FaultSet {
+    pub fn is_clear(&self, one: NodeNum, other: NodeNum) -> bool {
+        self.is_link_healthy(one, other)
+    }
+
+    pub fn clock_ms(&self, node: NodeNum) -> i64 {
+        self.clock_offset_ms(node)
+    }
+}
+
+#[doc(hidden)]
 impl HandoffSchedule {
     pub fn ended(&mut self, node: NodeNum, ok: bool, now_ms: u64, random: u64) {
         self.on_delivery_finished(node, ok, now_ms, random)
+    }
+
+    pub fn start(&mut self, routes: &[(NodeNum, HintRoute)], now_ms: u64) -> Vec<NodeNum> {
+        self.start_due_deliveries(routes, now_ms)
+    }
+
+    pub fn reset(&mut self) {
+        self.reset_backoffs()
+    }
+
+    pub fn next_ms(&self) -> Option<u64> {
+        self.next_delivery_at_ms()
     }
 }
 
@@ -178,6 +249,10 @@ impl HandoffSchedule {
 impl ImportMachine {
     pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
         self.failures()
+    }
+
+    pub fn disks_full(&self) -> bool {
+        self.failed_only_from_full_disks()
     }
 }
 
@@ -227,26 +302,6 @@ impl ListingMachine {
 }
 
 #[doc(hidden)]
-impl Marks {
-    pub fn receive_passed_on(
-        &mut self,
-        report: &DiskReport,
-        me: InstanceId,
-        own: Option<u64>,
-    ) -> Result<(), RolledBack> {
-        self.receive_relayed(report, me, own)
-    }
-
-    pub fn to_pass_on(&self, topology: &Topology) -> Vec<(InstanceId, u64)> {
-        self.marks_to_relay(topology)
-    }
-
-    pub fn remembered(&self, instance: InstanceId) -> u64 {
-        self.remembered_disk_mark(instance)
-    }
-}
-
-#[doc(hidden)]
 impl Median {
     pub fn surely_off_by_ms(&self, wall_ms: u64) -> i64 {
         self.min_skew_ms(wall_ms)
@@ -268,13 +323,43 @@ impl MedianClock {
     }
 
     pub fn is_compared(&mut self, now_ms: u64) -> bool {
-        self.can_compare(now_ms)
+        self.can_measure_skew(now_ms)
+    }
+
+    pub fn confirms(&mut self, wall_ms: u64, now_ms: u64) -> bool {
+        self.majority_has_reached(wall_ms, now_ms)
+    }
+
+    pub fn ahead_of_ms(&mut self, node: NodeNum, wall_ms: u64, now_ms: u64) -> Option<i64> {
+        self.skew_from_node_ms(node, wall_ms, now_ms)
     }
 }
 
 #[doc(hidden)]
 impl MemberCondition {
     pub const Whole: Self = Self::Intact;
+}
+
+#[doc(hidden)]
+impl Membership {
+    pub fn set_info(&mut self, info: u64) {
+        self.set_info_version(info)
+    }
+
+    pub fn expect_members(&mut self, members: usize) {
+        self.set_expected_member_count(members)
+    }
+}
+
+#[doc(hidden)]
+impl PeerHealth {
+    pub fn is_in_doubt(&self) -> bool {
+        self.needs_more_probes()
+    }
+
+    pub fn timeout_with_spare(&self, shortest: Duration) -> Duration {
+        self.hedged_read_timeout(shortest)
+    }
 }
 
 #[doc(hidden)]
@@ -285,6 +370,10 @@ impl Placement {
 
     pub fn needed(&self, level: Level) -> usize {
         self.replies_needed(level)
+    }
+
+    pub fn is_covered_by(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
+        self.overlaps_every_majority(counts)
     }
 }
 
@@ -320,6 +409,18 @@ impl ProposerMachine {
     pub fn continue_above(&mut self, base: Version) {
         self.start_versions_above(base)
     }
+
+    pub fn has_made_record(&self) -> bool {
+        self.has_proposed_new_record()
+    }
+
+    pub fn current(&self) -> Option<&Option<Record>> {
+        self.evaluated_record()
+    }
+
+    pub fn write(&mut self) -> ProposerStep {
+        self.start_write_round()
+    }
 }
 
 #[doc(hidden)]
@@ -347,6 +448,13 @@ impl ReadMachine {
 }
 
 #[doc(hidden)]
+impl RegisterRetention {
+    pub fn keeps(&self, promised: Ballot, results: Option<&IdempotencyHistory>) -> bool {
+        self.must_keep(promised, results)
+    }
+}
+
+#[doc(hidden)]
 impl ReportedFloors {
     pub fn transferred(&mut self, slot: Slot, from: InstanceId) {
         self.on_slot_transferred(slot, from)
@@ -367,11 +475,22 @@ impl RoundTrip {
     pub fn forget(&mut self) {
         self.reset()
     }
+
+    pub fn is_in_doubt(&self) -> bool {
+        self.needs_more_probes()
+    }
 }
 
 #[doc(hidden)]
 impl ScanStep {
     pub const On: Self = Self::Continue;
+}
+
+#[doc(hidden)]
+impl SlotDistribution {
+    pub fn of(topology: &Topology) -> Self {
+        Self::from_topology(topology)
+    }
 }
 
 #[doc(hidden)]
@@ -384,12 +503,9 @@ impl SlotSources {
     pub fn to_rebuild(placement: &Placement, me: NodeNum) -> Self {
         Self::for_rebuild(placement, me)
     }
-}
 
-#[doc(hidden)]
-impl Spread {
-    pub fn of(topology: &Topology) -> Self {
-        Self::from_topology(topology)
+    pub fn to_catch_up(placement: &Placement, me: NodeNum) -> Self {
+        Self::for_catch_up(placement, me)
     }
 }
 
@@ -410,7 +526,7 @@ impl VoteRound {
 #[doc(hidden)]
 impl WatchMachine {
     pub fn place(&self, node: NodeNum) -> Option<LogPosition> {
-        self.position(node)
+        self.log_position(node)
     }
 
     pub fn keep_repeats(&mut self) {
@@ -428,6 +544,18 @@ impl WatchMachine {
     pub fn uncovered(&self) -> SlotSet {
         self.uncovered_slots()
     }
+
+    pub fn is_covered(&self) -> bool {
+        self.covers_all_slots()
+    }
+
+    pub fn busy_members(&self, now_ms: u64) -> Vec<NodeNum> {
+        self.members_with_recent_changes(now_ms)
+    }
+
+    pub fn has_passed(&self, feed: &Cursor, busy: &[NodeNum]) -> bool {
+        self.has_reached_cursor(feed, busy)
+    }
 }
 
 #[doc(hidden)]
@@ -442,6 +570,30 @@ impl WriteMachine {
 
     pub fn ask_overloaded_again(&mut self) -> SmallVec<[WriteToSend; 4]> {
         self.retry_overloaded()
+    }
+
+    pub fn ordered(placement: Arc<Placement>, version: Version, live_before: bool) -> Self {
+        Self::linearizable(placement, version, live_before)
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.has_pending_replies()
+    }
+
+    pub fn copies(&self) -> usize {
+        self.copy_count()
+    }
+
+    pub fn hinted(&self) -> impl Iterator<Item = (NodeNum, NodeNum)> + '_ {
+        self.stored_hints()
+    }
+
+    pub fn is_new(&self) -> bool {
+        self.has_created_key()
+    }
+
+    pub fn disks_full(&self) -> bool {
+        self.failed_only_from_full_disks()
     }
 }
 
@@ -471,6 +623,10 @@ impl<T> Replies<T> {
 
     pub fn given_and_failed(&self) -> (Vec<NodeNum>, Vec<(NodeNum, ReplyError)>) {
         self.received_and_failed()
+    }
+
+    pub fn awaits(&self, node: NodeNum) -> bool {
+        self.is_waiting_for(node)
     }
 }
 

@@ -81,14 +81,14 @@ pub fn decide_hint(
 
 /// Returns how many milliseconds a timestamp is ahead of the wall clock, if that is more than
 /// `skew_max_ms`. Such a timestamp would force all later writes of the key into the future.
-pub fn is_too_far_ahead(timestamp: Hlc, wall_ms: u64, skew_max_ms: u64) -> Option<u64> {
+pub fn excessive_skew_ms(timestamp: Hlc, wall_ms: u64, skew_max_ms: u64) -> Option<u64> {
     let ahead = timestamp.ms().saturating_sub(wall_ms);
     (ahead > skew_max_ms).then_some(ahead)
 }
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {decide_hint as hint, decide_write as write, is_too_far_ahead as too_far_ahead};
+pub use {decide_hint as hint, decide_write as write, excessive_skew_ms as too_far_ahead};
 
 #[cfg(test)]
 mod tests {
@@ -148,9 +148,9 @@ mod tests {
 
     #[test]
     fn timestamp_may_be_ahead_by_at_most_the_skew_limit() {
-        assert_eq!(is_too_far_ahead(Hlc::from_ms(110), 100, 10), None);
-        assert_eq!(is_too_far_ahead(Hlc::from_ms(111), 100, 10), Some(11));
-        assert_eq!(is_too_far_ahead(Hlc::from_ms(1), 100, 10), None);
+        assert_eq!(excessive_skew_ms(Hlc::from_ms(110), 100, 10), None);
+        assert_eq!(excessive_skew_ms(Hlc::from_ms(111), 100, 10), Some(11));
+        assert_eq!(excessive_skew_ms(Hlc::from_ms(1), 100, 10), None);
     }
 
     proptest! {

@@ -212,7 +212,7 @@ impl SomeKeys {
     const SAMPLE_SIZE_MAX: usize = 100;
 
     /// Formats the first few keys for display.
-    pub fn names(&self) -> String {
+    pub fn format_sample(&self) -> String {
         let names: Vec<_> =
             self.keys.iter().take(20).map(|key| key.escape_debug().to_string()).collect();
         match self.count.saturating_sub(names.len() as u64) {
@@ -229,5 +229,11 @@ impl SomeKeys {
         self.count += other.count;
         self.keys.extend(other.keys);
         self.keys.truncate(Self::SAMPLE_SIZE_MAX);
+    }
+
+    // Former name, kept for compatibility.
+    #[doc(hidden)]
+    pub fn names(&self) -> String {
+        self.format_sample()
     }
 }

@@ -23,7 +23,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
 
-use super::{TokenSigner, pem_text, provider};
+use super::{TokenSigner, crypto_provider, pem_text};
 
 /// The length of a CA's ID, which is short enough to compare by eye.
 const ID_BYTES: usize = 4;
@@ -120,10 +120,10 @@ impl ClusterCa {
     /// # Errors
     /// Fails if the file cannot be read, or is incomplete or damaged.
     pub fn load(path: &Path) -> Result<Self, CaError> {
-        Self::read(&pem_text(fs::read(path).map_err(CaError::Unreadable)?))
+        Self::from_pem(&pem_text(fs::read(path).map_err(CaError::Unreadable)?))
     }
 
-    fn read(pem: &[u8]) -> Result<Self, CaError> {
+    fn from_pem(pem: &[u8]) -> Result<Self, CaError> {
         let pem = &*expand_bare_keys(pem)?;
         let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let certificates = certificates.map_err(CaError::damaged)?;
@@ -183,14 +183,14 @@ impl ClusterCa {
     /// # Errors
     /// Fails if the certificates of the CA are unusable.
     pub fn client_config(&self) -> Result<ClientConfig, CaError> {
-        let config = ClientConfig::builder_with_provider(Arc::new(provider()))
+        let config = ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
             .with_protocol_versions(&[&TLS13])
             .map_err(CaError::damaged)?;
         Ok(config.with_root_certificates(self.roots()?).with_no_client_auth())
     }
 
     /// Generates a key and issues a certificate that covers `names`.
-    pub(super) fn issue(
+    pub(super) fn issue_certificate(
         &self,
         names: Vec<String>,
         validity: Validity,
@@ -220,7 +220,8 @@ impl ClusterCa {
 
     /// Checks that the private key matches the CA, by issuing a test certificate and verifying it.
     fn check_key(&self) -> Result<(), CaError> {
-        let (certificate, _) = self.issue(vec!["localhost".to_owned()], Validity::Always)?;
+        let (certificate, _) =
+            self.issue_certificate(vec!["localhost".to_owned()], Validity::Always)?;
         let certificate =
             webpki::EndEntityCert::try_from(&certificate).map_err(CaError::damaged)?;
         let first = root_store(&self.certificates[..1])?;
@@ -299,8 +300,8 @@ mod tests {
     fn new_ca_has_a_stable_id() {
         let file = ClusterCa::create().unwrap();
 
-        let first = ClusterCa::read(file.as_bytes()).unwrap();
-        let second = ClusterCa::read(file.as_bytes()).unwrap();
+        let first = ClusterCa::from_pem(file.as_bytes()).unwrap();
+        let second = ClusterCa::from_pem(file.as_bytes()).unwrap();
 
         assert_eq!(first.id(), second.id());
     }
@@ -314,7 +315,7 @@ mod tests {
         let der = [b"\x30\x77", &inner[2..39], curve, &inner[39..]].concat();
         let bare = pem::encode(&Pem::new(BARE_KEY_LABEL, der));
 
-        let read = |text: &str| ClusterCa::read(text.as_bytes());
+        let read = |text: &str| ClusterCa::from_pem(text.as_bytes());
         assert_eq!(read(&bare).unwrap().id(), fingerprint(&key));
 
         let both = read(&(ClusterCa::create().unwrap() + &bare)).unwrap();
@@ -335,7 +336,7 @@ mod tests {
         for content in [with_bom.into_bytes(), utf16] {
             fs::write(file.path(), content).unwrap();
             let ca = ClusterCa::load(file.path()).unwrap();
-            assert_eq!(ca.id(), ClusterCa::read(text.as_bytes()).unwrap().id());
+            assert_eq!(ca.id(), ClusterCa::from_pem(text.as_bytes()).unwrap().id());
         }
     }
 
@@ -348,7 +349,7 @@ mod tests {
         };
         let (certificate, key) = split(&one);
         let (_, other_key) = split(&other);
-        let read_error = |text: &str| ClusterCa::read(text.as_bytes()).err().unwrap();
+        let read_error = |text: &str| ClusterCa::from_pem(text.as_bytes()).err().unwrap();
 
         assert!(matches!(read_error(""), CaError::NoCertificate));
         assert!(matches!(read_error(&key), CaError::NoCertificate));

@@ -21,7 +21,7 @@ use super::{CaError, ClusterCa, TlsStream, node_provider};
 
 /// The DNS name in every member's certificate. `.localhost` is reserved (RFC 6761), so it cannot
 /// collide with a public name.
-const SHARED_NAME: &str = "mesh.localhost";
+const MEMBER_DNS_NAME: &str = "mesh.localhost";
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE_RECORD_TYPE: u8 = 22;
 
@@ -57,7 +57,7 @@ pub enum HandshakeError {
 pub struct MemberTls {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
-    ca: String,
+    ca_id: String,
     /// Whether plaintext connections to and from peers are allowed.
     allows_plain: bool,
 }
@@ -69,8 +69,8 @@ impl MemberTls {
     /// # Errors
     /// Fails if the certificate cannot be issued because the CA is damaged.
     pub fn new(ca: &ClusterCa, instance: InstanceId, allows_plain: bool) -> Result<Self, CaError> {
-        let names = vec![SHARED_NAME.to_owned(), instance_dns_name(instance)];
-        let (certificate, key) = ca.issue(names, Validity::Always)?;
+        let names = vec![MEMBER_DNS_NAME.to_owned(), instance_dns_name(instance)];
+        let (certificate, key) = ca.issue_certificate(names, Validity::Always)?;
         let roots = Arc::new(ca.roots()?);
         let chain = vec![certificate];
         let provider = Arc::new(node_provider());
@@ -100,7 +100,7 @@ impl MemberTls {
         Ok(Self {
             acceptor: Arc::new(server).into(),
             connector: Arc::new(client).into(),
-            ca: ca.id().to_owned(),
+            ca_id: ca.id().to_owned(),
             allows_plain,
         })
     }
@@ -121,7 +121,7 @@ impl MemberTls {
 
         let certificates = stream.get_ref().1.peer_certificates();
         let instance = certificates.and_then(|chain| certified_instance(chain.first()?));
-        let instance = instance.ok_or_else(|| HandshakeError::OtherCa(self.ca.clone()))?;
+        let instance = instance.ok_or_else(|| HandshakeError::OtherCa(self.ca_id.clone()))?;
         Ok((TlsStream::new(stream), instance))
     }
 
@@ -134,7 +134,7 @@ impl MemberTls {
         stream: TcpStream,
         expected: Option<InstanceId>,
     ) -> Result<TlsStream, HandshakeError> {
-        let name = expected.map_or_else(|| SHARED_NAME.to_owned(), instance_dns_name);
+        let name = expected.map_or_else(|| MEMBER_DNS_NAME.to_owned(), instance_dns_name);
         let name =
             ServerName::try_from(name).map_err(|e| HandshakeError::Failed(io::Error::other(e)))?;
 
@@ -148,9 +148,11 @@ impl MemberTls {
             Some(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => HandshakeError::WrongInstance,
-            Some(rustls::Error::InvalidCertificate(_)) => HandshakeError::OtherCa(self.ca.clone()),
+            Some(rustls::Error::InvalidCertificate(_)) => {
+                HandshakeError::OtherCa(self.ca_id.clone())
+            }
             Some(rustls::Error::AlertReceived(AlertDescription::UnknownCA)) => {
-                HandshakeError::Distrusted(self.ca.clone())
+                HandshakeError::Distrusted(self.ca_id.clone())
             }
             Some(rustls::Error::NoCertificatesPresented) => HandshakeError::NoCertificate,
             _ => HandshakeError::Failed(error),
@@ -171,11 +173,11 @@ pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
 }
 
 fn instance_dns_name(instance: InstanceId) -> String {
-    format!("{instance}.{SHARED_NAME}")
+    format!("{instance}.{MEMBER_DNS_NAME}")
 }
 
 fn certified_instance(certificate: &CertificateDer<'_>) -> Option<InstanceId> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
-    let instance = |name: &str| name.strip_suffix(SHARED_NAME)?.strip_suffix('.')?.parse().ok();
+    let instance = |name: &str| name.strip_suffix(MEMBER_DNS_NAME)?.strip_suffix('.')?.parse().ok();
     certificate.valid_dns_names().find_map(instance)
 }

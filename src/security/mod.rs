@@ -61,7 +61,7 @@ pub fn client_config_from_pem(file: &Path) -> io::Result<ClientConfig> {
         return Err(io::Error::other("it contains no certificate"));
     }
 
-    let builder = ClientConfig::builder_with_provider(provider().into());
+    let builder = ClientConfig::builder_with_provider(crypto_provider().into());
     let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
@@ -71,7 +71,7 @@ pub fn client_config_from_pem(file: &Path) -> io::Result<ClientConfig> {
     deprecated,
     reason = "ring lacks post-quantum key exchange, but replacing it adds a minute to the build"
 )]
-pub fn provider() -> CryptoProvider {
+pub fn crypto_provider() -> CryptoProvider {
     // List the fastest algorithms first, because a client prefers the first entry of each list. The
     // default order starts with slower ones.
     let kx_groups = vec![X25519, SECP256R1, SECP384R1];
@@ -86,9 +86,12 @@ pub fn provider() -> CryptoProvider {
 /// (`NamedGroup::rank`). P-384 doubles the CPU time of a handshake. A client that starts
 /// with X25519, as Chromium does, would also need a second round trip.
 fn node_provider() -> CryptoProvider {
-    CryptoProvider { kx_groups: vec![X25519, SECP256R1], ..provider() }
+    CryptoProvider { kx_groups: vec![X25519, SECP256R1], ..crypto_provider() }
 }
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {OperatorCertificate as OwnCertificate, client_config_from_pem as client_trusting};
+pub use {
+    OperatorCertificate as OwnCertificate, client_config_from_pem as client_trusting,
+    crypto_provider as provider,
+};

@@ -131,14 +131,17 @@ impl LoadedCertificate {
 
         let key = PrivateKeyDer::from_pem_slice(&read_file("TLS_KEY", key_path)?);
         let key = key.map_err(|_| CertificateError::NoKey)?;
-        let key = node_provider().key_provider.load_private_key(key).map_err(damaged)?;
+        let key = node_provider()
+            .key_provider
+            .load_private_key(key)
+            .map_err(damaged_certificate_error)?;
 
         // The leaf certificate must come first. The order of the others does not matter (RFC 8446,
         // section 4.4.2).
         let leaf_index = find_leaf(&key, &chain)?;
         chain[..=leaf_index].reverse();
 
-        let first = EndEntityCert::try_from(&chain[0]).map_err(damaged)?;
+        let first = EndEntityCert::try_from(&chain[0]).map_err(damaged_certificate_error)?;
         if !has_names(&first) {
             return Err(CertificateError::NoNames);
         }
@@ -157,13 +160,13 @@ fn find_leaf(
         match CertifiedKey::new(vec![certificate.clone()], Arc::clone(key)).keys_match() {
             Ok(()) => return Ok(index),
             Err(rustls::Error::InconsistentKeys(_)) => {}
-            Err(error) => failure = damaged(error),
+            Err(error) => failure = damaged_certificate_error(error),
         }
     }
     Err(failure)
 }
 
-fn damaged(error: impl fmt::Display) -> CertificateError {
+fn damaged_certificate_error(error: impl fmt::Display) -> CertificateError {
     CertificateError::Damaged(error.to_string())
 }
 
@@ -202,7 +205,7 @@ fn validity_period(certificate: &EndEntityCert<'_>) -> Result<(u64, u64), Certif
     };
     match error_at(u64::MAX) {
         Some(webpki::Error::CertExpired { not_after, .. }) => Ok((not_before, not_after.as_secs())),
-        other => Err(damaged(other.unwrap_or(webpki::Error::BadDerTime))),
+        other => Err(damaged_certificate_error(other.unwrap_or(webpki::Error::BadDerTime))),
     }
 }
 

@@ -99,12 +99,12 @@ impl RestTls {
         if cache.len() >= CERTIFICATES_MAX {
             cache.clear();
         }
-        let acceptor = self.issue(address, now_ms)?;
+        let acceptor = self.build_acceptor(address, now_ms)?;
         cache.insert(address, CachedAcceptor { issued_at_ms: now_ms, acceptor: acceptor.clone() });
         Ok(acceptor)
     }
 
-    fn issue(&self, address: IpAddr, now_ms: u64) -> Result<TlsAcceptor, CaError> {
+    fn build_acceptor(&self, address: IpAddr, now_ms: u64) -> Result<TlsAcceptor, CaError> {
         let mut names = self.names.clone();
         names.push(address.to_string());
         let is_address = |name: &&String| name.parse::<IpAddr>().is_ok();
@@ -113,7 +113,8 @@ impl RestTls {
         names.sort_unstable();
         names.dedup();
 
-        let (certificate, key) = self.ca.issue(names, Validity::ForClients { now_ms })?;
+        let (certificate, key) =
+            self.ca.issue_certificate(names, Validity::ForClients { now_ms })?;
         let cluster_cert = CertifiedKey::from_der(vec![certificate], key, &node_provider());
         let cluster_cert = Arc::new(cluster_cert.map_err(CaError::damaged)?);
         let resolver = CertificateResolver {

@@ -10,7 +10,7 @@ use ring::hmac;
 
 /// `{"alg":"HS256","typ":"JWT"}` in base64. Any other header is rejected, so that a token cannot
 /// choose its own verification algorithm.
-const HEADER: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9";
+const JWT_HEADER: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9";
 /// The label used to derive the token signing key, which keeps that key independent of any other
 /// use of the CA's private key.
 const DERIVATION_LABEL: &[u8] = b"a3.store access tokens";
@@ -36,7 +36,7 @@ impl TokenSigner {
     pub fn sign(&self, token: &AccessToken) -> String {
         // Serialization cannot fail, because the claims are only strings, numbers and lists.
         let claims = serde_json::to_vec(token).unwrap_or_default();
-        let mut text = format!("{HEADER}.{}", URL_SAFE_NO_PAD.encode(claims));
+        let mut text = format!("{JWT_HEADER}.{}", URL_SAFE_NO_PAD.encode(claims));
         if let Some(key) = self.keys.first() {
             let signature = hmac::sign(key, text.as_bytes());
             text = format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature));
@@ -49,7 +49,7 @@ impl TokenSigner {
         self.find_signing_key(text)?;
 
         let (payload, _signature) = text.rsplit_once('.')?;
-        decode_claims(payload.strip_prefix(HEADER)?.strip_prefix('.')?)
+        decode_claims(payload.strip_prefix(JWT_HEADER)?.strip_prefix('.')?)
     }
 
     /// Returns a signer that uses only the CA that signed this token.
@@ -65,12 +65,12 @@ impl TokenSigner {
 
     /// Decodes a token's claims without verifying its signature.
     pub fn unverified_claims(text: &str) -> Option<AccessToken> {
-        decode_claims(text.strip_prefix(HEADER)?.split('.').nth(1)?)
+        decode_claims(text.strip_prefix(JWT_HEADER)?.split('.').nth(1)?)
     }
 
     /// Returns the byte offset of the first token in `text`.
     pub fn find_in(text: &str) -> Option<usize> {
-        text.find(HEADER)
+        text.find(JWT_HEADER)
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
             assert!(signer.verify(&changed).is_none(), "{at}: {changed}");
         }
 
-        for bad in ["", ".", "..", HEADER, &text[..text.len() - 1], &format!("{text}.")] {
+        for bad in ["", ".", "..", JWT_HEADER, &text[..text.len() - 1], &format!("{text}.")] {
             assert_eq!(signer.verify(bad), None, "{bad}");
         }
         let unsigned = text.rsplit_once('.').unwrap().0;

@@ -24,16 +24,16 @@ impl DevHooks {
         faults::faulty_clock(self.faults.as_ref())
     }
 
-    pub(super) fn attach(&self, store: &Arc<SqliteStore>) {
+    pub(super) fn attach_store(&self, store: &Arc<SqliteStore>) {
         if let Some(faults) = &self.faults {
             faults.set_store(store);
         }
         if let Some(recorder) = &self.recorder {
-            store.observe(recorder.clone());
+            store.set_commit_observer(recorder.clone());
         }
     }
 
-    pub(super) fn peers(
+    pub(super) fn wrap_peers(
         &self,
         me: NodeNum,
         real: Arc<dyn Peers>,
@@ -44,7 +44,7 @@ impl DevHooks {
         Arc::new(RecordingPeers { me, inner, recorder })
     }
 
-    pub(super) fn handler(&self, inner: Arc<dyn PeerHandler>) -> Arc<dyn PeerHandler> {
+    pub(super) fn wrap_handler(&self, inner: Arc<dyn PeerHandler>) -> Arc<dyn PeerHandler> {
         let Some(recorder) = self.recorder.clone() else { return inner };
         Arc::new(RecordingHandler { inner, recorder })
     }

@@ -64,7 +64,7 @@ impl InjectedFaults {
     pub fn set(&self, faults: &FaultSet, addresses: BTreeMap<String, NodeNum>) {
         *self.addresses.write() = addresses;
         self.network.write().set_faults(faults, self.started_at.elapsed());
-        self.clock_offset_ms.store(faults.clock_ms(self.me), Ordering::Relaxed);
+        self.clock_offset_ms.store(faults.clock_offset_ms(self.me), Ordering::Relaxed);
 
         // Update the store only if the disk fault has changed. A node that is shutting down clears
         // its own disk fault, and we must not inject it again.
@@ -85,7 +85,7 @@ impl InjectedFaults {
     }
 
     /// Returns whether a message to or from `peer` is lost or delayed. Link faults are symmetric.
-    fn fate(&self, peer: NodeNum) -> MessageFate {
+    fn message_fate(&self, peer: NodeNum) -> MessageFate {
         self.network.read().fate(self.me, peer)
     }
 
@@ -96,11 +96,11 @@ impl InjectedFaults {
     /// Simulates the network delay of a message to or from `peer`. Never returns if an injected
     /// fault drops the message.
     async fn wait_for_delivery(&self, peer: NodeNum) {
-        if let MessageFate::Late(delay) = self.fate(peer) {
+        if let MessageFate::Late(delay) = self.message_fate(peer) {
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            if self.fate(peer) != MessageFate::Lost {
+            if self.message_fate(peer) != MessageFate::Lost {
                 return;
             }
         }
@@ -146,7 +146,7 @@ impl Peers for FaultyPeers {
             return self.real.send(to, call, reply_to);
         }
 
-        let fate = self.faults.fate(to);
+        let fate = self.faults.message_fate(to);
         if fate != MessageFate::ON_TIME && !self.is_connected(to) {
             return reply_to.send(Err(PeerError::Unreachable));
         }
@@ -168,7 +168,7 @@ impl Peers for FaultyPeers {
             let delivery = async {
                 let MessageFate::Late(delay) = fate else { return };
                 sleep(delay).await;
-                if pending.faults.fate(to) != MessageFate::Lost {
+                if pending.faults.message_fate(to) != MessageFate::Lost {
                     // Extend the deadline, so that a delayed request is delivered even if its
                     // sender has stopped waiting.
                     let call = ReplicaCall { deadline: Some(deadline + delay), ..call };
@@ -242,7 +242,7 @@ impl Inbox for PendingReply {
         let Some(reply_to) = self.reply_to.lock().take() else { return };
 
         // Errors are detected locally, so they do not cross the faulty link.
-        if reply.is_err() || self.faults.fate(self.from) == MessageFate::ON_TIME {
+        if reply.is_err() || self.faults.message_fate(self.from) == MessageFate::ON_TIME {
             return reply_to.send(reply);
         }
 

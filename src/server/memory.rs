@@ -3,11 +3,11 @@
 
 use std::path::Path;
 
-use a3_types::memory::{MEMORY_BYTES_MIN, MEMORY_PER_VALUE, MemoryPlan};
+use a3_types::memory::{MEMORY_BYTES_MIN, MEMORY_TO_VALUE_RATIO_MIN, MemoryPlan};
 use a3_types::units::format_bytes;
 
 use crate::config::Config;
-use crate::http::STATE_BYTES_MAX;
+use crate::http::TFSTATE_BYTES_MAX;
 
 /// The budget to use if the operating system does not report how much memory there is.
 const DEFAULT_BUDGET_BYTES: u64 = 2 << 30;
@@ -24,7 +24,7 @@ const HEADROOM_FACTOR: u64 = 4;
 /// Returns the environment variables that still need to be set to keep the allocators within the
 /// node's memory budget.
 pub(crate) fn missing_allocator_variables(config: &Config) -> Vec<(&'static str, &'static str)> {
-    let required = (MEMORY_PER_VALUE * largest_value(config)) as u64;
+    let required = (MEMORY_TO_VALUE_RATIO_MIN * largest_value_bytes(config)) as u64;
     if memory_budget(config) >= HEADROOM_FACTOR * required {
         return Vec::new();
     }
@@ -57,7 +57,7 @@ pub(super) fn memory_plan(config: &Config) -> MemoryPlan {
             "MEMORY_BYTES_MAX is {}, but the largest value ({}) and the cache need {}, so the node \
              may exceed its budget. Give it more memory, or lower the value or cache size limits",
             format_bytes(memory),
-            format_bytes(largest_value(config) as u64),
+            format_bytes(largest_value_bytes(config) as u64),
             format_bytes(required_bytes),
         );
     }
@@ -75,12 +75,12 @@ fn divide_budget(config: &Config, memory: u64) -> (MemoryPlan, u64) {
     let rest = memory.saturating_sub(extra).max(memory / 4).max(MEMORY_BYTES_MIN);
     let plan =
         MemoryPlan { cache_bytes: to_usize(cache), ..MemoryPlan::from_budget(to_usize(rest)) };
-    (plan, (MEMORY_PER_VALUE * largest_value(config)) as u64 + extra)
+    (plan, (MEMORY_TO_VALUE_RATIO_MIN * largest_value_bytes(config)) as u64 + extra)
 }
 
-fn largest_value(config: &Config) -> usize {
+fn largest_value_bytes(config: &Config) -> usize {
     let by_prefix = config.value_limits.0.values().copied();
-    by_prefix.fold(config.value_bytes_max.max(STATE_BYTES_MAX), usize::max)
+    by_prefix.fold(config.value_bytes_max.max(TFSTATE_BYTES_MAX), usize::max)
 }
 
 fn system_budget(read: &impl Fn(&Path) -> Option<String>) -> u64 {

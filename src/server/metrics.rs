@@ -65,7 +65,7 @@ pub(super) fn install() -> Result<PrometheusHandle, ServeError> {
         |e: &dyn std::fmt::Display| ServeError::Install(format!("the metrics recorder: {e}"));
 
     let mut builder = PrometheusBuilder::new();
-    for (suffix, buckets) in metrics::BUCKETS {
+    for (suffix, buckets) in metrics::HISTOGRAM_BUCKETS {
         let names = Matcher::Suffix(suffix.to_owned());
         builder = builder.set_buckets_for_metric(names, buckets).map_err(|e| install_error(&e))?;
     }
@@ -78,7 +78,7 @@ pub(super) fn install() -> Result<PrometheusHandle, ServeError> {
     Ok(handle)
 }
 
-pub(super) fn render(recorder: PrometheusHandle, node: Arc<Node>) -> http::RenderMetrics {
+pub(super) fn metrics_renderer(recorder: PrometheusHandle, node: Arc<Node>) -> http::RenderMetrics {
     Arc::new(move || {
         let text = recorder.render();
         let Some(cluster) = node.cluster() else { return text };

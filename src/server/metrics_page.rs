@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 use std::fs;
 
-use a3_ports::metrics::{BUCKETS, Metric, MetricKind};
+use a3_ports::metrics::{HISTOGRAM_BUCKETS, Metric, MetricKind};
 
 use super::metrics::all;
 
@@ -94,7 +94,7 @@ fn names_follow_the_conventions() {
         assert_eq!(name.ends_with("_total"), metric.kind == MetricKind::Counter, "{name}");
         assert!(metric.help.ends_with('.'), "{name}");
 
-        let has_buckets = BUCKETS.iter().any(|(end, _)| name.ends_with(end));
+        let has_buckets = HISTOGRAM_BUCKETS.iter().any(|(end, _)| name.ends_with(end));
         assert!(metric.kind != MetricKind::Histogram || has_buckets, "{name}");
         assert_eq!(all().filter(|m| m.name == name).count(), 1, "{name}");
     }

@@ -88,7 +88,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<ShutdownReas
     let security = SecurityFiles::load(&config).map_err(ServeError::Security)?;
     let memory = memory::memory_plan(&config);
     let store = SqliteStore::open(storage_options(&config, memory), clock.clone(), &*entropy)?;
-    dev.attach(&store);
+    dev.attach_store(&store);
 
     let http_listener = listen("REST", config.http_listen()).await?;
     let mesh_listener = listen("mesh", config.mesh_listen()).await?;
@@ -102,20 +102,20 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<ShutdownReas
 
     // The node reaches the outside world only through these ports.
     let ports = Ports {
-        peers: dev.peers(me, peers.clone(), &spawn),
+        peers: dev.wrap_peers(me, peers.clone(), &spawn),
         store: store.clone(),
         clock,
         entropy: Arc::clone(&entropy),
         spawn: Arc::clone(&spawn),
     };
     let node = Node::start(node_options(&config, memory), ports).await?;
-    let handler = dev.handler(node.clone());
+    let handler = dev.wrap_handler(node.clone());
     peers.bind(Arc::downgrade(&handler));
     security.start_tasks(&config, &node, &*spawn);
 
     let mut http_options = http_options(&config, memory, raise_open_file_limit(), security);
     http_options.dev = dev.panel.clone();
-    let render_metrics = metrics::render(recorder.clone(), node.clone());
+    let render_metrics = metrics::metrics_renderer(recorder.clone(), node.clone());
     let service = http::service(node.clone(), &*entropy, &http_options, render_metrics);
     let rest = Server::new(|stop| http::serve(http_listener, service, &http_options, stop));
     let mesh = Server::new(|stop| mesh::serve(mesh_listener, handler.clone(), mesh_options, stop));
@@ -194,7 +194,7 @@ impl RunningNode<'_> {
     /// Joins the cluster, then waits for a reason to stop.
     async fn run_until_stopped(&self) -> Result<ShutdownReason, ServeError> {
         let Self { config, node, store, .. } = *self;
-        let mut store_failure = store.failed();
+        let mut store_failure = store.wait_for_failure();
         let mut removal = Box::pin(node.wait_until_replaced());
         let mut restart = Box::pin(node.restart_required());
         let mut join = Box::pin(node.join_cluster_as(config.place));

@@ -73,7 +73,7 @@ pub(super) fn mesh_options(
         tls: tls.map(Arc::new),
         bytes_in_flight_max: memory.sending_bytes,
         arriving_bytes_max: memory.arriving_bytes,
-        read_values: store.read_values(),
+        read_values: store.read_value_pool(),
         ..mesh::Options::default()
     })
 }
@@ -143,7 +143,7 @@ mod tests {
     fn clients_leave_open_files_for_peers_and_the_database() {
         let config = validate(&RawConfig::gather(&ConfigSources::default()).unwrap()).unwrap();
         let connections = |files| {
-            http_options(&config, MemoryPlan::AMPLE, files, SecurityFiles::default())
+            http_options(&config, MemoryPlan::LARGEST, files, SecurityFiles::default())
                 .connections_max
         };
         assert_eq!([1024, 4096, 65_536, u64::MAX].map(connections), [768, 3072, 12_288, 12_288]);

@@ -38,7 +38,7 @@ impl Traces {
     /// # Errors
     /// Fails if the variables are invalid.
     pub(super) fn start(config: &Config) -> Result<Option<Self>, ServeError> {
-        if !is_enabled(variable) {
+        if !is_enabled(read_env_variable) {
             return Ok(None);
         }
 
@@ -49,7 +49,7 @@ impl Traces {
             .with_batch_exporter(exporter)
             .with_resource(resource(config))
             .build();
-        Ok(Some(Self { provider, warnings: variable_warnings(variable) }))
+        Ok(Some(Self { provider, warnings: variable_warnings(read_env_variable) }))
     }
 
     pub(super) fn layer<S>(&self) -> impl Layer<S> + use<S>
@@ -70,7 +70,7 @@ impl Drop for Traces {
 }
 
 /// Reads an environment variable. The OpenTelemetry specification treats an empty one as unset.
-fn variable(name: &str) -> Option<String> {
+fn read_env_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -116,7 +116,7 @@ fn resource(config: &Config) -> Resource {
         .with_attributes([node, version])
         .with_detector(Box::new(TelemetryResourceDetector))
         .with_detector(Box::new(EnvResourceDetector::new()));
-    match variable("OTEL_SERVICE_NAME") {
+    match read_env_variable("OTEL_SERVICE_NAME") {
         Some(name) => resource.with_service_name(name).build(),
         None => resource.build(),
     }

@@ -31,10 +31,10 @@ use super::threads;
 
 /// How much the write-ahead log may grow between checkpoints. A large value saves I/O, because a
 /// page is copied only once per checkpoint no matter how often it was modified.
-const STEP_BYTES: u64 = 16 * 1024 * 1024;
+const WAL_BYTES_PER_CHECKPOINT: u64 = 16 * 1024 * 1024;
 /// How long the writer waits for a full log to restart before it exceeds the limit. A restart only
 /// takes this long if a reader holds an old snapshot or the disk cannot keep up.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
+const WAL_RESTART_TIMEOUT: Duration = Duration::from_secs(2);
 /// If no checkpoint has been triggered for this long, the checkpointer copies whatever is left in
 /// the log.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -95,7 +95,7 @@ impl Checkpointer {
         let mut signal = self.signal.lock();
         let limit = self.disk.log_limit();
         let at_limit = log.bytes() >= limit && !signal.is_pinned;
-        let step_bytes = STEP_BYTES.min(limit / 4);
+        let step_bytes = WAL_BYTES_PER_CHECKPOINT.min(limit / 4);
         signal.has_new_commits = true;
         signal.is_due |= at_limit || log.uncopied_bytes() >= signal.uncopied_bytes + step_bytes;
         if signal.is_due {
@@ -107,7 +107,7 @@ impl Checkpointer {
             let wait = self.restarted.wait_while_for(
                 &mut signal,
                 |signal| signal.restarts == restarts_before && !signal.is_pinned,
-                RESTART_TIMEOUT,
+                WAL_RESTART_TIMEOUT,
             );
             if wait.timed_out() {
                 drop(signal);
@@ -313,13 +313,14 @@ impl Checkpointer {
     }
 
     fn publish_sizes(&self) {
-        let DiskUsage { length, allocated, wal_bytes, .. } = self.disk.measure_files();
+        let DiskUsage { file_length: length, allocated_bytes: allocated, wal_bytes, .. } =
+            self.disk.measure_files();
         self.counters.set_file_sizes(length.min(allocated), wal_bytes);
     }
 }
 
 fn is_worth_vacuuming(usage: &DiskUsage) -> bool {
     usage.used_bytes <= VACUUM_BYTES_MAX
-        && usage.length >= usage.used_bytes + 2 * VACUUM_BYTES_MAX
+        && usage.file_length >= usage.used_bytes + 2 * VACUUM_BYTES_MAX
         && usage.free > 2 * usage.used_bytes
 }

@@ -35,6 +35,7 @@ mod checkpoint;
 mod database;
 mod disk_space;
 mod engine;
+mod former_names;
 mod index;
 mod metrics;
 mod pool;

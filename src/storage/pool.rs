@@ -44,7 +44,7 @@ pub(crate) struct PoolThread {
 
 struct PooledRead {
     run: ReadTask,
-    lease: Lease,
+    lease: ConnectionUse,
 }
 
 /// Receives a connection, or the error from opening one, and sends its result to the caller.
@@ -52,7 +52,7 @@ type ReadTask = Box<dyn FnOnce(Result<&Connection, StoreError>, &Metrics) + Send
 
 /// How a read uses its connection.
 #[derive(Clone, Copy)]
-enum Lease {
+enum ConnectionUse {
     /// The connection returns to the pool after the read.
     Borrowed,
     /// The connection leaves the pool immediately and is closed after the read. The pool opens a
@@ -91,7 +91,7 @@ impl ReadPool {
         &self,
         read: impl FnOnce(&Connection, &Metrics) -> Result<T, StoreError> + Send + 'static,
     ) -> StoreFuture<T> {
-        let result = self.submit(Lease::Borrowed, read);
+        let result = self.submit(ConnectionUse::Borrowed, read);
         result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
     }
 
@@ -101,7 +101,7 @@ impl ReadPool {
         &self,
         read: impl FnOnce(&Connection) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
-        let result = self.submit(Lease::Detached, |conn, _| Ok(read(conn)));
+        let result = self.submit(ConnectionUse::Detached, |conn, _| Ok(read(conn)));
         result.blocking_recv().unwrap_or(Err(StoreError::Closing))
     }
 
@@ -109,7 +109,7 @@ impl ReadPool {
     /// closes without a result.
     fn submit<T: Send + 'static>(
         &self,
-        lease: Lease,
+        lease: ConnectionUse,
         read: impl FnOnce(&Connection, &Metrics) -> Result<T, StoreError> + Send + 'static,
     ) -> oneshot::Receiver<Result<T, StoreError>> {
         let (caller, result) = oneshot::channel();
@@ -160,7 +160,8 @@ impl PoolThread {
         let Self { pool, mut queue, status } = self;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .thread_name("a3-pool-read")
-            // Allow one thread per pooled connection, plus one for a long read (`Lease::Detached`).
+            // Allow one thread per pooled connection, plus one for a long read
+            // (`ConnectionUse::Detached`).
             .max_blocking_threads(pool.status().max_size + 1)
             .build();
         let runtime = match runtime {
@@ -204,8 +205,8 @@ async fn run_read(read: PooledRead, conn: Object, status: Arc<StoreStatus>) {
     };
 
     let result = match read.lease {
-        Lease::Borrowed => conn.interact(run).await,
-        Lease::Detached => Object::take(conn).interact(run).await,
+        ConnectionUse::Borrowed => conn.interact(run).await,
+        ConnectionUse::Detached => Object::take(conn).interact(run).await,
     };
     if result.is_err() {
         status.fail("a read in the connection pool panicked".into());

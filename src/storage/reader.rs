@@ -165,7 +165,7 @@ impl ReaderThread {
         let started_at = Instant::now();
         for PointRead { slot, key, part, include_hints, reply_to } in reads.drain(..) {
             if started_at.elapsed() > BATCH_TIME_BUDGET
-                && row::large_bytes(conn, slot, &key) > PAGE_BYTES_MAX
+                && row::large_value_len(conn, slot, &key) > PAGE_BYTES_MAX
             {
                 reply_to.send(Ok(ReplicaReply::Refused(Refusal::Overloaded)));
                 continue;
@@ -173,7 +173,7 @@ impl ReaderThread {
 
             let targets = if include_hints { &targets[..] } else { &[] };
             let reply = reply_to_read(&source, &self.floors, now, slot, &key, part, targets);
-            reply_to.send(Ok(self.values.hold(reply)));
+            reply_to.send(Ok(self.values.charge_reply(reply)));
         }
 
         if in_transaction && self.execute("COMMIT").is_err() {

@@ -67,7 +67,7 @@ impl StoreStatus {
         self.time.store(now.0, Ordering::Relaxed);
     }
 
-    pub(crate) fn mark(&self) -> u64 {
+    pub(crate) fn disk_mark(&self) -> u64 {
         self.disk_mark.load(Ordering::Acquire)
     }
 
@@ -110,7 +110,7 @@ impl StoreStatus {
         error
     }
 
-    pub(crate) fn set_replaceable(&self, replaceable: bool) {
+    pub(crate) fn set_has_other_replicas(&self, replaceable: bool) {
         self.has_other_replicas.store(replaceable, Ordering::Relaxed);
     }
 
@@ -152,7 +152,7 @@ impl StoreStatus {
         self.may_checkpoint.load(Ordering::Acquire)
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<StoreError>> {
+    pub(crate) fn subscribe_to_failure(&self) -> watch::Receiver<Option<StoreError>> {
         self.failure.subscribe()
     }
 

@@ -36,7 +36,7 @@ use super::status::StoreStatus;
 use super::tables::row;
 
 /// The maximum number of mutations per transaction, which bounds how long later ones wait.
-const BATCH_MAX: usize = 1024;
+const BATCH_MUTATIONS_MAX: usize = 1024;
 /// The maximum content size of a transaction. A single mutation may exceed it.
 const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 
@@ -50,7 +50,7 @@ const THROTTLE_WINDOW: Duration = Duration::from_millis(50);
 
 /// How often the rollback detection counter is incremented. The new value is written with the next
 /// commit.
-const MARK_INTERVAL: Duration = Duration::from_secs(1);
+const DISK_MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 type OutcomeReceiver = oneshot::Receiver<Result<MutationOutcome, StoreError>>;
 
@@ -214,7 +214,7 @@ impl WriteBacklog {
         let (count_max, bytes_max) = if is_throttled {
             (LOW_PRIORITY_BATCH_MAX, LOW_PRIORITY_BYTES_MAX)
         } else {
-            (BATCH_MAX, BATCH_BYTES_MAX)
+            (BATCH_MUTATIONS_MAX, BATCH_BYTES_MAX)
         };
 
         let mut taken = Vec::new();
@@ -248,7 +248,7 @@ impl MutationReplyTo {
     fn send(self, outcome: MutationOutcome, values: &Arc<ValuePool>) {
         match (self, outcome) {
             (MutationReplyTo::Replica(reply_to), MutationOutcome::Reply(reply)) => {
-                reply_to.send(Ok(values.hold(reply)))
+                reply_to.send(Ok(values.charge_reply(reply)))
             }
             (MutationReplyTo::Replica(reply_to), _) => {
                 reply_to.send(Ok(ReplicaReply::Refused(Refusal::Damaged)))
@@ -311,9 +311,9 @@ impl WriterThread {
                 let conn = &self.engine.conn;
                 let memory =
                     fill_batch(conn, &self.values, &mut jobs, &mut mutations, &mut receivers);
-                if last_mark_at.is_none_or(|at| at.elapsed() >= MARK_INTERVAL) {
+                if last_mark_at.is_none_or(|at| at.elapsed() >= DISK_MARK_INTERVAL) {
                     last_mark_at = Some(Instant::now());
-                    mutations.push(Mutation::Mark(self.status.mark() + 1));
+                    mutations.push(Mutation::Mark(self.status.disk_mark() + 1));
                 }
 
                 self.commit(&mutations, memory, receivers.drain(..));
@@ -325,7 +325,7 @@ impl WriterThread {
 
         if !self.status.is_writable() {
             connection::keep_log_on_close(&self.engine.conn);
-        } else if let Err(error) = self.engine.save_sums() {
+        } else if let Err(error) = self.engine.save_counters() {
             log::warn!(
                 %error,
                 "cannot save the Merkle tree hashes; records will be recounted at startup"
@@ -376,7 +376,7 @@ impl WriterThread {
                     self.status.metrics.rejected_repairs.increment(1);
                 }
                 job.reply_to.reject(Refusal::PrefixFull, &StoreError::DiskFull);
-            } else if allowance.admits(&job.mutation, job.kind, is_stored) {
+            } else if allowance.try_charge(&job.mutation, job.kind, is_stored) {
                 jobs.push_back(job);
             } else {
                 job.reply_to.reject(Refusal::DiskFull, &StoreError::DiskFull);
@@ -480,7 +480,8 @@ fn fill_batch(
     let mut bytes = 0;
     let mut memory = Vec::new();
 
-    while mutations.len() < BATCH_MAX && (mutations.is_empty() || bytes < BATCH_BYTES_MAX) {
+    while mutations.len() < BATCH_MUTATIONS_MAX && (mutations.is_empty() || bytes < BATCH_BYTES_MAX)
+    {
         let Some(MutationJob { mutation, reply_to: receiver, .. }) = jobs.pop_front() else {
             break;
         };
@@ -488,7 +489,7 @@ fn fill_batch(
             // The reply contains both the record and the accepted state, and stays in memory until
             // the commit.
             Mutation::Prepare { slot, key, .. } => {
-                let value_bytes = row::large_bytes(conn, *slot, key);
+                let value_bytes = row::large_value_len(conn, *slot, key);
                 if value_bytes > SMALL_VALUE_BYTES_MAX {
                     let Some(reservation) = values.reserve(value_bytes) else {
                         receiver.reject(Refusal::Overloaded, &StoreError::Busy);
@@ -590,8 +591,8 @@ mod tests {
         // Use a time in the future, so that it still counts as recent on a slow machine.
         let a_moment_ago = Some(Instant::now() + Duration::from_secs(3600));
 
-        push(true, 2 * BATCH_MAX);
-        assert_eq!(take(None), (0, BATCH_MAX), "there are no other writes");
+        push(true, 2 * BATCH_MUTATIONS_MAX);
+        assert_eq!(take(None), (0, BATCH_MUTATIONS_MAX), "there are no other writes");
 
         push(false, 3);
         assert_eq!(take(None), (3, LOW_PRIORITY_BATCH_MAX));

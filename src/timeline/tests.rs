@@ -190,7 +190,7 @@ fn busy_keys_do_not_push_out_a_quiet_one_and_memory_is_bounded() {
     for (keys, is_kept) in [(500, true), (50_000, false)] {
         for at in 2..50_000_u64 {
             history.add(&(at % keys).to_le_bytes(), entry(keys + at));
-            assert!(history.memory <= HISTORY_BYTES_MAX);
+            assert!(history.used_bytes <= HISTORY_BYTES_MAX);
         }
         assert_eq!(history.observations(b"quiet", 0, u64::MAX).is_some(), is_kept);
     }

@@ -79,12 +79,12 @@ pub struct Grants {
 impl Grants {
     /// Whether all keys with this prefix may be read.
     pub fn may_read(&self, prefix: &[u8]) -> bool {
-        self.may_write(prefix) || covers(&self.read, prefix)
+        self.may_write(prefix) || is_prefix_granted(&self.read, prefix)
     }
 
     /// Whether all keys with this prefix may be written.
     pub fn may_write(&self, prefix: &[u8]) -> bool {
-        self.admin || covers(&self.write, prefix)
+        self.admin || is_prefix_granted(&self.write, prefix)
     }
 
     /// Whether the token may view the cluster's state. A metrics-only token may not.
@@ -147,7 +147,7 @@ impl AccessToken {
     }
 }
 
-fn covers(granted: &[String], prefix: &[u8]) -> bool {
+fn is_prefix_granted(granted: &[String], prefix: &[u8]) -> bool {
     granted.iter().any(|granted| prefix.starts_with(granted.as_bytes()))
 }
 

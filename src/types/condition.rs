@@ -47,12 +47,12 @@ impl Condition {
 
     /// Returns a special always-false condition, which the purge uses to finish pending Paxos
     /// writes. It makes the proposer wait for its own replica's promise, except in older releases.
-    pub fn settling() -> Self {
+    pub fn for_settling_register() -> Self {
         Self { if_none_match: Some(EntityTags::Any), ..Self::never() }
     }
 
     /// Sets `timestamp_then`, given a function that maps Unix seconds to hybrid timestamps.
-    pub fn translate_date(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
+    pub fn resolve_date_to_timestamp(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
         self.timestamp_then = self.if_unmodified_since.map_or(Hlc::ZERO, timestamp_at);
     }
 

@@ -8,10 +8,11 @@ use xxhash_rust::xxh3::Xxh3Default;
 use crate::memory::MemoryPlan;
 use crate::trace::TraceStepKind;
 use crate::{
-    AccessId, AccessToken, Addition, ClusterId, Content, Edit, HashSum, HealthReport, Hlc,
-    IdempotencyHistory, IdempotencyId, Identity, Key, KeyChange, Leaf, LeafEntry, LeafSet, Level,
-    NewContent, NodeInfo, PrefixRules, Record, RecordInfo, RecordSummary, ReplicaResult,
-    ReplyError, ResultId, Slot, Span, Token, TokenSeed, Ttl, Version,
+    AccessId, AccessToken, Addition, Ballot, ClusterId, Condition, Content, CopyOrder, Edit,
+    Features, HashSum, HealthReport, Hlc, IdempotencyHistory, IdempotencyId, Identity, InfoVersion,
+    Key, KeyChange, Leaf, LeafEntry, LeafSet, Level, NewContent, NodeInfo, PrefixRules, Record,
+    RecordInfo, RecordSummary, ReplicaResult, ReplyError, ResultId, Slot, SlotFloor, Span, Token,
+    TokenSeed, Topology, Ttl, Version,
 };
 
 #[doc(hidden)]
@@ -40,6 +41,13 @@ impl Addition {
 }
 
 #[doc(hidden)]
+impl Ballot {
+    pub fn sealing(up_to: Hlc) -> Self {
+        Self::highest_at(up_to)
+    }
+}
+
+#[doc(hidden)]
 impl ClusterId {
     pub fn founded(random: Uuid, at_ms: u64) -> Self {
         Self::generate(random, at_ms)
@@ -47,6 +55,17 @@ impl ClusterId {
 
     pub fn founded_s(self) -> u32 {
         self.created_at_s()
+    }
+}
+
+#[doc(hidden)]
+impl Condition {
+    pub fn settling() -> Self {
+        Self::for_settling_register()
+    }
+
+    pub fn translate_date(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
+        self.resolve_date_to_timestamp(timestamp_at)
     }
 }
 
@@ -59,6 +78,15 @@ impl Edit {
     pub fn deletes(&self) -> bool {
         self.is_delete()
     }
+}
+
+#[doc(hidden)]
+impl Features {
+    pub const RESULTS_BY_TIME: Self = Self::TIMED_RESULT_RETENTION;
+
+    pub const PURGE_WHILE_AHEAD: Self = Self::PURGE_WITH_CLOCK_AHEAD;
+
+    pub const UPDATES: Self = Self::ATOMIC_UPDATES;
 }
 
 #[doc(hidden)]
@@ -93,6 +121,26 @@ impl IdempotencyId {
 impl Identity {
     pub fn is_whole_member(&self) -> bool {
         self.is_intact_member()
+    }
+
+    pub fn renewed_above(self, mark: u64) -> Self {
+        self.after_rollback(mark)
+    }
+}
+
+#[doc(hidden)]
+impl InfoVersion {
+    pub const CHANGE: u64 = Self::STATE_CHANGE_INCREMENT;
+
+    pub fn changed_since(&self, other: &InfoVersion) -> bool {
+        self.state_changed_since(other)
+    }
+}
+
+#[doc(hidden)]
+impl Key {
+    pub fn detached(&self) -> Self {
+        self.deep_copy()
     }
 }
 
@@ -149,6 +197,10 @@ impl Level {
     pub fn suits_register(self) -> bool {
         self.supports_conditional_writes()
     }
+
+    pub fn required(self, replicas: usize) -> usize {
+        self.replies_needed(replicas)
+    }
 }
 
 #[doc(hidden)]
@@ -156,12 +208,18 @@ impl MemoryPlan {
     pub const fn of(memory: usize) -> Self {
         Self::from_budget(memory)
     }
+
+    pub const AMPLE: Self = Self::LARGEST;
 }
 
 #[doc(hidden)]
 impl NewContent {
     pub fn of(content: Content, ttl: Option<Ttl>) -> Self {
         Self::from_content(content, ttl)
+    }
+
+    pub fn written_at(self, now: impl FnOnce() -> Hlc) -> Content {
+        self.into_content_at(now)
     }
 }
 
@@ -185,6 +243,14 @@ impl Record {
     pub fn open_checksum(&self, key: &Key) -> Xxh3Default {
         self.partial_checksum(key)
     }
+
+    pub fn detached(&self) -> Self {
+        self.deep_copy()
+    }
+
+    pub fn order(&self) -> CopyOrder {
+        self.copy_order()
+    }
 }
 
 #[doc(hidden)]
@@ -203,6 +269,10 @@ impl RecordSummary {
     pub fn of(record: &Record, now: Hlc) -> Self {
         Self::from_record(record, now)
     }
+
+    pub fn order(&self) -> CopyOrder {
+        self.copy_order()
+    }
 }
 
 #[doc(hidden)]
@@ -220,6 +290,13 @@ impl ReplyError {
 impl ResultId {
     pub fn of(key: &Key, idempotency_key: u128) -> Self {
         Self::from_keys(key, idempotency_key)
+    }
+}
+
+#[doc(hidden)]
+impl SlotFloor {
+    pub fn refused_up_to(&self) -> Ballot {
+        self.max_rejected_ballot()
     }
 }
 
@@ -248,6 +325,17 @@ impl TokenSeed {
 }
 
 #[doc(hidden)]
+impl Topology {
+    pub fn base_after_loss(&self, slot: Slot) -> Version {
+        self.base_version_after_loss(slot)
+    }
+
+    pub fn change_text(&self) -> Option<String> {
+        self.describe_pending_change()
+    }
+}
+
+#[doc(hidden)]
 impl TraceStepKind {
     pub fn named(name: &str) -> Self {
         Self::from_name(name)
@@ -262,6 +350,14 @@ impl Version {
 
     pub fn base_of(cluster: ClusterId) -> Self {
         Self::base_for_cluster(cluster)
+    }
+
+    pub fn conditional(&self) -> Option<Version> {
+        self.next_conditional()
+    }
+
+    pub fn same_stamp(&self, other: &Version) -> bool {
+        self.has_same_base_write(other)
     }
 }
 

@@ -6,7 +6,7 @@ use super::id::{ClusterId, InstanceId, NodeNum};
 use super::key::Slot;
 
 /// An upper bound on how many times a node can restart without advancing its disk mark.
-const STARTS_PER_MARK: u64 = 1_000_000;
+const RESTARTS_PER_DISK_MARK_MAX: u64 = 1_000_000;
 
 /// The identity of a data directory. It is stored in its own file, so it survives if the database
 /// is set aside. Once it records a cluster, the directory never bootstraps another one.
@@ -99,9 +99,9 @@ impl Identity {
     /// number of restarts. The new generation is therefore derived from `mark`, which exceeds the
     /// marks of all earlier renewals.
     #[must_use]
-    pub fn renewed_above(self, mark: u64) -> Self {
+    pub fn after_rollback(self, mark: u64) -> Self {
         Self {
-            generation: self.generation.max(mark.saturating_mul(STARTS_PER_MARK)),
+            generation: self.generation.max(mark.saturating_mul(RESTARTS_PER_DISK_MARK_MAX)),
             renewal: None,
             unconfirmed_mark: None,
             awaits_member: false,

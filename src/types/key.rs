@@ -46,7 +46,7 @@ impl Key {
     }
 
     /// Returns a deep copy, which does not keep the original's buffer alive.
-    pub fn detached(&self) -> Self {
+    pub fn deep_copy(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }
 

@@ -28,7 +28,7 @@ impl Level {
     }
 
     /// Returns how many replies this level needs, given the number of home replicas.
-    pub fn required(self, replicas: usize) -> usize {
+    pub fn replies_needed(self, replicas: usize) -> usize {
         match self {
             Level::One => 1.min(replicas),
             Level::Quorum | Level::Linearizable => majority(replicas),

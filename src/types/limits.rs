@@ -78,7 +78,7 @@ pub const GOSSIP_PACKET_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of spans per `GetChunkHash`. Each adds 128 bytes to the reply.
 pub const CHUNK_HASH_SPANS_MAX: usize = 4096;
 /// Maximum number of records in a `FetchRange` that covers several leaves. Each takes 28 bytes.
-pub const EXCHANGE_ENTRIES_MAX: usize = 16_384;
+pub const FETCH_RANGE_ENTRIES_MAX: usize = 16_384;
 /// Maximum number of differing keys that one comparison reports.
 pub const DIFFERING_KEYS_MAX: usize = 100_000;
 /// Maximum total size of the keys that one comparison reports.
@@ -108,7 +108,8 @@ pub const CHANGES_WAIT_MS_MAX: u32 = 10_000;
 #[doc(hidden)]
 pub use {
     DIFFERING_KEYS_BYTES_MAX as NAMES_BYTES_MAX, DIFFERING_KEYS_MAX as NAMES_MAX,
-    RECENT_RESULTS_MAX as LAST_RESULTS, RESULT_RETENTION_MS as RESULTS_KEPT_MS,
+    FETCH_RANGE_ENTRIES_MAX as EXCHANGE_ENTRIES_MAX, RECENT_RESULTS_MAX as LAST_RESULTS,
+    RESULT_RETENTION_MS as RESULTS_KEPT_MS,
 };
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ const MIB: usize = 1024 * KIB;
 /// The smallest memory budget that a node accepts.
 pub const MEMORY_BYTES_MIN: u64 = 64 * MIB as u64;
 /// The memory budget must be at least this multiple of the maximum value size.
-pub const MEMORY_PER_VALUE: usize = 8;
+pub const MEMORY_TO_VALUE_RATIO_MIN: usize = 8;
 
 /// The limits derived from a node's memory budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct MemoryPlan {
 
 impl MemoryPlan {
     /// The limits for an unlimited memory budget, with every share at its cap.
-    pub const AMPLE: Self = Self::from_budget(usize::MAX);
+    pub const LARGEST: Self = Self::from_budget(usize::MAX);
 
     /// Divides a budget of `memory` bytes. Each share is capped at the size beyond which it would
     /// only add latency.
@@ -84,3 +84,7 @@ impl MemoryPlan {
         }
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use MEMORY_TO_VALUE_RATIO_MIN as MEMORY_PER_VALUE;

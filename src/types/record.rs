@@ -129,7 +129,7 @@ impl Record {
     }
 
     /// Returns a deep copy, which does not keep the original's buffer alive.
-    pub fn detached(&self) -> Self {
+    pub fn deep_copy(&self) -> Self {
         let mut record = self.clone();
         if let Content::Value { bytes, content_type, .. } = &mut record.content {
             *bytes = Bytes::copy_from_slice(bytes);
@@ -181,13 +181,13 @@ impl Record {
         self.content.size()
     }
 
-    pub fn order(&self) -> CopyOrder {
+    pub fn copy_order(&self) -> CopyOrder {
         CopyOrder { version: self.version, tombstone: self.is_tombstone(), checksum: self.checksum }
     }
 
     /// Whether this record replaces the other on a replica.
     pub fn supersedes(&self, other: &Record) -> bool {
-        self.order() > other.order()
+        self.copy_order() > other.copy_order()
     }
 }
 
@@ -289,8 +289,12 @@ mod tests {
         assert!(end.supersedes(&value));
         assert!(end.expiry_tombstone(&k).is_none());
 
-        let built =
-            Record::new(&k, value.version.conditional().unwrap(), Hlc::from_ms(3), content(None));
+        let built = Record::new(
+            &k,
+            value.version.next_conditional().unwrap(),
+            Hlc::from_ms(3),
+            content(None),
+        );
         assert!(built.supersedes(&end));
         assert!(built.expiry_tombstone(&k).is_none());
     }

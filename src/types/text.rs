@@ -7,7 +7,7 @@
 use crate::limits::HUGE_VALUE_BYTES_MIN;
 
 /// The number of bytes by which escaped text may exceed its base64 encoding.
-const ESCAPES_BYTES_MAX: usize = 4096;
+const ESCAPE_OVERHEAD_BYTES_MAX: usize = 4096;
 
 /// Returns a number with its noun, such as `1 key` or `2 copies`.
 pub fn pluralize(count: impl ToString, noun: &str) -> String {
@@ -21,7 +21,7 @@ pub fn pluralize(count: impl ToString, noun: &str) -> String {
 
 /// Returns the maximum encoded size of a value of this length, as plain text or base64.
 pub fn escaped_bytes_max(bytes: usize) -> usize {
-    bytes.div_ceil(3) * 4 + ESCAPES_BYTES_MAX
+    bytes.div_ceil(3) * 4 + ESCAPE_OVERHEAD_BYTES_MAX
 }
 
 /// Returns the bytes as text if they are UTF-8 and, once escaped, not much longer than base64.
@@ -45,11 +45,11 @@ pub fn json_bytes_max(value: &[u8]) -> usize {
 }
 
 fn json_bytes(text: &str) -> usize {
-    text.bytes().map(json_cost).sum()
+    text.bytes().map(json_escaped_len).sum()
 }
 
 /// Returns the escaped length of a byte in a JSON string.
-pub fn json_cost(byte: u8) -> usize {
+pub fn json_escaped_len(byte: u8) -> usize {
     match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,
         0..0x20 => 6,
@@ -59,7 +59,7 @@ pub fn json_cost(byte: u8) -> usize {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use pluralize as counted;
+pub use {json_escaped_len as json_cost, pluralize as counted};
 
 #[cfg(test)]
 mod tests {
@@ -78,7 +78,7 @@ mod tests {
             (&[b'x'; 1_000_000], true),
         ] {
             assert_eq!(
-                as_text(bytes, json_cost).is_some(),
+                as_text(bytes, json_escaped_len).is_some(),
                 text,
                 "{} of {:?}",
                 bytes.len(),
@@ -100,7 +100,7 @@ mod tests {
     fn json_cost_is_the_length_in_json() {
         for byte in 0..0x80u8 {
             let written = serde_json::to_string(std::str::from_utf8(&[byte]).unwrap()).unwrap();
-            assert_eq!(written.len() - 2, json_cost(byte), "{byte}");
+            assert_eq!(written.len() - 2, json_escaped_len(byte), "{byte}");
         }
     }
 }

@@ -111,7 +111,7 @@ impl Version {
     /// If the count overflows, it carries into the writer number. This can overtake only that
     /// writer's plain write with the same timestamp, which is two billion writes old by then.
     /// Returns `None` if the writer number overflows too, which only an import can cause.
-    pub fn conditional(&self) -> Option<Version> {
+    pub fn next_conditional(&self) -> Option<Version> {
         match (self.rmw | 1).checked_add(1) {
             Some(rmw) => Some(Self { rmw, ..*self }),
             None => Some(Self { writer: Writer(self.writer.0.checked_add(1)?), rmw: 2, ..*self }),
@@ -141,7 +141,7 @@ impl Version {
 
     /// Whether both versions descend from the same plain write, directly or through conditional
     /// writes or expiry.
-    pub fn same_stamp(&self, other: &Version) -> bool {
+    pub fn has_same_base_write(&self, other: &Version) -> bool {
         (self.hlc, self.writer) == (other.hlc, other.writer)
     }
 }
@@ -196,7 +196,7 @@ pub struct Ballot {
 
 impl Ballot {
     /// Returns the greatest possible ballot with the timestamp `up_to`.
-    pub fn sealing(up_to: Hlc) -> Self {
+    pub fn highest_at(up_to: Hlc) -> Self {
         Self { hlc: up_to, writer: Writer(u32::MAX) }
     }
 }
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn conditional_write_takes_the_next_even_count() {
-        let next = |rmw| Version { rmw, ..Version::default() }.conditional().map(|v| v.rmw);
+        let next = |rmw| Version { rmw, ..Version::default() }.next_conditional().map(|v| v.rmw);
         assert_eq!([next(0), next(1), next(2)], [Some(2), Some(2), Some(4)]);
     }
 
@@ -223,8 +223,8 @@ mod tests {
     fn count_carries_into_the_writer() {
         let v = |writer, rmw| Version { hlc: Hlc(5), writer: Writer(writer), rmw };
         for last in [u32::MAX - 1, u32::MAX] {
-            assert_eq!(v(1, last).conditional(), Some(v(2, 2)));
-            assert_eq!(v(u32::MAX, last).conditional(), None);
+            assert_eq!(v(1, last).next_conditional(), Some(v(2, 2)));
+            assert_eq!(v(u32::MAX, last).next_conditional(), None);
         }
     }
 
@@ -232,14 +232,14 @@ mod tests {
     fn keys_of_a_later_cluster_start_with_greater_versions() {
         let created = |at_ms| {
             Version::base_for_cluster(ClusterId::generate(uuid::Uuid::nil(), at_ms))
-                .conditional()
+                .next_conditional()
                 .unwrap()
         };
         let earlier = created(1_700_000_000_999);
         let later = created(1_700_000_001_000);
 
         assert_eq!(earlier.to_string(), "0000000000000000-6553f100-2");
-        assert!(earlier.expiry().conditional().unwrap() < later);
+        assert!(earlier.expiry().next_conditional().unwrap() < later);
         assert!(later < Version::plain(Hlc(1), Writer(0)));
         assert_eq!(
             Version::base_for_cluster(ClusterId(uuid::Uuid::nil())),
@@ -254,12 +254,12 @@ mod tests {
             let version = Version { rmw, ..Version::default() };
             let end = version.expiry();
             assert!(version < end);
-            assert!(Some(end) < version.conditional());
-            assert!(end.conditional() == version.conditional());
+            assert!(Some(end) < version.next_conditional());
+            assert!(end.next_conditional() == version.next_conditional());
             assert!(end.is_expiry());
             assert!(!version.is_expiry());
             assert!(end.expiry() == end);
-            assert!(version.same_stamp(&end));
+            assert!(version.has_same_base_write(&end));
         }
     }
 

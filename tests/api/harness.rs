@@ -135,7 +135,7 @@ impl Cluster {
             SystemEntropy::seeded(next_seed()).uuid(),
             self.setup.bootstrapped_ms,
         );
-        stores[0].save_proposal(Arc::new(first_topology(&members, id))).await.unwrap();
+        stores[0].save_bootstrap_proposal(Arc::new(first_topology(&members, id))).await.unwrap();
         id
     }
 
@@ -207,7 +207,7 @@ fn open_store(config: &NodeConfig, dir: &Path) -> Arc<SqliteStore> {
         durability: SyncMode::Full,
         hint_bytes_max: 64 * 1024 * 1024,
         cache_bytes_max: 1024 * 1024,
-        memory: a3_types::memory::MemoryPlan::AMPLE,
+        memory: a3_types::memory::MemoryPlan::LARGEST,
         wal_bytes_max: 64 * 1024 * 1024,
         watermarks: a3_types::PrefixRules::default(),
     };

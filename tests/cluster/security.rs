@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3::security::{ClusterCa, MemberTls, TokenSigner, provider};
+use a3::security::{ClusterCa, MemberTls, TokenSigner, crypto_provider};
 use a3_types::InstanceId;
 use bytes::Bytes;
 use http_body_util::Full;
@@ -207,7 +207,8 @@ async fn mesh_answers_no_call_without_a_certificate_of_its_cluster() {
     let names = ["mesh.localhost".to_owned(), format!("{instance}.mesh.localhost")];
     let signed = rcgen::generate_simple_self_signed(names).unwrap();
     let key = PrivateKeyDer::Pkcs8(signed.signing_key.serialize_der().into());
-    let signed = CertifiedKey::from_der(vec![signed.cert.der().clone()], key, &provider()).unwrap();
+    let signed =
+        CertifiedKey::from_der(vec![signed.cert.der().clone()], key, &crypto_provider()).unwrap();
     let mut self_signed = ca.client_config().unwrap();
     self_signed.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(signed));
     let strangers =

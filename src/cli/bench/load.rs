@@ -170,7 +170,7 @@ impl BenchConnection {
                 self.next_due_at += interval;
             }
 
-            let exchange = self.exchange(key, workload);
+            let exchange = self.run_operation(key, workload);
             let result = match deadline {
                 Some(deadline) => timeout_at(deadline, exchange)
                     .await
@@ -208,7 +208,7 @@ impl BenchConnection {
     }
 
     /// Runs an operation and returns its status, or `None` if it only served to learn an ETag.
-    async fn exchange(&mut self, key: u64, workload: Workload) -> io::Result<Option<u16>> {
+    async fn run_operation(&mut self, key: u64, workload: Workload) -> io::Result<Option<u16>> {
         match workload {
             Workload::Get => Ok(Some(self.send(BenchRequest::Get, key).await?.status)),
             Workload::Cas => self.update_own_key(key as usize).await,

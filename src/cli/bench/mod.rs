@@ -201,7 +201,7 @@ impl Bench {
     async fn measure(&self, client: &Client) -> Result<Report, CliError> {
         let mut hosts = Vec::new();
         for host in &self.hosts {
-            hosts.push(client.address(host).await?);
+            hosts.push(client.choose_address(host).await?);
         }
         if self.load {
             self.preload(&hosts).await?;
@@ -279,13 +279,13 @@ impl Bench {
     }
 
     fn url(&self, host: &str) -> Result<String, CliError> {
-        if self.etcd { Ok(format!("http://{host}")) } else { credentials::url(host) }
+        if self.etcd { Ok(format!("http://{host}")) } else { credentials::base_url(host) }
     }
 }
 
 /// Returns the `Authorization` header line for `url`, or an empty string if there is no token.
 fn authorization_line(url: &str) -> Result<String, CliError> {
-    let header = credentials::authorization(url)?;
+    let header = credentials::authorization_header(url)?;
     let token = header.as_ref().and_then(|header| header.to_str().ok());
     Ok(token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default())
 }

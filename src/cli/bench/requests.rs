@@ -60,7 +60,7 @@ impl Template {
         match spec.api {
             TargetApi::A3 => {
                 let (host, base) = split_path(host);
-                let query = spec.query();
+                let query = spec.query_string();
                 let authorization = &spec.authorization;
 
                 let before_key = format!("GET {base}{}", key_path(spec.prefix.as_bytes()));
@@ -112,7 +112,7 @@ impl Template {
     /// Builds an a3 put. Each header in `extra_headers` must end with CRLF.
     fn a3_put(spec: &RequestSpec, host: &str, extra_headers: &str, value: &[u8]) -> Self {
         let (host, base) = split_path(host);
-        let query = spec.query();
+        let query = spec.query_string();
         let authorization = &spec.authorization;
         let length = value.len();
 
@@ -131,7 +131,8 @@ impl Template {
     /// Concatenates `before_key`, the key, `after_key` and `value`.
     fn new(spec: &RequestSpec, before_key: &str, after_key: &str, value: &[u8]) -> Self {
         let bytes =
-            [before_key.as_bytes(), spec.key().as_bytes(), after_key.as_bytes(), value].concat();
+            [before_key.as_bytes(), spec.placeholder_key().as_bytes(), after_key.as_bytes(), value]
+                .concat();
         Self {
             api: spec.api,
             prefix: spec.prefix.clone().into_bytes(),
@@ -199,12 +200,12 @@ impl RequestSpec {
         value
     }
 
-    fn query(&self) -> String {
+    fn query_string(&self) -> String {
         self.consistency.as_ref().map(|level| format!("?consistency={level}")).unwrap_or_default()
     }
 
     /// Returns a placeholder key of the right length, for [`Template::fill`] to overwrite.
-    fn key(&self) -> String {
+    fn placeholder_key(&self) -> String {
         let digits = "0".repeat(KEY_DIGITS);
         match self.api {
             TargetApi::A3 => digits,
@@ -215,7 +216,7 @@ impl RequestSpec {
     /// Returns an etcd request up to its key. `after_key` is needed to compute the content length.
     fn post_head(&self, path: &str, host: &str, after_key: &str) -> String {
         let before_key = r#"{"key":""#;
-        let length = before_key.len() + self.key().len() + after_key.len();
+        let length = before_key.len() + self.placeholder_key().len() + after_key.len();
         format!(
             "POST {path} HTTP/1.1\r\n\
              Host: {host}\r\n\

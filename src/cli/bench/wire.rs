@@ -6,7 +6,7 @@
 use httparse::{EMPTY_HEADER, Status, parse_chunk_size};
 
 /// Maximum number of header fields.
-const FIELDS_MAX: usize = 32;
+const HEADER_FIELDS_MAX: usize = 32;
 /// Maximum size of a response head, in bytes. The servers under test never exceed it.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const BODY_BYTES_MAX: usize = 128 * 1024 * 1024;
@@ -54,7 +54,7 @@ pub(super) struct InvalidResponse;
 /// # Errors
 /// Fails if the response is not HTTP/1.1, exceeds a limit, or ends only when the connection closes.
 pub(super) fn parse(buffer: &[u8]) -> Result<Option<Response>, InvalidResponse> {
-    let mut fields = [EMPTY_HEADER; FIELDS_MAX];
+    let mut fields = [EMPTY_HEADER; HEADER_FIELDS_MAX];
     let mut head = httparse::Response::new(&mut fields);
     let Status::Complete(head_length) = head.parse(buffer).map_err(|_| InvalidResponse)? else {
         return if buffer.len() > HEAD_BYTES_MAX { Err(InvalidResponse) } else { Ok(None) };

@@ -11,7 +11,7 @@ use tokio::net::lookup_host;
 use super::{Client, LIVENESS_TIMEOUT, Probe};
 use crate::cli::CliError;
 use crate::cli::client::dev_nodes;
-use crate::cli::client::host::{DEFAULT_ADDRESS, Host, dev_node, split_path};
+use crate::cli::client::host::{DEFAULT_ADDRESS, Host, dev_node_number, split_path};
 use crate::cli::dev_control::socket::dir_from_env;
 
 /// Timeout for the readiness probes that are used to choose between several nodes.
@@ -28,15 +28,15 @@ impl Client {
     ///
     /// # Errors
     /// Fails with [`CliError::Unreachable`] if no node responds.
-    pub(in crate::cli) async fn address(&self, host: &Host) -> Result<String, CliError> {
+    pub(in crate::cli) async fn choose_address(&self, host: &Host) -> Result<String, CliError> {
         if let Some(address) = host.in_use() {
             return Ok(address);
         }
 
         let address = match host.addresses() {
             _ if host.is_default() => self.default_address(host).await?,
-            [only] => resolve(only).await?,
-            several => self.first_ready(host, several).await?,
+            [only] => resolve_dev_node(only).await?,
+            several => self.best_node_address(host, several).await?,
         };
         self.check_path(host, &address).await?;
 
@@ -63,7 +63,7 @@ impl Client {
             return Err(CliError::Unavailable(reason.into()));
         }
 
-        let address = self.first_ready(host, &running).await?;
+        let address = self.best_node_address(host, &running).await?;
         // Tell the user that we picked another node, but only on a terminal, because a script may
         // parse stderr as JSON.
         if dev_dir.is_none() && address != DEFAULT_ADDRESS && io::stderr().is_terminal() {
@@ -96,7 +96,11 @@ impl Client {
     /// 1. A node that is ready and can reach a majority.
     /// 2. A node that is ready.
     /// 3. Any node that responds, since it can at least explain why it is not ready.
-    async fn first_ready(&self, host: &Host, addresses: &[String]) -> Result<String, CliError> {
+    async fn best_node_address(
+        &self,
+        host: &Host,
+        addresses: &[String],
+    ) -> Result<String, CliError> {
         if let Ok(node) = self.first_healthy_node(addresses, Probe::Majority, READY_TIMEOUT).await
             && node.passed_probe
         {
@@ -124,7 +128,7 @@ impl Client {
         limit: Duration,
     ) -> Result<ProbedNode, CliError> {
         let probe = |name: String| async move {
-            let address = resolve(&name).await?;
+            let address = resolve_dev_node(&name).await?;
             let passed_probe = self.probe(&address, kind, limit).await? == 200;
             Ok::<_, CliError>(ProbedNode { address, passed_probe })
         };
@@ -145,8 +149,8 @@ impl Client {
 }
 
 /// Resolves an `a3 dev` node name such as `n2` to its address. Other addresses are left unchanged.
-async fn resolve(address: &str) -> Result<String, CliError> {
-    let Some(node) = dev_node(address) else { return Ok(address.to_owned()) };
+async fn resolve_dev_node(address: &str) -> Result<String, CliError> {
+    let Some(node) = dev_node_number(address) else { return Ok(address.to_owned()) };
     let dev_error = match dev_nodes::address_of(node).await {
         Ok(address) => return Ok(address),
         Err(error) => error,

@@ -15,7 +15,7 @@ use tower::{BoxError, Service};
 
 use super::credentials::{ca_file, cluster_ca};
 use crate::mesh::Resolver;
-use crate::security::{CLUSTER_NAME, client_config_from_pem, provider};
+use crate::security::{CLUSTER_NAME, client_config_from_pem, crypto_provider};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connection may be idle between TCP keepalive probes. The probes stop a command from
@@ -79,5 +79,5 @@ fn tls_connector() -> Result<HttpsConnectorBuilder<WantsProtocols1>, BoxError> {
         return Ok(builder.with_tls_config(config).https_only());
     }
 
-    Ok(builder.with_provider_and_native_roots(provider())?.https_only())
+    Ok(builder.with_provider_and_native_roots(crypto_provider())?.https_only())
 }

@@ -13,7 +13,7 @@ use hyper::Uri;
 use hyper::header::HeaderValue;
 use parking_lot::Mutex;
 
-use super::host::HTTPS;
+use super::host::HTTPS_PREFIX;
 use crate::cli::CliError;
 use crate::config::is_loopback;
 use crate::security::ClusterCa;
@@ -24,7 +24,7 @@ use crate::system::{SystemClock, SystemEntropy};
 pub(in crate::cli) const DEV_CA_FILE: &str = "cluster.pem";
 /// The age in seconds at which the CLI replaces a token that it signed itself. Long-running
 /// commands such as `a3 dev` and `a3 watch` would otherwise outlive their token.
-const RENEW_AFTER_S: u64 = 3600;
+const TOKEN_RENEWAL_AGE_S: u64 = 3600;
 /// The CA of the development cluster that this process uses, if it uses one.
 static DEV_CA: OnceLock<Option<PathBuf>> = OnceLock::new();
 
@@ -40,15 +40,15 @@ pub(in crate::cli) fn use_dev_cluster(dir: &Path) {
 ///
 /// # Errors
 /// Fails if the `CLUSTER_CA` file cannot be loaded.
-pub(in crate::cli) fn url(address: &str) -> Result<String, CliError> {
+pub(in crate::cli) fn base_url(address: &str) -> Result<String, CliError> {
     let http_url = format!("http://{address}");
     let needs_tls =
         cluster_ca()?.is_some() || (ca_file().is_some() && !is_on_this_machine(&http_url));
 
-    if address.starts_with(HTTPS) {
+    if address.starts_with(HTTPS_PREFIX) {
         Ok(address.to_owned())
     } else if needs_tls {
-        Ok(format!("{HTTPS}{address}"))
+        Ok(format!("{HTTPS_PREFIX}{address}"))
     } else {
         Ok(http_url)
     }
@@ -64,8 +64,8 @@ pub(super) fn ca_file() -> Option<String> {
 ///
 /// # Errors
 /// Fails if the `CLUSTER_CA` file cannot be loaded, or `A3_TOKEN` is malformed.
-pub(in crate::cli) fn authorization(url: &str) -> Result<Option<HeaderValue>, CliError> {
-    if !url.starts_with(HTTPS) && !is_on_this_machine(url) {
+pub(in crate::cli) fn authorization_header(url: &str) -> Result<Option<HeaderValue>, CliError> {
+    if !url.starts_with(HTTPS_PREFIX) && !is_on_this_machine(url) {
         return Ok(None);
     }
     let Some(token) = token()? else { return Ok(None) };
@@ -122,7 +122,7 @@ struct TokenCache(Option<(String, u64)>);
 
 impl TokenCache {
     fn get_or_sign(&mut self, now_s: u64, sign: impl FnOnce() -> String) -> String {
-        self.0.take_if(|(_, signed_at_s)| now_s.abs_diff(*signed_at_s) >= RENEW_AFTER_S);
+        self.0.take_if(|(_, signed_at_s)| now_s.abs_diff(*signed_at_s) >= TOKEN_RENEWAL_AGE_S);
         let (token, _) = self.0.get_or_insert_with(|| (sign(), now_s));
         token.clone()
     }

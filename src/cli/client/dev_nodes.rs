@@ -62,7 +62,7 @@ pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, 
     }
 
     use_dev_cluster(dir);
-    Ok(state.running().map(|row| row.http.clone()).collect())
+    Ok(state.running_nodes().map(|row| row.http.clone()).collect())
 }
 
 /// Returns the addresses of all running `a3 dev` nodes, if `address` is a node in that cluster.
@@ -77,7 +77,7 @@ pub(in crate::cli) async fn addresses_of_cluster_at(address: &str) -> Option<Vec
 /// cluster.
 fn running_addresses(state: &DevState, address: &str) -> Option<Vec<String>> {
     let has_address = state.nodes.iter().any(|row| row.http == address);
-    has_address.then(|| state.running().map(|row| row.http.clone()).collect())
+    has_address.then(|| state.running_nodes().map(|row| row.http.clone()).collect())
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use crate::cli::arguments::{NodeArg, parse_duration_arg};
 use crate::cli::dev_control::socket::dir_from_env;
 
 /// The prefix of an address that uses TLS.
-pub(in crate::cli) const HTTPS: &str = "https://";
+pub(in crate::cli) const HTTPS_PREFIX: &str = "https://";
 /// The address to use when `--host` is not given.
 pub(in crate::cli) const DEFAULT_ADDRESS: &str = "127.0.0.1:8001";
 const INVALID_ADDRESS: &str = "must be host:port, a URL, a port such as 8002, or a node such as n2";
@@ -62,8 +62,8 @@ impl Host {
     /// # Errors
     /// Fails if the address is invalid.
     pub(in crate::cli) fn for_member(&self, address: &str) -> Result<Self, String> {
-        let has_tls = self.addresses.iter().any(|address| address.starts_with(HTTPS));
-        let scheme = if has_tls { HTTPS } else { "" };
+        let has_tls = self.addresses.iter().any(|address| address.starts_with(HTTPS_PREFIX));
+        let scheme = if has_tls { HTTPS_PREFIX } else { "" };
         format!("{scheme}{address}").parse()
     }
 
@@ -123,7 +123,7 @@ impl FromStr for Host {
 /// Parses one entry of `--host`. A bare number is an `a3 dev` node if it is small enough to be a
 /// node number, and a local port otherwise.
 fn parse_address(text: &str) -> Result<String, String> {
-    if dev_node(text).is_some() {
+    if dev_node_number(text).is_some() {
         return Ok(text.to_owned());
     }
     if let Ok(node @ 1..=MEMBERS_MAX) = text.parse() {
@@ -136,8 +136,8 @@ fn parse_address(text: &str) -> Result<String, String> {
 /// Normalizes `http://host:port/path` or `https://host:port/path`, where the scheme, port and path
 /// are optional.
 fn parse_url(text: &str) -> Result<String, String> {
-    let (scheme, rest, default_port) = match text.strip_prefix(HTTPS) {
-        Some(rest) => (HTTPS, rest, "443"),
+    let (scheme, rest, default_port) = match text.strip_prefix(HTTPS_PREFIX) {
+        Some(rest) => (HTTPS_PREFIX, rest, "443"),
         None => ("", text.strip_prefix("http://").unwrap_or(text), "80"),
     };
     if rest.contains("://") {
@@ -177,7 +177,7 @@ pub(in crate::cli) fn split_path(address: &str) -> (&str, &str) {
 }
 
 /// Returns the node number if the address is a name such as `n2`.
-pub(in crate::cli) fn dev_node(address: &str) -> Option<u16> {
+pub(in crate::cli) fn dev_node_number(address: &str) -> Option<u16> {
     if !address.starts_with('n') {
         return None;
     }

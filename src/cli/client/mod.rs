@@ -181,7 +181,7 @@ impl Client {
         let response =
             self.http.request(request).await.map_err(|e| transport_error(address, &e))?;
         let (head, body) = response.into_parts();
-        let body = body.collect().await.map_err(|e| truncated_response(address, &e))?;
+        let body = body.collect().await.map_err(|e| truncated_response_error(address, &e))?;
 
         Ok(RestResponse {
             status: head.status.as_u16(),
@@ -200,7 +200,7 @@ impl Client {
         }
 
         let response = timeout(limit, self.exchange(address, request)).await;
-        response.map_err(|_| no_response(address, limit))?.map(|response| response.status)
+        response.map_err(|_| no_response_error(address, limit))?.map(|response| response.status)
     }
 }
 
@@ -211,7 +211,7 @@ fn build_request<B>(
     headers: HeaderMap,
     body: B,
 ) -> Result<Request<B>, CliError> {
-    let url = credentials::url(address)?;
+    let url = credentials::base_url(address)?;
     let uri = format!("{url}{path}")
         .parse()
         .map_err(|e| CliError::Usage(format!("{address}{path}: {e}")))?;
@@ -220,14 +220,14 @@ fn build_request<B>(
     *request.method_mut() = method;
     *request.uri_mut() = uri;
     *request.headers_mut() = headers;
-    if let Some(header) = credentials::authorization(&url)? {
+    if let Some(header) = credentials::authorization_header(&url)? {
         request.headers_mut().insert(AUTHORIZATION, header);
     }
 
     Ok(request)
 }
 
-fn no_response(host: &str, limit: Duration) -> CliError {
+fn no_response_error(host: &str, limit: Duration) -> CliError {
     CliError::Unanswered(format!("{host}: no response within {}", format_duration(limit)))
 }
 
@@ -246,7 +246,7 @@ async fn with_liveness_probes<T>(
             sleep(probe_interval).await;
             let Some(address) = host.in_use() else { continue };
             if Client::new().probe(&address, Probe::Live, limit).await.is_err() {
-                return Err(no_response(&address, probe_interval + limit));
+                return Err(no_response_error(&address, probe_interval + limit));
             }
         }
     };
@@ -280,7 +280,7 @@ pub(super) async fn with_timeout<T>(
     let limit = host.timeout().map_or(limit, |timeout| timeout + TIMEOUT_MARGIN);
     timeout(limit, Box::pin(with_liveness_probes(host, request)))
         .await
-        .map_err(|_| no_response(&host.to_string(), limit))?
+        .map_err(|_| no_response_error(&host.to_string(), limit))?
 }
 
 /// Awaits the next frame of a streamed response for up to `limit`, unless `--timeout` overrides it.
@@ -291,7 +291,7 @@ pub(super) async fn next_frame_with_timeout<T>(
     frame: impl Future<Output = T>,
 ) -> Result<T, CliError> {
     let limit = host.timeout().map_or(limit, |timeout| timeout + TIMEOUT_MARGIN);
-    timeout(limit, frame).await.map_err(|_| no_response(&host.to_string(), limit))
+    timeout(limit, frame).await.map_err(|_| no_response_error(&host.to_string(), limit))
 }
 
 /// The body of a streamed request, of any length.
@@ -305,7 +305,7 @@ pub(super) fn empty_body() -> RequestBody {
 ///
 /// The caller is responsible for any timeout. The node is probed for liveness only if `--timeout`
 /// is set, because a short pause should not abort a long import.
-pub(super) async fn open(
+pub(super) async fn send_streaming(
     method: Method,
     host: &Host,
     path: &str,
@@ -314,7 +314,7 @@ pub(super) async fn open(
 ) -> Result<Response<Incoming>, CliError> {
     let client = Client::new();
     let streaming_client = HyperClient::builder(TokioExecutor::new()).build(Connector::new());
-    let address = client.address(host).await?;
+    let address = client.choose_address(host).await?;
     let request = build_request(method, &address, path, headers, body)?;
 
     let exchange = async {
@@ -342,7 +342,7 @@ pub(super) async fn download(
     path: &str,
     headers: HeaderMap,
 ) -> Result<Incoming, CliError> {
-    let request = open(Method::GET, host, path, headers, empty_body());
+    let request = send_streaming(Method::GET, host, path, headers, empty_body());
     let response = with_timeout(RESPONSE_TIMEOUT, host, request).await?;
     let (head, body) = response.into_parts();
     if head.status.is_success() {
@@ -350,7 +350,7 @@ pub(super) async fn download(
     }
 
     let read_body =
-        async { body.collect().await.map_err(|e| truncated_response(&host.to_string(), &e)) };
+        async { body.collect().await.map_err(|e| truncated_response_error(&host.to_string(), &e)) };
     let problem = with_timeout(RESPONSE_TIMEOUT, host, read_body).await?.to_bytes();
     Err(CliError::from_response(head.status.as_u16(), &problem))
 }
@@ -390,7 +390,7 @@ fn transport_error(address: &str, error: &hyper_util::client::legacy::Error) -> 
     }
 }
 
-fn truncated_response(address: &str, error: &hyper::Error) -> CliError {
+fn truncated_response_error(address: &str, error: &hyper::Error) -> CliError {
     CliError::Unanswered(format!("{address}: the response was truncated: {error}"))
 }
 

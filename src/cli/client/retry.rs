@@ -100,7 +100,7 @@ impl Client {
         };
 
         // Keep failing over to other nodes, unless a write may already have been applied.
-        let mut address = self.address(host).await?;
+        let mut address = self.choose_address(host).await?;
         let mut tried = Vec::new();
         let attempt = loop {
             let attempt = send_to(address.clone()).await;
@@ -138,6 +138,6 @@ impl Client {
 
     async fn reselect_address(&self, host: &Host) -> Option<String> {
         host.set_in_use(None);
-        self.address(host).await.ok()
+        self.choose_address(host).await.ok()
     }
 }

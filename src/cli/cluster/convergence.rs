@@ -88,7 +88,7 @@ fn pair_table(pairs: &[PairBody]) -> String {
             status,
             format!("{equal} of {}", pair.chunks.len()),
             pair.differing.map_or_else(|| "-".into(), |count| count.to_string()),
-            equal_up_to(pair),
+            format_in_sync_time(pair),
         ]);
     }
 
@@ -96,7 +96,7 @@ fn pair_table(pairs: &[PairBody]) -> String {
 }
 
 /// Formats the latest time up to which the two nodes are known to be in sync in every chunk.
-fn equal_up_to(pair: &PairBody) -> String {
+fn format_in_sync_time(pair: &PairBody) -> String {
     let earliest_ms = pair.chunks.iter().map(|chunk| chunk.equal_up_to_ms.unwrap_or(0)).min();
     output::format_time(earliest_ms.filter(|ms| *ms > 0))
 }
@@ -144,7 +144,10 @@ mod tests {
         for ms in [None, Some(0), Some(u64::MAX)] {
             let chunk =
                 ChunkBody { status: "equal".into(), equal_up_to_ms: ms, ..ChunkBody::default() };
-            assert_eq!(equal_up_to(&PairBody { chunks: vec![chunk], ..PairBody::default() }), "-");
+            assert_eq!(
+                format_in_sync_time(&PairBody { chunks: vec![chunk], ..PairBody::default() }),
+                "-"
+            );
         }
     }
 }

@@ -33,14 +33,14 @@ impl Hints {
 
 /// Builds the JSON output, in which `unknown` lists the members that have not reported their hints.
 fn to_json(cluster: &ClusterBody) -> Value {
-    let hints = hints(cluster).map(|(holder, HintsKeptBody { node, count, bytes })| {
+    let hints = pending_hints(cluster).map(|(holder, HintsKeptBody { node, count, bytes })| {
         json!({ "on": holder, "for": node, "count": count, "bytes": bytes })
     });
     json!({ "hints": hints.collect::<Vec<_>>(), "unknown": members_without_report(cluster) })
 }
 
 /// Returns the pending hints as `(holder, hints)`, with one entry per holder and target replica.
-fn hints(cluster: &ClusterBody) -> impl Iterator<Item = (String, &HintsKeptBody)> {
+fn pending_hints(cluster: &ClusterBody) -> impl Iterator<Item = (String, &HintsKeptBody)> {
     cluster.members.iter().flat_map(|member| {
         let kept = member.hints_kept.iter().flatten().filter(|hints| hints.count > 0);
         kept.map(move |hints| (member.id.to_string(), hints))
@@ -54,7 +54,7 @@ fn members_without_report(cluster: &ClusterBody) -> Vec<String> {
 }
 
 fn render(cluster: &ClusterBody) -> String {
-    let rows: Vec<Vec<String>> = hints(cluster)
+    let rows: Vec<Vec<String>> = pending_hints(cluster)
         .map(|(holder, hints)| {
             vec![holder, hints.node.to_string(), hints.count.to_string(), human_bytes(hints.bytes)]
         })
@@ -69,7 +69,7 @@ fn render(cluster: &ClusterBody) -> String {
         "no hints on the members that reported".to_owned()
     };
 
-    for (holder, hints) in hints(cluster) {
+    for (holder, hints) in pending_hints(cluster) {
         text.push_str(&format!("\n{holder} keeps {} for {}", hints.count, hints.node));
     }
     if !unknown.is_empty() {

@@ -16,7 +16,7 @@ use crate::rest::problem::ReadyBody;
 /// The combined timeout for all requests to one node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The reason given for not querying the members when `--host` points to a proxy.
-pub(super) const BEHIND_PROXY: &str = "it is behind a proxy";
+pub(super) const BEHIND_PROXY_REASON: &str = "it is behind a proxy";
 
 /// A node's readiness and main metrics. Values that the node did not report are `None`.
 #[derive(Debug, Default, Serialize)]
@@ -45,7 +45,7 @@ pub(super) async fn query(client: &Client, source: &Host, address: &str) -> Node
     let not_asked =
         |reason: String| NodeReport { not_asked: Some(reason), ..NodeReport::default() };
     if source.is_proxy() {
-        return not_asked(BEHIND_PROXY.to_owned());
+        return not_asked(BEHIND_PROXY_REASON.to_owned());
     }
     let host = match source.for_member(address) {
         Ok(host) => host,

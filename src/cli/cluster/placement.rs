@@ -30,7 +30,7 @@ impl Where {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let client = Client::new();
         let host = &self.target.host;
-        let path = path(&self.key.0);
+        let path = placement_path(&self.key.0);
 
         let placement = block_on(async {
             match client.get(host, &format!("{path}&copies=true")).await?.error_for_status() {
@@ -46,7 +46,7 @@ impl Where {
 }
 
 /// Returns the URL path for looking up a key's replicas.
-pub(in crate::cli) fn path(key: &[u8]) -> String {
+pub(in crate::cli) fn placement_path(key: &[u8]) -> String {
     format!("/cluster/placement?key={}", percent_encode(key, NON_ALPHANUMERIC))
 }
 
@@ -148,7 +148,7 @@ mod tests {
             (&rows[..2], &rows[2][..]),
             (&homes.map(Vec::from)[..], &["n2", "fallback", "yes"][..])
         );
-        assert_eq!(path(b"a/\xff"), "/cluster/placement?key=a%2F%FF");
+        assert_eq!(placement_path(b"a/\xff"), "/cluster/placement?key=a%2F%FF");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::cli::CliError;
-use crate::cli::arguments::{parse_duration_arg, wait_for};
+use crate::cli::arguments::{parse_duration_arg, with_wait_limit};
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on};
 use crate::cli::error::STATUS_ADVICE;
 use crate::cli::output::terminal::show_progress;
@@ -52,8 +52,12 @@ impl Repair {
             let response = client.send_json(Method::POST, host, "/repair", Some(request)).await?;
 
             let document = if self.wait.is_some() {
-                wait_for(self.wait, "the repair", poll_until_finished(&client, host, &response))
-                    .await?
+                with_wait_limit(
+                    self.wait,
+                    "the repair",
+                    poll_until_finished(&client, host, &response),
+                )
+                .await?
             } else {
                 response.json()?
             };

@@ -48,12 +48,12 @@ pub(in crate::cli) struct Get {
 impl Get {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let view = self.output.is_json().then(|| "view=record".into());
-        let path = self.request.path(&self.key, self.trace.parameters(view));
+        let path = self.request.path(&self.key, self.trace.extend_query(view));
         let host = &self.request.target.host;
         let headers = self.request.headers();
         let response =
             block_on(Client::new().send(Method::GET, host, &path, headers, Bytes::new()))?;
-        let trace = self.trace.for_response(host, &response);
+        let trace = self.trace.pending_trace(host, &response);
 
         if response.header("a3-strict") == Some("false") && !self.output.is_json() {
             // Print the warning first, because the value may not end with a newline.

@@ -31,7 +31,7 @@ use super::lines::LineFormat;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key_parser};
 use crate::cli::client::{
-    Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, open, with_timeout,
+    Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, send_streaming, with_timeout,
 };
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output, from_json};
@@ -110,7 +110,7 @@ impl Import {
         };
         let headers =
             HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(content_type))]);
-        let (status, body) = self.send(&self.path(format), headers, file).await?;
+        let (status, body) = self.send(&self.request_path(format), headers, file).await?;
 
         let document = parse_response(status, &body)?;
         let result: ImportBody = from_json(&document).unwrap_or_default();
@@ -160,12 +160,12 @@ impl Import {
                  keys, add \
                  --if-absent",
                 pluralize(keys.count, "key"),
-                keys.names()
+                keys.format_sample()
             ));
         }
     }
 
-    fn path(&self, format: Option<LineFormat>) -> String {
+    fn request_path(&self, format: Option<LineFormat>) -> String {
         let mut query = Vec::new();
         if let Some(format) = format {
             query.push(format!("format={}", format.name()));
@@ -202,8 +202,13 @@ impl Import {
         let progress = TransferProgressLine::new("sent").with_total(total);
 
         let bytes_sent = Arc::new(AtomicU64::new(0));
-        let response =
-            open(Method::POST, host, path, headers, streaming_body(file, Arc::clone(&bytes_sent)));
+        let response = send_streaming(
+            Method::POST,
+            host,
+            path,
+            headers,
+            streaming_body(file, Arc::clone(&bytes_sent)),
+        );
         let (head, body) = with_progress(response, &bytes_sent, progress, host).await?.into_parts();
         Ok((head.status.as_u16(), read_body(body, host).await?))
     }

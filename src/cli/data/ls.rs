@@ -83,7 +83,7 @@ impl Ls {
         let mut result = PageBody { strict: true, ..PageBody::default() };
 
         loop {
-            let path = self.path(remaining, cursor.as_deref());
+            let path = self.request_path(remaining, cursor.as_deref());
             let page: PageBody<'_> = fetch(&client, &self.target.host, &path).await?;
             remaining =
                 remaining.saturating_sub((page.items.len() + page.common_prefixes.len()) as u64);
@@ -125,7 +125,7 @@ impl Ls {
         Ok(())
     }
 
-    fn path(&self, remaining: u64, cursor: Option<&str>) -> String {
+    fn request_path(&self, remaining: u64, cursor: Option<&str>) -> String {
         let parameter = |name: &str, bytes: &[u8]| {
             format!("{name}={}", percent_encode(bytes, NON_ALPHANUMERIC))
         };
@@ -180,7 +180,7 @@ impl Ls {
         let expiry_width = if is_narrow { HEADER[3].len() } else { EXPIRY_COLUMNS };
 
         let header = (is_terminal && !entries.is_empty()).then(|| HEADER.map(str::to_owned));
-        let rows = entries.iter().map(|(name, item)| self.cells(name, *item, type_width));
+        let rows = entries.iter().map(|(name, item)| self.long_row_cells(name, *item, type_width));
         let line = |[bytes, version, content_type, expiry, name]: [String; 5]| {
             format!(
                 "{bytes:>8}  {version:<version_width$}  {content_type:<type_width$}  \
@@ -191,7 +191,12 @@ impl Ls {
     }
 
     /// Returns the cells for one row of `--long`, shortening the content type to `type_width`.
-    fn cells(&self, name: &[u8], item: Option<&ItemBody<'_>>, type_width: usize) -> [String; 5] {
+    fn long_row_cells(
+        &self,
+        name: &[u8],
+        item: Option<&ItemBody<'_>>,
+        type_width: usize,
+    ) -> [String; 5] {
         let dash = || "-".to_owned();
         let bytes = item.and_then(|item| item.bytes).map_or_else(dash, |bytes| bytes.to_string());
         let version = item.and_then(|item| item.version.clone()).unwrap_or_else(dash);
@@ -227,7 +232,8 @@ mod tests {
 
     #[test]
     fn request_path_has_the_given_options() {
-        let path = |arguments: &[&str], remaining, cursor| ls(arguments).path(remaining, cursor);
+        let path =
+            |arguments: &[&str], remaining, cursor| ls(arguments).request_path(remaining, cursor);
         assert_eq!(path(&[], 100, None), "/kv?limit=100&prefix=");
 
         let all = ["a/b", "--delimiter", "/", "--after", "a/b c", "--all", "--partial"];

@@ -6,7 +6,7 @@ use clap::Args;
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, IF_NONE_MATCH};
 
-use super::write::{WriteArgs, read_value, ttl_parameter};
+use super::write::{WriteArgs, read_value, ttl_parser};
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key_parser};
 
@@ -37,7 +37,7 @@ pub(in crate::cli) struct Put {
     content_type: Option<HeaderValue>,
     /// Time until the value expires, such as 60s, 15m, 12h or 30d. Use `none` for no expiry, or
     /// `keep` to preserve the current expiry time.
-    #[arg(long, value_name = "DURATION", value_parser = ttl_parameter(&["none", "keep"]))]
+    #[arg(long, value_name = "DURATION", value_parser = ttl_parser(&["none", "keep"]))]
     ttl: Option<String>,
     /// Store the value only if the key does not exist, otherwise exit with code 4. If several
     /// commands race, exactly one succeeds.

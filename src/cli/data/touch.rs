@@ -5,7 +5,7 @@ use clap::Args;
 use hyper::Method;
 use hyper::header::HeaderMap;
 
-use super::write::{WriteArgs, ttl_parameter};
+use super::write::{WriteArgs, ttl_parser};
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key_parser};
 
@@ -23,7 +23,7 @@ pub(in crate::cli) struct Touch {
     #[arg(value_parser = key_parser())]
     key: KeyArg,
     /// Time until the value expires, such as 60s, 15m, 12h or 30d. With `none`, it never expires.
-    #[arg(value_name = "DURATION", value_parser = ttl_parameter(&["none"]))]
+    #[arg(value_name = "DURATION", value_parser = ttl_parser(&["none"]))]
     ttl: String,
     #[command(flatten)]
     write: WriteArgs,

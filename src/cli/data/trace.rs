@@ -28,7 +28,7 @@ pub(super) struct TraceArgs {
 
 impl TraceArgs {
     /// Appends `trace=true` to a query string if `--trace` is set.
-    pub(super) fn parameters(self, query: Option<String>) -> Option<String> {
+    pub(super) fn extend_query(self, query: Option<String>) -> Option<String> {
         match query {
             Some(query) if self.trace => Some(format!("{query}&trace=true")),
             None if self.trace => Some("trace=true".to_owned()),
@@ -37,7 +37,7 @@ impl TraceArgs {
     }
 
     /// Returns a handle for fetching the request's trace, if `--trace` is set.
-    pub(super) fn for_response<'a>(
+    pub(super) fn pending_trace<'a>(
         self,
         host: &'a Host,
         response: &RestResponse,

@@ -7,7 +7,7 @@ use clap::Args;
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 
-use super::write::{WriteArgs, read_value, ttl_parameter};
+use super::write::{WriteArgs, read_value, ttl_parser};
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key_parser};
 use crate::rest::records::MERGE_PATCH;
@@ -48,7 +48,7 @@ pub(in crate::cli) struct Add {
     /// Upper bound. If the sum would exceed it, change nothing and exit with code 4.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     max: Option<i64>,
-    #[arg(long, value_name = "DURATION", value_parser = ttl_parameter(&["none"]), help = TTL_HELP)]
+    #[arg(long, value_name = "DURATION", value_parser = ttl_parser(&["none"]), help = TTL_HELP)]
     ttl: Option<String>,
     #[command(flatten)]
     write: WriteArgs,
@@ -78,7 +78,7 @@ pub(in crate::cli) struct Merge {
     /// Patch, @FILE for the content of a file, or - for stdin.
     #[arg(value_name = "JSON", default_value = "-")]
     patch: OsString,
-    #[arg(long, value_name = "DURATION", value_parser = ttl_parameter(&["none"]), help = TTL_HELP)]
+    #[arg(long, value_name = "DURATION", value_parser = ttl_parser(&["none"]), help = TTL_HELP)]
     ttl: Option<String>,
     #[command(flatten)]
     write: WriteArgs,

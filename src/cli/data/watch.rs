@@ -28,11 +28,11 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(7);
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for refreshing the member list when a failover node is already known. It is short
 /// because no changes are printed during the refresh.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
+const MEMBER_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the next node is tried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How many consecutive connection attempts may fail without receiving an event.
-const ATTEMPTS_MAX: usize = 60;
+const CONNECT_ATTEMPTS_MAX: usize = 60;
 /// The maximum size of one Server-Sent Event, in bytes. Events carry no values, so this is
 /// generous.
 const EVENT_BYTES_MAX: usize = 1024 * 1024;
@@ -116,7 +116,7 @@ impl Watch {
             let has_tried_all = attempts >= hosts.len()
                 || (index == 0 && matches!(error, CliError::Unreachable(_)));
             // If the watch has no cursor to resume from yet, try each node only once.
-            if attempts >= ATTEMPTS_MAX || (progress.cursor.is_none() && has_tried_all) {
+            if attempts >= CONNECT_ATTEMPTS_MAX || (progress.cursor.is_none() && has_tried_all) {
                 return Err(error);
             }
 
@@ -125,7 +125,7 @@ impl Watch {
             index += 1;
             // Skip the next host if it is just another name for the node that failed.
             if failed_address.is_some()
-                && client.address(&hosts[index % hosts.len()]).await.ok() == failed_address
+                && client.choose_address(&hosts[index % hosts.len()]).await.ok() == failed_address
             {
                 index += 1;
             }
@@ -145,7 +145,8 @@ impl Watch {
     ) -> Result<(), CliError> {
         let headers = cursor_header(progress.cursor.as_deref())?;
         let mut body =
-            with_timeout(START_TIMEOUT, host, download(host, &self.path(), headers)).await?;
+            with_timeout(START_TIMEOUT, host, download(host, &self.request_path(), headers))
+                .await?;
         discover_members(client, host, hosts).await;
 
         let mut events = SseReader::default();
@@ -169,7 +170,7 @@ impl Watch {
         }
     }
 
-    fn path(&self) -> String {
+    fn request_path(&self) -> String {
         format!("/watch?prefix={}", percent_encode(self.prefix.bytes(), NON_ALPHANUMERIC))
     }
 
@@ -196,7 +197,7 @@ impl Watch {
 
 /// Adds the cluster's members to the hosts that the watch can fail over to. Errors are ignored.
 async fn discover_members(client: &Client, host: &Host, hosts: &mut Vec<Host>) {
-    let limit = if hosts.len() > 1 { MEMBERS_TIMEOUT } else { START_TIMEOUT };
+    let limit = if hosts.len() > 1 { MEMBER_REFRESH_TIMEOUT } else { START_TIMEOUT };
     let request = fetch::<ClusterBody>(client, host, "/cluster");
     let Ok(Ok(cluster)) = timeout(limit, request).await else { return };
 
@@ -346,7 +347,7 @@ mod tests {
     #[test]
     fn watch_request_has_the_given_prefix_and_cursor() {
         let path = |arguments: &[&str]| {
-            Command::parse_from(["watch"].iter().chain(arguments)).watch.path()
+            Command::parse_from(["watch"].iter().chain(arguments)).watch.request_path()
         };
         assert_eq!([path(&[]), path(&["a/b"])], ["/watch?prefix=", "/watch?prefix=a%2Fb"]);
 

@@ -58,7 +58,7 @@ impl WriteArgs {
             headers.insert(IDEMPOTENCY_KEY, idempotency_key.clone());
         }
 
-        let path = self.request.path(key, self.trace.parameters(parameter));
+        let path = self.request.path(key, self.trace.extend_query(parameter));
         let host = &self.request.target.host;
         let response = block_on(Client::new().send(method, host, &path, headers, value))
             .map_err(|error| self.add_retry_advice(error))?;
@@ -69,7 +69,7 @@ impl WriteArgs {
     /// Prints the whole receipt with `-o json`. Otherwise, prints the new value after an update, or
     /// a summary after any other write.
     fn print(&self, response: RestResponse) -> Result<(), CliError> {
-        let trace = self.trace.for_response(&self.request.target.host, &response);
+        let trace = self.trace.pending_trace(&self.request.target.host, &response);
 
         // Keep the new value as raw JSON text, because parsing it could round large numbers.
         let value = serde_json::from_slice::<ReceiptBody>(&response.body)
@@ -124,7 +124,7 @@ fn random_idempotency_key() -> Option<HeaderValue> {
 }
 
 /// Returns a clap parser that turns a duration, or one of `keywords`, into a `ttl` query parameter.
-pub(super) fn ttl_parameter(
+pub(super) fn ttl_parser(
     keywords: &'static [&str],
 ) -> impl Fn(&str) -> Result<String, String> + Clone + Send + Sync + 'static {
     move |text| {

@@ -23,7 +23,7 @@ const FAULT_INTERVAL: Duration = Duration::from_secs(1);
 const FAULT_SECONDS: RangeInclusive<u64> = 2..=5;
 /// The delay that is added to a slow node's messages. It is small enough that a conditional write,
 /// which waits for up to six messages in a row, still finishes within the one-second timeout.
-const DELAY_MS: RangeInclusive<u64> = 20..=100;
+const MESSAGE_DELAY_MS: RangeInclusive<u64> = 20..=100;
 /// The size of an injected clock offset. Clock skew makes values expire early or late, so the
 /// offset is kept far below a lock's typical TTL.
 const CLOCK_OFFSET_MS: RangeInclusive<u64> = 100..=900;
@@ -49,14 +49,14 @@ impl ChaosSchedule {
     }
 
     /// Draws a random number. This uses a hash because `rand`'s output may change between versions.
-    fn draw(&mut self, range: RangeInclusive<u64>) -> u64 {
+    fn random_in_range(&mut self, range: RangeInclusive<u64>) -> u64 {
         self.draw_count += 1;
         let hash = xxh3_64_with_seed(&self.draw_count.to_le_bytes(), self.seed);
         range.start() + hash % (range.end() - range.start() + 1)
     }
 
-    fn index(&mut self, length: usize) -> usize {
-        self.draw(0..=length.saturating_sub(1) as u64) as usize
+    fn random_index(&mut self, length: usize) -> usize {
+        self.random_in_range(0..=length.saturating_sub(1) as u64) as usize
     }
 
     /// Returns the next fault, or `None` if `nodes` is empty.
@@ -64,19 +64,21 @@ impl ChaosSchedule {
         if self.round.is_empty() {
             self.round = FaultKind::value_variants().to_vec();
         }
-        let index = self.index(self.round.len());
+        let index = self.random_index(self.round.len());
         let kind = self.round.remove(index);
-        let node = *nodes.get(self.index(nodes.len()))?;
+        let node = *nodes.get(self.random_index(nodes.len()))?;
 
         let inject = match kind {
             FaultKind::Kill => ControlRequest::Kill { node },
             FaultKind::Stop => ControlRequest::Stop { node },
             FaultKind::Pause => ControlRequest::Pause { node },
             FaultKind::Cut => ControlRequest::Cut { node, from: Vec::new() },
-            FaultKind::Slow => ControlRequest::Slow { node, ms: self.draw(DELAY_MS) },
+            FaultKind::Slow => {
+                ControlRequest::Slow { node, ms: self.random_in_range(MESSAGE_DELAY_MS) }
+            }
             FaultKind::Clock => {
-                let ms = self.draw(CLOCK_OFFSET_MS).cast_signed();
-                ControlRequest::Clock { node, ms: [ms, -ms][self.index(2)] }
+                let ms = self.random_in_range(CLOCK_OFFSET_MS).cast_signed();
+                ControlRequest::Clock { node, ms: [ms, -ms][self.random_index(2)] }
             }
             FaultKind::Fill => ControlRequest::Disk { node, fault: Some(DiskFault::Full) },
             FaultKind::Freeze => ControlRequest::Disk { node, fault: Some(DiskFault::Frozen) },
@@ -84,7 +86,7 @@ impl ChaosSchedule {
         };
 
         let heal = ControlRequest::Heal { node: Some(node), from: Vec::new(), only: Some(kind) };
-        Some(ChaosFault { inject, heal, seconds: self.draw(FAULT_SECONDS) })
+        Some(ChaosFault { inject, heal, seconds: self.random_in_range(FAULT_SECONDS) })
     }
 }
 

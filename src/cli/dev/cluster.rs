@@ -62,7 +62,8 @@ impl DevCluster {
         let added =
             saved.iter().map(|saved| saved.node).filter(|node| *node > plan.initial_node_count);
         let numbers = (1..=plan.initial_node_count).chain(added);
-        let mut all = numbers.map(|number| plan.node(number)).collect::<Result<Vec<_>, _>>()?;
+        let mut all =
+            numbers.map(|number| plan.plan_node(number)).collect::<Result<Vec<_>, _>>()?;
 
         // Choose all ports before any node starts, because the nodes use each other as seeds.
         let mut members = Vec::new();
@@ -115,7 +116,7 @@ impl DevCluster {
         self.plan.claim_ports(node, &plans)?;
         plans[index] = node.clone();
 
-        let arguments = self.plan.arguments(node, saved, &plans);
+        let arguments = self.plan.node_arguments(node, saved, &plans);
         let has_data = node.data_dir.read_dir().is_ok_and(|mut files| files.next().is_some());
         let result = self.collector.connect(NodeNum(node.number), has_data).and_then(|events| {
             let dir = &self.plan.dir;
@@ -134,7 +135,7 @@ impl DevCluster {
     }
 
     /// Returns the running nodes with their process ids.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = (&DevNodePlan, u32)> {
+    pub(super) fn running_nodes(&self) -> impl Iterator<Item = (&DevNodePlan, u32)> {
         self.members.iter().filter_map(|m| Some((&m.node, m.process.as_ref()?.pid)))
     }
 
@@ -157,7 +158,7 @@ impl DevCluster {
         Ok(())
     }
 
-    pub(super) fn rows(&self) -> Vec<DevNodeRow> {
+    pub(super) fn node_rows(&self) -> Vec<DevNodeRow> {
         self.members.iter().map(DevNode::row).collect()
     }
 
@@ -278,7 +279,7 @@ impl DevCluster {
     }
 
     /// Returns the nodes that the user started by hand and that are still running.
-    pub(super) fn running_elsewhere(&self) -> Vec<&str> {
+    pub(super) fn manually_started_nodes(&self) -> Vec<&str> {
         let elsewhere = |m: &&DevNode| m.process.is_none() && m.node.is_listening();
         self.members.iter().filter(elsewhere).map(|m| m.node.name.as_str()).collect()
     }
@@ -287,7 +288,7 @@ impl DevCluster {
 /// Handlers for the control requests that start, stop and pause processes.
 impl DevCluster {
     /// Returns the index of a node.
-    pub(super) fn find(&self, node: u16) -> Result<usize, CliError> {
+    pub(super) fn node_index(&self, node: u16) -> Result<usize, CliError> {
         self.members.iter().position(|m| m.node.number == node).ok_or_else(|| no_such_node(node))
     }
 
@@ -328,7 +329,7 @@ impl DevCluster {
         let mut last_error =
             CliError::Failed(format!("a cluster can have at most {MEMBERS_MAX} nodes"));
         for number in candidates {
-            let mut node = self.plan.node(number)?;
+            let mut node = self.plan.plan_node(number)?;
             match self.plan.claim_ports(&mut node, &plans) {
                 Ok(()) => return Ok(node),
                 Err(error) => last_error = error,
@@ -339,7 +340,7 @@ impl DevCluster {
 
     /// Starts a stopped node, or resumes a paused one.
     pub(super) fn start_or_resume(&mut self, node: u16) -> Result<(), CliError> {
-        let index = self.find(node)?;
+        let index = self.node_index(node)?;
         if let Some(process) = &mut self.members[index].process {
             let pid = process.pid;
             if !process.paused {
@@ -405,7 +406,7 @@ impl DevCluster {
     }
 
     fn process(&mut self, node: u16) -> Result<&mut DevProcess, CliError> {
-        let index = self.find(node)?;
+        let index = self.node_index(node)?;
         let process = self.members[index].process.as_mut();
         process.ok_or_else(|| CliError::Failed(format!("n{node} is not running")))
     }

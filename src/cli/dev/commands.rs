@@ -30,7 +30,7 @@ use crate::cli::dev_control::socket::{find_cluster_dir, request_state};
 use crate::cli::dev_control::state::{DevNodeRow, DevState, PAUSED};
 
 /// How long a command waits for the nodes to notice that a peer went down or came back.
-const NOTICE_TIMEOUT: Duration = Duration::from_secs(20);
+const PEER_DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DevCommand {
@@ -246,21 +246,21 @@ impl DevCommand {
 
     async fn execute(self) -> Result<(), CliError> {
         match self {
-            Self::Ls { args } => {
-                args.list(&request_state(&args.dir().await?, &ControlRequest::Ls).await?)
-            }
+            Self::Ls { args } => args.print_nodes(
+                &request_state(&args.select_cluster_dir().await?, &ControlRequest::Ls).await?,
+            ),
             Self::Logs { node, logs, args } => {
-                logs.run(&args.dir().await?, node, args.output).await
+                logs.run(&args.select_cluster_dir().await?, node, args.output).await
             }
             Self::Timeline(args) => args.run().await,
 
             Self::Add { zone, weight, args } => add(&args, zone, weight).await,
             Self::Start { node, args } => start(&args, node).await,
             Self::Stop { node, kill, args } => {
-                stop(&args, node, kill, ControlRequest::Stop { node }.effect()).await
+                stop(&args, node, kill, ControlRequest::Stop { node }.describe_effect()).await
             }
             Self::Kill { node, args } => {
-                stop(&args, node, true, ControlRequest::Kill { node }.effect()).await
+                stop(&args, node, true, ControlRequest::Kill { node }.describe_effect()).await
             }
 
             Self::Load { switch: None, cases, args, .. } => show_load(&args, cases).await,
@@ -304,7 +304,7 @@ impl DevCommand {
 
 impl DevClusterArgs {
     /// Finds the cluster's directory, and makes this process use the cluster's credentials.
-    async fn dir(&self) -> Result<PathBuf, CliError> {
+    async fn select_cluster_dir(&self) -> Result<PathBuf, CliError> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
             None => find_cluster_dir().await?,
@@ -314,7 +314,7 @@ impl DevClusterArgs {
     }
 
     /// Prints the nodes. The text format also lists the active faults.
-    fn list(&self, state: &DevState) -> Result<(), CliError> {
+    fn print_nodes(&self, state: &DevState) -> Result<(), CliError> {
         if self.output.is_json() {
             return output::print_json(&state.nodes);
         }
@@ -358,7 +358,7 @@ impl DevClusterArgs {
     }
 
     /// Formats a newly started node and the URLs that it serves.
-    fn addresses(&self, row: &DevNodeRow) -> String {
+    fn format_node_urls(&self, row: &DevNodeRow) -> String {
         let url = format!("http://{}", row.http);
         format!(
             "{}\n\nconsole     {url}/\nSwagger UI  {url}/swagger-ui/\nmetrics     {url}/metrics",
@@ -374,8 +374,12 @@ impl DevClusterArgs {
 
 /// Applies a request and prints its effect.
 async fn apply_and_show(args: &DevClusterArgs, request: &ControlRequest) -> Result<(), CliError> {
-    let state = apply(&args.dir().await?, request).await?;
-    if args.output.is_json() { output::print_json(&state) } else { print_line(&request.effect()) }
+    let state = apply(&args.select_cluster_dir().await?, request).await?;
+    if args.output.is_json() {
+        output::print_json(&state)
+    } else {
+        print_line(&request.describe_effect())
+    }
 }
 
 /// Cuts each node of a group off from the others. The links within the group stay up.
@@ -384,9 +388,9 @@ async fn cut(
     group: &BTreeSet<u16>,
     mut from: Vec<u16>,
 ) -> Result<(), CliError> {
-    let dir = args.dir().await?;
+    let dir = args.select_cluster_dir().await?;
     if group.len() > 1 {
-        from = other_side(&request_state(&dir, &ControlRequest::Ls).await?, group, from)?;
+        from = nodes_across_cut(&request_state(&dir, &ControlRequest::Ls).await?, group, from)?;
     }
 
     // Wait for the nodes only after the last request, because the state that they then receive
@@ -399,13 +403,13 @@ async fn cut(
     }
     let state = apply(&dir, last).await?;
 
-    let effects = Vec::from_iter(requests.iter().map(ControlRequest::effect));
+    let effects = Vec::from_iter(requests.iter().map(ControlRequest::describe_effect));
     if args.output.is_json() { output::print_json(&state) } else { print_line(&effects.join("\n")) }
 }
 
 /// Returns the nodes that `group` will be cut off from. Both sides are validated up front, so that
 /// a bad argument cannot leave half a partition behind.
-fn other_side(
+fn nodes_across_cut(
     state: &DevState,
     group: &BTreeSet<u16>,
     mut from: Vec<u16>,
@@ -446,7 +450,7 @@ pub(super) async fn apply(dir: &Path, request: &ControlRequest) -> Result<DevSta
             wait_or_warn(dir, WaitCondition::Connected).await;
 
             // Report any node that died while we were waiting.
-            for row in reply.running().filter_map(|row| state.node(row.node).ok()) {
+            for row in reply.running_nodes().filter_map(|row| state.node(row.node).ok()) {
                 if row.pid.is_none() && !row.left {
                     return Err(error_with_log(&format!("n{} {}", row.node, row.state), &row.log));
                 }
@@ -458,7 +462,7 @@ pub(super) async fn apply(dir: &Path, request: &ControlRequest) -> Result<DevSta
 }
 
 async fn show_load(args: &DevClusterArgs, show_cases: bool) -> Result<(), CliError> {
-    let state = request_state(&args.dir().await?, &ControlRequest::Ls).await?;
+    let state = request_state(&args.select_cluster_dir().await?, &ControlRequest::Ls).await?;
     let report = state.load.ok_or_else(|| {
         CliError::NotFound("the workload has not run yet; start it with a3 dev load on".into())
     })?;
@@ -474,7 +478,7 @@ async fn add(
     zone: Option<String>,
     weight: Option<u32>,
 ) -> Result<(), CliError> {
-    let dir = args.dir().await?;
+    let dir = args.select_cluster_dir().await?;
     let state = request_state(&dir, &ControlRequest::Add { zone, weight }).await?;
     let row = state.nodes.last().ok_or_else(|| CliError::Failed("no node was started".into()))?;
 
@@ -487,16 +491,16 @@ async fn add(
     }
 
     wait_ready(&dir, row).await?;
-    args.show(row, &args.addresses(row))
+    args.show(row, &args.format_node_urls(row))
 }
 
 async fn start(args: &DevClusterArgs, node: u16) -> Result<(), CliError> {
-    let dir = args.dir().await?;
+    let dir = args.select_cluster_dir().await?;
     let was_paused = fetch_row(&dir, node).await?.state == PAUSED;
     let state = request_state(&dir, &ControlRequest::Start { node }).await?;
     let row = state.node(node)?;
 
-    if state.faults.clock_ms(NodeNum(node)) != 0 {
+    if state.faults.clock_offset_ms(NodeNum(node)) != 0 {
         // A node with a skewed clock may never become ready.
         wait_or_warn(&dir, WaitCondition::StateReceived(state.serial)).await;
     } else if !was_paused {
@@ -504,12 +508,13 @@ async fn start(args: &DevClusterArgs, node: u16) -> Result<(), CliError> {
     }
     wait_or_warn(&dir, WaitCondition::Connected).await;
 
-    let text = if was_paused { format!("n{node} is running again") } else { args.addresses(row) };
+    let text =
+        if was_paused { format!("n{node} is running again") } else { args.format_node_urls(row) };
     args.show(row, &text)
 }
 
 async fn stop(args: &DevClusterArgs, node: u16, kill: bool, text: String) -> Result<(), CliError> {
-    let dir = args.dir().await?;
+    let dir = args.select_cluster_dir().await?;
     let request = if kill { ControlRequest::Kill { node } } else { ControlRequest::Stop { node } };
     request_state(&dir, &request).await?;
 
@@ -521,7 +526,7 @@ async fn stop(args: &DevClusterArgs, node: u16, kill: bool, text: String) -> Res
 /// Waits for the nodes to notice a change. A timeout is only a warning, because a node that is slow
 /// for an unrelated reason must not fail the command.
 async fn wait_or_warn(dir: &Path, condition: WaitCondition) {
-    if let Err(error) = condition.wait(dir, NOTICE_TIMEOUT).await {
+    if let Err(error) = condition.wait(dir, PEER_DETECTION_TIMEOUT).await {
         output::print_note(&format!("a3: {error}"));
     }
 }

@@ -27,7 +27,7 @@ use crate::cli::{CliError, output};
 /// How long an orphaned command may take to stop after its wrapper process was killed.
 const ORPHAN_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many log lines per node a failure report includes.
-const REPORT_LINES: usize = 8;
+const REPORT_LOG_LINES: usize = 8;
 
 /// Environment variables for the command. A variable with the value `None` is unset, because an
 /// inherited value would refer to another cluster.
@@ -43,8 +43,13 @@ pub(super) enum CommandEvent {
 }
 
 /// Prints the cluster's environment variables, which tells the wrapper to start the command.
-pub(super) fn announce(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> Result<(), CliError> {
-    let urls = cluster.nodes().map(|(node, _)| credentials::url(&node.http_host().to_string()));
+pub(super) fn print_cluster_variables(
+    cluster: &DevCluster,
+    workspace: &DevWorkspace<'_>,
+) -> Result<(), CliError> {
+    let urls = cluster
+        .running_nodes()
+        .map(|(node, _)| credentials::base_url(&node.http_host().to_string()));
     let hosts = urls.collect::<Result<Vec<_>, _>>()?.join(",");
     let files = workspace.security.as_ref();
     let read = |file| std::fs::read_to_string(file).map_err(|e| CliError::for_path(file, e));
@@ -77,13 +82,13 @@ pub(super) async fn wait_for_parent() -> Result<Option<String>, CliError> {
     }
 
     if let Some(orphan) = command {
-        stop(orphan).await;
+        stop_orphaned_command(orphan).await;
     }
     Ok(None)
 }
 
 /// Stops an orphaned command. SIGTERM comes first, so that the command can stop its own children.
-async fn stop(command: Pid) {
+async fn stop_orphaned_command(command: Pid) {
     let deadline = Instant::now() + ORPHAN_STOP_TIMEOUT;
     // These calls fail only if the process has already exited.
     let _ = kill_process(command, Signal::TERM);
@@ -99,7 +104,7 @@ async fn stop(command: Pid) {
 
 /// Reports the logs and faults of a failed run. The faults come last, so that they stay on screen.
 pub(super) fn failure_report(failure: &str, running: &RunningCluster, seed: Option<u64>) -> String {
-    let logs = LogReader::default().read(&running.cluster.rows(), REPORT_LINES);
+    let logs = LogReader::default().read(&running.cluster.node_rows(), REPORT_LOG_LINES);
     let mut lines = vec!["a3: the last lines of the nodes' logs:".to_owned()];
     lines.extend(logs.iter().map(|line| format!("  {line}")));
 

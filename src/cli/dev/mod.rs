@@ -140,7 +140,7 @@ impl Dev {
             Some(dir) => std::path::absolute(dir)
                 .map_err(|e| CliError::Usage(format!("{}: {e}", dir.display())))?,
             None if self.for_command => socket::new_unlisted_dir(),
-            None => self.for_parent.clone().unwrap_or_else(socket::new_dir),
+            None => self.for_parent.clone().unwrap_or_else(socket::new_discoverable_dir),
         };
         let base_port = self.base_port.or((!self.for_command).then_some(DEFAULT_BASE_PORT));
         let expects_faults = self.load || self.chaos.is_some() || self.for_command;
@@ -265,7 +265,7 @@ impl Dev {
         }
         let cluster = &running.get_mut().cluster;
         if self.for_command {
-            for_command::announce(cluster, workspace)?;
+            for_command::print_cluster_variables(cluster, workspace)?;
         } else {
             print_welcome(cluster, workspace, started_at).await?;
         }
@@ -284,7 +284,7 @@ async fn print_welcome(
     workspace: &DevWorkspace<'_>,
     started_at: Instant,
 ) -> Result<(), CliError> {
-    let count = cluster.nodes().count();
+    let count = cluster.running_nodes().count();
     let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
     let rf = replication_factor(cluster).await?;
     let copies = ring::describe_replication(rf, count);
@@ -305,7 +305,8 @@ async fn print_welcome(
 async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Result<(), CliError> {
     let client = Client::new();
     let deadline = Instant::now() + READY_TIMEOUT;
-    let nodes: Vec<DevNodePlan> = running.cluster.nodes().map(|(node, _)| node.clone()).collect();
+    let nodes: Vec<DevNodePlan> =
+        running.cluster.running_nodes().map(|(node, _)| node.clone()).collect();
     let mut peers = Vec::new();
     if require_connected {
         peers.extend(nodes.iter().map(|node| node.number));
@@ -338,8 +339,10 @@ async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Re
 /// Returns the cluster's actual replication factor, which may differ from `--rf` if the directory
 /// already contained a cluster.
 async fn replication_factor(cluster: &DevCluster) -> Result<u8, CliError> {
-    let (node, _) =
-        cluster.nodes().next().ok_or_else(|| CliError::Failed("no node is running".into()))?;
+    let (node, _) = cluster
+        .running_nodes()
+        .next()
+        .ok_or_else(|| CliError::Failed("no node is running".into()))?;
     Ok(fetch::<ClusterBody>(&Client::new(), &node.http_host(), "/cluster").await?.rf)
 }
 
@@ -378,7 +381,7 @@ fn create_private_dir(dir: &Path, may_exist: bool) -> Result<(), CliError> {
 
 /// Removes a temporary directory, unless a node that was started by hand still uses it.
 fn remove_unless_in_use(cluster: &DevCluster, dir: &Path) -> Result<(), CliError> {
-    let running = cluster.running_elsewhere();
+    let running = cluster.manually_started_nodes();
     if !running.is_empty() {
         return output::print_line(&format!(
             "stopped; {} is still running, so {} was kept",

@@ -30,7 +30,7 @@ pub(super) struct DevNodePlan {
     http_port: u16,
     /// If the default port would exceed 65535, this is 0 until a free port is chosen.
     mesh_port: u16,
-    /// Keeps the node's ports reserved. See [`reserve`].
+    /// Keeps the node's ports reserved. See [`reserve_free_port`].
     _port_reservations: Arc<[TcpSocket]>,
     pub(super) data_dir: PathBuf,
     pub(super) log_path: PathBuf,
@@ -47,11 +47,11 @@ impl DevNodePlan {
 
     /// Whether a process is listening on the node's REST port.
     pub(super) fn is_listening(&self) -> bool {
-        bind(self.http_port).is_err()
+        probe_port(self.http_port).is_err()
     }
 
     fn check_port(&self, port: u16, flag: &str) -> Result<(), CliError> {
-        let Err(error) = bind(port) else { return Ok(()) };
+        let Err(error) = probe_port(port) else { return Ok(()) };
 
         let reason = match error.kind() {
             io::ErrorKind::AddrInUse => "it is already in use (is another a3 dev running?)".into(),
@@ -65,7 +65,7 @@ impl DevNodePlan {
 }
 
 /// Briefly binds a port to check that it is free, and returns it. Port 0 picks any free port.
-fn bind(port: u16) -> io::Result<u16> {
+fn probe_port(port: u16) -> io::Result<u16> {
     Ok(TcpListener::bind((LOOPBACK, port))?.local_addr()?.port())
 }
 
@@ -74,7 +74,7 @@ fn bind(port: u16) -> io::Result<u16> {
 /// The socket does not listen, so connections are refused and the node can still bind the port, but
 /// Linux will not hand the port out to other programs. On other systems the node's bind would fail,
 /// so the port is not reserved there.
-fn reserve(sockets: &mut Vec<TcpSocket>) -> io::Result<u16> {
+fn reserve_free_port(sockets: &mut Vec<TcpSocket>) -> io::Result<u16> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
     socket.set_reuseaddr(true)?;
@@ -138,7 +138,7 @@ impl DevClusterPlan {
             ca_path: None,
         };
         // If the last node's ports are valid, so are all the others.
-        plan.node(initial_node_count)?;
+        plan.plan_node(initial_node_count)?;
         Ok(plan)
     }
 
@@ -164,13 +164,13 @@ impl DevClusterPlan {
     ///
     /// # Errors
     /// Fails if no valid ports are left for the node.
-    pub(super) fn node(&self, number: u16) -> Result<DevNodePlan, CliError> {
+    pub(super) fn plan_node(&self, number: u16) -> Result<DevNodePlan, CliError> {
         self.check_port_ranges(number)?;
 
         let mut reserved = Vec::new();
         let mut port = |first: Option<u16>| match first {
             Some(first) => Ok(first + number - 1),
-            None => reserve(&mut reserved)
+            None => reserve_free_port(&mut reserved)
                 .map_err(|e| CliError::Failed(format!("cannot find a free port: {e}"))),
         };
         let http_port = port(self.base_port)?;
@@ -217,12 +217,13 @@ impl DevClusterPlan {
             port == node.http_port || others.any(|n| [n.http_port, n.mesh_port].contains(&port))
         };
         let candidates = std::iter::once(node.mesh_port).chain([0; PORT_ATTEMPTS_MAX]);
-        let free = candidates.filter_map(|port| bind(port).ok()).find(|port| !is_planned(*port));
+        let free =
+            candidates.filter_map(|port| probe_port(port).ok()).find(|port| !is_planned(*port));
         node.mesh_port = free.unwrap_or(node.mesh_port);
     }
 
     /// Returns the command-line arguments that start `node`.
-    pub(super) fn arguments(
+    pub(super) fn node_arguments(
         &self,
         node: &DevNodePlan,
         saved: &SavedDevNode,
@@ -318,8 +319,8 @@ mod tests {
 
     /// Returns the command line of a node in a cluster of `count` nodes.
     fn command_line(plan: &DevClusterPlan, count: u16, saved: &SavedDevNode) -> String {
-        let all: Vec<_> = (1..=count).map(|number| plan.node(number).unwrap()).collect();
-        let arguments = plan.arguments(&plan.node(saved.node).unwrap(), saved, &all);
+        let all: Vec<_> = (1..=count).map(|number| plan.plan_node(number).unwrap()).collect();
+        let arguments = plan.node_arguments(&plan.plan_node(saved.node).unwrap(), saved, &all);
         arguments
             .iter()
             .map(|word| shell_quote(&word.to_string_lossy()))
@@ -354,14 +355,14 @@ mod tests {
              --cluster-size 1 --seeds 127.0.0.1:9101 --data-dir d/node2 --zone b --weight 3"
         );
 
-        let result = plan.node(101);
+        let result = plan.plan_node(101);
         assert!(matches!(result, Err(CliError::Usage(_))), "its REST port would be n1's mesh port");
     }
 
     #[test]
     fn high_base_port_needs_no_mesh_base_port() {
         let plan = DevClusterPlan::new(3, 2, Some(30_001), None, Path::new("d")).unwrap();
-        let mut node = plan.node(3).unwrap();
+        let mut node = plan.plan_node(3).unwrap();
         plan.choose_mesh_port(&mut node, &[]);
         assert_ne!(node.mesh_port, 0);
     }

@@ -32,14 +32,14 @@ use crate::cli::dev_control::state::{DevState, PAUSED};
 use crate::system::{SystemClock, Tasks};
 
 /// The longest delay that can be injected. It is far above the request timeout.
-const DELAY_MAX: Duration = Duration::from_secs(10);
+const INJECTED_DELAY_MAX: Duration = Duration::from_secs(10);
 /// The largest clock offset that can be injected: far above CLOCK_SKEW_MAX, but below HINT_WINDOW.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(3600);
 /// How often the state is resent to the nodes. This keeps the workload statistics fresh, and
 /// informs nodes that have restarted themselves.
-const SEND_INTERVAL: Duration = Duration::from_millis(500);
+const STATE_RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of entries in the fault history. Older ones are dropped.
-const HISTORY_MAX: usize = 200;
+const FAULT_HISTORY_ENTRIES_MAX: usize = 200;
 
 pub(super) struct RunningCluster {
     pub(super) cluster: DevCluster,
@@ -77,7 +77,7 @@ impl RunningCluster {
         };
 
         // Skip the log lines from earlier runs.
-        running.logs.read(&running.cluster.rows(), 0);
+        running.logs.read(&running.cluster.node_rows(), 0);
         running.send_state(true)?;
         Ok(running)
     }
@@ -87,7 +87,7 @@ impl RunningCluster {
         self.reap_exited()?;
         self.show_logs();
         if let Some(load) = &mut self.load {
-            load.update_clients(&self.cluster.rows(), &self.tasks);
+            load.update_clients(&self.cluster.node_rows(), &self.tasks);
         }
         self.sync_state()
     }
@@ -101,7 +101,7 @@ impl RunningCluster {
     /// Tells the timeline collector which faults are currently active.
     fn record_faults(&self) {
         let state = DevState {
-            nodes: self.cluster.rows(),
+            nodes: self.cluster.node_rows(),
             faults: self.faults.clone(),
             ..DevState::default()
         };
@@ -110,7 +110,7 @@ impl RunningCluster {
 
     /// Prints the new log lines that are meant for the terminal.
     pub(super) fn show_logs(&mut self) {
-        let lines = self.logs.read(&self.cluster.rows(), usize::MAX);
+        let lines = self.logs.read(&self.cluster.node_rows(), usize::MAX);
         for text in lines.iter().filter_map(LogLine::for_terminal) {
             output::print_note(&text);
         }
@@ -119,13 +119,13 @@ impl RunningCluster {
     /// Starts a new workload with fresh statistics, replacing any previous one.
     pub(super) fn start_load(&mut self, pace: PaceOverrides) {
         let hosts =
-            self.state().running().map(|row| Host::from_address(row.http.clone())).collect();
+            self.state().running_nodes().map(|row| Host::from_address(row.http.clone())).collect();
         self.load = Some(CounterWorkload::new(pace, hosts, &self.tasks));
     }
 
     /// Resends the state if it is due, and otherwise continues any partial writes to the nodes.
     pub(super) fn sync_state(&mut self) -> Result<(), CliError> {
-        if self.state_sent_at.elapsed() >= SEND_INTERVAL {
+        if self.state_sent_at.elapsed() >= STATE_RESEND_INTERVAL {
             return self.send_state(false);
         }
         self.cluster.flush_pipes();
@@ -156,7 +156,9 @@ impl RunningCluster {
             ControlRequest::Lessons => to_json(&self.steps.lessons),
             ControlRequest::Words => to_json(&glossary::glossary_entries()),
             ControlRequest::StepResult => to_json(&self.steps.report()),
-            ControlRequest::TakeDrop { node } => self.take_drop(node).map(Value::Bool),
+            ControlRequest::TakeDrop { node } => {
+                self.take_pending_response_drop(node).map(Value::Bool)
+            }
             _ => {
                 self.apply_change(&request)?;
                 to_json(&self.state())
@@ -172,7 +174,7 @@ impl RunningCluster {
         {
             self.add_to_history(&subcommand);
             if let Some(load) = &mut self.load {
-                load.mark(subcommand);
+                load.add_fault_mark(subcommand);
             }
         }
 
@@ -181,10 +183,10 @@ impl RunningCluster {
         result
     }
 
-    fn take_drop(&mut self, node: u16) -> Result<bool, CliError> {
+    fn take_pending_response_drop(&mut self, node: u16) -> Result<bool, CliError> {
         let was_pending = self.pending_response_drops.remove(&node);
         if was_pending {
-            let effect = ControlRequest::TakeDrop { node }.effect();
+            let effect = ControlRequest::TakeDrop { node }.describe_effect();
             self.add_to_history(&effect);
             self.send_state(true)?;
             output::print_line(&effect)?;
@@ -193,7 +195,7 @@ impl RunningCluster {
     }
 
     fn add_to_history(&mut self, description: &str) {
-        if self.history.len() == HISTORY_MAX {
+        if self.history.len() == FAULT_HISTORY_ENTRIES_MAX {
             self.history.pop_front();
         }
 
@@ -235,7 +237,7 @@ impl RunningCluster {
                 }
             }
             ControlRequest::Slow { node, ms } => {
-                check_limit("a delay", *ms, DELAY_MAX)?;
+                check_limit("a delay", *ms, INJECTED_DELAY_MAX)?;
                 self.faults.set_delay(self.member(*node)?, *ms);
             }
             ControlRequest::Clock { node, ms } => {
@@ -250,7 +252,7 @@ impl RunningCluster {
             }
             ControlRequest::Heal { node, from, only } => {
                 let before = (self.faults.clone(), self.pending_response_drops.len());
-                let was_any_paused = self.cluster.rows().iter().any(|row| row.state == PAUSED);
+                let was_any_paused = self.cluster.node_rows().iter().any(|row| row.state == PAUSED);
                 self.heal(*node, from, *only)?;
 
                 // Every lesson begins by healing, so stay quiet if nothing changed. Restarted
@@ -271,7 +273,7 @@ impl RunningCluster {
             },
         }
 
-        output::print_line(&request.effect())
+        output::print_line(&request.describe_effect())
     }
 
     fn heal(
@@ -310,7 +312,7 @@ impl RunningCluster {
                 }
                 (FaultKind::Pause, _) => self.cluster.resume(Some(number)),
                 (FaultKind::Cut, _) => {
-                    for other in self.cluster.rows() {
+                    for other in self.cluster.node_rows() {
                         self.faults.heal_link(node, NodeNum(other.node));
                     }
                 }
@@ -331,14 +333,18 @@ impl RunningCluster {
     fn select_nodes(&self, node: Option<u16>) -> Result<Vec<u16>, CliError> {
         Ok(match node {
             Some(node) => vec![self.member(node)?.0],
-            None => {
-                self.cluster.rows().iter().filter(|row| !row.left).map(|row| row.node).collect()
-            }
+            None => self
+                .cluster
+                .node_rows()
+                .iter()
+                .filter(|row| !row.left)
+                .map(|row| row.node)
+                .collect(),
         })
     }
 
     fn member(&self, node: u16) -> Result<NodeNum, CliError> {
-        self.cluster.find(node).map(|_| NodeNum(node))
+        self.cluster.node_index(node).map(|_| NodeNum(node))
     }
 
     /// Validates and returns the peers listed in `from`. An empty list means all of `node`'s peers.
@@ -363,7 +369,7 @@ impl RunningCluster {
     pub(super) fn state(&self) -> DevState {
         DevState {
             serial: self.state_version,
-            nodes: self.cluster.rows(),
+            nodes: self.cluster.node_rows(),
             faults: self.faults.clone(),
             drops: self.pending_response_drops.clone(),
             load: self.load.as_ref().map(CounterWorkload::report),

@@ -67,7 +67,7 @@ impl DevSecurity {
             (&files.token, token.as_str()),
             (&files.curl_config, curl.as_str()),
         ] {
-            replace(file, content)
+            overwrite_file(file, content)
                 .map_err(|e| CliError::Failed(format!("cannot write {}: {e}", file.display())))?;
         }
         Ok(Some(files))
@@ -80,7 +80,7 @@ impl DevSecurity {
 }
 
 /// Overwrites any file left by an earlier run, whose token may have expired.
-fn replace(file: &Path, content: &str) -> io::Result<()> {
+fn overwrite_file(file: &Path, content: &str) -> io::Result<()> {
     match fs::remove_file(file) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => write_private(file, content),

@@ -11,7 +11,9 @@ use super::cluster::POLL_INTERVAL;
 use super::process::exit_text;
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::{dir_from_env, find_cluster_dir, new_dir, request_state};
+use crate::cli::dev_control::socket::{
+    dir_from_env, find_cluster_dir, new_discoverable_dir, request_state,
+};
 
 pub(super) struct DevSession {
     pub(super) dir: PathBuf,
@@ -43,7 +45,7 @@ impl DevSession {
     /// `a3 dev`. The cluster stops when this process exits, and leaves no files behind.
     pub(super) async fn start(options: &[String]) -> Result<Self, CliError> {
         let start_error = |e| CliError::Failed(format!("cannot start a3 dev: {e}"));
-        let dir = new_dir();
+        let dir = new_discoverable_dir();
         let mut command = Command::new(crate::system::binary_path().map_err(start_error)?);
         command.args(["dev", "--rf", "3", "--for-parent"]).arg(&dir).args(options);
         // Ctrl-C must reach only this process, which may still need the cluster.
@@ -69,7 +71,7 @@ impl DevSession {
 
     pub(super) async fn console_url(&self) -> Result<String, CliError> {
         let state = request_state(&self.dir, &ControlRequest::Ls).await?;
-        let row = state.running().next().or(state.nodes.first());
+        let row = state.running_nodes().next().or(state.nodes.first());
         let row = row.ok_or_else(|| CliError::Failed("the cluster has no nodes".into()))?;
         Ok(format!("http://{}/", row.http))
     }

@@ -58,7 +58,7 @@ impl ConsoleSteps {
         self.setup.lock().clone()
     }
 
-    fn idle_runner(&self) -> Result<OwnedMutexGuard<LessonRunner>, CliError> {
+    fn try_lock_runner(&self) -> Result<OwnedMutexGuard<LessonRunner>, CliError> {
         let busy =
             |_| CliError::Failed("another step is still running; wait for it to finish".into());
         Arc::clone(&self.runner).try_lock_owned().map_err(busy)
@@ -69,7 +69,7 @@ impl ConsoleSteps {
     /// # Errors
     /// Fails if a step is still running.
     pub(super) fn start_setup(&self, spawn: &dyn Spawn) -> Result<(), CliError> {
-        let mut runner = self.idle_runner()?;
+        let mut runner = self.try_lock_runner()?;
         let setup = Arc::clone(&self.setup);
         *setup.lock() = Some(SetupProgress { running: true, error: None });
 
@@ -92,7 +92,7 @@ impl ConsoleSteps {
         spawn: &dyn Spawn,
     ) -> Result<(), CliError> {
         let lesson = self.lesson_with_step(number, step)?.clone();
-        let mut runner = self.idle_runner()?;
+        let mut runner = self.try_lock_runner()?;
 
         // The later steps of a lesson inherit the start time of its first step.
         let run = self.progress().map_or(0, |previous| previous.run) + 1;

@@ -74,7 +74,7 @@ impl WaitCondition {
                 failure = Some(format!("n{} has not stopped", row.node));
             }
 
-            for (row, subject) in self.checks(&state) {
+            for (row, subject) in self.node_pairs_to_check(&state) {
                 if passed.contains(&(row.node, subject)) {
                     continue;
                 }
@@ -98,8 +98,10 @@ impl WaitCondition {
     }
 
     /// Returns the checks to run, as pairs of the node to query and the node to ask it about.
-    fn checks(self, state: &DevState) -> Vec<(&DevNodeRow, u16)> {
-        let pairs = state.running().flat_map(|row| state.running().map(move |to| (row, to.node)));
+    fn node_pairs_to_check(self, state: &DevState) -> Vec<(&DevNodeRow, u16)> {
+        let pairs = state
+            .running_nodes()
+            .flat_map(|row| state.running_nodes().map(move |to| (row, to.node)));
         pairs
             .filter(|(row, subject)| self.applies(state, NodeNum(row.node), NodeNum(*subject)))
             .collect()
@@ -111,12 +113,14 @@ impl WaitCondition {
             // A node whose writes hang may be considered unreachable.
             Self::Connected => {
                 node != subject
-                    && state.faults.is_clear(node, subject)
+                    && state.faults.is_link_healthy(node, subject)
                     && !is_frozen(node)
                     && !is_frozen(subject)
             }
             // A node with a skewed clock or a frozen disk may never become ready.
-            Self::Ready => node == subject && state.faults.clock_ms(node) == 0 && !is_frozen(node),
+            Self::Ready => {
+                node == subject && state.faults.clock_offset_ms(node) == 0 && !is_frozen(node)
+            }
             Self::StateReceived(_) | Self::PeerDown(_) => node == subject,
         }
     }

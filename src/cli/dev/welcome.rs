@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::cluster::DevCluster;
-use super::lessons::lesson::PAGES;
+use super::lessons::lesson::BUILT_IN_LESSON_SOURCES;
 use super::plan::{DevNodePlan, quoted_path, shell_quote};
 use super::process::is_on_path;
 use super::secure::DevSecurity;
@@ -21,8 +21,8 @@ pub(super) struct DevWorkspace<'a> {
 
 /// Returns the welcome text. Every command in it can be pasted into another terminal as is.
 pub(super) fn welcome_text(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> String {
-    let nodes: Vec<&DevNodePlan> = cluster.nodes().map(|(node, _)| node).collect();
-    let mut paragraphs = vec![terminal_setup(cluster, workspace.dir)];
+    let nodes: Vec<&DevNodePlan> = cluster.running_nodes().map(|(node, _)| node).collect();
+    let mut paragraphs = vec![other_terminal_instructions(cluster, workspace.dir)];
     if let Some((first, last)) = nodes.first().zip(nodes.last()) {
         paragraphs.push(suggestions(first, last, workspace.security.as_ref()));
     }
@@ -46,7 +46,7 @@ pub(super) fn welcome_text(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -
 }
 
 /// Tells the user what another terminal needs in order to find this binary and this cluster.
-fn terminal_setup(cluster: &DevCluster, dir: &Path) -> String {
+fn other_terminal_instructions(cluster: &DevCluster, dir: &Path) -> String {
     let mut commands = Vec::new();
     if !is_on_path(&cluster.binary) {
         commands.push(format!("alias a3={}", shell_quote(&quoted_path(&cluster.binary))));
@@ -74,7 +74,7 @@ fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSec
     };
     // A single node has no link to cut.
     let fault = if first.number == last.number { "kill" } else { "cut" };
-    let lessons = format!("{} lessons and challenges", PAGES.len());
+    let lessons = format!("{} lessons and challenges", BUILT_IN_LESSON_SOURCES.len());
 
     let rows = [
         ("See it", format!("{url}/"), "the console"),

@@ -84,7 +84,7 @@ async fn run_command(
     cluster: &mut Child,
     signals: &mut StopSignals,
 ) -> io::Result<ExitStatus> {
-    let mut witness = spawn_witness();
+    let mut witness = spawn_signal_detector();
     let mut child = command.spawn()?;
     let id = child.id().unwrap_or_default();
     send(cluster, &CommandEvent::Started(id)).await;
@@ -98,7 +98,7 @@ async fn run_command(
         };
         is_interrupted = true;
         let was_sent_to_group = was_killed_by_signal(witness).await;
-        witness = spawn_witness();
+        witness = spawn_signal_detector();
 
         // Forward the signal only if the command has not received it already, because many
         // programs skip their cleanup on a second signal.
@@ -125,7 +125,7 @@ async fn run_command(
 /// The command shares our group so that it can use the terminal. Ctrl-C and `timeout` signal the
 /// whole group, whereas `kill` signals only this process. We can tell the two cases apart by
 /// whether the witness dies.
-fn spawn_witness() -> Option<Child> {
+fn spawn_signal_detector() -> Option<Child> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", "read line"]).env_clear();
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()

@@ -141,7 +141,7 @@ impl ControlRequest {
     }
 
     /// Describes the request's effect for the user. Scripts and lessons may match these sentences.
-    pub(in crate::cli) fn effect(&self) -> String {
+    pub(in crate::cli) fn describe_effect(&self) -> String {
         let time = |ms: u64| format_duration(Duration::from_millis(ms));
         let names = |nodes: &[u16]| {
             let all = nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" and ");

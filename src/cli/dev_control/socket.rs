@@ -210,7 +210,7 @@ pub(in crate::cli) async fn send_request<T: DeserializeOwned>(
 }
 
 /// Returns a fresh path for a cluster directory that [`find_cluster_dir`] can discover.
-pub(in crate::cli) fn new_dir() -> PathBuf {
+pub(in crate::cli) fn new_discoverable_dir() -> PathBuf {
     random_dir(DIR_PREFIX)
 }
 

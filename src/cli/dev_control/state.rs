@@ -65,7 +65,7 @@ impl DevState {
     }
 
     /// Returns the nodes that can reply to a request.
-    pub(in crate::cli) fn running(&self) -> impl Iterator<Item = &DevNodeRow> {
+    pub(in crate::cli) fn running_nodes(&self) -> impl Iterator<Item = &DevNodeRow> {
         self.nodes.iter().filter(|row| row.state == RUNNING)
     }
 }

@@ -13,7 +13,7 @@ use clap::error::{ContextKind, ContextValue, Error};
 const LEADING_OPTIONS: [&str; 5] = ["--host", "--timeout", "--consistency", "--output", "-o"];
 
 /// Commands that `a3` does not have, and what to use instead.
-const ADVICE: &[(&[&str], &str)] = &[
+const UNKNOWN_COMMAND_ADVICE: &[(&[&str], &str)] = &[
     (&["setex"], "to store a value that expires: a3 put KEY VALUE --ttl 60s"),
     (
         &["setnx", "create", "lock"],
@@ -98,7 +98,7 @@ pub(in crate::cli) fn with_advice(mut error: Error) -> Error {
         return error;
     };
 
-    let habit = ADVICE.iter().find(|(names, _)| names.contains(&name.as_str()));
+    let habit = UNKNOWN_COMMAND_ADVICE.iter().find(|(names, _)| names.contains(&name.as_str()));
     let dev_advice = unknown_dev_command
         .map(|word| format!("to run a command with a cluster: a3 dev -- {word}"));
     if let Some(advice) = habit.map(|(_, advice)| (*advice).to_owned()).or(dev_advice) {
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn each_habit_gets_its_advice_and_no_guess() {
         let mut cli = Cli::command();
-        for (names, advice) in ADVICE {
+        for (names, advice) in UNKNOWN_COMMAND_ADVICE {
             for name in *names {
                 let error = cli.try_get_matches_from_mut(["a3", name, "k"]).unwrap_err();
                 let text = with_advice(error).to_string();

@@ -104,7 +104,7 @@ impl Serve {
         }
 
         if self.parent_pipe {
-            return runtime.block_on(serve_for_parent(config, self.dev_dir));
+            return runtime.block_on(serve_until_parent_exits(config, self.dev_dir));
         }
         // Box the future, which is very large because it holds the state of the whole node.
         Ok(runtime.block_on(Box::pin(crate::server::serve(config, None)))?)
@@ -156,7 +156,7 @@ impl From<ServeError> for CliError {
 }
 
 /// Runs the node until it stops or its parent process exits.
-async fn serve_for_parent(
+async fn serve_until_parent_exits(
     config: Config,
     dev_dir: Option<PathBuf>,
 ) -> Result<ShutdownReason, CliError> {
@@ -177,7 +177,7 @@ async fn serve_for_parent(
             }
             return Ok(result?);
         }
-        result = parent.follow() => result.map_err(pipe_error)?,
+        result = parent.apply_updates_until_closed() => result.map_err(pipe_error)?,
     }
 
     // Signal ourselves, so that the node goes through its normal graceful shutdown.

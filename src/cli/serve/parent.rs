@@ -56,7 +56,7 @@ impl ParentPipe {
     }
 
     /// Applies state updates until the pipe closes, which happens even if the parent is killed.
-    pub(super) async fn follow(&mut self) -> io::Result<()> {
+    pub(super) async fn apply_updates_until_closed(&mut self) -> io::Result<()> {
         while self.read_line().await? {}
         Ok(())
     }
@@ -129,7 +129,7 @@ impl DevPanel for DevParent {
         self.recorder.as_deref()
     }
 
-    fn take_drop(&self) -> BoxFuture<'_, bool> {
+    fn take_pending_drop(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let request = ControlRequest::TakeDrop { node: self.me.0 };
             self.has_pending_drop.swap(false, Ordering::Relaxed)
@@ -137,7 +137,7 @@ impl DevPanel for DevParent {
         })
     }
 
-    fn ask(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>> {
+    fn forward_request(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>> {
         let dir = self.dir.clone();
         Box::pin(async move {
             let request: ControlRequest = serde_json::from_slice(&request)

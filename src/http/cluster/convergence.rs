@@ -15,7 +15,7 @@ use serde_json::Value;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::no_cluster;
+use super::no_cluster_problem;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::json::JsonFields;
 use crate::http::request::parameter::FLAG;
@@ -71,7 +71,7 @@ async fn convergence(State(api): Api, uri: Uri) -> Result<Json<ConvergenceBody>,
         (Some(true), _) => CompareDepth::Keys,
         _ => CompareDepth::Chunks,
     };
-    let view = api.node.convergence(depth).await.ok_or_else(no_cluster)?;
+    let view = api.node.convergence(depth).await.ok_or_else(no_cluster_problem)?;
     Ok(Json(ConvergenceBody::from_view(view, depth)))
 }
 
@@ -101,7 +101,7 @@ async fn repair(
     _: NoParameters,
     body: Body,
 ) -> Result<(StatusCode, [(HeaderName, String); 1], Json<OperationBody>), Problem> {
-    let options = parse_repair_request(&api.bodies.read(body).await?.bytes)?;
+    let options = parse_repair_request(&api.body_budget.read(body).await?.bytes)?;
     let operation = api.node.repair(options).map_err(refusal_problem)?;
 
     let location = format!("/operations/{}", operation.id);

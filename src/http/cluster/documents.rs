@@ -100,7 +100,10 @@ fn degradation_body(view: &HealthView, node: NodeNum, degradation: Degradation) 
     let description = degradation.describe(node);
     let text = match degradation {
         Degradation::Slow => {
-            format!("{description}: a round trip takes {} ms", view.picture.slowness_ms(node))
+            format!(
+                "{description}: a round trip takes {} ms",
+                view.picture.slow_round_trip_ms(node)
+            )
         }
         _ => description,
     };
@@ -131,7 +134,7 @@ fn current_change(topology: &Topology) -> Option<RingChangeBody> {
     Some(RingChangeBody {
         since: moving.since.0,
         change: change_kind(&moving.change).to_owned(),
-        text: topology.change_text().unwrap_or_default(),
+        text: topology.describe_pending_change().unwrap_or_default(),
         rf_before: moving.rf,
         slots: topology.moving_slots().count(),
     })

@@ -41,7 +41,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of concurrent streams. Further requests get a 503.
 pub(in crate::http) const STREAMS_MAX: usize = 64;
 /// Maximum number of operations in a snapshot. The newest are shown.
-const OPERATIONS_MAX: usize = 10;
+const SNAPSHOT_OPERATIONS_MAX: usize = 10;
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
@@ -88,13 +88,13 @@ async fn events(
         return Ok((vary, Json(body)).into_response());
     }
 
-    let permit = api.streams.try_take(&client, 1);
+    let permit = api.stream_limit.try_take(&client, 1);
     let permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many event streams are open"))?;
 
     let run_id = run_id(&api.node.identity());
     let last_event =
-        headers.get(&LAST_EVENT_ID).and_then(|id| event_number(id.to_str().ok()?, &run_id));
+        headers.get(&LAST_EVENT_ID).and_then(|id| parse_event_number(id.to_str().ok()?, &run_id));
     let events = live_events(&api, last_event.unwrap_or(0), permit);
     Ok((vary, event_stream(events)).into_response())
 }
@@ -106,7 +106,7 @@ fn run_id(identity: &Identity) -> String {
 }
 
 /// Parses an event ID of the form `run.number`. Returns `None` if it is from a different run.
-fn event_number(id: &str, run_id: &str) -> Option<u64> {
+fn parse_event_number(id: &str, run_id: &str) -> Option<u64> {
     let (run, number) = id.split_once('.')?;
     if run == run_id { number.parse().ok() } else { None }
 }
@@ -205,7 +205,7 @@ impl SnapshotBody {
             operations: node
                 .operations()
                 .into_iter()
-                .take(OPERATIONS_MAX)
+                .take(SNAPSHOT_OPERATIONS_MAX)
                 .map(OperationBody::from)
                 .collect(),
         }
@@ -218,11 +218,15 @@ mod tests {
 
     #[test]
     fn event_id_is_valid_only_for_its_own_node_start() {
-        assert_eq!(event_number("00c0ffee-3.17", "00c0ffee-3"), Some(17));
+        assert_eq!(parse_event_number("00c0ffee-3.17", "00c0ffee-3"), Some(17));
         for other in
             ["", "17", ".17", "00c0ffee-3.", "00c0ffee-3.x", "00c0ffee-4.17", "00c0ffee-3.17.1"]
         {
-            assert_eq!(event_number(other, "00c0ffee-3"), None, "{other}: not an id of this start");
+            assert_eq!(
+                parse_event_number(other, "00c0ffee-3"),
+                None,
+                "{other}: not an id of this start"
+            );
         }
     }
 }

@@ -38,7 +38,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 }
 
 /// The error to return while the node has not joined a cluster.
-pub(super) fn no_cluster() -> Problem {
+pub(super) fn no_cluster_problem() -> Problem {
     Problem::new(Code::NotReady, "the node has not joined a cluster yet")
 }
 
@@ -53,7 +53,7 @@ pub(super) fn no_cluster() -> Problem {
     responses((status = 200, description = "The cluster.", body = ClusterBody)),
 )]
 async fn cluster(State(api): Api, _: NoParameters) -> Result<Json<ClusterBody>, Problem> {
-    api.node.cluster().map(|view| Json(view.into())).ok_or_else(no_cluster)
+    api.node.cluster().map(|view| Json(view.into())).ok_or_else(no_cluster_problem)
 }
 
 /// Get cluster health
@@ -73,7 +73,7 @@ async fn cluster(State(api): Api, _: NoParameters) -> Result<Json<ClusterBody>, 
     )),
 )]
 async fn health(State(api): Api, _: NoParameters) -> Result<Json<HealthBody>, Problem> {
-    api.node.confirmed_health().await.map(|view| Json(view.into())).ok_or_else(no_cluster)
+    api.node.confirmed_health().await.map(|view| Json(view.into())).ok_or_else(no_cluster_problem)
 }
 
 /// Get the ring
@@ -89,7 +89,7 @@ async fn health(State(api): Api, _: NoParameters) -> Result<Json<HealthBody>, Pr
     responses((status = 200, description = "The ring.", body = RingBody)),
 )]
 async fn ring(State(api): Api, _: NoParameters) -> Result<Json<RingBody>, Problem> {
-    api.node.ring().map(|view| Json(view.into())).ok_or_else(no_cluster)
+    api.node.ring().map(|view| Json(view.into())).ok_or_else(no_cluster_problem)
 }
 
 parameters! {
@@ -121,10 +121,11 @@ async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementBody
     query.finish()?;
     let key = parse_key(params.key.unwrap_or_default())?;
 
-    let mut placement = PlacementBody::from(api.node.placement(&key).ok_or_else(no_cluster)?);
+    let mut placement =
+        PlacementBody::from(api.node.placement(&key).ok_or_else(no_cluster_problem)?);
     if params.copies == Some(true) {
         if let Some(holder) = TokenHolder::from_extensions(&request.extensions) {
-            holder.check(&key, false)?;
+            holder.check_key_access(&key, false)?;
         }
         placement.copies = Some(read_copies(&api, key).await);
     }

@@ -87,7 +87,7 @@ async fn abort(
     Path(id): Path<String>,
     _: NoParameters,
 ) -> Result<Json<OperationBody>, Problem> {
-    let operation = parse_id(&id).and_then(|id| api.node.abort(id));
+    let operation = parse_id(&id).and_then(|id| api.node.abort_operation(id));
     operation.map(|view| Json(view.into())).ok_or_else(no_such_operation)
 }
 

@@ -9,7 +9,7 @@ use axum::extract::State;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::no_cluster;
+use super::no_cluster_problem;
 use crate::http::problem::Problem;
 use crate::http::request::query::NoParameters;
 use crate::http::{Api, ApiState};
@@ -35,7 +35,7 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     responses((status = 200, description = "The tombstones.", body = TombstonesBody)),
 )]
 async fn tombstones(State(api): Api, _: NoParameters) -> Result<Json<TombstonesBody>, Problem> {
-    api.node.tombstones().await.map(|view| Json(view.into())).ok_or_else(no_cluster)
+    api.node.tombstones().await.map(|view| Json(view.into())).ok_or_else(no_cluster_problem)
 }
 
 impl From<TombstonesView> for TombstonesBody {

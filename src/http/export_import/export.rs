@@ -28,7 +28,7 @@ use crate::http::request::shares::Requester;
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBody, RecordLine};
 
 /// A failed page is retried for about as long as it takes a member to restart.
-const TIMEOUTS: PageTimeouts =
+const PAGE_TIMEOUTS: PageTimeouts =
     PageTimeouts { page: Duration::from_secs(10), retry: Duration::from_secs(10) };
 
 /// With `?part`, the export stops after the page that reaches one of these limits.
@@ -84,7 +84,7 @@ pub(super) async fn export(
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let (request, format, is_part) = export_request(&uri, &headers)?;
+    let (request, format, is_part) = parse_export_request(&uri, &headers)?;
     check_running(&api.node)?;
 
     let (content_type, header) = match format {
@@ -92,12 +92,13 @@ pub(super) async fn export(
         TransferFormat::Csv => ("text/csv; charset=utf-8; header=present", HEADER),
     };
     let end = ExportEndBody { strict: true, ..ExportEndBody::default() };
-    let writer = RecordWriter { format, header, end, is_part, bytes: 0, missing: SlotSet::NONE };
-    stream_pages(&api, &client, request, TIMEOUTS, content_type, writer).await
+    let writer =
+        RecordWriter { format, header, end, is_part, bytes: 0, missing_slots: SlotSet::NONE };
+    stream_pages(&api, &client, request, PAGE_TIMEOUTS, content_type, writer).await
 }
 
 /// Parses the request into a listing, an output format, and whether to stop after one part.
-fn export_request(
+fn parse_export_request(
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<(ListRequest, TransferFormat, bool), Problem> {
@@ -137,7 +138,7 @@ struct RecordWriter {
     end: ExportEndBody,
     is_part: bool,
     bytes: usize,
-    missing: SlotSet,
+    missing_slots: SlotSet,
 }
 
 impl RecordWriter {
@@ -175,7 +176,7 @@ impl PageWriter for RecordWriter {
         }
 
         self.bytes += lines.len();
-        self.missing = self.missing.iter().chain(page.missing.iter()).collect();
+        self.missing_slots = self.missing_slots.iter().chain(page.missing.iter()).collect();
         if self.is_part && (self.end.keys >= KEYS_PER_PART || self.bytes >= BYTES_PER_PART) {
             self.end.next = page.next.as_deref().map(encode_cursor);
         }
@@ -188,8 +189,10 @@ impl PageWriter for RecordWriter {
 
     fn write_end(&self, lines: &mut Vec<u8>) {
         if self.format == TransferFormat::Ndjson {
-            let end =
-                ExportEndBody { unreachable_slots: slot_names(self.missing), ..self.end.clone() };
+            let end = ExportEndBody {
+                unreachable_slots: slot_names(self.missing_slots),
+                ..self.end.clone()
+            };
             write_line(&ExportEndLine { end }, lines);
         }
     }
@@ -214,7 +217,7 @@ mod tests {
 
     fn format(query: &str, accept: &'static str) -> Result<TransferFormat, Code> {
         let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
-        export_request(&format!("/export?{query}").parse().unwrap(), &headers)
+        parse_export_request(&format!("/export?{query}").parse().unwrap(), &headers)
             .map(|(_, format, _)| format)
             .map_err(|problem| problem.code())
     }

@@ -131,11 +131,11 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     };
 
     let client = Requester::from_extensions(&parts.extensions);
-    let permit = api.imports.try_take(&client, 1);
+    let permit = api.import_limit.try_take(&client, 1);
     let _permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many imports are running"))?;
-    let normal_line_bytes = line_bytes_max(api.bodies.largest_value_bytes());
-    let _memory = api.bodies.reserve(&client, 2 * normal_line_bytes + BUFFERED_BYTES_MAX)?;
+    let normal_line_bytes = line_bytes_max(api.body_budget.largest_value_bytes());
+    let _memory = api.body_budget.reserve(&client, 2 * normal_line_bytes + BUFFERED_BYTES_MAX)?;
 
     let dry_run = params.dry_run.unwrap_or_default();
     let tally = Mutex::new(ImportTally::new(dry_run));
@@ -167,8 +167,9 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let result = if dry_run {
         Box::pin(source.preview(options)).await
     } else {
-        let on_result =
-            |line: ImportLine, line_result| tally.lock().count(line.number, &line.key, line_result);
+        let on_result = |line: ImportLine, line_result| {
+            tally.lock().record_write_result(line.number, &line.key, line_result)
+        };
         let lines = stream::unfold(source, async |mut source| {
             Some((source.next().await.transpose()?, source))
         });
@@ -196,7 +197,7 @@ fn import_response(
     let summary = tally.finish();
 
     let Err(error) = result else {
-        let Some(reason) = summary.nothing_imported() else { return Ok(Json(summary)) };
+        let Some(reason) = summary.all_rejected_message() else { return Ok(Json(summary)) };
         let problem = Problem::new(Code::BadLine, reason);
         return Err(problem.with_outcome(Outcome::NotApplied).with_import(summary));
     };
@@ -216,7 +217,7 @@ fn import_response(
 /// Waits until the client's token expires or is revoked, which can happen during a long import.
 async fn wait_for_token_expiry(node: &Node, holder: Option<&TokenHolder>) -> Problem {
     match holder {
-        Some(holder) => holder.rejection(node.access().wait_until_invalid(&holder.0).await),
+        Some(holder) => holder.rejection_problem(node.access().wait_until_invalid(&holder.0).await),
         None => std::future::pending().await,
     }
 }
@@ -275,7 +276,7 @@ impl ImportSource<'_> {
                 }
                 return Ok(None);
             }
-            self.read().await?;
+            self.read_chunk().await?;
         }
     }
 
@@ -286,8 +287,10 @@ impl ImportSource<'_> {
     async fn preview(&mut self, options: Options) -> Result<(), ImportError<Problem>> {
         while let Some(line) = self.next().await.map_err(ImportError::Source)? {
             match self.api.node.needs_admin(&line, options).map(LineResult::Refused) {
-                Some(refusal) => self.tally.lock().count(line.number, &line.key, refusal),
-                None => self.tally.lock().preview(&line),
+                Some(refusal) => {
+                    self.tally.lock().record_write_result(line.number, &line.key, refusal)
+                }
+                None => self.tally.lock().record_preview(&line),
             }
         }
         Ok(())
@@ -295,14 +298,14 @@ impl ImportSource<'_> {
 
     /// Updates the tally for one line, and returns the line if there is something to write.
     fn parse_line(&self, number: u64, fields: Result<LineFields, LineError>) -> Option<ImportLine> {
-        let parsed =
-            fields.and_then(|fields| fields.parse(&self.prefix, self.restamp, &self.api.bodies));
+        let parsed = fields
+            .and_then(|fields| fields.parse(&self.prefix, self.restamp, &self.api.body_budget));
 
         match parsed.and_then(|line| self.authorize(line)) {
             Ok(ParsedLine::Entry { key, entry }) => {
-                let expects_end_line =
-                    self.records.has_end_line() && matches!(entry, ImportEntry::Exact { .. });
-                self.tally.lock().accept(expects_end_line);
+                let expects_end_line = self.records.format_has_end_line()
+                    && matches!(entry, ImportEntry::Exact { .. });
+                self.tally.lock().record_valid_line(expects_end_line);
                 return Some(ImportLine { number, key, entry });
             }
             Ok(ParsedLine::End) => self.tally.lock().mark_end_line(),
@@ -324,25 +327,25 @@ impl ImportSource<'_> {
 
     fn check_access(&self, key: &Key, entry: &ImportEntry) -> Result<(), Problem> {
         let Some(holder) = &self.holder else { return Ok(()) };
-        holder.check(key, true)?;
+        holder.check_key_access(key, true)?;
 
         // Only an administrator may restore a value that exceeds the current size limit.
         if !self.is_admin
             && let ImportEntry::Exact { content: Content::Value { bytes, .. }, .. } = entry
         {
-            self.api.bodies.check_value(key, bytes)?;
+            self.api.body_budget.check_value(key, bytes)?;
         }
         Ok(())
     }
 
     /// Waits for the next chunk of the body and feeds it to the parser.
-    async fn read(&mut self) -> Result<(), Problem> {
+    async fn read_chunk(&mut self) -> Result<(), Problem> {
         let chunk = tokio::select! {
             biased;
             problem = wait_for_token_expiry(&self.api.node, self.holder.as_ref()) => {
                 return Err(problem);
             }
-            chunk = self.api.bodies.next(&mut self.body) => chunk?,
+            chunk = self.api.body_budget.next(&mut self.body) => chunk?,
             () = wait_for_stop(&self.api.node) => {
                 return Err(Problem::new(Code::NotReady, "the node is stopping"));
             }
@@ -355,7 +358,7 @@ impl ImportSource<'_> {
         if self.long_line_memory.is_none() && self.records.buffered_bytes() > self.normal_line_bytes
         {
             let extra_bytes = 2 * (LINE_BYTES_MAX - self.normal_line_bytes);
-            self.long_line_memory = Some(self.api.bodies.reserve(&self.client, extra_bytes)?);
+            self.long_line_memory = Some(self.api.body_budget.reserve(&self.client, extra_bytes)?);
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::json_record::parse_record;
 use super::key_columns::KeyColumns;
 use super::line::{LineError, NumberedLine};
-use super::ndjson::too_long;
+use super::ndjson::line_too_long_error;
 
 #[derive(Debug)]
 pub(super) struct JsonValues {
@@ -87,7 +87,7 @@ enum ByteRole {
 impl JsonScanner {
     fn next(&mut self, byte: u8, has_wrapper: bool) -> ByteRole {
         if self.in_string {
-            return self.next_in_string(byte);
+            return self.scan_string_byte(byte);
         }
 
         match byte {
@@ -113,7 +113,7 @@ impl JsonScanner {
         ByteRole::BetweenRecords
     }
 
-    fn next_in_string(&mut self, byte: u8) -> ByteRole {
+    fn scan_string_byte(&mut self, byte: u8) -> ByteRole {
         let escaped = std::mem::take(&mut self.escaped);
         match byte {
             b'\\' => self.escaped = !escaped,
@@ -223,7 +223,7 @@ impl JsonValues {
     fn finish_record(&mut self) -> NumberedLine {
         let record = std::mem::take(&mut self.record);
         if std::mem::take(&mut self.too_long) {
-            return (self.first_line, Err(too_long(self.line_bytes_max)));
+            return (self.first_line, Err(line_too_long_error(self.line_bytes_max)));
         }
 
         let fields = match &self.key_columns {

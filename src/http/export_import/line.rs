@@ -143,7 +143,7 @@ impl LineFields {
         if let Some(text) = &self.content_type
             && let Some(base64) = text.strip_prefix(BASE64_TYPE_PREFIX)
         {
-            let bytes = read("content_type", &BASE64, base64)?;
+            let bytes = parse_field("content_type", &BASE64, base64)?;
             self.content_type = Some(String::from_utf8_lossy(&bytes).into_owned());
         }
         Ok(())
@@ -189,7 +189,7 @@ impl LineFields {
                 return Err(LineError::invalid("value_base64: must not be combined with value"));
             }
             (Some(text), None) => text.into(),
-            (None, Some(encoded)) => read("value_base64", &BASE64, &encoded)?,
+            (None, Some(encoded)) => parse_field("value_base64", &BASE64, &encoded)?,
             (None, None) if self.deleted => return Ok(None),
             (None, None) => {
                 return Err(LineError::invalid(
@@ -211,7 +211,7 @@ impl LineFields {
     }
 
     fn content_type(&self) -> Result<Option<a3_types::ContentType>, LineError> {
-        read("content_type", &VALUE_TYPE, self.content_type.as_deref().unwrap_or_default())
+        parse_field("content_type", &VALUE_TYPE, self.content_type.as_deref().unwrap_or_default())
     }
 
     /// Builds a record that keeps its original version. Fails if the fields contradict each other,
@@ -292,7 +292,7 @@ impl LineFields {
             return Err(LineError::invalid("ttl: must not be combined with expires_at_ms"));
         }
 
-        let ttl = self.ttl.as_ref().map(|text| read("ttl", &TTL, text)).transpose()?;
+        let ttl = self.ttl.as_ref().map(|text| parse_field("ttl", &TTL, text)).transpose()?;
         let content = match value {
             Some(bytes) => NewContent::Value { bytes, content_type: self.content_type()?, ttl },
             None if ttl.is_some()
@@ -321,7 +321,7 @@ fn matches_checksum(key: &Key, entry: &ImportEntry, checksum: &str) -> bool {
     }
 }
 
-fn read<T>(name: &str, kind: &ParameterKind<T>, text: &str) -> Result<T, LineError> {
+fn parse_field<T>(name: &str, kind: &ParameterKind<T>, text: &str) -> Result<T, LineError> {
     kind.read(text.as_bytes()).map_err(|reason| LineError::invalid(format!("{name}: {reason}")))
 }
 
@@ -329,7 +329,7 @@ fn read<T>(name: &str, kind: &ParameterKind<T>, text: &str) -> Result<T, LineErr
 /// that is not valid UTF-8.
 fn parse_key(text: Option<&str>, encoded: Option<&str>) -> Result<Key, LineError> {
     let bytes = match (text, encoded) {
-        (_, Some(encoded)) => read("key_base64", &BASE64, encoded)?,
+        (_, Some(encoded)) => parse_field("key_base64", &BASE64, encoded)?,
         (Some(text), None) => Bytes::copy_from_slice(text.as_bytes()),
         (None, None) => return Err(LineError::invalid("key: missing; send key or key_base64")),
     };

@@ -56,7 +56,7 @@ impl NdjsonLines {
 
             self.line_number += 1;
             if line.len() > self.line_bytes_max {
-                return Some((self.line_number, Err(too_long(self.line_bytes_max))));
+                return Some((self.line_number, Err(line_too_long_error(self.line_bytes_max))));
             }
             if line.trim_ascii().is_empty() {
                 continue;
@@ -90,7 +90,7 @@ impl NdjsonLines {
     }
 }
 
-pub(super) fn too_long(line_bytes_max: usize) -> LineError {
+pub(super) fn line_too_long_error(line_bytes_max: usize) -> LineError {
     let detail = format!("a line can be at most {line_bytes_max} bytes long");
     LineError { code: Code::LineTooLong, detail, key: None }
 }

@@ -320,7 +320,7 @@ impl BodyRecords {
     }
 
     /// Whether exports in this format finish with an `end` line.
-    pub(super) fn has_end_line(&self) -> bool {
+    pub(super) fn format_has_end_line(&self) -> bool {
         matches!(self.splitter, Some(Splitter::Lines(_) | Splitter::Values(_)))
     }
 

@@ -11,7 +11,7 @@ use crate::rest::problem::{ImportBody, LinePreview, LineProblem};
 /// Maximum number of rejected lines that the response lists individually.
 const PROBLEMS_MAX: usize = 100;
 /// Maximum number of valid lines that a dry run lists.
-const PREVIEW_MAX: usize = 10;
+const PREVIEW_LINES_MAX: usize = 10;
 /// Maximum number of bytes of a value that a dry run shows.
 const PREVIEW_BYTES_MAX: usize = 80;
 
@@ -36,7 +36,7 @@ impl ImportTally {
     }
 
     /// Records a valid line.
-    pub(super) fn accept(&mut self, expects_end_line: bool) {
+    pub(super) fn record_valid_line(&mut self, expects_end_line: bool) {
         self.has_valid_line = true;
         self.expects_end_line |= expects_end_line;
     }
@@ -58,11 +58,11 @@ impl ImportTally {
     }
 
     /// Records a valid line during a dry run. The first few lines are added to the preview.
-    pub(super) fn preview(&mut self, line: &ImportLine) {
+    pub(super) fn record_preview(&mut self, line: &ImportLine) {
         self.body.lines += 1;
         self.body.valid = self.body.valid.map(|valid| valid + 1);
 
-        if self.body.preview.len() < PREVIEW_MAX {
+        if self.body.preview.len() < PREVIEW_LINES_MAX {
             let value = entry_value(&line.entry);
             let excerpt = value.map(|value| &value[..value.len().min(PREVIEW_BYTES_MAX)]);
             self.body.preview.push(LinePreview {
@@ -91,7 +91,7 @@ impl ImportTally {
     }
 
     /// Records the result of writing a line.
-    pub(super) fn count(&mut self, line: u64, key: &Key, result: LineResult) {
+    pub(super) fn record_write_result(&mut self, line: u64, key: &Key, result: LineResult) {
         let counter = match result {
             LineResult::Stored => &mut self.body.stored,
             LineResult::Unchanged => &mut self.body.unchanged,
@@ -164,7 +164,7 @@ fn entry_value(entry: &ImportEntry) -> Option<&Bytes> {
 
 impl ImportBody {
     /// Returns an error message if every line was rejected.
-    pub(super) fn nothing_imported(&self) -> Option<String> {
+    pub(super) fn all_rejected_message(&self) -> Option<String> {
         if self.refused != self.lines {
             return None;
         }

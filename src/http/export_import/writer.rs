@@ -29,14 +29,14 @@ const FUNCTION_PREFIXES: [char; 2] = ['@', '\u{ff20}'];
 const NUMBER_SIGNS: [char; 4] = ['+', '-', '\u{ff0b}', '\u{ff0d}'];
 /// A spreadsheet formula needs one of these characters to call a function, refer to another sheet
 /// or launch a program.
-const CALL_CHARS: [char; 3] = ['(', '!', '|'];
+const FORMULA_CALL_CHARS: [char; 3] = ['(', '!', '|'];
 
 pub(super) fn format_hlc(written: Hlc) -> String {
     format!("{:016x}", written.0)
 }
 
 /// Returns how many bytes it takes to encode `byte` in a quoted cell.
-fn csv_cost(byte: u8) -> usize {
+fn csv_encoded_len(byte: u8) -> usize {
     if byte == b'"' { 2 } else { 1 }
 }
 
@@ -45,7 +45,7 @@ impl<'a> From<&'a ListedKey> for RecordLine<'a> {
         let (key, key_base64) = encode_key(item.key.as_bytes());
         let outline = item.outline.as_ref();
         let value = outline.map(|outline| outline.value.as_deref().unwrap_or_default());
-        let text = value.and_then(|value| text::as_text(value, text::json_cost));
+        let text = value.and_then(|value| text::as_text(value, text::json_escaped_len));
         let binary = if text.is_none() { value } else { None };
 
         Self {
@@ -73,7 +73,7 @@ pub(super) fn write_csv_row(item: &ListedKey, rows: &mut Vec<u8>) -> bool {
         _ => ("", BASE64_STANDARD.encode(item.key.as_bytes())),
     };
     let bytes = outline.value.as_deref().unwrap_or_default();
-    let (value, value_base64) = match text::as_text(bytes, csv_cost) {
+    let (value, value_base64) = match text::as_text(bytes, csv_encoded_len) {
         Some(text) if !has_formula(text) => (text, String::new()),
         _ => ("", BASE64_STANDARD.encode(bytes)),
     };
@@ -118,7 +118,7 @@ fn escape_content_type(kind: &str) -> Cow<'_, str> {
 /// Base64 is a safe substitute. It can start with `+`, but without parentheses it cannot call a
 /// function.
 fn has_formula(text: &str) -> bool {
-    let has_call = text.contains(CALL_CHARS);
+    let has_call = text.contains(FORMULA_CALL_CHARS);
 
     // A leading sign is harmless in a number, or in text that contains spaces and calls nothing,
     // such as a list item, a phone number or a PEM certificate.

@@ -38,7 +38,7 @@ pub(super) struct Permit {
     pub(super) deadline: Instant,
     _operations: Option<Share>,
     /// The capacity that a large write has reserved in `write_bytes`, and how long it may keep it.
-    bytes: Option<(Share, Duration)>,
+    byte_reservation: Option<(Share, Duration)>,
 }
 
 impl Permit {
@@ -46,7 +46,7 @@ impl Permit {
     /// unresponsive member, so its reservation is released early to let the next write start.
     pub(super) async fn run<T>(mut self, write: impl Future<Output = T>) -> T {
         let mut write = pin!(write);
-        if let Some((_share, hold_time)) = self.bytes.take()
+        if let Some((_share, hold_time)) = self.byte_reservation.take()
             && let Ok(result) = Box::pin(timeout(hold_time, &mut write)).await
         {
             return result;
@@ -100,7 +100,8 @@ impl AdmissionControl {
         }
 
         let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
-        let share = self.write_bytes.take(client, bytes, deadline).await.ok_or_else(no_permit)?;
+        let share =
+            self.write_bytes.take(client, bytes, deadline).await.ok_or_else(no_permit_problem)?;
         let default_timeout = self.extend_for_backlog(self.default_timeout(Some(key)));
         if timeout.is_none() {
             deadline = Instant::now() + default_timeout;
@@ -109,7 +110,7 @@ impl AdmissionControl {
         // At level `all`, one unresponsive member stalls every write, so release the reservation
         // sooner.
         let hold_time = if level == Level::All { default_timeout / 4 } else { default_timeout };
-        Ok(Permit { deadline, _operations: None, bytes: Some((share, hold_time)) })
+        Ok(Permit { deadline, _operations: None, byte_reservation: Some((share, hold_time)) })
     }
 
     /// Waits for a permit to run a batch whose body is `bytes` long.
@@ -123,8 +124,11 @@ impl AdmissionControl {
         let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
         let mut large_write = None;
         if bytes > SMALL_VALUE_BYTES_MAX {
-            let share =
-                self.write_bytes.take(client, bytes, deadline).await.ok_or_else(no_permit)?;
+            let share = self
+                .write_bytes
+                .take(client, bytes, deadline)
+                .await
+                .ok_or_else(no_permit_problem)?;
             large_write = Some((share, self.extend_for_backlog(self.default_timeout(None))));
         }
 
@@ -135,11 +139,11 @@ impl AdmissionControl {
             .batch_operations
             .take(client, concurrency, deadline)
             .await
-            .ok_or_else(no_permit)?;
+            .ok_or_else(no_permit_problem)?;
         if timeout.is_none() {
             deadline = Instant::now() + self.extend_for_backlog(default_timeout);
         }
-        Ok(Permit { deadline, _operations: Some(share), bytes: large_write })
+        Ok(Permit { deadline, _operations: Some(share), byte_reservation: large_write })
     }
 
     /// Extends a write's timeout, because the disks may first have to finish all the large writes
@@ -156,17 +160,18 @@ impl AdmissionControl {
     ) -> Result<Permit, Problem> {
         let mut deadline = Instant::now() + timeout.unwrap_or(default_timeout);
         if let Some(share) = self.operations.try_take(client, 1) {
-            return Ok(Permit { deadline, _operations: Some(share), bytes: None });
+            return Ok(Permit { deadline, _operations: Some(share), byte_reservation: None });
         }
 
-        let share = self.operations.take(client, 1, deadline).await.ok_or_else(no_permit)?;
+        let share =
+            self.operations.take(client, 1, deadline).await.ok_or_else(no_permit_problem)?;
         if timeout.is_none() {
             deadline = Instant::now() + default_timeout;
         }
-        Ok(Permit { deadline, _operations: Some(share), bytes: None })
+        Ok(Permit { deadline, _operations: Some(share), byte_reservation: None })
     }
 }
 
-pub(super) fn no_permit() -> Problem {
+pub(super) fn no_permit_problem() -> Problem {
     Problem::new(Code::Overloaded, "the request waited too long in the queue; try again later")
 }

@@ -42,7 +42,7 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 parameters! {
     ListParameters {
         prefix: Bytes = PREFIX, "Lists only keys with this percent-encoded prefix.";
-        after: Key = AFTER,
+        after: Key = AFTER_PARAMETER,
             "Starts the listing after this percent-encoded key, which does not have to exist. \
              Cannot be combined with `cursor`.";
         cursor: Bytes = CURSOR, "The previous page's `next` value, valid on any node.";
@@ -63,7 +63,7 @@ parameters! {
     }
 }
 
-const AFTER: ParameterKind<Key> = ParameterKind::new(
+const AFTER_PARAMETER: ParameterKind<Key> = ParameterKind::new(
     "a key of 1 to 1024 bytes",
     |bytes| Key::new(bytes.to_vec()).ok(),
     || string_schema().min_length(Some(1)).max_length(Some(KEY_BYTES_MAX)),
@@ -134,7 +134,7 @@ async fn list(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let is_stream = prefers(&headers, NDJSON, "application/json");
-    let (request, timeout) = list_request(&uri, is_stream)?;
+    let (request, timeout) = parse_list_request(&uri, is_stream)?;
     let timeout = timeout.unwrap_or(api.request_timeout);
 
     if is_stream {
@@ -163,7 +163,10 @@ fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Respons
 }
 
 /// Parses the query into a request and a per-page timeout.
-fn list_request(uri: &Uri, is_stream: bool) -> Result<(ListRequest, Option<Duration>), Problem> {
+fn parse_list_request(
+    uri: &Uri,
+    is_stream: bool,
+) -> Result<(ListRequest, Option<Duration>), Problem> {
     let (params, mut query) = ListParameters::read(uri.query());
     if params.after.is_some() && params.cursor.is_some() {
         query.add_error(
@@ -234,7 +237,7 @@ mod tests {
     use super::*;
 
     fn parse(query: &str, is_stream: bool) -> Result<ListRequest, Vec<String>> {
-        match list_request(&format!("/kv?{query}").parse().unwrap(), is_stream) {
+        match parse_list_request(&format!("/kv?{query}").parse().unwrap(), is_stream) {
             Ok((request, _)) => Ok(request),
             Err(problem) => {
                 let body: serde_json::Value = serde_json::from_slice(&problem.body("r")).unwrap();

@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::admission::no_permit;
+use super::admission::no_permit_problem;
 use crate::http::problem::{Code, Problem};
 use crate::rest::encode_key;
 use crate::rest::records::{CommonPrefixBody, ItemBody, ListingEndBody, PageBody};
@@ -84,7 +84,7 @@ pub(super) fn to_problem(failure: ListingFailure) -> Problem {
     let code = match kind {
         FailureKind::NotReady => return Problem::new(Code::NotReady, kind.to_string()),
         FailureKind::TimedOut => Code::TimedOut,
-        _ if slots.is_empty() => return no_permit(),
+        _ if slots.is_empty() => return no_permit_problem(),
         _ => Code::Unavailable,
     };
 
@@ -97,7 +97,7 @@ pub(super) fn to_problem(failure: ListingFailure) -> Problem {
              list the keys in the other slots"
         ),
     };
-    Problem::new(code, detail).with_slots(slots, failed)
+    Problem::new(code, detail).with_unreachable_slots(slots, failed)
 }
 
 /// Appends a line for each key and common prefix on the page, merged in bytewise order.

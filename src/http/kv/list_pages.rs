@@ -29,7 +29,7 @@ impl PageReader {
         &self,
         memory_timeout: Duration,
     ) -> Result<(KeyPage, ResponseMemory), Problem> {
-        let ApiState { node, responses, .. } = &*self.api;
+        let ApiState { node, response_budget: responses, .. } = &*self.api;
         let deadline = Instant::now() + memory_timeout;
         let read = || async {
             node.list(self.request.clone(), Instant::now() + self.timeout).await.map_err(to_problem)

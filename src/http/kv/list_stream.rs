@@ -86,7 +86,7 @@ pub(in crate::http) async fn stream_pages(
     content_type: &'static str,
     writer: impl PageWriter,
 ) -> Result<Response, Problem> {
-    let Some(permit) = api.listings.try_take(client, 1) else {
+    let Some(permit) = api.listing_limit.try_take(client, 1) else {
         return Err(Problem::new(
             Code::Overloaded,
             "too many exports and listing streams are open",

@@ -83,7 +83,7 @@ parameters! {
              linearizable read sees every previously acknowledged write that was linearizable, was \
              conditional or returned `strict: true`.";
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
-        view: () = VIEW, "`record` returns the record and its copies as JSON.";
+        view: () = VIEW_PARAMETER, "`record` returns the record and its copies as JSON.";
         wait: Duration = TIMEOUT,
             "How long to wait for the key to change, from 50ms to 60s (long polling). With \
              If-None-Match, the request waits instead of returning 304; without that header, it \
@@ -131,7 +131,7 @@ const RESERVED_PARAMETERS: &[&str] = &[
     "level",
 ];
 
-const VIEW: ParameterKind<()> = ParameterKind::new(
+const VIEW_PARAMETER: ParameterKind<()> = ParameterKind::new(
     "record",
     |text| (text == b"record").then_some(()),
     || string_enum(["record"]),
@@ -307,8 +307,10 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
     query.finish()?;
 
     let content_type = stored_content_type(&parts)?;
-    let buffered =
-        api.bodies.read_value(&Requester::from_extensions(&parts.extensions), &key, body).await?;
+    let buffered = api
+        .body_budget
+        .read_value(&Requester::from_extensions(&parts.extensions), &key, body)
+        .await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
 
     let (edit, has_ttl) = put_edit(buffered.bytes.clone(), content_type, params.ttl);

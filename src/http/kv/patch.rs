@@ -107,7 +107,7 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
     let (params, mut query) = PatchParameters::read(parts.uri.query());
 
     let client = Requester::from_extensions(&parts.extensions);
-    let buffered = api.bodies.read_value(&client, &key, body).await?;
+    let buffered = api.body_budget.read_value(&client, &key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
     let has_body = !buffered.bytes.is_empty();
     let is_patch = is_merge_patch(&parts.headers);
@@ -143,7 +143,10 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
         (None, true, false) => return Err(Problem::from_code(Code::UnsupportedPatch)),
         (None, true, true) => {
             check_unencoded(&parts.headers)?;
-            Edit::Update { update: parse_merge(buffered.bytes.clone(), &key, &api.bodies)?, ttl }
+            Edit::Update {
+                update: parse_merge(buffered.bytes.clone(), &key, &api.body_budget)?,
+                ttl,
+            }
         }
     };
 

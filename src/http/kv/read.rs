@@ -50,11 +50,18 @@ pub(super) async fn read_value(
     // Reserve memory for the response before building it. If that means waiting, the key is read
     // again afterward.
     let response_bytes = |found: &ReadResult| form.response_bytes(found);
-    let (found, mut memory) =
-        api.responses.reserve_or_reread(&client, found, read, response_bytes, deadline).await?;
+    let (found, mut memory) = api
+        .response_budget
+        .reserve_or_reread(&client, found, read, response_bytes, deadline)
+        .await?;
     let record_view = form == ReadForm::Record;
-    let mut response =
-        response::for_read(&key, &found, &conditions, record_view, api.node.present_ms());
+    let mut response = response::read_response(
+        &key,
+        &found,
+        &conditions,
+        record_view,
+        api.node.now_lower_bound_ms(),
+    );
 
     // A range only needs memory for the part that is sent.
     if form == ReadForm::Range
@@ -62,7 +69,9 @@ pub(super) async fn read_value(
         && let Some(record) = &found.record
     {
         response = response::apply_range(response, record, &parts.headers);
-        memory = api.responses.force_reserve(&client, response.body().size_hint().lower() as usize);
+        memory = api
+            .response_budget
+            .force_reserve(&client, response.body().size_hint().lower() as usize);
     }
 
     response = memory.attach_to(response).await;
@@ -124,7 +133,7 @@ async fn long_poll(
     wait: Duration,
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
-    let Some(share) = api.long_polls.try_take(client, 1) else {
+    let Some(share) = api.long_poll_limit.try_take(client, 1) else {
         return Err(Problem::new(Code::Overloaded, "too many long polls are open"));
     };
     let _permit = WatchPermit::new("long_poll", share);
@@ -132,9 +141,9 @@ async fn long_poll(
     let now = Instant::now();
     let timeout = timeout.unwrap_or(api.admission.default_timeout(Some(&get.key)));
     let get = Get { deadline: now + timeout, ..get };
-    let is_change = |found: &ReadResult| conditions.is_change(found);
+    let is_change = |found: &ReadResult| conditions.ends_long_poll(found);
 
-    let recording = RecordedOperation::read(api, &get);
+    let recording = RecordedOperation::begin_read(api, &get);
     // Boxed to keep the futures of ordinary reads small.
     let found = Box::pin(api.node.long_poll(get, timeout, is_change, now + wait)).await;
     recording.end_read(found.as_ref());
@@ -170,7 +179,7 @@ async fn read_with_permit(
         extended_deadline
     };
 
-    let recording = RecordedOperation::read(api, &get);
+    let recording = RecordedOperation::begin_read(api, &get);
     let found = api.node.get_with_backpressure(get, begin_wait).await;
     recording.end_read(found.as_ref());
     found.map_err(|failure| failure_problem(FailedOperation::Read, failure))

@@ -20,11 +20,11 @@ pub(super) struct RecordedOperation<'a> {
 }
 
 impl<'a> RecordedOperation<'a> {
-    pub(super) fn read(api: &'a ApiState, get: &Get) -> Self {
+    pub(super) fn begin_read(api: &'a ApiState, get: &Get) -> Self {
         Self::begin(api, &get.key, || client_request(RequestAction::Get, get.level, None))
     }
 
-    pub(super) fn write(api: &'a ApiState, write: &Write) -> Self {
+    pub(super) fn begin_write(api: &'a ApiState, write: &Write) -> Self {
         match write {
             Write::Plain(put) => {
                 let is_delete = put.content == NewContent::Tombstone;
@@ -48,14 +48,14 @@ impl<'a> RecordedOperation<'a> {
         }
     }
 
-    pub(super) fn batch(api: &'a ApiState, operations: &[BatchOperation]) -> Vec<Self> {
+    pub(super) fn begin_batch(api: &'a ApiState, operations: &[BatchOperation]) -> Vec<Self> {
         if api.dev.is_none() {
             return Vec::new();
         }
 
         let begin = |operation: &BatchOperation| match operation {
-            BatchOperation::Get(get) => Self::read(api, get),
-            BatchOperation::Write(write) => Self::write(api, write),
+            BatchOperation::Get(get) => Self::begin_read(api, get),
+            BatchOperation::Write(write) => Self::begin_write(api, write),
         };
         operations.iter().map(begin).collect()
     }
@@ -93,7 +93,9 @@ impl<'a> RecordedOperation<'a> {
                 strict: Some(receipt.strict),
                 ..ClientResponse::default()
             },
-            Err(failure) if kind.lacks_value(failure) => problem_response(Code::NoSuchKey),
+            Err(failure) if kind.is_touch_of_missing_key(failure) => {
+                problem_response(Code::NoSuchKey)
+            }
             Err(failure) => failure_response(failure),
         });
     }

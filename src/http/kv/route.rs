@@ -39,7 +39,7 @@ impl RouteHintRequest {
     /// Adds the hint, but only if the request reached the replicas. Any other response may be going
     /// to an unauthenticated client.
     pub(in crate::http) fn add_hint(&self, node: &Node, response: &mut Response) {
-        if is_decided(response.status())
+        if is_replica_result(response.status())
             && let Some((me, home)) = node.route(&self.key, self.is_read)
         {
             for (name, node) in [(&A3_NODE, me), (&A3_HOME, home)] {
@@ -52,7 +52,7 @@ impl RouteHintRequest {
 }
 
 /// Whether this status reports a result from the replicas, as opposed to a rejection or a failure.
-pub(in crate::http) fn is_decided(status: StatusCode) -> bool {
+pub(in crate::http) fn is_replica_result(status: StatusCode) -> bool {
     status.is_success()
         || [StatusCode::NOT_MODIFIED, StatusCode::NOT_FOUND, StatusCode::PRECONDITION_FAILED]
             .contains(&status)

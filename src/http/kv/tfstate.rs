@@ -115,7 +115,7 @@ async fn store_state(State(api): Api, request: Request) -> Result<Response, Prob
     let state = TerraformState::from_request(&api, &parts)?;
 
     check_unencoded(&parts.headers)?;
-    let buffered = api.bodies.read_state(&state.client, &state.key, body).await?;
+    let buffered = api.body_budget.read_tfstate(&state.client, &state.key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
     check_state(&buffered.bytes)?;
 
@@ -160,7 +160,7 @@ pub(in crate::http) async fn lock(State(api): Api, request: Request) -> Result<R
         return Err(Problem::new(Code::BadRequest, "LOCK and UNLOCK do not support conditions"));
     }
 
-    let info = api.bodies.read(body).await?.bytes;
+    let info = api.body_budget.read(body).await?.bytes;
     check_digests(&parts.headers, &info).await?;
     let mut id = if info.len() <= SMALL_VALUE_BYTES_MAX { parse_lock_id(&info) } else { None };
     let is_force_unlock = !is_lock && info.is_empty();
@@ -195,7 +195,7 @@ struct TerraformState<'a> {
     key: Key,
     lock_key: Key,
     /// The lock that the client claims to hold, from the `ID` parameter.
-    id: Option<String>,
+    claimed_lock_id: Option<String>,
     /// The client's own precondition for changing the state.
     condition: Condition,
 }
@@ -209,13 +209,13 @@ impl<'a> TerraformState<'a> {
 
         let id = params.ID.filter(|id| !id.is_empty());
         let mut condition = WriteConditions::from_headers(&parts.headers)?.condition;
-        condition.translate_date(|second| api.node.timestamp_at(second));
+        condition.resolve_date_to_timestamp(|second| api.node.timestamp_at(second));
         Ok(Self {
             api,
             client: Requester::from_extensions(&parts.extensions),
             key,
             lock_key,
-            id,
+            claimed_lock_id: id,
             condition,
         })
     }
@@ -231,8 +231,10 @@ impl<'a> TerraformState<'a> {
             };
 
             match lock_holder(&self.read(&self.lock_key).await?) {
-                Some(holder) if self.id.is_none() => return Ok(locked_response(holder)),
-                holder if holder.and_then(parse_lock_id) != self.id => {
+                Some(holder) if self.claimed_lock_id.is_none() => {
+                    return Ok(locked_response(holder));
+                }
+                holder if holder.and_then(parse_lock_id) != self.claimed_lock_id => {
                     return Err(Problem::from_code(Code::LockLost));
                 }
                 _ => {}
@@ -261,7 +263,7 @@ impl<'a> TerraformState<'a> {
 
     async fn check_lock_unchanged(&self) -> Result<(), Problem> {
         let lock = self.read(&self.lock_key).await?;
-        if lock_holder(&lock).and_then(parse_lock_id) != self.id {
+        if lock_holder(&lock).and_then(parse_lock_id) != self.claimed_lock_id {
             let detail =
                 "the lock changed during the write, so another run may overwrite the state";
             return Err(Problem::new(Code::LockLost, detail));

@@ -131,7 +131,7 @@ async fn watch(
     let prefix = params.prefix.unwrap_or_default();
     let cursor = last_event_id(&headers)?.or(params.cursor);
 
-    let Some(permit) = api.watches.try_take(&client, 1) else {
+    let Some(permit) = api.watch_limit.try_take(&client, 1) else {
         return Err(Problem::new(Code::Overloaded, "too many watches are open"));
     };
     let watch = start_watch(&api, &client, prefix, cursor, params.timeout).await?;
@@ -188,7 +188,7 @@ fn is_legacy_client(headers: &HeaderMap) -> bool {
 
 fn to_problem(error: WatchError) -> Problem {
     match error {
-        WatchError::Gone(gone) => gone_problem(gone),
+        WatchError::Gone(gone) => watch_gone_problem(gone),
         WatchError::Busy => Problem::new(
             Code::Overloaded,
             "too many watches are catching up on missed changes; try again later",
@@ -202,12 +202,12 @@ fn to_problem(error: WatchError) -> Problem {
                 "{kind}: the watch cannot start because it could miss changes in {} of 256 slots",
                 slots.len()
             );
-            Problem::new(Code::Unavailable, detail).with_slots(slots, failed)
+            Problem::new(Code::Unavailable, detail).with_unreachable_slots(slots, failed)
         }
     }
 }
 
-fn gone_problem(gone: WatchGone) -> Problem {
+fn watch_gone_problem(gone: WatchGone) -> Problem {
     Problem::new(Code::WatchGone, gone.to_string())
 }
 
@@ -294,7 +294,7 @@ impl WatchStream {
                 }
                 Err(WatchEnd::Stalled) => return None,
                 Err(WatchEnd::Gone(gone)) => {
-                    let body = gone_problem(gone).body(self.request_id.get());
+                    let body = watch_gone_problem(gone).body(self.request_id.get());
                     let problem = String::from_utf8_lossy(&body);
                     let event = format!("event: gone\ndata: {}\n\n", problem.trim_end());
                     return Some((event.into(), false));

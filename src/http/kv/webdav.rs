@@ -15,7 +15,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::key::key_from_path;
 use crate::http::request::query::Query;
 use crate::http::request::shares::Requester;
-use crate::http::response::{http_date, no_value};
+use crate::http::response::{http_date, no_value_problem};
 
 /// Returns all properties of a value or a directory, regardless of which ones the body requests.
 pub(in crate::http) async fn propfind(
@@ -24,10 +24,10 @@ pub(in crate::http) async fn propfind(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     Query::new(parts.uri.query(), &[]).finish()?;
-    api.bodies.read(body).await?;
+    api.body_budget.read(body).await?;
 
     let path = parts.uri.path();
-    let now_ms = api.node.present_ms();
+    let now_ms = api.node.now_lower_bound_ms();
     if path.ends_with('/') {
         return describe_directory(path, &parts.headers, now_ms);
     }
@@ -40,7 +40,7 @@ pub(in crate::http) async fn propfind(
         version, written, content: Content::Value { bytes, content_type, .. }, ..
     }) = &found.record
     else {
-        return Err(no_value(&key, found.record.as_ref()));
+        return Err(no_value_problem(&key, found.record.as_ref()));
     };
 
     let content_type =

@@ -69,17 +69,24 @@ impl WriteRequest<'_> {
                 &receipt,
                 kind.message(),
             )),
-            Err(failure) if kind.lacks_value(&failure) => Err(response::no_value(&key, None)),
+            Err(failure) if kind.is_touch_of_missing_key(&failure) => {
+                Err(response::no_value_problem(&key, None))
+            }
             Err(mut failure) if prefers_representation(&parts.headers) => {
                 let memory =
                     Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
-                let response =
-                    response::for_failed_write(&parts.headers, failure, api.node.present_ms());
+                let response = response::failed_write_response(
+                    &parts.headers,
+                    failure,
+                    api.node.now_lower_bound_ms(),
+                );
                 Ok(memory.attach_to(response).await)
             }
-            Err(failure) => {
-                Ok(response::for_failed_write(&parts.headers, failure, api.node.present_ms()))
-            }
+            Err(failure) => Ok(response::failed_write_response(
+                &parts.headers,
+                failure,
+                api.node.now_lower_bound_ms(),
+            )),
         }
     }
 
@@ -94,7 +101,7 @@ impl WriteRequest<'_> {
 
         // Fingerprint the request before applying the default TTL, so that a retry is recognized
         // even by a node with different DEFAULT_TTL rules.
-        let idempotency = conditions.idempotency(method, &edit);
+        let idempotency = conditions.idempotency_id(method, &edit);
         let default_ttl = if has_ttl { None } else { default_ttls.lookup(&key).flatten() };
 
         match edit.with_default_ttl(default_ttl) {
@@ -110,7 +117,7 @@ impl WriteRequest<'_> {
 }
 
 pub(super) async fn execute_write(api: &ApiState, write: Write) -> Result<Receipt, Failure> {
-    let recording = RecordedOperation::write(api, &write);
+    let recording = RecordedOperation::begin_write(api, &write);
     let result = api.node.write(write).await;
     recording.end_write(result.as_ref());
     result
@@ -140,7 +147,7 @@ async fn include_current_value(
     }
 
     if let Some(record) = &current.record
-        && !api.responses.try_grow(client, &mut memory, record.content_bytes())
+        && !api.response_budget.try_grow(client, &mut memory, record.content_bytes())
     {
         current.record = None;
     }

@@ -39,7 +39,7 @@ impl WriteKind {
     }
 
     /// Whether this write is a TTL change (a touch) that failed because the key has no value.
-    pub(super) fn lacks_value(self, failure: &Failure) -> bool {
+    pub(super) fn is_touch_of_missing_key(self, failure: &Failure) -> bool {
         self == Self::Touch
             && failure.failed_condition.as_ref().is_some_and(|current| current.version.is_none())
     }

@@ -84,7 +84,7 @@ const BAD_RANGE: (u16, &str) = (416, "The range is malformed or lies outside the
 const LOCK_LOST: (u16, &str) = (409, "`lock-lost`: the state is no longer locked with this ID.");
 pub(super) const LOCKED: (u16, &str) =
     (423, "Another Terraform run holds the lock. The body describes the lock.");
-const KEY_REUSED: (u16, &str) =
+const IDEMPOTENCY_KEY_REUSED: (u16, &str) =
     (422, "The Idempotency-Key was already used for a different request. Nothing was written.");
 const DISK_FULL: (u16, &str) = (507, "The replicas are out of disk space.");
 const NO_DISK_SPACE: (u16, &str) =
@@ -129,7 +129,7 @@ pub(super) fn errors_for(operation: &str) -> Vec<(u16, &'static str)> {
             WRITE_CONDITION_FAILED,
             TOO_LARGE,
             UNSUPPORTED_ENCODING,
-            KEY_REUSED,
+            IDEMPOTENCY_KEY_REUSED,
             TIMED_OUT,
             DISK_FULL,
         ],
@@ -140,13 +140,18 @@ pub(super) fn errors_for(operation: &str) -> Vec<(u16, &'static str)> {
             WRITE_CONDITION_FAILED,
             TOO_LARGE,
             UNSUPPORTED_PATCH,
-            KEY_REUSED,
+            IDEMPOTENCY_KEY_REUSED,
             TIMED_OUT,
             DISK_FULL,
         ],
-        "deleteValue" => {
-            &[DEADLINE_MISSED, CONFLICT, WRITE_CONDITION_FAILED, KEY_REUSED, TIMED_OUT, DISK_FULL]
-        }
+        "deleteValue" => &[
+            DEADLINE_MISSED,
+            CONFLICT,
+            WRITE_CONDITION_FAILED,
+            IDEMPOTENCY_KEY_REUSED,
+            TIMED_OUT,
+            DISK_FULL,
+        ],
         "batch" => &[DEADLINE_MISSED, BATCH_TOO_LARGE],
         "importRecords" => &[IMPORT_STALLED, UNSUPPORTED_ENCODING, TIMED_OUT, DISK_FULL],
         "createToken" | "restoreTokens" => &[BODY_TIMEOUT, TOO_LARGE, NO_CA],

@@ -19,7 +19,7 @@ use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::kv::route::is_decided;
+use super::kv::route::is_replica_result;
 use super::problem::{Code, Problem};
 use super::request::query::NoParameters;
 use super::{ApiState, routes as all_routes};
@@ -171,15 +171,17 @@ fn add_security(api: &mut OpenApi) {
         .bearer_format("JWT")
         .description(Some("An access token, required in a secured cluster."));
     let components = api.components.get_or_insert_default();
-    components.add_security_scheme(BEARER, SecurityScheme::Http(bearer.build()));
+    components.add_security_scheme(BEARER_SCHEME, SecurityScheme::Http(bearer.build()));
 
     // The empty requirement makes the token optional, because a cluster without a CA needs none.
-    api.security =
-        Some(vec![SecurityRequirement::default(), SecurityRequirement::new(BEARER, [""; 0])]);
+    api.security = Some(vec![
+        SecurityRequirement::default(),
+        SecurityRequirement::new(BEARER_SCHEME, [""; 0]),
+    ]);
 }
 
 /// The name of the API's only security scheme.
-const BEARER: &str = "bearer";
+const BEARER_SCHEME: &str = "bearer";
 
 const OPERATIONS_WITH_REQUIRED_BODY: &[&str] = &[
     "batch",
@@ -204,7 +206,7 @@ fn complete_operation(path: &str, operation: &mut Operation, has_body: bool) {
         describe_deadline(operation);
     }
     if path == "/kv/{key}" {
-        describe_route(operation);
+        describe_routing_hints(operation);
     }
 }
 
@@ -281,7 +283,7 @@ fn describe_deadline(operation: &mut Operation) {
 }
 
 /// Describes the routing hints that direct a client to a home replica for its key.
-fn describe_route(operation: &mut Operation) {
+fn describe_routing_hints(operation: &mut Operation) {
     add_request_header(
         operation,
         "A3-Route",
@@ -291,7 +293,7 @@ fn describe_route(operation: &mut Operation) {
 
     for (status, response) in &mut operation.responses.responses {
         if let RefOr::T(response) = response
-            && status.parse().is_ok_and(is_decided)
+            && status.parse().is_ok_and(is_replica_result)
         {
             let headers = [
                 ("A3-Node", "The node that sent this response. Requires A3-Route."),

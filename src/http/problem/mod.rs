@@ -81,7 +81,7 @@ impl Problem {
     }
 
     /// Adds a Basic challenge to a 401, because some tools send credentials only when challenged.
-    pub(in crate::http) fn offer_basic(mut self) -> Self {
+    pub(in crate::http) fn with_basic_challenge(mut self) -> Self {
         self.0.offers_basic = self.0.code == Code::NeedsToken;
         self
     }
@@ -132,7 +132,7 @@ impl Problem {
 
     /// Records that the request failed because the key has only two replicas and one is
     /// unavailable. `down_for` is how long that replica has been down.
-    pub(in crate::http) fn needing_third_copy(mut self, down_for: Option<Duration>) -> Self {
+    pub(in crate::http) fn with_third_copy_needed(mut self, down_for: Option<Duration>) -> Self {
         self.0.body.needs_third_copy = Some(true);
         self.0.body.down_for_ms = down_for.map(|time| time.as_millis() as u64);
         self
@@ -144,7 +144,7 @@ impl Problem {
     }
 
     /// Adds the slots that lack a quorum, and the replicas that did not reply.
-    pub(in crate::http) fn with_slots(
+    pub(in crate::http) fn with_unreachable_slots(
         mut self,
         slots: Vec<String>,
         failed: Vec<(NodeNum, String)>,

@@ -22,7 +22,7 @@ use http_body_util::BodyExt;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout_at};
 
-use crate::http::options::{Options, STATE_BYTES_MAX};
+use crate::http::options::{Options, TFSTATE_BYTES_MAX};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::digest::check_digests;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
@@ -84,18 +84,18 @@ impl BodyBudget {
         key: &Key,
         body: Body,
     ) -> Result<BufferedBody, Problem> {
-        self.read_up_to(client, self.limit_for(key), |_| self.too_large_for(key), body).await
+        self.read_up_to(client, self.limit_for(key), |_| self.too_large_problem(key), body).await
     }
 
     /// Like [`Self::read_value`], but with the larger default limit for Terraform state.
-    pub(in crate::http) async fn read_state(
+    pub(in crate::http) async fn read_tfstate(
         &self,
         client: &Requester,
         key: &Key,
         body: Body,
     ) -> Result<BufferedBody, Problem> {
         let max =
-            self.value_limits.lookup(key).unwrap_or(self.value_bytes_max.max(STATE_BYTES_MAX));
+            self.value_limits.lookup(key).unwrap_or(self.value_bytes_max.max(TFSTATE_BYTES_MAX));
         self.read_up_to(client, max, |max| value_too_large(max, PREFIX_LIMIT_LABEL), body).await
     }
 
@@ -123,7 +123,7 @@ impl BodyBudget {
         client: &Requester,
         bytes: usize,
     ) -> Result<Share, Problem> {
-        self.memory.try_take(client, bytes).ok_or_else(no_memory)
+        self.memory.try_take(client, bytes).ok_or_else(no_memory_problem)
     }
 
     /// Returns the next chunk of a streamed body, or `None` at its end. There is no size limit.
@@ -169,7 +169,7 @@ impl BodyBudget {
 
     /// Fails with `value-too-large` if `value` exceeds the size limit for `key`.
     pub(in crate::http) fn check_value(&self, key: &Key, value: &[u8]) -> Result<(), Problem> {
-        if value.len() > self.limit_for(key) { Err(self.too_large_for(key)) } else { Ok(()) }
+        if value.len() > self.limit_for(key) { Err(self.too_large_problem(key)) } else { Ok(()) }
     }
 
     async fn read_up_to(
@@ -236,7 +236,7 @@ impl BodyBudget {
             tokio::select! {
                 biased;
                 share = self.memory.take(client, bytes, Instant::now() + self.timeout) => {
-                    body.shares.push(share.ok_or_else(no_memory)?);
+                    body.shares.push(share.ok_or_else(no_memory_problem)?);
                     return Ok(());
                 }
                 overdraft = overdraft => body.overdraft = Some(overdraft),
@@ -247,7 +247,7 @@ impl BodyBudget {
         Ok(())
     }
 
-    fn too_large_for(&self, key: &Key) -> Problem {
+    fn too_large_problem(&self, key: &Key) -> Problem {
         let setting =
             self.value_limits.lookup(key).map_or(NODE_LIMIT_LABEL, |_| PREFIX_LIMIT_LABEL);
         value_too_large(self.limit_for(key), setting)
@@ -297,7 +297,7 @@ fn body_error(error: &(dyn Error + 'static)) -> Problem {
     }
 }
 
-fn no_memory() -> Problem {
+fn no_memory_problem() -> Problem {
     let detail = "the memory budget for request bodies is exhausted; try again later";
     Problem::new(Code::Overloaded, detail)
 }
@@ -314,7 +314,7 @@ mod tests {
         let options = Options {
             value_bytes_max: max,
             batch_bytes_max: 2 * max,
-            memory: MemoryPlan { body_bytes: 2 * max, ..MemoryPlan::AMPLE },
+            memory: MemoryPlan { body_bytes: 2 * max, ..MemoryPlan::LARGEST },
             body_timeout: Duration::from_secs(30),
             ..Options::default()
         };

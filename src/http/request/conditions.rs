@@ -21,7 +21,7 @@ use utoipa::openapi::ObjectBuilder;
 use utoipa::openapi::path::{Parameter, ParameterIn};
 
 use super::etag::{parse_tags, tags_schema};
-use super::parameter::{describe, pattern_schema, string_schema};
+use super::parameter::{describe_parameter, pattern_schema, string_schema};
 use crate::http::problem::{Code, Problem};
 
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -32,7 +32,7 @@ macro_rules! headers {
     ($Conditions:ty { $($name:literal: $schema:expr, $help:expr;)* }) => {
         impl IntoParams for $Conditions {
             fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-                vec![$(describe(ParameterIn::Header, $name, false, $schema, $help)),*]
+                vec![$(describe_parameter(ParameterIn::Header, $name, false, $schema, $help)),*]
             }
         }
     };
@@ -80,7 +80,7 @@ impl<'a> WriteConditions<'a> {
     pub(in crate::http) fn from_headers(headers: &'a HeaderMap) -> Result<Self, Problem> {
         let condition = Condition {
             if_none_match: parse_tags(headers, &IF_NONE_MATCH)?,
-            ..match_condition(headers)?
+            ..parse_match_condition(headers)?
         };
         Ok(Self { condition, key: idempotency_key(headers)? })
     }
@@ -93,7 +93,7 @@ impl<'a> WriteConditions<'a> {
     /// Identifies a request that has an `Idempotency-Key`. The fingerprint covers, in parsed form,
     /// everything that affects what the request does. It excludes the timeout, so a retry with a
     /// longer timeout still counts as the same request.
-    pub(in crate::http) fn idempotency(
+    pub(in crate::http) fn idempotency_id(
         &self,
         method: &Method,
         edit: &Edit,
@@ -139,7 +139,7 @@ impl<'a> WriteConditions<'a> {
 
 /// Parses `If-Match` or, in its absence, `If-Unmodified-Since`. Both reads and writes evaluate this
 /// condition first.
-fn match_condition(headers: &HeaderMap) -> Result<Condition, Problem> {
+fn parse_match_condition(headers: &HeaderMap) -> Result<Condition, Problem> {
     let if_match = parse_tags(headers, &IF_MATCH)?;
     let if_unmodified_since =
         if if_match.is_none() { parse_date_header(headers, &IF_UNMODIFIED_SINCE) } else { None };
@@ -232,7 +232,7 @@ headers! {
 impl ReadConditions {
     /// Parses a read's conditional headers. Fails with `bad-request` if any is malformed.
     pub(in crate::http) fn from_headers(headers: &HeaderMap) -> Result<Self, Problem> {
-        let precondition = match_condition(headers)?;
+        let precondition = parse_match_condition(headers)?;
         let if_none_match = parse_tags(headers, &IF_NONE_MATCH)?;
         let modified_since = if if_none_match.is_none() {
             parse_date_header(headers, &IF_MODIFIED_SINCE)
@@ -248,10 +248,10 @@ impl ReadConditions {
     }
 
     /// Converts the conditions' HTTP dates to cluster timestamps. See
-    /// [`Condition::translate_date`].
+    /// [`Condition::resolve_date_to_timestamp`].
     pub(in crate::http) fn translate_dates(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
-        self.precondition.translate_date(&timestamp_at);
-        self.unmodified.translate_date(&timestamp_at);
+        self.precondition.resolve_date_to_timestamp(&timestamp_at);
+        self.unmodified.resolve_date_to_timestamp(&timestamp_at);
     }
 
     /// Evaluates the conditions in the order that RFC 9110, section 13.2.2, prescribes.
@@ -272,7 +272,7 @@ impl ReadConditions {
     /// - If the key has a value, the poll ends unless the client already has that value.
     /// - If the key has no value, the poll ends only if the request has an `If-None-Match` header
     ///   that does not list the tombstone's version. A client can thus wait past a known deletion.
-    pub(in crate::http) fn is_change(&self, found: &ReadResult) -> bool {
+    pub(in crate::http) fn ends_long_poll(&self, found: &ReadResult) -> bool {
         match (&found.record, &self.none_match.if_none_match) {
             (Some(record), _) if found.live => self.evaluate(record) != ReadDecision::NotModified,
             (_, None) => false,
@@ -443,7 +443,7 @@ mod tests {
             let fields = [&[("idempotency-key", "a")], fields].concat();
             WriteConditions::from_headers(&headers(&fields))
                 .unwrap()
-                .idempotency(&method, edit)
+                .idempotency_id(&method, edit)
                 .unwrap()
                 .request
         };
@@ -481,7 +481,7 @@ mod tests {
         }
 
         let without_key = WriteConditions { condition: Condition::default(), key: None };
-        assert_eq!(without_key.idempotency(&Method::PUT, &value("v", None)), None);
+        assert_eq!(without_key.idempotency_id(&Method::PUT, &value("v", None)), None);
     }
 
     /// Evaluates the conditions against a record that was written at 00:00:05.999.

@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn tags_of_all_header_lines_form_one_list() {
         let tag = format!("\"{VERSION_TEXT}\"");
-        let next = version().conditional().unwrap();
+        let next = version().next_conditional().unwrap();
 
         assert_eq!(parse(&[]), Ok(None));
         assert_eq!(parse(&[b" * "]), Ok(Some(EntityTags::Any)));

@@ -17,13 +17,13 @@ const ERRORS_MAX: usize = 32;
 pub(in crate::http) struct JsonFields {
     fields: Map<String, Value>,
     /// The names that the caller has asked for. All others are unknown.
-    known: Vec<&'static str>,
+    known_names: Vec<&'static str>,
     errors: Vec<BadParameter>,
 }
 
 impl From<Map<String, Value>> for JsonFields {
     fn from(fields: Map<String, Value>) -> Self {
-        Self { fields, known: Vec::new(), errors: Vec::new() }
+        Self { fields, known_names: Vec::new(), errors: Vec::new() }
     }
 }
 
@@ -59,7 +59,7 @@ impl JsonFields {
         expected: &str,
         parse: impl FnOnce(Value) -> Option<T>,
     ) -> Option<T> {
-        self.known.push(name);
+        self.known_names.push(name);
         let Some(value) = self.fields.remove(name) else {
             if default.is_none() {
                 self.add_error(name, format!("missing; must be {expected}"));
@@ -75,7 +75,7 @@ impl JsonFields {
     }
 
     /// Takes an optional string field. `null` counts as missing.
-    pub(in crate::http) fn text(&mut self, name: &'static str) -> Option<String> {
+    pub(in crate::http) fn take_string(&mut self, name: &'static str) -> Option<String> {
         let text = self.take(name, Some(None), "a string", |value| match value {
             Value::String(text) => Some(Some(text)),
             Value::Null => Some(None),
@@ -85,12 +85,12 @@ impl JsonFields {
     }
 
     /// Takes an optional string field, and parses it like a query parameter.
-    pub(in crate::http) fn parameter<T>(
+    pub(in crate::http) fn take_parameter<T>(
         &mut self,
         name: &'static str,
         kind: &ParameterKind<T>,
     ) -> Option<T> {
-        let text = self.text(name)?;
+        let text = self.take_string(name)?;
         kind.read(text.as_bytes()).map_err(|reason| self.add_error(name, reason)).ok()
     }
 
@@ -118,7 +118,7 @@ impl JsonFields {
         for name in std::mem::take(&mut self.fields).keys() {
             self.add_error(
                 name,
-                format!("unknown; the valid fields are {}", self.known.join(", ")),
+                format!("unknown; the valid fields are {}", self.known_names.join(", ")),
             );
         }
 

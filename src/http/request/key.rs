@@ -11,7 +11,7 @@ use bytes::Bytes;
 use utoipa::IntoParams;
 use utoipa::openapi::path::{Parameter, ParameterIn};
 
-use super::parameter::{ParameterKind, describe, string_schema, with_example};
+use super::parameter::{ParameterKind, describe_parameter, string_schema, with_example};
 use crate::http::problem::{Code, Problem};
 
 /// Returns what follows `/kv/` or `/tfstate/` in a path.
@@ -39,7 +39,7 @@ impl IntoParams for KeyInPath {
             and `..` path segments, even when the dots are encoded as `%2E`. To prevent this, \
             encode the adjacent slashes as `%2F`. If the entire key is `.` or `..`, use `POST \
             /batch`.";
-        vec![describe(ParameterIn::Path, "key", true, (KEY.schema)(), help)]
+        vec![describe_parameter(ParameterIn::Path, "key", true, (KEY.schema)(), help)]
     }
 }
 

@@ -50,7 +50,7 @@ impl<T> ParameterKind<T> {
 
     /// Returns the OpenAPI description of a query parameter of this kind.
     pub(in crate::http) fn describe(&self, name: &str, help: &str) -> Parameter {
-        describe(ParameterIn::Query, name, self.required, (self.schema)(), help)
+        describe_parameter(ParameterIn::Query, name, self.required, (self.schema)(), help)
     }
 }
 
@@ -205,7 +205,7 @@ pub(in crate::http) fn string_enum<const N: usize>(words: [&str; N]) -> ObjectBu
     string_schema().enum_values(Some(words))
 }
 
-pub(super) fn describe(
+pub(super) fn describe_parameter(
     location: ParameterIn,
     name: &str,
     required: bool,

@@ -20,7 +20,7 @@ impl TokenHolder {
     }
 
     /// Returns the problem that explains why this client's token was rejected.
-    pub(in crate::http) fn rejection(&self, reason: TokenRejection) -> Problem {
+    pub(in crate::http) fn rejection_problem(&self, reason: TokenRejection) -> Problem {
         let name = &self.0.name;
         match reason {
             TokenRejection::ListIncomplete => {
@@ -33,12 +33,12 @@ impl TokenHolder {
     }
 
     /// Fails with `not-allowed` unless the token may read the key or, if `writes` is set, write it.
-    pub(in crate::http) fn check(&self, key: &Key, writes: bool) -> Result<(), Problem> {
+    pub(in crate::http) fn check_key_access(&self, key: &Key, writes: bool) -> Result<(), Problem> {
         let Self(token) = self;
         let grants = &token.grants;
         let key = key.as_bytes();
         let is_granted = if writes { grants.may_write(key) } else { grants.may_read(key) };
-        if is_granted { Ok(()) } else { Err(not_allowed(token)) }
+        if is_granted { Ok(()) } else { Err(not_allowed_problem(token)) }
     }
 }
 
@@ -50,7 +50,7 @@ pub(in crate::http) struct ConnectionAddresses {
 }
 
 /// Returns a 403 problem that lists what the token is allowed to do.
-pub(in crate::http) fn not_allowed(token: &AccessToken) -> Problem {
+pub(in crate::http) fn not_allowed_problem(token: &AccessToken) -> Problem {
     let Grants { read, write, metrics, .. } = &token.grants;
 
     let mut permissions = Vec::new();

@@ -36,7 +36,7 @@ const HEADROOM_BYTES: usize = 6 << 20;
 const HEADROOM_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of requests that may wait for one limit. The connection limit is not enough,
 /// because HTTP/2 multiplexes many requests over each connection.
-const WAITING_MAX: usize = 8192;
+const WAITERS_MAX: usize = 8192;
 
 /// The client that is charged for a request, identified by its access token or else by its address.
 #[derive(Clone, Debug, Default)]
@@ -106,11 +106,11 @@ pub(in crate::http) struct SharedLimit {
     excess: AtomicUsize,
     /// Usage per client. Shares are only recorded while more than half of the limit is in use, so a
     /// lightly loaded node never has to lock this mutex.
-    by_client: Mutex<BTreeMap<Account, usize>>,
-    waiting: AtomicUsize,
+    usage_by_client: Mutex<BTreeMap<Account, usize>>,
+    waiter_count: AtomicUsize,
     /// Keeps waiters in FIFO order. Whoever holds this lock is served next.
     queue: tokio::sync::Mutex<()>,
-    freed: Notify,
+    capacity_freed: Notify,
 }
 
 impl SharedLimit {
@@ -131,10 +131,10 @@ impl SharedLimit {
             headroom,
             used: AtomicUsize::new(0),
             excess: AtomicUsize::new(0),
-            by_client: Mutex::default(),
-            waiting: AtomicUsize::new(0),
+            usage_by_client: Mutex::default(),
+            waiter_count: AtomicUsize::new(0),
             queue: tokio::sync::Mutex::default(),
-            freed: Notify::new(),
+            capacity_freed: Notify::new(),
         })
     }
 
@@ -157,14 +157,14 @@ impl SharedLimit {
         client: &Requester,
         amount: usize,
     ) -> Option<Share> {
-        let is_free = self.used() < self.max && self.waiting.load(Ordering::SeqCst) == 0;
+        let is_free = self.used() < self.max && self.waiter_count.load(Ordering::SeqCst) == 0;
         (is_free || self.fits_headroom(client, amount)).then(|| self.force_take(client, amount))
     }
 
     fn fits_headroom(&self, client: &Requester, amount: usize) -> bool {
         let usage = |is_bulk| {
             let account = Account { client: client.name(), is_bulk };
-            self.by_client.lock().get(&account).copied().unwrap_or(0)
+            self.usage_by_client.lock().get(&account).copied().unwrap_or(0)
         };
 
         let mut total_usage = self.used();
@@ -197,11 +197,11 @@ impl SharedLimit {
 
     /// Joins the queue for a share. Returns `None` if the queue is full.
     async fn wait_for_share(self: &Arc<Self>, client: &Requester, amount: usize) -> Option<Share> {
-        let _waiter = Waiter::begin(&self.waiting)?;
+        let _waiter = Waiter::begin(&self.waiter_count)?;
         let wait_in_queue = async {
             let queue_guard = self.queue.lock().await;
             while self.used() >= self.max {
-                self.freed.notified().await;
+                self.capacity_freed.notified().await;
             }
             queue_guard
         };
@@ -237,7 +237,7 @@ impl SharedLimit {
         let is_tracked = used > self.max / 2 && amount > 0;
         let account = is_tracked.then(|| Account { client: client.name(), is_bulk });
         if let Some(account) = &account {
-            *self.by_client.lock().entry(account.clone()).or_default() += amount;
+            *self.usage_by_client.lock().entry(account.clone()).or_default() += amount;
         }
         Share { limit: Arc::clone(self), amount, account, excess }
     }
@@ -249,7 +249,7 @@ struct Waiter<'a>(&'a AtomicUsize);
 impl<'a> Waiter<'a> {
     fn begin(count: &'a AtomicUsize) -> Option<Self> {
         let waiting = Self(count);
-        (count.fetch_add(1, Ordering::SeqCst) < WAITING_MAX).then_some(waiting)
+        (count.fetch_add(1, Ordering::SeqCst) < WAITERS_MAX).then_some(waiting)
     }
 }
 
@@ -287,7 +287,7 @@ impl Share {
 impl Drop for Share {
     fn drop(&mut self) {
         if let Some(account) = &self.account {
-            let mut by_client = self.limit.by_client.lock();
+            let mut by_client = self.limit.usage_by_client.lock();
             match by_client.get_mut(account) {
                 Some(usage) if *usage > self.amount => *usage -= self.amount,
                 _ => drop(by_client.remove(account)),
@@ -296,8 +296,8 @@ impl Drop for Share {
 
         self.limit.excess.fetch_sub(self.excess, Ordering::SeqCst);
         self.limit.used.fetch_sub(self.amount, Ordering::SeqCst);
-        if self.limit.waiting.load(Ordering::SeqCst) > 0 {
-            self.limit.freed.notify_one();
+        if self.limit.waiter_count.load(Ordering::SeqCst) > 0 {
+            self.limit.capacity_freed.notify_one();
         }
     }
 }
@@ -351,7 +351,7 @@ mod tests {
 
         drop(taken);
         assert_eq!(limit.used(), 0);
-        assert!(limit.by_client.lock().is_empty());
+        assert!(limit.usage_by_client.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -366,7 +366,7 @@ mod tests {
 
         let finish_times = futures_util::future::join_all([9, 9, 3, 9].map(hold)).await;
         assert_eq!(finish_times, [Some(2), Some(4), None, Some(6)]);
-        assert_eq!(limit.waiting.load(Ordering::SeqCst), 0);
+        assert_eq!(limit.waiter_count.load(Ordering::SeqCst), 0);
     }
 
     #[test]

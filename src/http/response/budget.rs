@@ -85,8 +85,11 @@ impl ResponseBudget {
             }
 
             drop((found, memory));
-            let share =
-                self.limit_for(bytes).take(client, bytes, deadline).await.ok_or_else(no_memory)?;
+            let share = self
+                .limit_for(bytes)
+                .take(client, bytes, deadline)
+                .await
+                .ok_or_else(no_memory_problem)?;
             memory = ResponseMemory { bytes, share: Some(share) };
             found = Box::pin(read_again()).await?;
         }
@@ -105,7 +108,7 @@ impl ResponseBudget {
     }
 }
 
-fn no_memory() -> Problem {
+fn no_memory_problem() -> Problem {
     let detail = "the memory budget for responses is exhausted because other clients are reading \
          slowly; try again later";
     Problem::new(Code::Overloaded, detail)

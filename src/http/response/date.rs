@@ -3,14 +3,18 @@
 use time::UtcDateTime;
 
 /// The end of the year 9999, the last one with four digits.
-const MS_MAX: u64 = 253_402_300_799_999;
+const TIMESTAMP_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Formats a Unix timestamp as RFC 3339 in UTC, such as `2026-11-29T00:46:21.123Z`.
 pub(in crate::http) fn rfc3339(ms: u64) -> String {
-    let seconds = (ms.min(MS_MAX) / 1000) as i64;
+    let seconds = (ms.min(TIMESTAMP_MS_MAX) / 1000) as i64;
     let datetime = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);
     let (hour, minute, second) = datetime.as_hms();
-    format!("{}T{hour:02}:{minute:02}:{second:02}.{:03}Z", datetime.date(), ms.min(MS_MAX) % 1000)
+    format!(
+        "{}T{hour:02}:{minute:02}:{second:02}.{:03}Z",
+        datetime.date(),
+        ms.min(TIMESTAMP_MS_MAX) % 1000
+    )
 }
 
 #[cfg(test)]

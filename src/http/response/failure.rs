@@ -41,7 +41,7 @@ pub(in crate::http) fn failure_problem(operation: FailedOperation, failure: Fail
             return condition_failed(version.as_ref())
                 .with_outcome(outcome_of_rejection(failure.outcome));
         }
-        FailureKind::Conflict => return rejection(Code::Conflict, &failure),
+        FailureKind::Conflict => return rejection_problem(Code::Conflict, &failure),
         FailureKind::Unfit { error, .. } => {
             let code = match error {
                 UpdateError::OutOfRange { .. } => Code::OutOfRange,
@@ -49,16 +49,16 @@ pub(in crate::http) fn failure_problem(operation: FailedOperation, failure: Fail
                 UpdateError::NotJson => Code::NotJson,
                 UpdateError::TooLarge { .. } => Code::ValueTooLarge,
             };
-            return rejection(code, &failure);
+            return rejection_problem(code, &failure);
         }
-        FailureKind::NotUpgraded => return rejection(Code::NotUpgraded, &failure),
-        FailureKind::KeyReused => return rejection(Code::KeyReused, &failure),
-        FailureKind::VersionsExhausted => return rejection(Code::Exhausted, &failure),
+        FailureKind::NotUpgraded => return rejection_problem(Code::NotUpgraded, &failure),
+        FailureKind::KeyReused => return rejection_problem(Code::KeyReused, &failure),
+        FailureKind::VersionsExhausted => return rejection_problem(Code::Exhausted, &failure),
     };
 
     let mut problem = problem.with_replies(failure.required, &failure.acked, &failure.failed);
     if needs_third_copy(&failure) {
-        problem = problem.needing_third_copy(failure.down_for);
+        problem = problem.with_third_copy_needed(failure.down_for);
     }
     match operation {
         FailedOperation::Read => problem,
@@ -112,14 +112,14 @@ fn describe_shortage(failure: &Failure) -> String {
         (true, 0) => "old ",
         (true, _) => "new ",
     };
-    let errors = || failed_homes(failure, placement).map(|(_, error)| error);
+    let errors = || failed_home_replicas(failure, placement).map(|(_, error)| error);
     let state = match kind {
         FailureKind::TimedOut => "replied in time",
         FailureKind::DiskFull => "can store the write",
         _ if errors().all(is_unreachable) => "can be reached",
         _ => "can serve the request",
     };
-    let quorum = level.required(total);
+    let quorum = level.replies_needed(total);
 
     // Version 0.4.0 of the Python client matches this sentence.
     let mut text =
@@ -155,12 +155,12 @@ struct Shortfall {
 fn find_shortfall(failure: &Failure, placement: &Placement) -> Option<Shortfall> {
     let is_available = |node: &&NodeNum| match failure.kind {
         FailureKind::TimedOut => failure.acked.contains(node),
-        _ => failed_homes(failure, placement).all(|(failed, _)| failed != *node),
+        _ => failed_home_replicas(failure, placement).all(|(failed, _)| failed != *node),
     };
 
     for (set_index, set) in placement.write_sets.iter().enumerate() {
         let available = set.iter().filter(is_available).count();
-        if available < failure.level.required(set.len()) {
+        if available < failure.level.replies_needed(set.len()) {
             return Some(Shortfall { set_index, available, total: set.len() });
         }
     }
@@ -168,7 +168,7 @@ fn find_shortfall(failure: &Failure, placement: &Placement) -> Option<Shortfall>
 }
 
 /// Returns the home replicas that are known to have failed, along with their errors.
-fn failed_homes<'a>(
+fn failed_home_replicas<'a>(
     failure: &'a Failure,
     placement: &'a Placement,
 ) -> impl Iterator<Item = &'a (NodeNum, ReplyError)> {
@@ -181,7 +181,7 @@ fn is_unreachable(error: &ReplyError) -> bool {
     matches!(error, ReplyError::Peer(PeerError::Unreachable | PeerError::Lost))
 }
 
-fn rejection(code: Code, failure: &Failure) -> Problem {
+fn rejection_problem(code: Code, failure: &Failure) -> Problem {
     Problem::new(code, failure.kind.to_string()).with_outcome(outcome_of_rejection(failure.outcome))
 }
 

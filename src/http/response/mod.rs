@@ -55,10 +55,10 @@ pub(super) static EXPOSED_HEADERS: [HeaderName; 15] = [
 const HTTP_DATE_MS_MAX: u64 = 253_402_300_799_000;
 
 /// Sandboxes stored pages: they cannot run scripts, share this node's origin, or be framed.
-const VALUE_POLICY: &str = "sandbox; frame-ancestors 'none'";
+const VALUE_SANDBOX_POLICY: &str = "sandbox; frame-ancestors 'none'";
 /// The sandbox for stored audio and video. Chromium plays a video by generating a page that fetches
 /// it again, which only works if that page keeps the node's origin.
-const MEDIA_POLICY: &str = "sandbox allow-same-origin; frame-ancestors 'none'";
+const MEDIA_SANDBOX_POLICY: &str = "sandbox allow-same-origin; frame-ancestors 'none'";
 
 /// Returns the response to a successful write.
 pub(super) fn receipt_response(
@@ -82,7 +82,7 @@ pub(super) fn receipt_response(
 }
 
 /// Returns the response to a read: the value, or a 304, 404 or 412.
-pub(super) fn for_read(
+pub(super) fn read_response(
     key: &Key,
     found: &ReadResult,
     conditions: &ReadConditions,
@@ -107,7 +107,7 @@ pub(super) fn for_read(
             let body = RecordBody::from_record(key, record, found)
                 .map(|body| budget::serialize_json(&body, budget::document_bytes(found.value())))
                 .unwrap_or_default();
-            with_type(body.into(), HeaderValue::from_static("application/json"))
+            response_with_content_type(body.into(), HeaderValue::from_static("application/json"))
         }
         _ => advertise_ranges(value_response(record)),
     };
@@ -167,7 +167,7 @@ pub(super) fn apply_range(
 /// Returns the response to a failed write. If a condition failed, the headers contain the current
 /// version. The current value replaces the problem in the body if it is known and the client asked
 /// for it.
-pub(super) fn for_failed_write(
+pub(super) fn failed_write_response(
     request_headers: &HeaderMap,
     failure: Failure,
     now_ms: u64,
@@ -203,7 +203,7 @@ pub(super) fn for_failed_write(
 }
 
 /// Returns the problem for a key that was never written, was deleted, or has expired.
-pub(super) fn no_value(key: &Key, record: Option<&Record>) -> Problem {
+pub(super) fn no_value_problem(key: &Key, record: Option<&Record>) -> Problem {
     let reason = match record {
         None => "",
         Some(record) if record.version.is_expiry() => ": it has expired",
@@ -235,7 +235,7 @@ pub(super) fn suggest_allowed_methods(method: &Method, response: &mut Response) 
 }
 
 fn not_found(key: &Key, record: Option<&Record>, strict: bool) -> Response {
-    let mut response = no_value(key, record).into_response();
+    let mut response = no_value_problem(key, record).into_response();
     let headers = response.headers_mut();
     headers.insert(A3_STRICT.clone(), bool_header(strict));
     if let Some(record) = record {
@@ -257,9 +257,10 @@ fn value_response(record: &Record) -> Response {
     let content_type = content_type
         .and_then(|stored| HeaderValue::from_maybe_shared(stored.bytes().clone()).ok())
         .unwrap_or(HeaderValue::from_static("application/octet-stream"));
-    let policy = if is_media(content_type.as_bytes()) { MEDIA_POLICY } else { VALUE_POLICY };
+    let policy =
+        if is_media(content_type.as_bytes()) { MEDIA_SANDBOX_POLICY } else { VALUE_SANDBOX_POLICY };
 
-    let mut response = with_type(bytes.into(), content_type);
+    let mut response = response_with_content_type(bytes.into(), content_type);
 
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -274,7 +275,7 @@ fn is_media(content_type: &[u8]) -> bool {
         && !content_type.iter().any(|byte| b"+,".contains(byte))
 }
 
-fn with_type(body: Body, content_type: HeaderValue) -> Response {
+fn response_with_content_type(body: Body, content_type: HeaderValue) -> Response {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
@@ -324,7 +325,7 @@ mod tests {
     const NOW_MS: u64 = 60_000;
 
     fn record() -> Record {
-        let version = Version::plain(Hlc::from_ms(5), Writer(1)).conditional().unwrap();
+        let version = Version::plain(Hlc::from_ms(5), Writer(1)).next_conditional().unwrap();
         let content_type = Some(ContentType::new("text/html").unwrap());
         let content = Content::Value { bytes: "<b>".into(), content_type, expires_at_ms: None };
         Record::new(&Key::new("k").unwrap(), version, Hlc::from_ms(5_000), content)
@@ -370,9 +371,12 @@ mod tests {
         ];
 
         for (version, record, prefers) in cases {
-            let (status, headers, body) =
-                render(for_failed_write(&preferring(prefers), failed(version, record), NOW_MS))
-                    .await;
+            let (status, headers, body) = render(failed_write_response(
+                &preferring(prefers),
+                failed(version, record),
+                NOW_MS,
+            ))
+            .await;
 
             assert_eq!(
                 (status.as_u16(), headers[CONTENT_TYPE].as_bytes()),
@@ -394,7 +398,7 @@ mod tests {
 
     #[tokio::test]
     async fn failed_condition_returns_current_value_if_preferred() {
-        let (status, headers, body) = render(for_failed_write(
+        let (status, headers, body) = render(failed_write_response(
             &preferring(true),
             failed(Some(record().version), Some(record())),
             NOW_MS,
@@ -408,7 +412,7 @@ mod tests {
             (A3_VERSION.clone(), ETAG_TEXT.trim_matches('"')),
             (PREFERENCE_APPLIED.clone(), "return=representation"),
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-            (CONTENT_SECURITY_POLICY, VALUE_POLICY),
+            (CONTENT_SECURITY_POLICY, VALUE_SANDBOX_POLICY),
             (LAST_MODIFIED, "Thu, 01 Jan 1970 00:00:05 GMT"),
         ];
         for (name, value) in expected {
@@ -421,7 +425,7 @@ mod tests {
         let failure =
             Failure { kind: FailureKind::Conflict, failed_condition: None, ..failed(None, None) };
         let (status, headers, body) =
-            render(for_failed_write(&preferring(true), failure, NOW_MS)).await;
+            render(failed_write_response(&preferring(true), failure, NOW_MS)).await;
         assert_eq!((status.as_u16(), headers.get(ETAG)), (409, None));
         assert!(body.starts_with(br#"{"type":"/problems/conflict""#));
     }
@@ -442,7 +446,8 @@ mod tests {
                 let mut headers = HeaderMap::new();
                 headers.insert(name, HeaderValue::from_static(value));
                 let conditions = ReadConditions::from_headers(&headers).unwrap();
-                status_and_has_etag(for_read(&key, found, &conditions, record_view, NOW_MS)).await
+                status_and_has_etag(read_response(&key, found, &conditions, record_view, NOW_MS))
+                    .await
             };
 
         let present = of(Some(record()), true);

@@ -32,7 +32,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::key::{key_bytes, raw_key};
 use crate::http::request::parameter::PREFIX;
 use crate::http::request::query::parameters;
-use crate::http::request::sender::{TokenHolder, not_allowed};
+use crate::http::request::sender::{TokenHolder, not_allowed_problem};
 use crate::security::TokenSigner;
 
 /// Maximum number of tokens in the cache of verified signatures.
@@ -126,7 +126,7 @@ pub(in crate::http) struct AccessCheck {
     node: Arc<Node>,
     /// Whether requests without a token are allowed, too.
     is_optional: bool,
-    without_token: Counter,
+    requests_without_token: Counter,
     usage: TokenUsage,
     /// Caches signature checks. It is keyed by the token's SHA-256, because comparing the secret
     /// itself would allow a timing attack.
@@ -140,7 +140,7 @@ impl AccessCheck {
             signer,
             node,
             is_optional,
-            without_token,
+            requests_without_token: without_token,
             usage: TokenUsage::new(),
             verified_tokens: Mutex::default(),
         }
@@ -172,7 +172,7 @@ impl AccessCheck {
         self.check_token(request, holder).map_err(|problem| {
             let may_use_basic =
                 raw_key(request.uri().path()).is_some() && !is_browser(request.headers());
-            if may_use_basic { problem.offer_basic() } else { problem }
+            if may_use_basic { problem.with_basic_challenge() } else { problem }
         })
     }
 
@@ -196,16 +196,16 @@ impl AccessCheck {
             // `/tokens` always requires a token. Otherwise, anyone could create one now and keep
             // their access after tokens become mandatory.
             None if self.is_optional && !uri.path().starts_with("/tokens") => {
-                self.without_token.increment(1);
+                self.requests_without_token.increment(1);
                 return Ok(());
             }
             None => return Err(Problem::from_code(Code::NeedsToken)),
         };
 
         let holder = holder.insert(TokenHolder(token));
-        self.node.access().check(&holder.0).map_err(|reason| holder.rejection(reason))?;
+        self.node.access().check(&holder.0).map_err(|reason| holder.rejection_problem(reason))?;
         if !permission.is_granted(&holder.0.grants) {
-            return Err(not_allowed(&holder.0));
+            return Err(not_allowed_problem(&holder.0));
         }
 
         request.extensions_mut().insert(holder.clone());
@@ -251,7 +251,7 @@ impl AccessCheck {
     pub(super) fn enforce_validity(&self, holder: TokenHolder, response: Response) -> Response {
         let is_long_poll = response.extensions().get::<LongPolled>().is_some();
         if is_long_poll && let Err(reason) = self.node.access().check(&holder.0) {
-            let mut response = holder.rejection(reason).into_response();
+            let mut response = holder.rejection_problem(reason).into_response();
             response.extensions_mut().insert(LongPolled);
             return response;
         }
@@ -261,13 +261,16 @@ impl AccessCheck {
         }
         let node = Arc::clone(&self.node);
         let rejection = async move { node.access().wait_until_invalid(&holder.0).await };
-        response.map(|body| abort_on(rejection, body))
+        response.map(|body| abort_on_rejection(rejection, body))
     }
 }
 
 /// Streams `body` until `rejection` resolves. It then fails, so that the client cannot mistake the
 /// stream for a complete one.
-fn abort_on(rejection: impl Future<Output = TokenRejection> + Send + 'static, body: Body) -> Body {
+fn abort_on_rejection(
+    rejection: impl Future<Output = TokenRejection> + Send + 'static,
+    body: Body,
+) -> Body {
     let state = Some((BodyStream::new(body), Box::pin(rejection)));
     let frames = stream::unfold(state, async |state| {
         let (mut body, mut rejection) = state?;

@@ -23,10 +23,10 @@ use crate::http::options::URI_BYTES_MAX;
 use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
 use crate::security::TokenSigner;
 
-const TARGET: &str = "a3::audit";
+const LOG_TARGET: &str = "a3::audit";
 /// Maximum number of refused requests that are logged per [`REFUSAL_WINDOW`]. The rest are only
 /// counted, so that a client cannot flood the log.
-const REFUSALS_MAX: u32 = 10;
+const LOGGED_REFUSALS_MAX: u32 = 10;
 const REFUSAL_WINDOW: Duration = Duration::from_secs(1);
 
 /// Attached to a response to tell the audit log that a token was created or revoked.
@@ -43,7 +43,7 @@ pub(super) struct AuditedRequest<'a> {
     log: &'a AuditLog,
     method: Method,
     uri: Uri,
-    from: Option<IpAddr>,
+    client_address: Option<IpAddr>,
     holder: Option<TokenHolder>,
     id: HeaderValue,
     /// Whether the request reached its handler.
@@ -102,7 +102,8 @@ impl AuditLog {
             log: self,
             method: request.method().clone(),
             uri: request.uri().clone(),
-            from: ConnectionAddresses::from_request(request).map(|addresses| addresses.client),
+            client_address: ConnectionAddresses::from_request(request)
+                .map(|addresses| addresses.client),
             holder: holder.cloned(),
             id: id.clone(),
             is_admitted,
@@ -113,7 +114,7 @@ impl AuditLog {
 
     fn write(&self, request: &AuditedRequest<'_>) {
         // The names of these variables become the names of the log fields.
-        let AuditedRequest { method, uri, from, holder, id, status, .. } = request;
+        let AuditedRequest { method, uri, client_address: from, holder, id, status, .. } = request;
         let token = holder.as_ref().map(|TokenHolder(token)| token);
         let who = token.map_or("-", |token| token.name.as_str());
         let token = token.map_or("-", |token| token.id.0.as_str());
@@ -138,7 +139,7 @@ impl AuditLog {
         macro_rules! log {
             ($level:ident $($more:tt)*) => {
                 $level!(
-                    target: TARGET, who, token, from, %method, path, prefix, status, request_id,
+                    target: LOG_TARGET, who, token, from, %method, path, prefix, status, request_id,
                     created, name, admin, revoked $($more)*
                 )
             };
@@ -163,11 +164,14 @@ impl AuditLog {
         match &mut *refusals {
             Some(RefusalWindow { started_at, count }) if now - *started_at < REFUSAL_WINDOW => {
                 *count += 1;
-                (*count <= REFUSALS_MAX).then_some(0)
+                (*count <= LOGGED_REFUSALS_MAX).then_some(0)
             }
             window => {
                 let previous = window.replace(RefusalWindow { started_at: now, count: 1 });
-                Some(previous.map_or(0, |previous| previous.count.saturating_sub(REFUSALS_MAX)))
+                Some(
+                    previous
+                        .map_or(0, |previous| previous.count.saturating_sub(LOGGED_REFUSALS_MAX)),
+                )
             }
         }
     }

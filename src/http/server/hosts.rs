@@ -72,7 +72,7 @@ fn is_authority(host: &[u8]) -> bool {
 #[derive(Debug)]
 pub(super) struct Hosts {
     /// Lowercase names without a trailing dot.
-    known: Vec<String>,
+    known_names: Vec<String>,
     /// Whether HTTP_HOSTS is set, in which case all connections are checked, not just local ones.
     is_strict: bool,
 }
@@ -82,7 +82,7 @@ impl Hosts {
     pub(super) fn new(listed: &[String], own: &[String]) -> Self {
         let normalize = |name: &String| name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
         let known = listed.iter().chain(own).map(normalize).collect();
-        Self { known, is_strict: !listed.is_empty() }
+        Self { known_names: known, is_strict: !listed.is_empty() }
     }
 
     /// Returns the request's host name if it must be rejected.
@@ -113,7 +113,7 @@ impl Hosts {
         let host = host.to_ascii_lowercase();
         let is_subdomain_of =
             |domain: &&str| host.strip_suffix(*domain).is_some_and(|rest| rest.ends_with('.'));
-        PRIVATE_DOMAINS.iter().any(is_subdomain_of) || self.known.contains(&host)
+        PRIVATE_DOMAINS.iter().any(is_subdomain_of) || self.known_names.contains(&host)
     }
 }
 

@@ -42,11 +42,11 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    pub(super) fn enter(&self) {
+    pub(super) fn increment_in_flight(&self) {
         self.in_flight.increment(1.0);
     }
 
-    pub(super) fn leave(&self) {
+    pub(super) fn decrement_in_flight(&self) {
         self.in_flight.decrement(1.0);
     }
 

@@ -71,10 +71,10 @@ impl RequestIdCell {
 pub(in crate::http) struct Middleware {
     ids: RequestIds,
     metrics: Metrics,
-    requests: Arc<SharedLimit>,
-    /// How long a request may wait for a share of `requests`. Rejecting it immediately would only
-    /// make the client retry immediately.
-    wait_max: Duration,
+    request_limit: Arc<SharedLimit>,
+    /// How long a request may wait for a share of `request_limit`. Rejecting it immediately would
+    /// only make the client retry immediately.
+    permit_timeout: Duration,
     origins: Vec<HeaderValue>,
     hosts: Hosts,
     /// Verifies access tokens. `None` if the cluster does not require them.
@@ -92,8 +92,8 @@ impl Middleware {
         Self {
             ids: RequestIds::new(entropy),
             metrics: Metrics::default(),
-            requests: SharedLimit::new(options.memory.requests),
-            wait_max: options.request_timeout,
+            request_limit: SharedLimit::new(options.memory.requests),
+            permit_timeout: options.request_timeout,
             origins: options
                 .cors_origins
                 .iter()
@@ -118,7 +118,7 @@ impl Middleware {
         started_at: Instant,
     ) -> Result<Option<Share>, Problem> {
         let Some(client) = client else { return Ok(None) };
-        let permit = self.requests.take(&client, 1, started_at + self.wait_max).await;
+        let permit = self.request_limit.take(&client, 1, started_at + self.permit_timeout).await;
         permit.map(Some).ok_or_else(|| Problem::from_code(Code::Overloaded))
     }
 
@@ -186,14 +186,14 @@ struct InFlight<'a>(&'a Middleware);
 
 impl<'a> InFlight<'a> {
     fn enter(middleware: &'a Middleware) -> Self {
-        middleware.metrics.enter();
+        middleware.metrics.increment_in_flight();
         Self(middleware)
     }
 }
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.metrics.leave();
+        self.0.metrics.decrement_in_flight();
     }
 }
 
@@ -425,7 +425,7 @@ mod tests {
             &Zero,
             &Options {
                 cors_origins,
-                memory: MemoryPlan { requests: 2, ..MemoryPlan::AMPLE },
+                memory: MemoryPlan { requests: 2, ..MemoryPlan::LARGEST },
                 ..Options::default()
             },
             None,

@@ -7,8 +7,8 @@ use a3_ports::metrics::{self, Counter, DIRECTIONS};
 use parking_lot::Mutex;
 
 /// Maximum number of names that get their own time series, because a series can never be removed.
-const NAMES_MAX: usize = 64;
-/// The label shared by all token names after the first [`NAMES_MAX`].
+const TOKEN_NAMES_MAX: usize = 64;
+/// The label shared by all token names after the first [`TOKEN_NAMES_MAX`].
 const OVERFLOW_LABEL: &str = "(other)";
 
 metrics::table! {
@@ -58,7 +58,7 @@ impl TokenUsage {
             return Arc::clone(counters);
         }
 
-        if by_name.len() >= NAMES_MAX {
+        if by_name.len() >= TOKEN_NAMES_MAX {
             return Arc::clone(&self.overflow);
         }
         Arc::clone(by_name.entry(name.to_owned()).or_insert_with(|| TokenCounters::new(name)))
@@ -74,7 +74,7 @@ mod tests {
         let usage = TokenUsage::new();
         let is_named =
             |n: &usize| !Arc::ptr_eq(&usage.counters_for(&format!("job-{n}")), &usage.overflow);
-        assert_eq!((0..1000).filter(is_named).count(), NAMES_MAX);
+        assert_eq!((0..1000).filter(is_named).count(), TOKEN_NAMES_MAX);
         assert!(is_named(&0));
     }
 }

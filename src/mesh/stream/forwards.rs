@@ -96,7 +96,7 @@ impl PendingForwards {
     }
 
     /// Moves queued proposals into a message. They count as sent from then on.
-    pub(super) fn fill(&mut self, message: &mut proto::Requests) {
+    pub(super) fn fill_message(&mut self, message: &mut proto::Requests) {
         message.proposals = self.queue.drain_batch().map(|(_, forward)| forward).collect();
         message.abandoned = std::mem::take(&mut self.abandoned_ids);
     }

@@ -29,25 +29,25 @@ use crate::mesh::wire::replica::{self, LastTopology};
 use crate::mesh::wire::{forward, proto, status};
 
 /// Maintains a link to the peer until the node is dropped.
-pub(in crate::mesh) async fn maintain(peer: Arc<Peer>, shared: Arc<MeshContext>) {
+pub(in crate::mesh) async fn maintain_link(peer: Arc<Peer>, shared: Arc<MeshContext>) {
     shared.handler.wait().await;
 
     let mut failures = 0u32;
     // The handler is gone once the node has been dropped.
     while shared.handler().is_some() {
-        let attempt = peer.attempt();
+        let attempt = peer.current_attempt();
         let (was_up, error) = tokio::select! {
             biased;
             () = peer.target_changed() => {
                 failures = 0;
                 continue;
             }
-            outcome = run(&peer, &shared, &attempt) => outcome,
+            outcome = run_link(&peer, &shared, &attempt) => outcome,
         };
 
         log_failure(&peer, &attempt, was_up, failures, &error);
-        shared.fail(peer.close(&attempt, &error), &error);
-        shared.fail(peer.take_sent_requests(&attempt), &PeerError::Lost);
+        shared.fail_requests(peer.close(&attempt, &error), &error);
+        shared.fail_requests(peer.take_sent_requests(&attempt), &PeerError::Lost);
 
         failures = if was_up { 0 } else { failures.saturating_add(1) };
         let wait = backoff(
@@ -87,16 +87,23 @@ fn backoff(failures: u32, min: Duration, max: Duration, entropy: &dyn Entropy) -
 }
 
 /// Opens a link and runs it until it fails. Returns whether it ever came up, and the error.
-async fn run(peer: &Arc<Peer>, shared: &Arc<MeshContext>, attempt: &Attempt) -> (bool, PeerError) {
+async fn run_link(
+    peer: &Arc<Peer>,
+    shared: &Arc<MeshContext>,
+    attempt: &Attempt,
+) -> (bool, PeerError) {
     let cancel = CancellationToken::new();
     let _closes_connection = cancel.clone().drop_guard();
 
-    let mut connecting = pin!(open(peer, shared, attempt, cancel));
+    let mut connecting = pin!(open_link(peer, shared, attempt, cancel));
     let opened = match timeout(shared.options.connect_timeout, &mut connecting).await {
         Ok(opened) => opened,
         Err(_) => {
             // Fail the queued requests, but keep connecting, because the peer may just be slow.
-            shared.fail(peer.close(attempt, &PeerError::Unreachable), &PeerError::Unreachable);
+            shared.fail_requests(
+                peer.close(attempt, &PeerError::Unreachable),
+                &PeerError::Unreachable,
+            );
             connecting.await
         }
     };
@@ -111,15 +118,15 @@ async fn run(peer: &Arc<Peer>, shared: &Arc<MeshContext>, attempt: &Attempt) -> 
 }
 
 /// An item from a stream of replies. `None` if the peer ended the stream normally.
-type Incoming = Result<Option<proto::Replies>, Status>;
+type ReplyStreamItem = Result<Option<proto::Replies>, Status>;
 
 /// Connects to the peer and exchanges greetings on both streams. No requests are sent yet.
-async fn open(
+async fn open_link(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
     attempt: &Attempt,
     cancel: CancellationToken,
-) -> Result<impl Stream<Item = Incoming> + use<>, PeerError> {
+) -> Result<impl Stream<Item = ReplyStreamItem> + use<>, PeerError> {
     let options = &shared.options;
     let target = &attempt.target;
     let endpoint = endpoint::endpoint(&target.address, options, &shared.spawn, cancel)?;
@@ -143,7 +150,7 @@ async fn open_stream(
     channel: Channel,
     link: &str,
     lane: Lane,
-) -> Result<stream::BoxStream<'static, Incoming>, PeerError> {
+) -> Result<stream::BoxStream<'static, ReplyStreamItem>, PeerError> {
     let link = MetadataValue::try_from(link)
         .map_err(|_| PeerError::Protocol("the link ID is not printable ASCII".into()))?;
 
@@ -196,7 +203,7 @@ async fn read_replies(
     peer: &Peer,
     shared: &MeshContext,
     attempt: &Attempt,
-    mut incoming: impl Stream<Item = Incoming> + Unpin,
+    mut incoming: impl Stream<Item = ReplyStreamItem> + Unpin,
 ) -> PeerError {
     let mut topologies = LastTopology::default();
     let mut matched = Vec::new();
@@ -214,15 +221,19 @@ async fn read_replies(
             None => return PeerError::Unreachable,
             Some(Err(status)) => return link_error(&status),
             Some(Ok(None)) => {
-                shared.fail(peer.close(attempt, &PeerError::Unreachable), &PeerError::Unreachable);
+                shared.fail_requests(
+                    peer.close(attempt, &PeerError::Unreachable),
+                    &PeerError::Unreachable,
+                );
                 deadline = Some(Instant::now() + shared.options.drain_timeout);
             }
             Some(Ok(Some(message))) => {
                 shared.metrics.record_received(&message);
-                let header = match shared.admit(message.header, Some(attempt.target.instance)) {
-                    Ok(header) => header,
-                    Err(error) => return error,
-                };
+                let header =
+                    match shared.admit_header(message.header, Some(attempt.target.instance)) {
+                        Ok(header) => header,
+                        Err(error) => return error,
+                    };
 
                 matched.extend(message.replies.into_iter().map(|reply| MatchedReply {
                     id: reply.id,
@@ -255,7 +266,7 @@ fn complete_requests(
     if let Some(sent_at) = sent_at
         && let Some(handler) = shared.handler()
     {
-        handler.hear_clock(header, sent_at);
+        handler.record_peer_clock(header, sent_at);
     }
 
     let now = Instant::now();
@@ -265,7 +276,7 @@ fn complete_requests(
         if let Err(error) = &result {
             shared.metrics.record_failure(error);
         }
-        request.reply_to.send(result.map(|reply| shared.options.read_values.hold(reply)));
+        request.reply_to.send(result.map(|reply| shared.options.read_values.charge_reply(reply)));
     }
 }
 
@@ -279,7 +290,7 @@ fn complete_forwards(
 ) {
     let mut sent_at = None;
     for verdict in verdicts {
-        let Some(pending) = peer.match_forward(verdict.id) else { continue };
+        let Some(pending) = peer.take_pending_forward(verdict.id) else { continue };
         sent_at = sent_at.max(Some(pending.queued_at));
         pending.complete(forward::read_reply(verdict));
     }
@@ -287,7 +298,7 @@ fn complete_forwards(
     if let Some(sent_at) = sent_at
         && let Some(handler) = shared.handler()
     {
-        handler.hear_clock(header, sent_at);
+        handler.record_peer_clock(header, sent_at);
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::pending::Lane;
-use super::reply_queues::{Bounds, ReplyQueues};
+use super::reply_queues::{BufferLimits, ReplyQueues};
 
 /// Maximum length of a link's name, in bytes. Nodes use UUIDs.
 const NAME_BYTES_MAX: usize = 64;
@@ -28,11 +28,11 @@ impl LinkRegistry {
     /// Registers a stream with the link called `name`, so that it shares that link's reply queues.
     /// The stream gets separate queues if `name` is missing, or if the link already has a stream
     /// for `lane`.
-    pub(in crate::mesh) fn join(
+    pub(in crate::mesh) fn register_stream(
         self: &Arc<Self>,
         name: Option<&str>,
         lane: Lane,
-        bounds: Bounds,
+        bounds: BufferLimits,
     ) -> StreamGuard {
         let new_link = |link| {
             let replies = Arc::new(ReplyQueues::new(bounds));
@@ -75,14 +75,15 @@ mod tests {
     #[test]
     fn streams_of_a_link_share_queues_until_both_close() {
         let links = Arc::new(LinkRegistry::default());
-        let bounds = Bounds { in_flight_max: 1, bytes_max: 1 };
+        let bounds = BufferLimits { in_flight_max: 1, bytes_max: 1 };
 
-        let small = links.join(Some("a"), Lane::Small, bounds);
-        let large = links.join(Some("a"), Lane::Large, bounds);
+        let small = links.register_stream(Some("a"), Lane::Small, bounds);
+        let large = links.register_stream(Some("a"), Lane::Large, bounds);
         assert!(Arc::ptr_eq(&small.replies, &large.replies));
-        for other in
-            [links.join(Some("a"), Lane::Small, bounds), links.join(None, Lane::Large, bounds)]
-        {
+        for other in [
+            links.register_stream(Some("a"), Lane::Small, bounds),
+            links.register_stream(None, Lane::Large, bounds),
+        ] {
             assert!(!Arc::ptr_eq(&small.replies, &other.replies));
         }
 

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use a3_ports::metrics::{self, AT_RUNTIME, Gauge};
+use a3_ports::metrics::{self, Gauge, RUNTIME_LABEL_VALUES};
 use a3_ports::{PeerError, PeerReply, PeerRequest, ReplicaCall, ReplicaResult, ReplyTo};
 use a3_types::{InstanceId, NodeNum};
 use futures_util::Stream;
@@ -24,7 +24,7 @@ use crate::mesh::wire::{self, CallMessage, proto};
 
 metrics::table! {
     MESH_CONNECTED: Gauge = "a3_mesh_peer_connected",
-        "Whether the stream to a peer is open (1) or not (0), by peer.", peer: AT_RUNTIME;
+        "Whether the stream to a peer is open (1) or not (0), by peer.", peer: RUNTIME_LABEL_VALUES;
 }
 
 /// The address of a peer, and the instance that is expected there.
@@ -108,7 +108,7 @@ pub(in crate::mesh) struct Peer {
     state: Mutex<PeerState>,
     /// Notified when the peer gets a new address or instance.
     target_changed: Notify,
-    connected: Gauge,
+    connected_gauge: Gauge,
 }
 
 impl Peer {
@@ -129,7 +129,12 @@ impl Peer {
             connection: ConnectionState::Connecting,
             wakers: [None, None],
         };
-        Self { node, state: Mutex::new(state), target_changed: Notify::new(), connected }
+        Self {
+            node,
+            state: Mutex::new(state),
+            target_changed: Notify::new(),
+            connected_gauge: connected,
+        }
     }
 
     /// Queues a request. If that is impossible, returns the request's `reply_to` and the error.
@@ -169,7 +174,7 @@ impl Peer {
     }
 
     /// Sends a proposal on the stream and waits for the reply. `bytes` is the proposal's size.
-    pub(in crate::mesh) async fn forward(
+    pub(in crate::mesh) async fn forward_proposal(
         &self,
         request: PeerRequest,
         bytes: usize,
@@ -204,7 +209,7 @@ impl Peer {
     }
 
     /// Removes and returns the proposal with this ID, or `None` if it is no longer pending.
-    pub(super) fn match_forward(&self, id: u64) -> Option<PendingForward> {
+    pub(super) fn take_pending_forward(&self, id: u64) -> Option<PendingForward> {
         self.state.lock().forwards.remove(id)
     }
 
@@ -232,7 +237,7 @@ impl Peer {
         state.attempt += 1;
         state.connection = ConnectionState::Connecting;
         self.target_changed.notify_one();
-        self.connected.set(0.0);
+        self.connected_gauge.set(0.0);
 
         state.forwards.fail_all(&PeerError::Lost);
         state.pending.take_sent()
@@ -242,7 +247,7 @@ impl Peer {
         self.target_changed.notified().await;
     }
 
-    pub(super) fn attempt(&self) -> Attempt {
+    pub(super) fn current_attempt(&self) -> Attempt {
         let mut state = self.state.lock();
         state.attempt += 1;
         Attempt { number: state.attempt, target: state.target.clone() }
@@ -253,7 +258,7 @@ impl Peer {
         let mut state = self.state.lock();
         if state.attempt == attempt.number {
             state.connection = ConnectionState::Up;
-            self.connected.set(1.0);
+            self.connected_gauge.set(1.0);
             let wakers = std::mem::take(&mut state.wakers);
             drop(state);
             wakers.into_iter().flatten().for_each(Waker::wake);
@@ -269,7 +274,7 @@ impl Peer {
         }
 
         state.connection = ConnectionState::Down(error.clone());
-        self.connected.set(0.0);
+        self.connected_gauge.set(0.0);
         state.forwards.fail_queued();
         state.pending.take_queued()
     }
@@ -328,7 +333,7 @@ impl Peer {
         let requests = state.pending.take_batch(lane, wire::replica::write_request);
         let mut message = proto::Requests { requests, ..Default::default() };
         if has_forwards {
-            state.forwards.fill(&mut message);
+            state.forwards.fill_message(&mut message);
         }
         Poll::Ready(Some(message))
     }

@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::link_registry::StreamGuard;
 use super::peer::IdleYield;
-use super::reply_queues::Outgoing;
+use super::reply_queues::StreamAction;
 use super::verdicts::ServedProposals;
 use crate::mesh::accept::CertifiedInstance;
 use crate::mesh::metrics::Metrics;
@@ -44,12 +44,12 @@ pub(in crate::mesh) struct ServedStream {
 #[derive(Default)]
 pub(in crate::mesh) struct StreamState {
     /// The peer's instance ID, or `None` until its first valid message arrives.
-    from: Option<InstanceId>,
+    peer_instance: Option<InstanceId>,
     /// Whether the peer's greeting still needs a reply.
     owes_greeting: bool,
     is_draining: bool,
     idle_yield: IdleYield,
-    topologies: LastTopology,
+    topology_cache: LastTopology,
 }
 
 impl ServedStream {
@@ -60,13 +60,13 @@ impl ServedStream {
         self.caller.check(&header).map_err(status::to_status)?;
         self.handler
             .admit(&header, to)
-            .map_err(|error| status::not_admitted(error, &*self.handler))?;
+            .map_err(|error| status::admission_error_status(error, &*self.handler))?;
 
-        if self.state.from.is_none() {
+        if self.state.peer_instance.is_none() {
             self.state.owes_greeting = true;
             self.handler.deliver(header.node, Some(header.instance), Deliveries::new());
         }
-        self.state.from = Some(header.instance);
+        self.state.peer_instance = Some(header.instance);
 
         self.proposals.abandon(&message.abandoned);
         self.proposals.receive(&header, message.proposals);
@@ -96,13 +96,16 @@ impl ServedStream {
     }
 
     fn build_message(&mut self, results: Vec<(u64, ReplicaResult)>) -> proto::Replies {
-        let topologies = &mut self.state.topologies;
+        let topologies = &mut self.state.topology_cache;
         let replies = results
             .into_iter()
             .map(|(id, result)| replica::write_reply(id, result, topologies))
             .collect();
 
-        let header = wire::write_header(&self.handler.header(self.state.from), self.state.from);
+        let header = wire::write_header(
+            &self.handler.header(self.state.peer_instance),
+            self.state.peer_instance,
+        );
         let verdicts = self.proposals.take_verdicts();
         let message =
             proto::Replies { header: Some(header), replies, verdicts, ..Default::default() };
@@ -113,7 +116,7 @@ impl ServedStream {
     /// Builds the stream's final message. It tells the peer that its unanswered proposals were
     /// never read, and can safely be retried on another node. Returns `None` on later calls.
     fn last_message(&mut self) -> Option<proto::Replies> {
-        let is_due = self.proposals.close() && self.state.from.is_some();
+        let is_due = self.proposals.close() && self.state.peer_instance.is_some();
         is_due.then(|| proto::Replies { is_last: true, ..self.build_message(Vec::new()) })
     }
 }
@@ -136,23 +139,23 @@ impl Stream for ServedStream {
                 &mut this.state.idle_yield,
                 context,
             ) {
-                Outgoing::Batch(results) => {
-                    this.proposals.advance(context);
+                StreamAction::Batch(results) => {
+                    this.proposals.poll_running(context);
                     return Poll::Ready(Some(Ok(this.build_message(results))));
                 }
-                Outgoing::Yield => return Poll::Pending,
-                Outgoing::Full => break,
-                Outgoing::Empty { idle: true }
+                StreamAction::Yield => return Poll::Pending,
+                StreamAction::Full => break,
+                StreamAction::Empty { idle: true }
                     if this.state.is_draining && this.proposals.is_idle() =>
                 {
                     return Poll::Ready(this.last_message().map(Ok));
                 }
-                Outgoing::Empty { .. }
+                StreamAction::Empty { .. }
                     if this.state.is_draining || this.proposals.has_verdicts() =>
                 {
                     break;
                 }
-                Outgoing::Empty { .. } => {}
+                StreamAction::Empty { .. } => {}
             }
 
             match Pin::new(&mut this.incoming).poll_next(context) {
@@ -170,7 +173,7 @@ impl Stream for ServedStream {
         // Start proposals only after reading all available input. If this process was paused, the
         // input may show that the sender has already abandoned some of them.
         this.proposals.start(&this.handler);
-        this.proposals.advance(context);
+        this.proposals.poll_running(context);
         if this.proposals.has_verdicts() {
             return Poll::Ready(Some(Ok(this.build_message(Vec::new()))));
         }

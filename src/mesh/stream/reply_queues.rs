@@ -16,12 +16,12 @@ use crate::mesh::message_size::{self, MessageSize};
 #[derive(Debug)]
 pub(super) struct ReplyQueues {
     state: Mutex<ReplyQueuesState>,
-    bounds: Bounds,
+    bounds: BufferLimits,
 }
 
 /// Limits on the requests and replies that this node buffers for one link.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::mesh) struct Bounds {
+pub(in crate::mesh) struct BufferLimits {
     /// Maximum number of requests that have been passed to the node but not yet answered.
     pub(in crate::mesh) in_flight_max: usize,
     /// Maximum total size of the queued replies.
@@ -47,7 +47,7 @@ struct LaneState {
 }
 
 impl ReplyQueues {
-    pub(super) fn new(bounds: Bounds) -> Self {
+    pub(super) fn new(bounds: BufferLimits) -> Self {
         Self { state: Mutex::default(), bounds }
     }
 
@@ -80,7 +80,7 @@ impl ReplyQueues {
         is_draining: bool,
         idle_yield: &mut IdleYield,
         context: &Context<'_>,
-    ) -> Outgoing {
+    ) -> StreamAction {
         let mut state = self.state.lock();
         let idle = state.in_flight == 0;
         let was_full = state.is_full(&self.bounds);
@@ -90,11 +90,11 @@ impl ReplyQueues {
         if lane_state.queue.is_empty() {
             idle_yield.on_idle();
             lane_state.waker = Some(context.waker().clone());
-            return if was_full { Outgoing::Full } else { Outgoing::Empty { idle } };
+            return if was_full { StreamAction::Full } else { StreamAction::Empty { idle } };
         }
         if idle_yield.should_yield() {
             context.waker().wake_by_ref();
-            return Outgoing::Yield;
+            return StreamAction::Yield;
         }
 
         let batch = lane_state.queue.drain_batch().map(|(_, item)| item).collect();
@@ -106,19 +106,19 @@ impl ReplyQueues {
                 waker.wake();
             }
         }
-        Outgoing::Batch(batch)
+        StreamAction::Batch(batch)
     }
 }
 
 impl ReplyQueuesState {
-    fn is_full(&self, bounds: &Bounds) -> bool {
+    fn is_full(&self, bounds: &BufferLimits) -> bool {
         let bytes: usize = self.lanes.iter().map(|lane| lane.queue.bytes()).sum();
         self.in_flight >= bounds.in_flight_max || bytes >= bounds.bytes_max
     }
 }
 
 #[derive(Debug)]
-pub(super) enum Outgoing {
+pub(super) enum StreamAction {
     Batch(Vec<(u64, ReplicaResult)>),
     /// Replies are queued, but the stream should yield to other tasks first, so that the batch can
     /// grow.
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
     use crate::mesh::tests::write;
 
-    const BOUNDS: Bounds = Bounds { in_flight_max: 2, bytes_max: 1_000_000 };
+    const BOUNDS: BufferLimits = BufferLimits { in_flight_max: 2, bytes_max: 1_000_000 };
 
     fn value(bytes: usize) -> ReplicaResult {
         let ReplicaRequest::Write { record, .. } = write("k", vec![0; bytes]).request else {
@@ -182,18 +182,18 @@ mod tests {
         Ok(ReplicaReply::Record { record: Some(record), floor: Floor::default() })
     }
 
-    fn next(replies: &ReplyQueues, lane: Lane) -> Outgoing {
+    fn next(replies: &ReplyQueues, lane: Lane) -> StreamAction {
         let context = Context::from_waker(Waker::noop());
         let mut idle_yield = IdleYield::default();
         match replies.poll_batch(lane, false, &mut idle_yield, &context) {
-            Outgoing::Yield => replies.poll_batch(lane, false, &mut idle_yield, &context),
+            StreamAction::Yield => replies.poll_batch(lane, false, &mut idle_yield, &context),
             other => other,
         }
     }
 
     fn batch(replies: &ReplyQueues, lane: Lane) -> Vec<u64> {
         match next(replies, lane) {
-            Outgoing::Batch(batch) => batch.into_iter().map(|(id, _)| id).collect(),
+            StreamAction::Batch(batch) => batch.into_iter().map(|(id, _)| id).collect(),
             other => panic!("{other:?}"),
         }
     }
@@ -212,7 +212,7 @@ mod tests {
         replies.deliver(3, value(SMALL_VALUE_BYTES_MAX));
         assert_eq!(batch(&replies, Lane::Small), [3]);
         assert_eq!(batch(&replies, Lane::Large), [2]);
-        assert!(matches!(next(&replies, Lane::Small), Outgoing::Empty { idle: true }));
+        assert!(matches!(next(&replies, Lane::Small), StreamAction::Empty { idle: true }));
     }
 
     #[test]
@@ -221,7 +221,7 @@ mod tests {
         replies.add_in_flight(BOUNDS.in_flight_max);
         for lane in Lane::BOTH {
             replies.attach(lane);
-            assert!(matches!(next(&replies, lane), Outgoing::Full));
+            assert!(matches!(next(&replies, lane), StreamAction::Full));
         }
 
         replies.deliver(1, value(SMALL_VALUE_BYTES_MAX + 1));
@@ -235,18 +235,18 @@ mod tests {
         let replies = ReplyQueues::new(BOUNDS);
         assert!(Lane::BOTH.into_iter().all(|lane| replies.attach(lane)));
         replies.add_in_flight(2);
-        assert!(matches!(next(&replies, Lane::Small), Outgoing::Full));
+        assert!(matches!(next(&replies, Lane::Small), StreamAction::Full));
 
         replies.deliver(1, value(BOUNDS.bytes_max));
-        assert!(matches!(next(&replies, Lane::Small), Outgoing::Full), "by bytes");
+        assert!(matches!(next(&replies, Lane::Small), StreamAction::Full), "by bytes");
         assert_eq!(batch(&replies, Lane::Large), [1]);
-        assert!(matches!(next(&replies, Lane::Small), Outgoing::Empty { idle: false }));
+        assert!(matches!(next(&replies, Lane::Small), StreamAction::Empty { idle: false }));
 
         assert!(!replies.detach(Lane::Large));
         assert!(replies.detach(Lane::Small));
         replies.deliver(2, value(1));
         assert!(
-            matches!(next(&replies, Lane::Small), Outgoing::Empty { idle: true }),
+            matches!(next(&replies, Lane::Small), StreamAction::Empty { idle: true }),
             "no stream takes the reply"
         );
     }

@@ -74,7 +74,7 @@ impl ServedProposals {
     }
 
     /// Polls the running proposals until none is ready, or until their results fill a message.
-    pub(super) fn advance(&mut self, context: &mut Context<'_>) {
+    pub(super) fn poll_running(&mut self, context: &mut Context<'_>) {
         let mut bytes = 0;
         while bytes < MESH_MESSAGE_BYTES_MAX && !self.running.is_empty() {
             let Poll::Ready(Some((id, result))) = self.running.poll_next_unpin(context) else {

@@ -252,7 +252,7 @@ impl PeerHandler for Node {
         Ok(())
     }
 
-    fn hear_clock(&self, from: &Header, sent_at: Instant) {
+    fn record_peer_clock(&self, from: &Header, sent_at: Instant) {
         self.clocks.lock().push((from.node, sent_at.elapsed()));
     }
 

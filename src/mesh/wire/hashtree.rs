@@ -5,7 +5,7 @@
 //! 400 bytes. Each reply is checked to contain only what was requested.
 
 use a3_ports::{PeerReply, PeerRequest, SlotEntry};
-use a3_types::limits::{CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_MAX, EXCHANGE_ENTRIES_MAX};
+use a3_types::limits::{CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_MAX, FETCH_RANGE_ENTRIES_MAX};
 use a3_types::{
     Agreement, ChunkHashes, ChunkState, CompareDepth, Epoch, Hlc, Key, Leaf, LeafComparison,
     LeafDifference, LeafEntry, LeafSet, PairConvergence, Record, Span, Token, Version, Writer,
@@ -138,7 +138,7 @@ impl CallMessage for proto::RangeRequest {
         if leaves.iter().any(|leaf| leaf.slot() != *slot) {
             return Err("a Merkle tree leaf is outside the requested slot".into());
         }
-        if held.len() > EXCHANGE_ENTRIES_MAX && leaves.len() > 1 {
+        if held.len() > FETCH_RANGE_ENTRIES_MAX && leaves.len() > 1 {
             return Err("the repair request lists too many records".into());
         }
         if !held.is_sorted_by_key(|entry| entry.token) {

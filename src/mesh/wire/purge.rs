@@ -1,7 +1,7 @@
 //! Messages for purging tombstones. Each covers many slots, so sets of slots are sent as bitmaps.
 
 use a3_ports::{PeerReply, PeerRequest};
-use a3_protocol::repair::purge::UNSETTLED_MAX;
+use a3_protocol::repair::purge::UNSETTLED_KEYS_PER_SLOT_MAX;
 use a3_types::{
     DropRequest, DropResult, Floor, NodeNum, PurgeReply, PurgeStatus, PurgeStep, SealResult, Slot,
     SlotSurvey,
@@ -43,7 +43,7 @@ message!(
         SlotSurvey
 );
 message!(purge_reply::SealedSlot {
-    slot, unsettled if unsettled.len() <= UNSETTLED_MAX, more, damaged
+    slot, unsettled if unsettled.len() <= UNSETTLED_KEYS_PER_SLOT_MAX, more, damaged
 } = SealResult);
 message!(purge_reply::Dropped { tombstones, registers, kept } = DropResult);
 message!(

@@ -81,7 +81,7 @@ impl WireValue<Vec<proto::Remembered>> for IdempotencyHistory {
 }
 
 /// Whether the accepted record equals the stored one, so that it only needs to be sent once.
-pub(in crate::mesh) fn is_as_stored(promise: &Promise) -> bool {
+pub(in crate::mesh) fn accepted_equals_stored(promise: &Promise) -> bool {
     promise.accepted.as_ref().is_some_and(|state| is_stored_record(state, promise.record.as_ref()))
 }
 

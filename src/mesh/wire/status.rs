@@ -56,7 +56,10 @@ pub(in crate::mesh) fn to_status(error: PeerError) -> Status {
 
 /// Returns the status for a caller that the handler rejected. A `ForeignCluster` error is given our
 /// own cluster ID, since from the caller's point of view we are the foreign cluster.
-pub(in crate::mesh) fn not_admitted(error: PeerError, handler: &dyn PeerHandler) -> Status {
+pub(in crate::mesh) fn admission_error_status(
+    error: PeerError,
+    handler: &dyn PeerHandler,
+) -> Status {
     match (error, handler.header(None).cluster) {
         (PeerError::ForeignCluster(_), Some(ours)) => to_status(PeerError::ForeignCluster(ours)),
         (error, _) => to_status(error),

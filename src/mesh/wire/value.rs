@@ -253,14 +253,15 @@ values! {
     i64 = i64: identity, Ok;
     String = String: identity, Ok;
     Bytes = Bytes: identity, Ok;
-    u32 = u8: u32::from, narrow;
-    u32 = u16: u32::from, narrow;
-    u32 = usize: |count| u32::try_from(count).unwrap_or(u32::MAX), narrow;
-    Bytes = Uuid: |id: Uuid| copy(id.into_bytes()), |wire| array(wire).map(Uuid::from_bytes);
-    Bytes = u128: |hash: u128| copy(hash.to_be_bytes()),
-        |wire| array(wire).map(u128::from_be_bytes);
-    Bytes = LeafSet: |set: LeafSet| copy(set.to_bytes()),
-        |wire| array(wire).map(LeafSet::from_bytes);
+    u32 = u8: u32::from, narrow_integer;
+    u32 = u16: u32::from, narrow_integer;
+    u32 = usize: |count| u32::try_from(count).unwrap_or(u32::MAX), narrow_integer;
+    Bytes = Uuid: |id: Uuid| array_to_bytes(id.into_bytes()),
+        |wire| bytes_to_array(wire).map(Uuid::from_bytes);
+    Bytes = u128: |hash: u128| array_to_bytes(hash.to_be_bytes()),
+        |wire| bytes_to_array(wire).map(u128::from_be_bytes);
+    Bytes = LeafSet: |set: LeafSet| array_to_bytes(set.to_bytes()),
+        |wire| bytes_to_array(wire).map(LeafSet::from_bytes);
     Bytes = Key: |key: Key| key.bytes().clone(), |wire: Bytes| Key::new(wire).map_err(malformed);
     Bytes = ContentType: |text: ContentType| text.bytes().clone(), read_content_type;
     String = Option<String>: Option::unwrap_or_default,
@@ -279,15 +280,15 @@ fn malformed(error: impl Display) -> Malformed {
     error.to_string().into()
 }
 
-fn narrow<N: TryFrom<u32>>(wire: u32) -> Result<N, Malformed> {
+fn narrow_integer<N: TryFrom<u32>>(wire: u32) -> Result<N, Malformed> {
     wire.try_into().map_err(|_| "the number is too large".into())
 }
 
-fn copy<const N: usize>(bytes: [u8; N]) -> Bytes {
+fn array_to_bytes<const N: usize>(bytes: [u8; N]) -> Bytes {
     Bytes::copy_from_slice(&bytes)
 }
 
-fn array<const N: usize>(wire: Bytes) -> Result<[u8; N], Malformed> {
+fn bytes_to_array<const N: usize>(wire: Bytes) -> Result<[u8; N], Malformed> {
     wire[..].try_into().map_err(|_| format!("expected {N} bytes").into())
 }
 
@@ -306,11 +307,11 @@ fn read_vote(json: Bytes) -> Result<Box<Vote>, Malformed> {
 /// An empty set is encoded as an empty byte string.
 impl WireValue<Bytes> for SlotSet {
     fn into_wire(self) -> Bytes {
-        if self.is_empty() { Bytes::new() } else { copy(self.to_bytes()) }
+        if self.is_empty() { Bytes::new() } else { array_to_bytes(self.to_bytes()) }
     }
 
     fn from_wire(wire: Bytes) -> Result<Self, Malformed> {
-        if wire.is_empty() { Ok(Self::NONE) } else { array(wire).map(Self::from_bytes) }
+        if wire.is_empty() { Ok(Self::NONE) } else { bytes_to_array(wire).map(Self::from_bytes) }
     }
 }
 

@@ -82,7 +82,7 @@ impl AccessTokens {
                     self.update_completeness(&replies.lock());
                 }
 
-                match (result, self.is_complete()) {
+                match (result, self.has_all_revocations()) {
                     (Ok(true), _) | (Ok(false), true) => return,
                     (Err(_), true) => sleep(SYNC_INTERVAL).await,
                     (_, false) => sleep(RETRY_INTERVAL).await,
@@ -116,7 +116,7 @@ impl AccessTokens {
 
     /// Saves the token list. If it is complete, also records that in the identity file.
     async fn save_and_unmark(&self) -> Result<(), StoreError> {
-        let is_complete = self.is_complete();
+        let is_complete = self.has_all_revocations();
         self.save().await?;
 
         let store = &self.parts.store;
@@ -148,14 +148,14 @@ impl AccessTokens {
     /// Marks the list as complete if enough members have replied that every successful revocation
     /// must have been in one of their lists.
     fn update_completeness(&self, replies: &Replies) {
-        if self.satisfies(quorum::has_every_revocation, replies) {
+        if self.satisfies_quorum_rule(quorum::has_every_revocation, replies) {
             let cluster = self.parts.routing.topology().map(|topology| topology.cluster_id);
             self.state.lock().synced_cluster = cluster;
         }
     }
 
     /// Evaluates a [`quorum`] rule against the current topology.
-    pub(super) fn satisfies(
+    pub(super) fn satisfies_quorum_rule(
         &self,
         rule: fn(&Topology, &Replies) -> bool,
         replies: &Replies,
@@ -164,15 +164,15 @@ impl AccessTokens {
     }
 
     /// Whether the list has all revocations that this member has ever stored.
-    fn is_reliable(&self) -> bool {
+    fn has_all_own_revocations(&self) -> bool {
         let identity = self.parts.store.identity();
         // A founding member did not replace anyone, so it cannot be missing earlier revocations.
         let is_new = identity.lacks_tokens && self.parts.routing.epoch() != Epoch::FIRST;
-        self.is_complete() || (!is_new && !identity.rebuilding)
+        self.has_all_revocations() || (!is_new && !identity.rebuilding)
     }
 
     fn own_reply(&self) -> Replies {
-        Replies::from([(self.parts.store.identity().instance, self.is_reliable())])
+        Replies::from([(self.parts.store.identity().instance, self.has_all_own_revocations())])
     }
 
     fn other_members(&self) -> Vec<Member> {
@@ -189,7 +189,7 @@ impl AccessTokens {
     }
 
     /// Merges a member's token list into ours, and sends the member the entries that it lacks.
-    /// Returns whether the member's list is reliable (see [`Self::is_reliable`]).
+    /// Returns whether the member's list is reliable (see [`Self::has_all_own_revocations`]).
     async fn sync_with(&self, node: NodeNum, timeout: Duration) -> Result<bool, PeerError> {
         let digest = self.state.lock().list.digest();
         let request = PeerRequest::Access { digest, list: Bytes::new(), partial: false };
@@ -229,7 +229,7 @@ impl AccessTokens {
         let (local, remote) = join(self.ensure_saved(&entries), join_all(requests)).await;
 
         let local = match local {
-            Ok(()) => Ok(self.is_reliable()),
+            Ok(()) => Ok(self.has_all_own_revocations()),
             Err(error) => Err(ReplyError::Other(error.to_string())),
         };
         let local = (self.parts.me, self.parts.store.identity().instance, local);
@@ -250,7 +250,7 @@ impl AccessTokens {
     }
 
     /// Sends encoded entries for one member to store. Returns whether the member's list is reliable
-    /// (see [`Self::is_reliable`]).
+    /// (see [`Self::has_all_own_revocations`]).
     async fn send(&self, node: NodeNum, list: Bytes) -> Result<bool, PeerError> {
         let request = PeerRequest::Access { digest: 0, list, partial: true };
         let (list, is_reliable) = self.call(node, request, REPLY_TIMEOUT).await?;
@@ -290,7 +290,7 @@ impl AccessTokens {
         // A sender that is no longer a member would count replies against an outdated membership.
         // Mark the reply as unreliable, so that it does not count toward that sender's majority.
         let is_member = self.other_members().iter().any(|member| member.instance == from.instance);
-        let unreliable = !is_member || !self.is_reliable();
+        let unreliable = !is_member || !self.has_all_own_revocations();
 
         let ours = &self.state.lock().list;
         let list = if partial {

@@ -120,7 +120,7 @@ impl AccessTokens {
     }
 
     /// Whether the list has every revocation that succeeded before this node started.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub(crate) fn has_all_revocations(&self) -> bool {
         self.state.lock().synced_cluster.is_some()
     }
 
@@ -201,7 +201,7 @@ impl AccessTokens {
 
         let merged = self.state.lock().list.entries_for(entries.0.keys());
         let informed = self.replicate(merged.clone()).await;
-        if !self.satisfies(quorum::is_majority, &informed.replies) {
+        if !self.satisfies_quorum_rule(quorum::is_majority, &informed.replies) {
             return Err(AccessError::NoMajority(informed));
         }
         Ok(merged)
@@ -215,7 +215,8 @@ impl AccessTokens {
 
         let informed = self.replicate(self.entry(&creator.id)).await;
         self.check(creator).map_err(AccessError::Creator)?;
-        let is_confirmed = self.satisfies(quorum::has_every_revocation, &informed.replies);
+        let is_confirmed =
+            self.satisfies_quorum_rule(quorum::has_every_revocation, &informed.replies);
         if is_confirmed { Ok(()) } else { Err(AccessError::Unconfirmed) }
     }
 
@@ -241,7 +242,7 @@ impl AccessTokens {
 
         self.merge(AccessEntries([(id.clone(), ListedToken { token, revoked: true })].into()));
         let informed = self.replicate(self.entry(id)).await;
-        if !self.satisfies(quorum::is_majority, &informed.replies) {
+        if !self.satisfies_quorum_rule(quorum::is_majority, &informed.replies) {
             return Err(AccessError::NoMajority(informed));
         }
         Ok(informed)

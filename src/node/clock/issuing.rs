@@ -91,7 +91,7 @@ impl NodeClock {
             return Some(timestamp);
         }
 
-        let failures = self.state.lock().failures;
+        let failures = self.state.lock().reservation_failures;
         loop {
             // Subscribe before trying, so that an extension right after the attempt is not missed.
             let extension_finished = self.extension_finished.notified();
@@ -107,7 +107,7 @@ impl NodeClock {
 
             self.extension_needed.notify_one();
             extension_finished.await;
-            if self.state.lock().failures != failures {
+            if self.state.lock().reservation_failures != failures {
                 return None;
             }
         }
@@ -143,10 +143,10 @@ impl NodeClock {
                 next_check = Instant::now() + CHECK_INTERVAL;
             }
 
-            let Some(limit) = self.extension_due() else { continue };
+            let Some(limit) = self.next_reservation() else { continue };
             if let Some(by_ms) = self.skewed_by_ms() {
                 log::debug!(by_ms, "not reserving timestamps while the clock is skewed");
-                self.on_failure();
+                self.on_reservation_failed();
                 continue;
             }
 
@@ -156,7 +156,7 @@ impl NodeClock {
                     is_failing = false;
                 }
                 Err(error) => {
-                    self.on_failure();
+                    self.on_reservation_failed();
                     log_first_failure(&error, &mut is_failing);
                 }
             }
@@ -187,7 +187,7 @@ impl NodeClock {
     }
 
     /// Returns how far to extend the reservation, if it must be extended now.
-    fn extension_due(&self) -> Option<Hlc> {
+    fn next_reservation(&self) -> Option<Hlc> {
         let mut state = self.state.lock();
         if state.closed {
             return None;
@@ -221,11 +221,11 @@ impl NodeClock {
         self.extension_finished.notify_waiters();
     }
 
-    fn on_failure(&self) {
+    fn on_reservation_failed(&self) {
         let mut state = self.state.lock();
         state.last_issued_at = None;
         state.highest_requested = Hlc::ZERO;
-        state.failures += 1;
+        state.reservation_failures += 1;
         drop(state);
         self.extension_finished.notify_waiters();
     }

@@ -37,7 +37,7 @@ use a3_ports::Clock;
 use a3_ports::metrics::{self, Gauge};
 use a3_protocol::peers::median_clock::{Median, MedianClock, MedianTime, WALL_MS_CEILING};
 use a3_protocol::peers::timeline::Timeline;
-use a3_protocol::replica::is_too_far_ahead;
+use a3_protocol::replica::excessive_skew_ms;
 use a3_types::{Epoch, Hlc, HybridClock, NodeNum};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -89,7 +89,7 @@ struct ClockState {
     /// The greatest timestamp that could not be issued because it exceeded the reservation.
     highest_requested: Hlc,
     /// Number of failed attempts to extend the reservation.
-    failures: u64,
+    reservation_failures: u64,
     /// Whether the clock has stopped issuing timestamps.
     closed: bool,
 }
@@ -138,7 +138,7 @@ impl NodeClock {
                 reserved_up_to: reserved,
                 last_issued_at: None,
                 highest_requested: Hlc::ZERO,
-                failures: 0,
+                reservation_failures: 0,
                 closed: false,
             }),
             skew_seconds: metrics::gauge(CLOCK_SKEW, &[]),
@@ -184,7 +184,8 @@ impl NodeClock {
     }
 
     fn confirms(&self, state: &mut ClockState, wall_ms: u64, now_ms: u64) -> bool {
-        self.member_clocks(state).confirms(wall_ms.saturating_sub(self.skew_max_ms), now_ms)
+        self.member_clocks(state)
+            .majority_has_reached(wall_ms.saturating_sub(self.skew_max_ms), now_ms)
     }
 
     /// Returns a conservative current time: the earlier of the wall clock and the median clock.
@@ -262,7 +263,7 @@ impl NodeClock {
     fn is_too_far_ahead(&self, timestamp: Hlc, state: &mut ClockState) -> bool {
         // Most timestamps are not ahead at all, so avoid computing the median for them.
         timestamp > state.hybrid.now(0)
-            && is_too_far_ahead(timestamp, self.reading(state).latest.ms(), self.skew_max_ms)
+            && excessive_skew_ms(timestamp, self.reading(state).latest.ms(), self.skew_max_ms)
                 .is_some()
     }
 
@@ -275,7 +276,7 @@ impl NodeClock {
     }
 
     /// Catches up with another node's hybrid clock, provided that its wall clock is correct.
-    pub fn follow(&self, hlc: Hlc, wall_ms: u64) {
+    pub fn follow_peer_clock(&self, hlc: Hlc, wall_ms: u64) {
         let mut state = self.state.lock();
         if hlc <= state.hybrid.now(0) || hlc.ms() > WALL_MS_CEILING {
             return;
@@ -342,7 +343,7 @@ impl NodeClock {
     pub fn ahead_of_ms(&self, node: NodeNum) -> Option<i64> {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
-        self.member_clocks(&mut self.state.lock()).ahead_of_ms(node, wall_ms, now_ms)
+        self.member_clocks(&mut self.state.lock()).skew_from_node_ms(node, wall_ms, now_ms)
     }
 
     fn off_by_ms(&self) -> i64 {
@@ -352,7 +353,7 @@ impl NodeClock {
 
     /// Whether the other members' clocks show that this node's wall clock is wrong. If only two
     /// clocks are known and they disagree, neither counts as wrong.
-    pub fn is_wrong(&self) -> bool {
+    pub fn is_wall_clock_wrong(&self) -> bool {
         let wall_ms = self.wall_ms();
         self.exceeds_skew(self.median(&mut self.state.lock(), wall_ms).min_skew_ms(wall_ms))
     }
@@ -360,7 +361,7 @@ impl NodeClock {
     /// Whether another member's clock was sampled in the last 30 s, or there is no other member.
     /// Without a sample, this node cannot know whether its own clock is right.
     pub fn has_peer_sample(&self) -> bool {
-        self.member_clocks(&mut self.state.lock()).can_compare(self.monotonic_ms())
+        self.member_clocks(&mut self.state.lock()).can_measure_skew(self.monotonic_ms())
     }
 
     /// Returns how many milliseconds the hybrid clock is ahead of the median, if this exceeds
@@ -368,7 +369,7 @@ impl NodeClock {
     pub fn hybrid_ahead_ms(&self) -> Option<u64> {
         let mut state = self.state.lock();
         let median = self.median(&mut state, self.wall_ms());
-        is_too_far_ahead(state.hybrid.now(0), median.later().ms(), self.skew_max_ms)
+        excessive_skew_ms(state.hybrid.now(0), median.later().ms(), self.skew_max_ms)
     }
 
     /// Returns the members whose clocks need to be sampled. The list is usually empty, and may

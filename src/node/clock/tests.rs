@@ -205,15 +205,15 @@ async fn clock_follows_peers_far_ahead_if_their_wall_time_is_right() {
     sample_peers(&clock);
     let ahead = Hlc::from_ms(NOW_MS + 10 * 365 * 24 * HOUR_MS);
 
-    clock.follow(ahead, NOW_MS + HOUR_MS);
-    clock.follow(Hlc(u64::MAX), NOW_MS);
+    clock.follow_peer_clock(ahead, NOW_MS + HOUR_MS);
+    clock.follow_peer_clock(Hlc(u64::MAX), NOW_MS);
     assert_eq!(
         clock.now(),
         Hlc::from_ms(NOW_MS),
         "the peer's wall clock is wrong, or its timestamp is absurd"
     );
 
-    clock.follow(ahead, NOW_MS);
+    clock.follow_peer_clock(ahead, NOW_MS);
     assert_eq!(clock.read().latest, ahead);
     assert!(clock.issue_reserved(ahead).await.is_some_and(|timestamp| timestamp > ahead));
 }
@@ -242,7 +242,7 @@ async fn followed_timestamp_is_still_accepted_after_a_crash() {
     let world = World::new();
     let (clock, driver) = world.start().await;
     let ahead = Hlc::from_ms(NOW_MS + HOUR_MS);
-    clock.follow(ahead, NOW_MS);
+    clock.follow_peer_clock(ahead, NOW_MS);
     sleep(CHECK_INTERVAL * 2).await;
 
     driver.abort();
@@ -269,11 +269,11 @@ async fn clock_is_wrong_only_if_most_known_clocks_disagree() {
 
     clock.observe_wall(NodeNum(2), NOW_MS + HOUR_MS, Duration::ZERO);
     assert!(clock.skewed_by_ms().is_some());
-    assert!(!clock.is_wrong(), "with two clocks, either may be wrong");
+    assert!(!clock.is_wall_clock_wrong(), "with two clocks, either may be wrong");
 
     clock.observe_wall(NodeNum(3), NOW_MS + HOUR_MS, Duration::ZERO);
     assert!(clock.skewed_by_ms().is_some());
-    assert!(clock.is_wrong());
+    assert!(clock.is_wall_clock_wrong());
 }
 
 #[tokio::test(start_paused = true)]
@@ -303,7 +303,7 @@ async fn closed_clock_releases_its_reservation_and_issues_nothing() {
         assert_eq!((final_timestamp, clock.issue(Hlc::ZERO)), (last, None));
         assert_eq!(clock.issue_reserved(Hlc::ZERO).await, None);
         driver.abort();
-        world.store.release_clock(final_timestamp).await.unwrap();
+        world.store.shrink_clock_reservation(final_timestamp).await.unwrap();
     }
     assert_eq!(last.ms(), NOW_MS, "the clock did not run ahead");
 }
@@ -336,7 +336,7 @@ async fn timestamps_far_ahead_are_reserved_however_little_they_rise() {
     let world = World::new();
     let (clock, _driver) = world.start().await;
     for ahead in [HOUR_MS, HOUR_MS + 2_000].map(|ms| Hlc::from_ms(NOW_MS + ms)) {
-        clock.follow(ahead, NOW_MS);
+        clock.follow_peer_clock(ahead, NOW_MS);
         sleep(CHECK_INTERVAL * 2).await;
         assert!(world.store.clock_reservation().await.unwrap() >= ahead);
     }
@@ -346,7 +346,7 @@ async fn timestamps_far_ahead_are_reserved_however_little_they_rise() {
 async fn date_translates_to_the_last_timestamp_of_its_second() {
     let world = World::new();
     let (clock, _driver) = world.start().await;
-    clock.follow(Hlc::from_ms(NOW_MS + HOUR_MS), NOW_MS);
+    clock.follow_peer_clock(Hlc::from_ms(NOW_MS + HOUR_MS), NOW_MS);
 
     let mut issued = Vec::new();
     for _ in 0..4 {

@@ -28,7 +28,7 @@ impl Backpressure {
 
     /// Releases the operation's permit, pauses, and acquires a new one. Returns false if the
     /// deadline is too close for a retry.
-    pub(crate) async fn wait<'a>(
+    pub(crate) async fn wait_to_retry<'a>(
         &'a self,
         permit: &mut RetryPermit<'a>,
         deadline: Instant,
@@ -62,7 +62,7 @@ impl Backpressure {
 
         let deadline = begin_wait();
         let mut permit = None;
-        while self.wait(&mut permit, deadline).await {
+        while self.wait_to_retry(&mut permit, deadline).await {
             match read(deadline).await {
                 // The last retry may time out simply because it started just before the deadline.
                 Err(failure)

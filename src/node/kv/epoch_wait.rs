@@ -12,19 +12,19 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// The queue's capacity. Additional requests are rejected.
-const WAITING_MAX: usize = 4096;
+const WAITING_REQUESTS_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
-pub(super) struct EpochWait {
+pub(super) struct EpochWaitQueue {
     waiting: Mutex<Vec<(NodeNum, Delivery)>>,
     request_arrived: Notify,
 }
 
-impl EpochWait {
+impl EpochWaitQueue {
     /// Queues a request, or replies with `refusal` if the queue is full.
     pub(super) fn enqueue(&self, from: NodeNum, delivery: Delivery, refusal: Refusal) {
         let mut waiting = self.waiting.lock();
-        if waiting.len() >= WAITING_MAX {
+        if waiting.len() >= WAITING_REQUESTS_MAX {
             delivery.reply_to.send(Ok(ReplicaReply::Refused(refusal)));
             return;
         }

@@ -49,7 +49,7 @@ impl NodeParts {
         let writer = ring.topology().member(self.me).ok_or(FailureKind::NotReady)?.writer;
         let hlc = match self.clock.issue(above) {
             Some(hlc) => hlc,
-            None if self.health.is_frozen() => return Err(FailureKind::NotReady),
+            None if self.health.is_own_disk_frozen() => return Err(FailureKind::NotReady),
             None => {
                 let reserved = timeout_at(deadline, self.clock.issue_reserved(above)).await;
                 reserved.map_err(|_| FailureKind::TimedOut)?.ok_or(FailureKind::NotReady)?

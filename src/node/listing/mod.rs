@@ -110,7 +110,8 @@ impl Lister {
     }
 
     /// Returns one page, read at `quorum`. A key with a huge value ends the page and is listed
-    /// without the value, so that the caller can reserve memory before [`Self::complete`] reads it.
+    /// without the value, so that the caller can reserve memory before
+    /// [`Self::fetch_omitted_value`] reads it.
     ///
     /// # Errors
     /// Fails if a slot is unavailable and `partial` is false, or the deadline passes before any key
@@ -130,7 +131,11 @@ impl Lister {
     ///
     /// # Errors
     /// Fails if the value cannot be read for a reason other than corruption.
-    pub async fn complete(&self, page: &mut KeyPage, deadline: Instant) -> Result<(), Failure> {
+    pub async fn fetch_omitted_value(
+        &self,
+        page: &mut KeyPage,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         let Some(ListedKey { key, .. }) = page.items.pop_if(|item| item.lacks_huge_value()) else {
             return Ok(());
         };
@@ -267,7 +272,9 @@ impl Lister {
 
         let has_replied = |node| found.copies.iter().any(|(replica, _)| *replica == node);
         match self.parts.routing.ring() {
-            Some(ring) if ring.placement(ring.token(key).slot()).is_covered_by(has_replied) => {
+            Some(ring)
+                if ring.placement(ring.token(key).slot()).overlaps_every_majority(has_replied) =>
+            {
                 Coverage::Covered
             }
             _ => Coverage::Partial,

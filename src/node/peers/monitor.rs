@@ -19,7 +19,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 /// without one, it suspects that its peers cannot reach it.
 const SILENT_INTERVALS_MAX: u32 = 3;
 
-const CAUSES: [&str; Degradation::ALL.len()] = {
+const DEGRADATION_CAUSES: [&str; Degradation::ALL.len()] = {
     let [a, b, c, d, e, f] = Degradation::ALL;
     [a.as_str(), b.as_str(), c.as_str(), d.as_str(), e.as_str(), f.as_str()]
 };
@@ -28,7 +28,7 @@ metrics::table! {
     DEGRADED: Gauge = "a3_node_sick",
         "Whether this node is degraded (1) or not (0), by cause. A node is considered `slow` when \
          most of its peers report it as slow.",
-        cause: &CAUSES;
+        cause: &DEGRADATION_CAUSES;
     ROUND_TRIP: Gauge = "a3_peer_round_trip_seconds",
         "Round-trip time of probes to each peer, in seconds; 0 if the peer has not replied.",
         peer: &[];

@@ -81,7 +81,7 @@ pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
         let started_at = Instant::now();
         let now_ms = clock.median_time().earlier.ms();
         let cutoff = Hlc::from_ms(now_ms - now_ms % EXPIRY_INTERVAL_MS);
-        let expired = store.expire_due(cutoff, ROWS_PER_TRANSACTION).await?;
+        let expired = store.expire_values(cutoff, ROWS_PER_TRANSACTION).await?;
         if !expired.is_empty() {
             metrics::counter(EXPIRED_VALUES, &[]).increment(expired.len() as u64);
             for (_, tombstone) in &expired {

@@ -19,13 +19,13 @@ const OPERATIONS_MAX: usize = 100;
 #[derive(Debug, Default)]
 pub struct OperationProgress {
     /// The number of leaves that have been synced.
-    done: AtomicU64,
+    leaves_synced: AtomicU64,
     /// The number of leaves to sync, counting only the peers that have been compared so far.
-    total: AtomicU64,
+    leaves_total: AtomicU64,
     peers: AtomicU64,
     compared_peers: AtomicU64,
-    differing: AtomicU64,
-    sent: AtomicU64,
+    difference_count: AtomicU64,
+    records_sent: AtomicU64,
     received: AtomicU64,
     bytes: AtomicU64,
     aborted: AtomicBool,
@@ -41,7 +41,7 @@ impl OperationProgress {
     /// Records that one more peer has been compared, and adds its differing `leaves` to the total
     /// work.
     pub(crate) fn add_peer(&self, leaves: u64) {
-        self.total.fetch_add(leaves, Ordering::Relaxed);
+        self.leaves_total.fetch_add(leaves, Ordering::Relaxed);
         self.compared_peers.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -52,22 +52,22 @@ impl OperationProgress {
     /// Estimates the total number of leaves to sync by extrapolating from the peers compared so
     /// far. Returns `None` until the first peer has been compared.
     fn estimated_total(&self) -> Option<u64> {
-        let total = self.total.load(Ordering::Relaxed);
+        let total = self.leaves_total.load(Ordering::Relaxed);
         let peers = self.peers.load(Ordering::Relaxed);
         let compared_peers = self.compared_peers();
         (compared_peers > 0).then(|| total * peers.max(compared_peers) / compared_peers)
     }
 
     pub(crate) fn add_completed_leaves(&self, leaves: u64) {
-        self.done.fetch_add(leaves, Ordering::Relaxed);
+        self.leaves_synced.fetch_add(leaves, Ordering::Relaxed);
     }
 
     pub(crate) fn add_differences(&self, differing: u64) {
-        self.differing.fetch_add(differing, Ordering::Relaxed);
+        self.difference_count.fetch_add(differing, Ordering::Relaxed);
     }
 
     pub(crate) fn add_sent(&self, records: u64) {
-        self.sent.fetch_add(records, Ordering::Relaxed);
+        self.records_sent.fetch_add(records, Ordering::Relaxed);
     }
 
     pub(crate) fn add_received(&self, records: u64) {
@@ -80,7 +80,7 @@ impl OperationProgress {
 
     /// Returns the number of records sent and received so far.
     pub(crate) fn sent_and_received(&self) -> (u64, u64) {
-        (self.sent.load(Ordering::Relaxed), self.received.load(Ordering::Relaxed))
+        (self.records_sent.load(Ordering::Relaxed), self.received.load(Ordering::Relaxed))
     }
 
     pub(crate) fn abort(&self) {
@@ -121,8 +121,9 @@ impl Operation {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let progress = &self.progress;
         let running = self.outcome.is_none();
-        let done = load(&progress.done);
-        let total = if running { progress.estimated_total() } else { Some(load(&progress.total)) };
+        let done = load(&progress.leaves_synced);
+        let total =
+            if running { progress.estimated_total() } else { Some(load(&progress.leaves_total)) };
 
         let seconds = match self.outcome {
             Some((_, ended_ms)) => ended_ms.saturating_sub(self.started_ms) as f64 / 1000.0,
@@ -147,8 +148,8 @@ impl Operation {
             dry_run: self.dry_run,
             done,
             total,
-            differing: load(&progress.differing),
-            sent: load(&progress.sent),
+            differing: load(&progress.difference_count),
+            sent: load(&progress.records_sent),
             received: load(&progress.received),
             bytes: load(&progress.bytes),
             per_second,

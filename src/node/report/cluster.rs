@@ -133,7 +133,7 @@ impl Node {
             slots_at_quorum: slots.fully_available + slots.quorum_only,
             slots_unavailable: slots.unavailable,
             slots_total: Slot::COUNT,
-            slots_uncovered: placements().filter(|p| !p.is_covered_by(serves)).count(),
+            slots_uncovered: placements().filter(|p| !p.overlaps_every_majority(serves)).count(),
             needs_recovery: recovery::is_needed_without(ring.topology(), &down, &not_ready),
             can_shrink: rf > 1 && live_owners >= rf,
             members_down: down,
@@ -215,7 +215,7 @@ impl Node {
 
     /// Returns a conservative estimate of the current time that is never too late, in Unix
     /// milliseconds.
-    pub fn present_ms(&self) -> u64 {
+    pub fn now_lower_bound_ms(&self) -> u64 {
         self.parts.clock.conservative_now_ms()
     }
 

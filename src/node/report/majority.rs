@@ -43,7 +43,8 @@ impl Node {
         let required = total.div_ceil(2);
 
         let deadline = started_at + REPLY_TIMEOUT;
-        let replies = 1 + self.coordinator.count_replies(&peers, required - 1, deadline).await;
+        let replies =
+            1 + self.coordinator.count_responsive_peers(&peers, required - 1, deadline).await;
         let is_stuck = self.is_commit_stuck_until(deadline).await;
 
         let (ok, detail) = if topology.is_none() {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use a3_ports::{HintTotals, NodeInfo};
 use a3_protocol::peers::health_view::ClusterHealthView;
-use a3_protocol::topology::spread::Spread;
+use a3_protocol::topology::spread::SlotDistribution;
 use a3_types::{
     ClusterId, Degradation, Epoch, Features, InstanceId, Key, NodeNum, Slot, Token, Topology,
 };
@@ -137,8 +137,8 @@ pub struct RingView {
 
 impl RingView {
     /// Evaluates how well the replicas are spread across members and zones.
-    pub fn spread(&self) -> Spread {
-        Spread::from_topology(&self.topology)
+    pub fn spread(&self) -> SlotDistribution {
+        SlotDistribution::from_topology(&self.topology)
     }
 }
 

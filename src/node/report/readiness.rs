@@ -17,7 +17,7 @@ impl Node {
         let mut checks =
             vec![self.check_storage(), cluster, self.check_skew(), self.check_draining()];
         if has_joined {
-            checks.extend(self.check_reached());
+            checks.extend(self.check_inbound_connections());
         }
         if self.parts.options.needs_tokens {
             checks.push(self.check_revocations());
@@ -26,12 +26,12 @@ impl Node {
         // As long as it is unclear whose clock is wrong, all nodes reject writes but stay ready, so
         // that they can serve reads.
         let is_tolerated =
-            |check: &Check| check.name == CLOCK_CHECK && !self.parts.clock.is_wrong();
+            |check: &Check| check.name == CLOCK_CHECK && !self.parts.clock.is_wall_clock_wrong();
         let ready = checks.iter().all(|check| check.ok || is_tolerated(check));
 
         // This check is only informational. One member with the wrong CA must not make all the
         // others unready.
-        if let Some(detail) = self.gossip.untrusted_members() {
+        if let Some(detail) = self.gossip.describe_untrusted_members() {
             checks.push(Check { name: "trust", ok: false, detail });
         }
         Readiness { ready, checks }
@@ -40,7 +40,7 @@ impl Node {
     fn check_storage(&self) -> Check {
         let (ok, detail) = if !self.parts.store.totals().writable {
             (false, "is not accepting writes".into())
-        } else if self.parts.health.is_frozen() {
+        } else if self.parts.health.is_own_disk_frozen() {
             (false, Degradation::DiskFrozen.describe(self.parts.me))
         } else {
             (true, "accepts writes".into())
@@ -85,7 +85,7 @@ impl Node {
     }
 
     /// Returns a failed check until enough members have connected to this node since its startup.
-    fn check_reached(&self) -> Option<Check> {
+    fn check_inbound_connections(&self) -> Option<Check> {
         let awaited = self.callers.missing_callers(&self.parts);
         if awaited.is_empty() {
             return None;
@@ -101,7 +101,7 @@ impl Node {
     }
 
     fn check_revocations(&self) -> Check {
-        let is_complete = self.access.is_complete();
+        let is_complete = self.access.has_all_revocations();
         let detail = if is_complete {
             "has the list of revoked access tokens"
         } else {

@@ -45,7 +45,7 @@ impl Node {
     /// See [`RepairRefused`]. Nothing was started.
     pub fn repair(&self, request: RepairRequest) -> Result<OperationView, RepairRefused> {
         let ring = self.parts.routing.ring().ok_or(RepairRefused::NoCluster)?;
-        let peers = self.anti_entropy.repair_peers(&ring);
+        let peers = self.anti_entropy.peers_sharing_slots(&ring);
         if self.operations.running_count() >= REPAIRS_MAX {
             return Err(RepairRefused::TooMany);
         }
@@ -111,7 +111,7 @@ impl Node {
 
     /// Aborts an operation, keeping the records that it has already copied. Has no effect on one
     /// that has finished, and returns `None` if there is no such operation.
-    pub fn abort(&self, id: Uuid) -> Option<OperationView> {
+    pub fn abort_operation(&self, id: Uuid) -> Option<OperationView> {
         self.operations.abort(id)
     }
 }

@@ -256,7 +256,7 @@ impl Link {
 
         sleep(LATENCY).await;
         sender.admit(&receiver.header(from), from)?;
-        sender.hear_clock(&receiver.header(from), sent_at);
+        sender.record_peer_clock(&receiver.header(from), sent_at);
         reply
     }
 }

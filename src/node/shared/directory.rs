@@ -46,7 +46,7 @@ impl MemberDirectory {
     }
 
     /// Counts the members with the given liveness, leaving out `except`.
-    pub fn count(&self, except: NodeNum, liveness: Liveness) -> usize {
+    pub fn count_with_liveness(&self, except: NodeNum, liveness: Liveness) -> usize {
         self.0
             .read()
             .iter()
@@ -102,7 +102,7 @@ impl MemberDirectory {
     }
 
     /// Returns the self-reports that are outdated or missing in a peer's digest.
-    pub(crate) fn newer_than(&self, digest: &[InfoVersion]) -> Vec<NodeInfo> {
+    pub(crate) fn infos_newer_than(&self, digest: &[InfoVersion]) -> Vec<NodeInfo> {
         let known: BTreeMap<InstanceId, &InfoVersion> =
             digest.iter().map(|version| (version.instance, version)).collect();
 

@@ -111,7 +111,7 @@ impl PeerHealthTable {
     /// Returns how long a read waits for `node` before also asking another home replica.
     pub fn timeout_with_spare(&self, node: NodeNum) -> Duration {
         let shortest = Duration::from_micros(self.shortest_timeout_us.load(Ordering::Relaxed));
-        self.with_peer(node, |peer| peer.timeout_with_spare(shortest))
+        self.with_peer(node, |peer| peer.hedged_read_timeout(shortest))
     }
 
     /// Returns the health of all members, as of the monitor's last check.
@@ -120,7 +120,7 @@ impl PeerHealthTable {
     }
 
     /// Whether writes to this node's disk are hanging.
-    pub fn is_frozen(&self) -> bool {
+    pub fn is_own_disk_frozen(&self) -> bool {
         self.is_frozen.load(Ordering::Relaxed)
     }
 
@@ -144,7 +144,7 @@ impl PeerHealthTable {
 
     /// Whether the node's health is uncertain, so that it should be probed more often.
     pub fn is_in_doubt(&self, node: NodeNum) -> bool {
-        self.with_peer(node, PeerHealth::is_in_doubt)
+        self.with_peer(node, PeerHealth::needs_more_probes)
     }
 
     /// Records a probe's round-trip time, or `None` if there was no reply.

@@ -32,12 +32,12 @@ impl MissedSlots {
         let cached = self.state.read().cached;
         match cached {
             Some((epoch, slots)) if epoch == topology.epoch => slots,
-            _ => self.check(topology, store).slots,
+            _ => self.compare_floors(topology, store).slots,
         }
     }
 
     /// Compares the purge floors that other members have reported with those in the local store.
-    pub(crate) fn check(&self, topology: &Topology, store: &dyn Store) -> MissedFloors {
+    pub(crate) fn compare_floors(&self, topology: &Topology, store: &dyn Store) -> MissedFloors {
         let mut state = self.state.write();
         let missed =
             state.reported.missed_floors(topology, store.identity().node, |slot| store.floor(slot));

@@ -2,7 +2,7 @@
 
 use a3_protocol::topology::recovery::{Losses, MemberCondition};
 use a3_protocol::topology::slot_moves::SlotMoves;
-use a3_protocol::topology::spread::Spread;
+use a3_protocol::topology::spread::SlotDistribution;
 use a3_types::{Epoch, Member, NodeNum, TopologyChange};
 
 /// What a topology change would do if it were started.
@@ -16,7 +16,7 @@ pub struct PlanView {
     pub rf: (u8, u8),
     pub transfer: SlotMoves,
     /// The distribution of the copies after the change.
-    pub spread: Spread,
+    pub spread: SlotDistribution,
     /// The members that are down or not ready, and must return before the change can finish.
     pub waits_for: Vec<NodeNum>,
     /// The members that are running but not ready, such as one that is rebuilding.

@@ -18,7 +18,7 @@ macro_rules! event {
 }
 
 /// Logs that a coordinator starts a write.
-pub(crate) fn write(node: NodeNum, key: &Key, record: &Record, replicas: &[NodeNum]) {
+pub(crate) fn write_started(node: NodeNum, key: &Key, record: &Record, replicas: &[NodeNum]) {
     let version = record.version;
     let delete = record.is_tombstone();
     event!(%node, %key, %version, delete, "write to {}", NodeList(replicas));

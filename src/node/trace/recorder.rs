@@ -56,7 +56,8 @@ impl Recorder {
 
     /// Records the response to the client, even if the recording is full.
     pub fn record_response(&self, status: u16, detail: &str) {
-        let step = self.step(TraceStepKind::Response, None, &format!("response {status}"), detail);
+        let step =
+            self.new_step(TraceStepKind::Response, None, &format!("response {status}"), detail);
         let mut recorded = self.recording.0.lock();
         recorded.status = Some(status);
         recorded.steps.push(step);
@@ -64,18 +65,18 @@ impl Recorder {
 
     /// Records a decision that this node made.
     pub(crate) fn record_note(&self, label: &str, detail: &str) {
-        self.push(self.step(TraceStepKind::Note, None, label, detail));
+        self.push(self.new_step(TraceStepKind::Note, None, label, detail));
     }
 
     /// Records a step that involves a peer. Returns its index, or `None` if the recording is full.
-    pub(crate) fn add(
+    pub(crate) fn record_peer_step(
         &self,
         kind: TraceStepKind,
         peer: NodeNum,
         label: &str,
         detail: &str,
     ) -> Option<usize> {
-        self.push(self.step(kind, Some(peer), label, detail))
+        self.push(self.new_step(kind, Some(peer), label, detail))
     }
 
     /// Appends `text` to the detail of an earlier step.
@@ -89,7 +90,7 @@ impl Recorder {
     /// Adds the steps that a remote proposer reported for a request sent at `sent_us`. Their times
     /// are taken as relative to `sent_us` and capped at the current time, so the two nodes' clocks
     /// need not agree.
-    pub(crate) fn include(&self, sent_us: u64, steps: Vec<TraceStep>) {
+    pub(crate) fn add_remote_steps(&self, sent_us: u64, steps: Vec<TraceStep>) {
         let now_us = self.elapsed_us();
         for step in steps {
             let at_us = sent_us.saturating_add(step.at_us).min(now_us);
@@ -107,7 +108,7 @@ impl Recorder {
         u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn step(
+    fn new_step(
         &self,
         kind: TraceStepKind,
         peer: Option<NodeNum>,
@@ -169,10 +170,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn steps_of_a_proposer_lie_between_the_request_and_its_reply() {
         let recorder = Recorder::new(NodeNum(1));
-        let step = |at_us| TraceStep { at_us, ..recorder.step(TraceStepKind::Note, None, "", "") };
+        let step =
+            |at_us| TraceStep { at_us, ..recorder.new_step(TraceStepKind::Note, None, "", "") };
         tokio::time::advance(Duration::from_millis(5)).await;
 
-        recorder.include(1_000, vec![step(500), step(u64::MAX)]);
+        recorder.add_remote_steps(1_000, vec![step(500), step(u64::MAX)]);
         let times: Vec<u64> = recorder.recording().read().steps.iter().map(|s| s.at_us).collect();
         assert_eq!(times, [1_500, 5_000]);
     }

@@ -56,7 +56,7 @@ impl RoundRecorder {
         });
 
         let (label, detail) = describe_request(request, is_follow_up);
-        self.recorder.add(TraceStepKind::Send, to, &label, &detail);
+        self.recorder.record_peer_step(TraceStepKind::Send, to, &label, &detail);
     }
 
     pub(crate) fn on_reply(&self, tag: u64, reply: &ReplicaResult) {
@@ -72,11 +72,21 @@ impl RoundRecorder {
                 if is_late && detail.is_empty() {
                     detail.push_str("late");
                 }
-                request.reply = self.recorder.add(TraceStepKind::Reply, request.to, label, &detail);
+                request.reply = self.recorder.record_peer_step(
+                    TraceStepKind::Reply,
+                    request.to,
+                    label,
+                    &detail,
+                );
             }
             Err(error) => {
                 let detail = error.to_string();
-                self.recorder.add(TraceStepKind::Silence, request.to, "no reply", &detail);
+                self.recorder.record_peer_step(
+                    TraceStepKind::Silence,
+                    request.to,
+                    "no reply",
+                    &detail,
+                );
             }
         }
     }

@@ -19,7 +19,7 @@ pub(super) struct Entry {
     pub(super) change: KeyChange,
     /// If this entry repeats an earlier change, the sequence number under which that change was
     /// first published. Watches that were already subscribed at that point skip this entry.
-    pub(super) earlier_report: Option<u64>,
+    pub(super) first_reported_sequence: Option<u64>,
     text_bytes_max: usize,
     text: OnceLock<Box<[u8]>>,
 }
@@ -33,8 +33,13 @@ impl Entry {
         let text_bytes_max = TEXT_OVERHEAD_BYTES + key.len() * expansion;
 
         // Copy the key, which would otherwise keep its whole network message in memory.
-        let change = KeyChange { key: change.key.detached(), ..*change };
-        Self { change, earlier_report, text_bytes_max, text: OnceLock::new() }
+        let change = KeyChange { key: change.key.deep_copy(), ..*change };
+        Self {
+            change,
+            first_reported_sequence: earlier_report,
+            text_bytes_max,
+            text: OnceLock::new(),
+        }
     }
 
     fn bytes(&self) -> usize {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use a3_protocol::watch::{IN_FLIGHT_MS, ReportedVersions};
+use a3_protocol::watch::{ReportedVersions, WRITE_IN_FLIGHT_MS};
 use a3_types::WatchFilter;
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -75,7 +75,7 @@ pub(super) struct DedicatedReader {
 
 impl Watches {
     /// Whether watches should move to the shared feed.
-    fn should_share(&self) -> bool {
+    fn should_use_shared_feed(&self) -> bool {
         let members = self.member_count();
         let mut dedicated_max = self.memory.readers_max(members) / 2;
         if members <= SMALL_CLUSTER_MEMBERS_MAX {
@@ -97,7 +97,8 @@ impl DedicatedReader {
             watches.memory.reserve_for_reader(client, cursor.is_some(), watches.member_count());
         let memory = timeout_at(deadline, memory).await.ok().flatten().ok_or(WatchError::Busy)?;
 
-        let wait = if watches.should_share() { HANDOVER_POLL_TIMEOUT } else { POLL_TIMEOUT };
+        let wait =
+            if watches.should_use_shared_feed() { HANDOVER_POLL_TIMEOUT } else { POLL_TIMEOUT };
         let filter = WatchFilter::Prefix(prefix.clone());
         let reader = LogReader::start(watches, filter, wait, cursor, deadline).await?;
         let start_cursor = cursor.cloned().unwrap_or_else(|| reader.machine.cursor());
@@ -125,7 +126,7 @@ impl DedicatedReader {
         feed.publish(&[], &early, Progress::from_cursor(self.reader.machine.cursor()));
 
         async move {
-            match self.follow(&feed).await {
+            match self.read_until_handover(&feed).await {
                 Ok(subscription) => self.hand_over(subscription, &feed, handover).await,
                 Err(end) => feed.end(end),
             }
@@ -133,7 +134,7 @@ impl DedicatedReader {
     }
 
     /// Reads the logs until the watch can continue with a subscription to the shared feed.
-    async fn follow(&mut self, feed: &Feed) -> Result<Subscription, FeedEnd> {
+    async fn read_until_handover(&mut self, feed: &Feed) -> Result<Subscription, FeedEnd> {
         let mut lag = Duration::ZERO;
         loop {
             self.memory.resize_for(self.reader.machine.reported_mut());
@@ -179,7 +180,7 @@ impl DedicatedReader {
 
     /// Subscribes to the shared feed. Returns the subscription once the reader has caught up.
     fn try_to_share(&mut self) -> Option<Subscription> {
-        if !self.watches.should_share() {
+        if !self.watches.should_use_shared_feed() {
             self.reader.poll_timeout = POLL_TIMEOUT;
             self.target = None;
             return None;
@@ -216,7 +217,7 @@ impl DedicatedReader {
         let machine = &self.reader.machine;
 
         cursor.epoch == machine.epoch()
-            && (machine.has_passed(cursor, busy_members)
+            && (machine.has_reached_cursor(cursor, busy_members)
                 || machine.has_caught_up(*since_ms, busy_members))
     }
 
@@ -234,7 +235,7 @@ impl DedicatedReader {
         let cursor = reader.machine.cursor();
         let reported = std::mem::take(reader.machine.reported_mut());
         drop(reader);
-        memory.keep_only(&reported);
+        memory.shrink_to_fit(&reported);
 
         let overlap = Arc::new(Overlap { reported, cursor, is_passed: AtomicBool::new(false) });
         drop(handover.send(Handover { subscription, overlap: Arc::downgrade(&overlap) }));
@@ -245,7 +246,7 @@ impl DedicatedReader {
             let is_passed = overlap.is_passed.load(Ordering::Relaxed);
             let retention = match (is_passed, watches.memory.has_waiters()) {
                 (true, true) => Duration::ZERO,
-                (false, true) => Duration::from_millis(IN_FLIGHT_MS),
+                (false, true) => Duration::from_millis(WRITE_IN_FLIGHT_MS),
                 (_, false) => OVERLAP_RETENTION_MAX,
             };
             if handed_over_at.elapsed() >= retention {

@@ -123,7 +123,7 @@ impl Feed {
         Arc::clone(&self.state.lock().progress.cursor)
     }
 
-    pub(super) fn is_used(&self) -> bool {
+    pub(super) fn has_subscribers(&self) -> bool {
         !self.state.lock().by_prefix.is_empty()
     }
 
@@ -179,7 +179,7 @@ impl Feed {
 
     /// Waits until the sole subscriber has unsubscribed.
     pub(super) async fn wait_until_unused(&self) {
-        while self.is_used() {
+        while self.has_subscribers() {
             self.wake_reader.notified().await;
         }
     }
@@ -301,7 +301,9 @@ impl Subscription {
     fn take(&mut self, batch: &Arc<Batch>, is_new: impl Fn(&KeyChange) -> bool) -> WatchUpdate {
         let (changes, rest) = batch.take(self.next_entry, |entry| {
             entry.change.key.as_bytes().starts_with(&self.prefix)
-                && entry.earlier_report.is_none_or(|report| report <= self.start.last_sequence)
+                && entry
+                    .first_reported_sequence
+                    .is_none_or(|report| report <= self.start.last_sequence)
                 && is_new(&entry.change)
         });
         self.feed.was_read.store(true, Ordering::Relaxed);

@@ -28,7 +28,7 @@ impl Watches {
     ///
     /// # Errors
     /// Fails if the key cannot be read.
-    pub async fn wait<R>(
+    pub async fn long_poll<R>(
         self: &Arc<Self>,
         key: &Key,
         deadline: Instant,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-use a3_protocol::watch::{REPORTED_BYTES_MAX, ReportedVersions};
+use a3_protocol::watch::{REPORTED_KEYS_BYTES_MAX, ReportedVersions};
 use a3_types::limits::{CHANGES_BYTES_MAX, CHANGES_PAGE_MAX};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -17,7 +17,7 @@ const WATCH_BYTES_MAX: usize = 1024 * MIB;
 /// The estimated memory used by one page of changes, including the network message that carried it.
 const PAGE_BYTES: usize = CHANGES_BYTES_MAX + CHANGES_PAGE_MAX * 160;
 /// The minimum memory that each reader gets for remembering which versions it has reported.
-const REPORTED_BYTES_MIN: usize = 64 * 1024;
+const REPORTED_VERSIONS_BYTES_MIN: usize = 64 * 1024;
 /// The memory used by one request that is waiting for a change.
 const REQUEST_BYTES: usize = 2 * 1024;
 
@@ -25,13 +25,13 @@ const REQUEST_BYTES: usize = 2 * 1024;
 const LOG_SHARE: usize = 6;
 const READERS_SHARE: usize = 4;
 const FEED_SHARE: usize = 3;
-const REPORTED_SHARE: usize = 2;
+const REPORTED_VERSIONS_SHARE: usize = 2;
 const REQUESTS_SHARE: usize = 1;
 
 pub(super) struct WatchMemory {
     unit_bytes: usize,
     /// One permit per byte that is available to dedicated readers.
-    readers: Arc<Semaphore>,
+    reader_budget: Arc<Semaphore>,
     /// One permit per byte of extra memory that readers may use to remember reported versions.
     reported: Arc<Semaphore>,
     /// Keyed by the client's name and whether it is resuming. A new watch has no backlog, so it
@@ -62,8 +62,8 @@ impl WatchMemory {
         let sixteenth = bytes.clamp(WATCH_BYTES_MIN, WATCH_BYTES_MAX) / 16;
         Self {
             unit_bytes: sixteenth,
-            readers: Arc::new(Semaphore::new(READERS_SHARE * sixteenth)),
-            reported: Arc::new(Semaphore::new(REPORTED_SHARE * sixteenth)),
+            reader_budget: Arc::new(Semaphore::new(READERS_SHARE * sixteenth)),
+            reported: Arc::new(Semaphore::new(REPORTED_VERSIONS_SHARE * sixteenth)),
             queues: Mutex::default(),
             waiters: LiveCount::default(),
         }
@@ -76,7 +76,7 @@ impl WatchMemory {
     /// Returns the shared feed's capacity, which is its part of the budget minus what its reader
     /// uses.
     pub(super) fn feed_bytes(&self, members: usize) -> usize {
-        let reader = members * PAGE_BYTES + REPORTED_BYTES_MAX;
+        let reader = members * PAGE_BYTES + REPORTED_KEYS_BYTES_MAX;
         (FEED_SHARE * self.unit_bytes).saturating_sub(reader).max(self.unit_bytes)
     }
 
@@ -96,7 +96,7 @@ impl WatchMemory {
     /// Returns how much memory to reserve for one reader. It is capped at one client's share, so
     /// that a reader can start even in a very large cluster.
     fn reader_bytes(&self, members: usize) -> usize {
-        (members * PAGE_BYTES + REPORTED_BYTES_MIN).min(self.share_bytes())
+        (members * PAGE_BYTES + REPORTED_VERSIONS_BYTES_MIN).min(self.share_bytes())
     }
 
     /// Whether any watch is waiting for reader memory.
@@ -118,7 +118,7 @@ impl WatchMemory {
         let _permit = queue.permit.lock().await;
         Some(ReaderMemory {
             client_quota: Arc::clone(&queue.client_quota).acquire_many_owned(bytes).await.ok()?,
-            base_memory: Arc::clone(&self.readers).acquire_many_owned(bytes).await.ok()?,
+            base_memory: Arc::clone(&self.reader_budget).acquire_many_owned(bytes).await.ok()?,
             reported: Arc::clone(&self.reported).try_acquire_many_owned(0).ok()?,
             _queue: Arc::clone(&queue),
         })
@@ -139,7 +139,7 @@ impl WatchMemory {
 
     #[cfg(test)]
     pub(super) fn readers_in_use(&self, members: usize) -> usize {
-        let used = READERS_SHARE * self.unit_bytes - self.readers.available_permits();
+        let used = READERS_SHARE * self.unit_bytes - self.reader_budget.available_permits();
         used / self.reader_bytes(members)
     }
 }
@@ -148,7 +148,7 @@ impl ReaderMemory {
     /// Grows the reservation to cover `reported`. If the pool is exhausted, evicts its oldest
     /// versions.
     pub(super) fn resize_for(&mut self, reported: &mut ReportedVersions) {
-        let reserved_bytes = REPORTED_BYTES_MIN + self.reported.num_permits();
+        let reserved_bytes = REPORTED_VERSIONS_BYTES_MIN + self.reported.num_permits();
         let extra =
             u32::try_from(reported.bytes().saturating_sub(reserved_bytes)).unwrap_or(u32::MAX);
         match Arc::clone(self.reported.semaphore()).try_acquire_many_owned(extra) {
@@ -158,8 +158,8 @@ impl ReaderMemory {
     }
 
     /// Releases everything except the memory that `reported` needs.
-    pub(super) fn keep_only(&mut self, reported: &ReportedVersions) {
-        let kept_bytes = reported.bytes().min(REPORTED_BYTES_MIN);
+    pub(super) fn shrink_to_fit(&mut self, reported: &ReportedVersions) {
+        let kept_bytes = reported.bytes().min(REPORTED_VERSIONS_BYTES_MIN);
         for permit in [&mut self.base_memory, &mut self.client_quota] {
             drop(permit.split(permit.num_permits().saturating_sub(kept_bytes)));
         }

@@ -89,8 +89,8 @@ pub struct Watches {
     notifier: Arc<ChangeNotifier>,
     /// Permits for incoming requests. The pools are separate so that long polls cannot starve
     /// watches.
-    key_requests: Semaphore,
-    prefix_requests: Semaphore,
+    key_request_permits: Semaphore,
+    prefix_request_permits: Semaphore,
     memory: WatchMemory,
     shared: Mutex<SharedReader>,
     open_watches: LiveCount,
@@ -102,15 +102,15 @@ impl Watches {
     pub(crate) fn new(parts: &NodeParts, consensus: &Arc<TopologyConsensus>) -> Arc<Self> {
         let memory = WatchMemory::new(parts.options.memory.watch_bytes);
         let log = parts.store.changes();
-        log.limit_to(memory.log_bytes());
+        log.set_memory_limit(memory.log_bytes());
 
         Arc::new(Self {
             parts: parts.clone(),
             consensus: Arc::clone(consensus),
             log,
             notifier: Arc::default(),
-            key_requests: Semaphore::new(memory.requests_max() / 4 * 3),
-            prefix_requests: Semaphore::new(memory.requests_max() / 4),
+            key_request_permits: Semaphore::new(memory.requests_max() / 4 * 3),
+            prefix_request_permits: Semaphore::new(memory.requests_max() / 4),
             memory,
             shared: Mutex::default(),
             open_watches: LiveCount::default(),

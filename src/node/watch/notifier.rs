@@ -100,7 +100,7 @@ impl ChangeNotifier {
         let id = waiters.last_id;
         match &filter {
             WatchFilter::One(key) => {
-                waiters.keys.entry(key.detached()).or_default().insert(id, Arc::clone(&signal));
+                waiters.keys.entry(key.deep_copy()).or_default().insert(id, Arc::clone(&signal));
             }
             WatchFilter::Prefix(_) => {
                 waiters.prefixes.insert(id, (filter.clone(), Arc::clone(&signal)));

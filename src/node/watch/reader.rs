@@ -162,7 +162,7 @@ impl LogReader {
     ) -> Result<(), WatchError> {
         let mut failed = BTreeMap::new();
         while self.machine.has_pending_members() {
-            if self.machine.is_covered() {
+            if self.machine.covers_all_slots() {
                 if is_resuming || !self.is_awaiting_member() {
                     break;
                 }
@@ -177,7 +177,7 @@ impl LogReader {
             self.early_changes.extend(changes);
         }
 
-        if !self.machine.is_covered() {
+        if !self.machine.covers_all_slots() {
             if !self.is_awaiting_member() {
                 let has_replied = |node| self.last_page_at.contains_key(&node);
                 self.machine.can_continue_with(has_replied).map_err(WatchError::Gone)?;
@@ -239,7 +239,7 @@ impl LogReader {
         let wait_ms = wait.as_millis() as u32;
         let request = ChangesRequest {
             watched: self.filter.clone(),
-            from: self.machine.position(node),
+            from: self.machine.log_position(node),
             wait_ms,
         };
 

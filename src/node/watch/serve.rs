@@ -26,8 +26,8 @@ impl Watches {
         }
 
         let permits = match request.watched {
-            WatchFilter::One(_) => &self.key_requests,
-            WatchFilter::Prefix(_) => &self.prefix_requests,
+            WatchFilter::One(_) => &self.key_request_permits,
+            WatchFilter::Prefix(_) => &self.prefix_request_permits,
         };
         let _permit = permits.try_acquire().map_err(|_| PeerError::Overloaded)?;
 

@@ -92,7 +92,7 @@ async fn publish_changes(mut reader: LogReader, feed: &Feed) -> Result<(), Watch
             repeats.clear();
         }
 
-        if feed.is_used() {
+        if feed.has_subscribers() {
             last_used_at = Instant::now();
         }
     }
@@ -102,7 +102,7 @@ async fn publish_changes(mut reader: LogReader, feed: &Feed) -> Result<(), Watch
 fn progress(reader: &LogReader) -> Progress {
     Progress {
         cursor: Arc::new(reader.machine.cursor()),
-        busy_members: reader.machine.busy_members(reader.now_ms()),
+        busy_members: reader.machine.members_with_recent_changes(reader.now_ms()),
         last_sequence: reader.machine.last_sequence(),
     }
 }

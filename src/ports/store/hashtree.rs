@@ -32,7 +32,7 @@ impl LeafContents {
 
     /// Returns the keys of all damaged rows and registers, skipping any key that is no longer
     /// valid.
-    pub fn suspects(&self) -> impl Iterator<Item = Key> {
+    pub fn damaged_keys(&self) -> impl Iterator<Item = Key> {
         let strays = self.strays.iter().filter_map(|(_, name)| Key::new(name.clone()).ok());
         let lost = self.lost.iter().filter_map(|name| Key::new(name.clone()).ok());
         self.damaged.iter().cloned().chain(strays).chain(lost)
@@ -52,7 +52,7 @@ pub trait HashTreeStore: Send + Sync {
 
     /// Recomputes a slot's hashes from its rows in the background. Call this if they turn out to be
     /// wrong.
-    fn recount(&self, slot: Slot);
+    fn recompute_hashes(&self, slot: Slot);
 
     /// Reads and verifies the rows under the given Merkle leaves, and returns them sorted by token.
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents>;
@@ -64,9 +64,20 @@ pub trait HashTreeStore: Send + Sync {
     /// Stops accepting writes, and marks the database to be moved aside at the next startup if
     /// other replicas can replace it. Use it only for irreparable damage, after the peers have
     /// received this node's records.
-    fn set_aside(&self, what: &str);
+    fn quarantine_database(&self, what: &str);
 
     /// Returns the records of these keys in the given order, up to about 1 MiB, and how many keys
     /// were looked up. Damaged and missing records are left out.
     fn records(&self, keys: Vec<(Slot, Key)>) -> StoreFuture<RecordPage>;
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    fn recount(&self, slot: Slot) {
+        self.recompute_hashes(slot)
+    }
+
+    #[doc(hidden)]
+    fn set_aside(&self, what: &str) {
+        self.quarantine_database(what)
+    }
 }

@@ -37,7 +37,10 @@ pub trait HintStore: Send + Sync {
     ) -> StoreFuture<Vec<Hint>>;
 
     /// Deletes delivered hints, except those that a newer version has replaced in the meantime.
-    fn forget_hints(&self, delivered: Vec<(NodeNum, Slot, Key, Version)>) -> StoreFuture<()>;
+    fn delete_delivered_hints(
+        &self,
+        delivered: Vec<(NodeNum, Slot, Key, Version)>,
+    ) -> StoreFuture<()>;
 
     /// Deletes the hints stored before the given time, except those that counted toward a quorum.
     /// Returns how many it deleted.
@@ -45,4 +48,10 @@ pub trait HintStore: Send + Sync {
 
     /// Returns the totals for each target in node order, without reading the disk.
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)>;
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    fn forget_hints(&self, delivered: Vec<(NodeNum, Slot, Key, Version)>) -> StoreFuture<()> {
+        self.delete_delivered_hints(delivered)
+    }
 }

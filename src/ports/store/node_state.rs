@@ -13,7 +13,7 @@ pub trait NodeStateStore: Send + Sync {
     /// Returns the disk mark, a counter that lets peers detect a disk rollback (see
     /// `a3_protocol::repair::rollback`). The result is cached, so it may be lower than the value on
     /// disk, but never higher.
-    fn mark(&self) -> u64;
+    fn disk_mark(&self) -> u64;
 
     /// Returns the identity of this node, from memory.
     fn identity(&self) -> Identity;
@@ -30,10 +30,10 @@ pub trait NodeStateStore: Send + Sync {
 
     /// Returns the initial topology that this node accepted while bootstrapping the cluster, unless
     /// a topology has been committed since.
-    fn proposal(&self) -> StoreFuture<Option<Topology>>;
+    fn bootstrap_proposal(&self) -> StoreFuture<Option<Topology>>;
 
     /// Durably accepts a bootstrap proposal, replacing any previous one.
-    fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()>;
+    fn save_bootstrap_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()>;
 
     /// Returns this member's Paxos vote on the next topology.
     fn vote(&self) -> StoreFuture<Option<Vote>>;
@@ -54,5 +54,26 @@ pub trait NodeStateStore: Send + Sync {
     fn reserve_clock(&self, until: Hlc) -> StoreFuture<()>;
 
     /// Shrinks the reservation to `last`, the final timestamp that this process issues.
-    fn release_clock(&self, last: Hlc) -> StoreFuture<()>;
+    fn shrink_clock_reservation(&self, last: Hlc) -> StoreFuture<()>;
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    fn mark(&self) -> u64 {
+        self.disk_mark()
+    }
+
+    #[doc(hidden)]
+    fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
+        self.save_bootstrap_proposal(topology)
+    }
+
+    #[doc(hidden)]
+    fn release_clock(&self, last: Hlc) -> StoreFuture<()> {
+        self.shrink_clock_reservation(last)
+    }
+
+    #[doc(hidden)]
+    fn proposal(&self) -> StoreFuture<Option<Topology>> {
+        self.bootstrap_proposal()
+    }
 }

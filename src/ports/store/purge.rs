@@ -1,6 +1,6 @@
 //! Storage operations for purging tombstones.
 
-use a3_protocol::repair::purge::RegisterAge;
+use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
     DropRequest, DropResult, Floor, Hlc, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, Version,
 };
@@ -17,7 +17,7 @@ pub trait PurgeStore: Send + Sync {
 
     /// Returns the greatest version among the slot's tombstones written at or before `up_to`, or
     /// the default version if there are none.
-    fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version>;
+    fn max_tombstone_version(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version>;
 
     /// Returns the slots that have a hint, for any node, written at or before `up_to`.
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet>;
@@ -33,6 +33,15 @@ pub trait PurgeStore: Send + Sync {
     /// Deletes the requested tombstones, along with registers that have no record and are old
     /// enough according to `age`. A slot is skipped if its stored purge floor is lower than the one
     /// in the request.
-    fn drop_tombstones(&self, drops: Vec<DropRequest>, age: RegisterAge)
-    -> StoreFuture<DropResult>;
+    fn drop_tombstones(
+        &self,
+        drops: Vec<DropRequest>,
+        age: RegisterRetention,
+    ) -> StoreFuture<DropResult>;
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
+        self.max_tombstone_version(slot, up_to)
+    }
 }

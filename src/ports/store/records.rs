@@ -69,7 +69,7 @@ pub trait RecordStore: Send + Sync {
 
     /// Replaces up to `limit` expired values with tombstones, and returns the tombstones. Fewer
     /// than `limit` means that no expired values remain.
-    fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>>;
+    fn expire_values(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>>;
 
     /// Takes a snapshot of the store and verifies each row. Only one backup can run at a time.
     fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {
@@ -77,5 +77,16 @@ pub trait RecordStore: Send + Sync {
     }
 
     /// Resolves with the reason when the store has permanently stopped writing.
-    fn failed(&self) -> BoxFuture<'static, StoreError>;
+    fn wait_for_failure(&self) -> BoxFuture<'static, StoreError>;
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    fn failed(&self) -> BoxFuture<'static, StoreError> {
+        self.wait_for_failure()
+    }
+
+    #[doc(hidden)]
+    fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
+        self.expire_values(now, limit)
+    }
 }

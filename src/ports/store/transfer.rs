@@ -40,7 +40,7 @@ pub trait TransferStore: Send + Sync {
     /// Deletes the given records if they are below the purge floor, and returns how many it
     /// deleted. Their registers are kept. Pass only keys that are missing from every replica that
     /// the slot was copied from.
-    fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64>;
+    fn drop_records_below_floor(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64>;
 
     /// Deletes everything in these slots except hints, because this node no longer owns them or
     /// will fetch them from scratch. Watches are not notified. The deletion runs in steps so that
@@ -48,4 +48,10 @@ pub trait TransferStore: Send + Sync {
     /// too. An interrupted call can be retried. Always syncs to disk, and returns the number of
     /// deleted rows.
     fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64>;
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
+        self.drop_records_below_floor(floor, keys)
+    }
 }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use a3_protocol::listing::scan_rows;
-use a3_protocol::repair::purge::{self, RegisterAge};
+use a3_protocol::repair::purge::{self, RegisterRetention};
 use a3_protocol::replica::{self, HintRule, WriteRule};
 use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyRecord, Key, Leaf, NodeNum, Record,
@@ -183,7 +183,7 @@ impl Rows for MapRows {
         let kept =
             self.hints.values().filter(|hint| hints && hint.key == *key).map(|hint| &hint.record);
         let copies = self.records.get(key).into_iter().chain(kept);
-        let newest = copies.max_by_key(|record| record.order());
+        let newest = copies.max_by_key(|record| record.copy_order());
         let floor = self.slot_floor(slot).floor;
 
         match part {
@@ -463,7 +463,7 @@ impl Rows for MapRows {
     fn unsettled(&self, seed: TokenSeed, slot: Slot) -> SealResult {
         let kept = self.slot_floor(slot);
         let open = |register: &Register, record: Option<&Record>| {
-            purge::is_unsettled(register, record.map(|r| &r.version), &kept)
+            purge::has_unfinished_write(register, record.map(|r| &r.version), &kept)
         };
         let entries = self.slot(seed, slot).into_iter();
         let open = entries.filter(|(_, record, register)| {
@@ -478,7 +478,7 @@ impl Rows for MapRows {
         }
     }
 
-    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult {
+    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterRetention) -> DropResult {
         let floor = self.slot_floor(drop.slot).floor;
         let mut dropped = DropResult::default();
         if floor.merge(&drop.floor) != floor {
@@ -487,13 +487,18 @@ impl Rows for MapRows {
 
         for (key, record, register) in self.slot(seed, drop.slot) {
             let keeps =
-                |r: &Register| age.keeps(r.promised, r.accepted.as_ref().map(|a| &a.recent));
+                |r: &Register| age.must_keep(r.promised, r.accepted.as_ref().map(|a| &a.recent));
             let keeps_register = register.as_ref().is_some_and(keeps);
             let promised = register.map(|r| r.promised);
 
             match &record {
                 Some(r) if r.is_tombstone() => {
-                    match purge::may_drop(&floor, drop.up_to, (&r.version, r.written), promised) {
+                    match purge::check_tombstone_droppable(
+                        &floor,
+                        drop.up_to,
+                        (&r.version, r.written),
+                        promised,
+                    ) {
                         Ok(true) => dropped.tombstones += 1,
                         Ok(false) => continue,
                         Err(_) => {
@@ -502,8 +507,8 @@ impl Rows for MapRows {
                         }
                     }
                 }
-                None if promised.is_some_and(|p| purge::may_drop_orphan(&floor, drop.up_to, p)) => {
-                }
+                None if promised
+                    .is_some_and(|p| purge::may_drop_orphan_register(&floor, drop.up_to, p)) => {}
                 _ => continue,
             }
 

@@ -20,7 +20,8 @@ impl MapRows {
         let (promised, last) = self.registers.get(key).map_or_else(Default::default, |register| {
             (register.promised, register.accepted.as_ref().map(|accepted| accepted.ballot))
         });
-        if let Err(promised) = register::prepare(promised, last, kept.refused_up_to(), ballot) {
+        if let Err(promised) = register::prepare(promised, last, kept.max_rejected_ballot(), ballot)
+        {
             return ReplicaReply::Preempted { promised };
         }
 
@@ -28,7 +29,7 @@ impl MapRows {
         let floor = kept.reported_floor();
         let mut accepted = self.registers.get(key).and_then(|register| register.accepted.clone());
         if let Some(accepted) = &mut accepted {
-            stub::fill(key, accepted, record.as_ref());
+            stub::restore_value(key, accepted, record.as_ref());
             if stub::lacks_value(accepted, record.as_ref(), &floor) {
                 return ReplicaReply::Refused(Refusal::Damaged);
             }
@@ -52,7 +53,7 @@ impl MapRows {
     ) -> ReplicaReply {
         let promised = self.registers.get(key).map_or(Ballot::default(), |r| r.promised);
         if let Err(promised) =
-            register::accept(promised, self.slot_floor(slot).refused_up_to(), accepted.ballot)
+            register::accept(promised, self.slot_floor(slot).max_rejected_ballot(), accepted.ballot)
         {
             return ReplicaReply::Preempted { promised };
         }

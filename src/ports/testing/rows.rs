@@ -2,7 +2,7 @@
 //! `MapRows`, and `SqlRows`, which uses the real engine. A property test in `a3_storage` checks
 //! that they agree.
 
-use a3_protocol::repair::purge::RegisterAge;
+use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
     ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
@@ -68,7 +68,7 @@ pub trait Rows: Send {
     fn unsettled(&self, seed: TokenSeed, slot: Slot) -> SealResult;
 
     /// Drops the tombstones and registers that may be purged.
-    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult;
+    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterRetention) -> DropResult;
 
     /// Returns up to `limit` stored results of idempotent writes to the slot, sorted by ID.
     fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult>;

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use a3_protocol::access::{AccessList, ListedToken};
-use a3_protocol::repair::purge::RegisterAge;
+use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
     AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf,
     NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
@@ -81,7 +81,7 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
         self.change(move |disk| disk.rows.expire_results(now))
     }
 
-    fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
+    fn expire_values(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
         let due_seed =
             |disk: &DiskState<A::Rows>| disk.seed().filter(|seed| disk.rows.any_due(*seed, now));
         let Some(seed) = due_seed(&self.disk().lock()) else { return self.reply(Vec::new()) };
@@ -103,7 +103,7 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
         })
     }
 
-    fn failed(&self) -> futures_util::future::BoxFuture<'static, StoreError> {
+    fn wait_for_failure(&self) -> futures_util::future::BoxFuture<'static, StoreError> {
         std::future::pending().boxed()
     }
 }
@@ -118,7 +118,10 @@ impl<A: DiskAccess> HintStore for ModelStore<A> {
         self.read(|disk| disk.rows.hints(target, after.as_ref(), limit))
     }
 
-    fn forget_hints(&self, delivered: Vec<(NodeNum, Slot, Key, Version)>) -> StoreFuture<()> {
+    fn delete_delivered_hints(
+        &self,
+        delivered: Vec<(NodeNum, Slot, Key, Version)>,
+    ) -> StoreFuture<()> {
         self.change(|disk| disk.rows.forget_hints(delivered))
     }
 
@@ -148,7 +151,7 @@ impl<A: DiskAccess> HashTreeStore for ModelStore<A> {
         }
     }
 
-    fn recount(&self, slot: Slot) {
+    fn recompute_hashes(&self, slot: Slot) {
         self.disk().lock().rows.recount(slot);
     }
 
@@ -161,7 +164,7 @@ impl<A: DiskAccess> HashTreeStore for ModelStore<A> {
         self.change(move |disk| disk.rows.delete_damaged(slot, names))
     }
 
-    fn set_aside(&self, _: &str) {
+    fn quarantine_database(&self, _: &str) {
         self.0.set_aside();
     }
 
@@ -209,7 +212,7 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
         self.change(move |disk| disk.rows.merge_results(slot, results))
     }
 
-    fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
+    fn drop_records_below_floor(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
         let access = self.0.clone();
         self.change(move |disk| {
             access.trace(format_args!("drops the rows of {keys:?} covered by {floor:?}"));
@@ -253,7 +256,7 @@ fn drop_and_trace<A: DiskAccess>(access: &A, disk: &mut DiskState<A::Rows>, slot
 }
 
 impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
-    fn mark(&self) -> u64 {
+    fn disk_mark(&self) -> u64 {
         self.disk().lock().mark
     }
 
@@ -278,11 +281,11 @@ impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
         })
     }
 
-    fn proposal(&self) -> StoreFuture<Option<Topology>> {
+    fn bootstrap_proposal(&self) -> StoreFuture<Option<Topology>> {
         self.read(|disk| disk.proposal.as_deref().cloned())
     }
 
-    fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
+    fn save_bootstrap_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
         self.change(|disk| disk.proposal = Some(topology))
     }
 
@@ -315,7 +318,7 @@ impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
         self.change(move |disk| disk.clock_reservation = until)
     }
 
-    fn release_clock(&self, last: Hlc) -> StoreFuture<()> {
+    fn shrink_clock_reservation(&self, last: Hlc) -> StoreFuture<()> {
         self.change(move |disk| disk.clock_reservation = last)
     }
 }
@@ -329,7 +332,7 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
         self.read_rows(|rows, seed| slots.iter().map(|slot| rows.survey(seed, slot)).collect())
     }
 
-    fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
+    fn max_tombstone_version(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
         self.read_rows(|rows, seed| rows.greatest_tombstone(seed, slot, up_to))
     }
 
@@ -368,7 +371,7 @@ impl<A: DiskAccess> PurgeStore for ModelStore<A> {
     fn drop_tombstones(
         &self,
         drops: Vec<DropRequest>,
-        age: RegisterAge,
+        age: RegisterRetention,
     ) -> StoreFuture<DropResult> {
         let access = self.0.clone();
         self.change_in_order(move |disk| {

@@ -14,13 +14,13 @@ pub type Replies = BTreeMap<InstanceId, bool>;
 
 /// Whether these instances are a majority of the members.
 pub fn is_majority(topology: &Topology, replies: &Replies) -> bool {
-    let tallies = tally(topology, |instance| replies.contains_key(instance));
+    let tallies = count_members(topology, |instance| replies.contains_key(instance));
     tallies.into_iter().all(|(counted, members)| counted >= majority(members))
 }
 
 /// Whether every successful revocation is in at least one of these instances' lists.
 pub fn has_every_revocation(topology: &Topology, replies: &Replies) -> bool {
-    let tallies = tally(topology, |instance| replies.get(instance) == Some(&true));
+    let tallies = count_members(topology, |instance| replies.get(instance) == Some(&true));
     // If every member has replied, no other list is left to wait for.
     topology.members.iter().all(|member| replies.contains_key(&member.instance))
         || tallies.into_iter().all(|(counted, members)| 2 * counted >= members)
@@ -28,7 +28,7 @@ pub fn has_every_revocation(topology: &Topology, replies: &Replies) -> bool {
 
 /// Returns how many members satisfy `counts`, paired with the total number of members. The first
 /// pair includes any member that is joining or leaving, and the second excludes it.
-fn tally(topology: &Topology, counts: impl Fn(&InstanceId) -> bool) -> [(usize, usize); 2] {
+fn count_members(topology: &Topology, counts: impl Fn(&InstanceId) -> bool) -> [(usize, usize); 2] {
     [None, topology.transient_member()].map(|excluded| {
         let members = || topology.members.iter().filter(|member| Some(member.node) != excluded);
         (members().filter(|member| counts(&member.instance)).count(), members().count())

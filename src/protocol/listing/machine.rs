@@ -137,9 +137,9 @@ pub struct ListingMachine {
     common_prefixes: Vec<Bytes>,
     keys_examined: usize,
     /// Whether a replica had a live copy of a deleted key.
-    has_seen_lag: bool,
+    has_seen_stale_copy: bool,
     /// How many more quorum reads this page may use to check for deleted keys.
-    checks_left: usize,
+    tombstone_checks_left: usize,
     /// The weakest coverage among the reads that `sources` does not track: quorum reads of single
     /// keys, and scans made before a topology change.
     coverage: Coverage,
@@ -167,8 +167,8 @@ impl ListingMachine {
             items: Vec::new(),
             common_prefixes: Vec::new(),
             keys_examined: 0,
-            has_seen_lag: false,
-            checks_left: TOMBSTONE_CHECKS_MAX,
+            has_seen_stale_copy: false,
+            tombstone_checks_left: TOMBSTONE_CHECKS_MAX,
             coverage: Coverage::Strict,
             bytes: 0,
         }
@@ -176,7 +176,7 @@ impl ListingMachine {
 
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> Vec<ScanToSend> {
         let Some(position) = self.position.clone() else { return Vec::new() };
-        self.sources.begin(&self.ring, &position, reachability);
+        self.sources.assign_all_slots(&self.ring, &position, reachability);
         self.walk();
         self.next_requests()
     }
@@ -216,7 +216,7 @@ impl ListingMachine {
                 source.on_page(page, &self.ring, &position);
                 if !doubtful.is_empty() {
                     let failure = ScanFailure::Error("these slots contain damaged rows");
-                    self.sources.fail(
+                    self.sources.replace_failed_source(
                         number,
                         doubtful,
                         failure,
@@ -230,7 +230,14 @@ impl ListingMachine {
                 source.pending = false;
                 let slots = source.slots;
                 let failure = ScanFailure::Error(&reason);
-                self.sources.fail(number, slots, failure, &self.ring, &position, reachability);
+                self.sources.replace_failed_source(
+                    number,
+                    slots,
+                    failure,
+                    &self.ring,
+                    &position,
+                    reachability,
+                );
             }
         }
 
@@ -251,7 +258,14 @@ impl ListingMachine {
         };
 
         let slots = source.slots;
-        self.sources.fail(number, slots, ScanFailure::Timeout, &self.ring, &position, reachability);
+        self.sources.replace_failed_source(
+            number,
+            slots,
+            ScanFailure::Timeout,
+            &self.ring,
+            &position,
+            reachability,
+        );
         self.walk();
         self.next_requests()
     }
@@ -266,11 +280,11 @@ impl ListingMachine {
         else {
             // The read failed, so we cannot tell whether the key was deleted. End the page before
             // this key.
-            self.checks_left = 0;
+            self.tombstone_checks_left = 0;
             return Vec::new();
         };
         if !unsure_key.is_damaged {
-            self.checks_left = self.checks_left.saturating_sub(1);
+            self.tombstone_checks_left = self.tombstone_checks_left.saturating_sub(1);
         }
 
         match result {
@@ -283,7 +297,7 @@ impl ListingMachine {
                 self.coverage = self.coverage.min(coverage);
                 self.list_if_live(unsure_key.key, newest, &unsure_key.skipping_sources);
             }
-            Err(()) => self.list(unsure_key.key, None),
+            Err(()) => self.add_to_page(unsure_key.key, None),
         }
 
         self.walk();
@@ -293,7 +307,7 @@ impl ListingMachine {
     pub fn state(&self) -> ListingState {
         match &self.unresolved_key {
             _ if self.is_failed() => ListingState::Failed,
-            Some(unsure_key) if !unsure_key.is_damaged && self.checks_left == 0 => {
+            Some(unsure_key) if !unsure_key.is_damaged && self.tombstone_checks_left == 0 => {
                 ListingState::Met
             }
             Some(unsure_key) => ListingState::Unsure(unsure_key.key.clone()),
@@ -393,7 +407,7 @@ impl ListingMachine {
         let is_live = newest.as_ref().is_some_and(|newest| newest.is_live(self.now));
 
         self.keys_examined += 1;
-        self.has_seen_lag |= any_live && !is_live;
+        self.has_seen_stale_copy |= any_live && !is_live;
 
         if any_damaged || (is_live && may_be_deleted) {
             self.unresolved_key =
@@ -430,7 +444,7 @@ impl ListingMachine {
     /// Lists the key if its newest copy is live, and moves past it either way.
     fn list_if_live(&mut self, key: Key, newest: Option<RecordInfo>, skipping_sources: &[usize]) {
         if newest.as_ref().is_some_and(|record| record.is_live(self.now)) {
-            self.list(key, newest);
+            self.add_to_page(key, newest);
             return;
         }
 
@@ -445,7 +459,7 @@ impl ListingMachine {
     }
 
     /// Adds the key or its common prefix to the page. `outline` is `None` if it could not be read.
-    fn list(&mut self, key: Key, outline: Option<RecordInfo>) {
+    fn add_to_page(&mut self, key: Key, outline: Option<RecordInfo>) {
         match common_prefix(&self.request.prefix, &self.request.delimiter, &key) {
             Some(common) => {
                 self.bytes += common.len();
@@ -478,7 +492,7 @@ impl ListingMachine {
 
         let remaining = self.request.limit - self.listed_count();
         let deleted = self.keys_examined.saturating_sub(self.listed_count());
-        let omits_tombstones = deleted >= OMIT_TOMBSTONES_THRESHOLD && !self.has_seen_lag;
+        let omits_tombstones = deleted >= OMIT_TOMBSTONES_THRESHOLD && !self.has_seen_stale_copy;
 
         let request = &self.request;
         let mut scans = Vec::new();

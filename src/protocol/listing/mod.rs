@@ -37,7 +37,7 @@ impl Coverage {
     pub fn from_replies(placement: &Placement, replied: impl Fn(NodeNum) -> bool) -> Self {
         if placement.meets(Level::Quorum, &replied) {
             Self::Strict
-        } else if placement.is_covered_by(replied) {
+        } else if placement.overlaps_every_majority(replied) {
             Self::Covered
         } else {
             Self::Partial

@@ -199,7 +199,7 @@ impl ScanSources {
     }
 
     /// Chooses a majority of sources for every slot. Their scans start at `position`.
-    pub(super) fn begin(
+    pub(super) fn assign_all_slots(
         &mut self,
         ring: &Ring,
         position: &Bytes,
@@ -210,7 +210,7 @@ impl ScanSources {
     }
 
     /// Replaces a failed source with other nodes for these slots.
-    pub(super) fn fail(
+    pub(super) fn replace_failed_source(
         &mut self,
         number: usize,
         slots: SlotSet,

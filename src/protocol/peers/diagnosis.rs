@@ -37,7 +37,7 @@ pub struct Measurements {
 
 impl Measurements {
     /// Whether this node currently shows the symptom of a degradation.
-    fn indicate(&self, degradation: Degradation) -> bool {
+    fn show_symptom_of(&self, degradation: Degradation) -> bool {
         match degradation {
             Degradation::DiskFrozen => self.vitals.commit_delay >= STUCK_COMMIT_THRESHOLD,
             Degradation::DiskFull => self.vitals.is_full,
@@ -70,7 +70,7 @@ impl Diagnosis {
 
         let mut report = HealthReport::default();
         for degradation in Degradation::ALL {
-            if measures.indicate(degradation) && has_persisted(None, degradation) {
+            if measures.show_symptom_of(degradation) && has_persisted(None, degradation) {
                 report.sicknesses.push(degradation);
             }
         }

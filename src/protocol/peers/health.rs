@@ -43,9 +43,9 @@ const TIMEOUT_MAX_US: u64 = 1_000_000;
 /// The timeout is this multiple of the peer's p99 latency.
 const TIMEOUT_P99_FACTOR: u64 = 4;
 /// A peer is considered unreachable after this many consecutive hangs.
-const HANGS_MAX: u32 = 3;
+const CONSECUTIVE_HANGS_MAX: u32 = 3;
 /// How many consecutive probes a peer must answer to overrule gossip that says it is down.
-const PROBES_TO_OVERRULE: u32 = 4;
+const PROBES_TO_OVERRULE_GOSSIP: u32 = 4;
 
 /// The health of one peer. All `now_us` arguments must come from the same monotonic clock.
 #[derive(Clone, Copy, Debug)]
@@ -89,11 +89,11 @@ impl PeerHealth {
 
     /// Whether the peer replies, however slowly.
     pub fn is_reachable(&self) -> bool {
-        !self.is_down() && self.hang_count < HANGS_MAX
+        !self.is_down() && self.hang_count < CONSECUTIVE_HANGS_MAX
     }
 
     fn is_down(&self) -> bool {
-        self.down && self.replies_while_down < PROBES_TO_OVERRULE
+        self.down && self.replies_while_down < PROBES_TO_OVERRULE_GOSSIP
     }
 
     pub fn round_trip(&self) -> &RoundTrip {
@@ -101,8 +101,8 @@ impl PeerHealth {
     }
 
     /// Whether the peer needs probes in quick succession, because its state may be changing.
-    pub fn is_in_doubt(&self) -> bool {
-        self.hang_count > 0 || self.is_down() || self.round_trip.is_in_doubt()
+    pub fn needs_more_probes(&self) -> bool {
+        self.hang_count > 0 || self.is_down() || self.round_trip.needs_more_probes()
     }
 
     /// Records a probe's round-trip time, or `None` if it went unanswered. Returns true if the peer
@@ -147,7 +147,7 @@ impl PeerHealth {
 
     /// Records a reply whose duration is unknown. Returns true if it made the peer reachable again.
     pub fn on_untimed_reply(&mut self) -> bool {
-        let was_hanging = self.hang_count >= HANGS_MAX;
+        let was_hanging = self.hang_count >= CONSECUTIVE_HANGS_MAX;
         self.hang_count = 0;
         self.same_hang_until_us = 0;
         was_hanging && !self.is_down()
@@ -161,7 +161,7 @@ impl PeerHealth {
         }
         self.hang_count += 1;
         self.same_hang_until_us = now_us + self.timeout_us();
-        self.hang_count == HANGS_MAX
+        self.hang_count == CONSECUTIVE_HANGS_MAX
     }
 
     /// Records whether gossip reports the peer as down. If the peer has just come back, this resets
@@ -194,7 +194,7 @@ impl PeerHealth {
     /// Returns how long a read waits for the peer before trying another home replica. The wait is
     /// based on `shortest`, the lowest timeout of any peer, so that a slow peer does not delay
     /// reads.
-    pub fn timeout_with_spare(&self, shortest: Duration) -> Duration {
+    pub fn hedged_read_timeout(&self, shortest: Duration) -> Duration {
         self.timeout().min(shortest + Duration::from_micros(self.network_allowance_us()))
     }
 
@@ -285,7 +285,7 @@ mod tests {
         }
 
         let shortest = Duration::from_millis(50);
-        assert_eq!((peer.timeout(), peer.timeout_with_spare(shortest)), (20 * shortest, shortest));
+        assert_eq!((peer.timeout(), peer.hedged_read_timeout(shortest)), (20 * shortest, shortest));
     }
 
     #[test]

@@ -41,7 +41,7 @@ impl ClusterHealthView {
             let slow_peers = own.distances.iter().filter(|distance| distance.is_slow);
             degraded.extend(slow_peers.map(|distance| (distance.node, Degradation::Slow)));
         }
-        degraded.extend(slow_by_majority(&reports).map(|node| (node, Degradation::Slow)));
+        degraded.extend(members_reported_slow(&reports).map(|node| (node, Degradation::Slow)));
         degraded.sort_unstable();
         degraded.dedup();
 
@@ -70,15 +70,15 @@ impl ClusterHealthView {
 
     /// Returns the round-trip time between two members, using the worse of their two measurements.
     fn round_trip_ms(&self, one: NodeNum, other: NodeNum) -> u32 {
-        self.measured_ms(one, other).max(self.measured_ms(other, one))
+        self.measured_round_trip_ms(one, other).max(self.measured_round_trip_ms(other, one))
     }
 
-    fn measured_ms(&self, by: NodeNum, to: NodeNum) -> u32 {
+    fn measured_round_trip_ms(&self, by: NodeNum, to: NodeNum) -> u32 {
         self.reports.get(&by).map_or(0, |report| report.distance(to).ms)
     }
 
     /// Returns the longest round-trip time measured by any member that considers `node` slow.
-    pub fn slowness_ms(&self, node: NodeNum) -> u32 {
+    pub fn slow_round_trip_ms(&self, node: NodeNum) -> u32 {
         let reported = self.reports.values().map(|report| report.distance(node));
         reported.filter(|distance| distance.is_slow).map(|d| d.ms).max().unwrap_or(0)
     }
@@ -96,7 +96,9 @@ impl ClusterHealthView {
         if let Some(index) = nodes.iter().position(|node| *node == self.me) {
             nodes[..=index].rotate_right(1);
         }
-        self.sort_by_cost(nodes, |node| (self.is_lagging(node), self.measured_ms(self.me, node)));
+        self.sort_by_cost(nodes, |node| {
+            (self.is_lagging(node), self.measured_round_trip_ms(self.me, node))
+        });
     }
 
     /// Sorts a key's reachable replicas so that the best proposer comes first. That is the one that
@@ -135,7 +137,9 @@ impl ClusterHealthView {
 }
 
 /// Returns the members that a majority of the others, and at least two, report as slow.
-fn slow_by_majority(reports: &BTreeMap<NodeNum, HealthReport>) -> impl Iterator<Item = NodeNum> {
+fn members_reported_slow(
+    reports: &BTreeMap<NodeNum, HealthReport>,
+) -> impl Iterator<Item = NodeNum> {
     let mut votes: BTreeMap<NodeNum, usize> = BTreeMap::new();
     for distance in reports.values().flat_map(|report| &report.distances) {
         *votes.entry(distance.node).or_default() += usize::from(distance.is_slow);
@@ -210,7 +214,7 @@ mod tests {
             let health_view = health_view(me, SLOW_N2, &[]);
             assert_eq!(health_view.degraded(), [(NodeNum(2), Degradation::Slow)]);
             assert_eq!(
-                (proposer(&health_view, [2, 3, 1]), health_view.slowness_ms(NodeNum(2))),
+                (proposer(&health_view, [2, 3, 1]), health_view.slow_round_trip_ms(NodeNum(2))),
                 (3, 300)
             );
         }

@@ -1,14 +1,14 @@
 //! Estimates the p99 latency of recent operations from a histogram.
 //!
 //! Each power of two is divided into eight buckets, so the estimate is at most 12.5% too high. The
-//! caller maintains [`BUCKETS`] cumulative counters. [`LatencyWindow`] keeps snapshots of them, and
-//! subtracts the oldest snapshot to obtain the recent operations.
+//! caller maintains [`BUCKET_COUNT`] cumulative counters. [`LatencyWindow`] keeps snapshots of
+//! them, and subtracts the oldest snapshot to obtain the recent operations.
 
 use std::collections::VecDeque;
 
 /// Number of buckets. They cover up to 2^28 microseconds, about four and a half minutes. Longer
 /// operations count in the last bucket.
-pub const BUCKETS: usize = 208;
+pub const BUCKET_COUNT: usize = 208;
 const BUCKETS_PER_DOUBLING: usize = 8;
 
 /// Returns the bucket of an operation that took this many microseconds.
@@ -19,7 +19,7 @@ pub fn bucket_index(us: u64) -> usize {
 
     let exponent = us.ilog2() as usize;
     let sub_bucket = (us >> (exponent - 3)) as usize & (BUCKETS_PER_DOUBLING - 1);
-    ((exponent - 2) * BUCKETS_PER_DOUBLING + sub_bucket).min(BUCKETS - 1)
+    ((exponent - 2) * BUCKETS_PER_DOUBLING + sub_bucket).min(BUCKET_COUNT - 1)
 }
 
 /// Returns the longest duration in a bucket, in microseconds.
@@ -82,7 +82,7 @@ impl LatencyWindow {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use bucket_index as bucket;
+pub use {BUCKET_COUNT as BUCKETS, bucket_index as bucket};
 
 #[cfg(test)]
 mod tests {
@@ -103,13 +103,16 @@ mod tests {
             last = index;
         }
 
-        assert_eq!((bucket_index(u64::MAX), bucket_index(1 << 28)), (BUCKETS - 1, BUCKETS - 1));
-        assert_eq!(upper_bound_us(BUCKETS - 1), (1 << 28) - 1);
+        assert_eq!(
+            (bucket_index(u64::MAX), bucket_index(1 << 28)),
+            (BUCKET_COUNT - 1, BUCKET_COUNT - 1)
+        );
+        assert_eq!(upper_bound_us(BUCKET_COUNT - 1), (1 << 28) - 1);
     }
 
     #[test]
     fn p99_ignores_fewer_than_one_in_a_hundred() {
-        let mut counts = vec![0; BUCKETS];
+        let mut counts = vec![0; BUCKET_COUNT];
         assert_eq!(p99_us(counts.iter().copied()), None);
 
         counts[bucket_index(1_000)] = 99;
@@ -126,7 +129,7 @@ mod tests {
     #[test]
     fn old_latencies_leave_the_window() {
         let mut window = LatencyWindow::default();
-        let mut counts = vec![0; BUCKETS];
+        let mut counts = vec![0; BUCKET_COUNT];
         counts[bucket_index(9_000)] = 5;
         assert!(window.update(counts.clone()).is_some_and(|us| us >= 9_000));
 

@@ -35,7 +35,7 @@ const SAMPLE_TTL_MS: u64 = 30_000;
 /// If too few samples are younger than this, the node asks its peers for new ones.
 const SAMPLE_REFRESH_AGE_MS: u64 = SAMPLE_TTL_MS / 2;
 /// Clock readings from replies that took this long are ignored.
-const REPLY_MS_MAX: u64 = 1_000;
+const SAMPLE_ROUND_TRIP_MS_MAX: u64 = 1_000;
 /// The minimum time between two samples of a peer's clock. Every reply carries a clock reading, and
 /// recording all of them would be wasteful.
 const SAMPLE_INTERVAL_MS: u64 = 100;
@@ -64,16 +64,16 @@ impl Median {
     /// Returns how far `wall_ms` is ahead of the median, using the farther of the two middle
     /// values.
     pub fn skew_ms(&self, wall_ms: u64) -> i64 {
-        self.distances(wall_ms)[1]
+        self.skews_ms(wall_ms)[1]
     }
 
     /// Like [`Self::skew_ms`], but uses the middle value that is closer to `wall_ms`. With only two
     /// clocks, it is impossible to tell which one is wrong, so both nodes get a result of 0.
     pub fn min_skew_ms(&self, wall_ms: u64) -> i64 {
-        self.distances(wall_ms)[0]
+        self.skews_ms(wall_ms)[0]
     }
 
-    fn distances(&self, wall_ms: u64) -> [i64; 2] {
+    fn skews_ms(&self, wall_ms: u64) -> [i64; 2] {
         let mut distances = self.0.map(|middle| clock_offset_ms(wall_ms, middle.ms()));
         distances.sort_by_key(|distance| distance.abs());
         distances
@@ -110,7 +110,7 @@ impl MedianClock {
     /// if the reply was too slow or the node was sampled recently.
     pub fn record_sample(&mut self, node: NodeNum, wall_ms: u64, took_ms: u64, now_ms: u64) {
         let previous = self.samples.get(&node).copied();
-        if took_ms >= REPLY_MS_MAX
+        if took_ms >= SAMPLE_ROUND_TRIP_MS_MAX
             || previous.is_some_and(|sample| now_ms < sample.sampled_at_ms + SAMPLE_INTERVAL_MS)
         {
             return;
@@ -130,14 +130,14 @@ impl MedianClock {
     }
 
     /// Whether another member's clock is available for comparison, or this node is the only member.
-    pub fn can_compare(&mut self, now_ms: u64) -> bool {
+    pub fn can_measure_skew(&mut self, now_ms: u64) -> bool {
         self.refresh(now_ms);
         self.members.len() < 2 || !self.offsets_ms.is_empty()
     }
 
     /// Whether a majority of the members' clocks have reached `wall_ms`, assuming that our own has.
     /// Always false until the members are known.
-    pub fn confirms(&mut self, wall_ms: u64, now_ms: u64) -> bool {
+    pub fn majority_has_reached(&mut self, wall_ms: u64, now_ms: u64) -> bool {
         self.refresh(now_ms);
         let min_offset_ms = clock_offset_ms(wall_ms, now_ms);
         let others =
@@ -146,7 +146,7 @@ impl MedianClock {
     }
 
     /// Returns how far `wall_ms` is ahead of a node's clock, or `None` if that clock is unknown.
-    pub fn ahead_of_ms(&mut self, node: NodeNum, wall_ms: u64, now_ms: u64) -> Option<i64> {
+    pub fn skew_from_node_ms(&mut self, node: NodeNum, wall_ms: u64, now_ms: u64) -> Option<i64> {
         self.refresh(now_ms);
         self.samples.get(&node).map(|sample| clock_offset_ms(wall_ms, now_ms) - sample.offset_ms)
     }
@@ -329,7 +329,8 @@ mod tests {
 
     #[test]
     fn time_is_confirmed_by_more_than_half_of_all_members() {
-        let confirms = |members, others: &[i64]| clock_with(members, others).confirms(WALL, 5_000);
+        let confirms =
+            |members, others: &[i64]| clock_with(members, others).majority_has_reached(WALL, 5_000);
         assert!(confirms(1, &[]));
         assert!(confirms(3, &[0]));
         assert!(confirms(5, &[0, HOUR, -HOUR]));
@@ -365,7 +366,7 @@ mod tests {
 
         clock.set_members([1].map(NodeNum).into(), 5_000);
         assert_eq!(clock.time(WALL, 5_000), both(WALL));
-        assert!(clock.can_compare(5_000), "there is no other member to compare with");
+        assert!(clock.can_measure_skew(5_000), "there is no other member to compare with");
     }
 
     #[test]
@@ -405,7 +406,7 @@ mod tests {
     #[test]
     fn clock_is_sampled_every_100_ms_and_counts_for_30_seconds() {
         let mut clock = clock(2);
-        assert!(!clock.can_compare(0));
+        assert!(!clock.can_measure_skew(0));
 
         clock.record_sample(NodeNum(2), WALL - HOUR as u64, 0, 0);
         clock.record_sample(NodeNum(2), WALL, 0, 99);
@@ -413,8 +414,8 @@ mod tests {
             clock.time(WALL + 30_000, 30_000).earlier,
             Hlc::from_ms(WALL + 30_000 - HOUR as u64)
         );
-        assert!(clock.can_compare(30_000));
-        assert!(!clock.can_compare(30_001));
+        assert!(clock.can_measure_skew(30_000));
+        assert!(!clock.can_measure_skew(30_001));
         assert_eq!(clock.time(WALL + 30_001, 30_001), both(WALL + 30_001));
     }
 
@@ -422,7 +423,7 @@ mod tests {
     fn slow_reply_does_not_make_a_clock_look_slow() {
         let mut clock = clock(2);
         clock.record_sample(NodeNum(2), WALL, 1_000, 1_000);
-        assert!(!clock.can_compare(1_000), "the reply may have waited in a buffer");
+        assert!(!clock.can_measure_skew(1_000), "the reply may have waited in a buffer");
 
         clock.record_sample(NodeNum(2), WALL, 2, 1_000);
         clock.record_sample(NodeNum(2), WALL + 100, 900, 2_000);

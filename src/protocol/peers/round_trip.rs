@@ -6,14 +6,14 @@
 
 use a3_types::PeerDistance;
 
-const PROBES_TO_RISE: usize = 3;
-const PROBES_TO_FALL: usize = 6;
+const PROBES_TO_RAISE_ESTIMATE: usize = 3;
+const PROBES_TO_LOWER_ESTIMATE: usize = 6;
 
 /// An estimated round-trip time, in milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RoundTrip {
     /// The round-trip times of the most recent probes, newest first.
-    probes: [u32; PROBES_TO_FALL],
+    probes: [u32; PROBES_TO_LOWER_ESTIMATE],
     count: usize,
     ms: u32,
     best_ms: Option<u32>,
@@ -23,11 +23,11 @@ impl RoundTrip {
     pub fn on_probe(&mut self, took_ms: u32) {
         self.probes.rotate_right(1);
         self.probes[0] = took_ms;
-        self.count = (self.count + 1).min(PROBES_TO_FALL);
+        self.count = (self.count + 1).min(PROBES_TO_LOWER_ESTIMATE);
         self.best_ms = Some(self.best_ms.map_or(took_ms, |best| best.min(took_ms)));
 
         let samples = self.probes[..self.count].iter().copied();
-        if self.count < PROBES_TO_RISE {
+        if self.count < PROBES_TO_RAISE_ESTIMATE {
             // The first probe includes the time to connect, so trust the fastest one.
             self.ms = samples.min().unwrap_or(took_ms);
             return;
@@ -55,11 +55,11 @@ impl RoundTrip {
     }
 
     /// Whether the estimate may be about to change, so that the peer needs more probes.
-    pub fn is_in_doubt(&self) -> bool {
+    pub fn needs_more_probes(&self) -> bool {
         let samples = &self.probes[..self.count];
         let shortest = samples.iter().copied().min().unwrap_or(0);
         let varies = samples.iter().any(|ms| PeerDistance::is_clearly_longer(*ms, shortest));
-        self.count < PROBES_TO_RISE || varies
+        self.count < PROBES_TO_RAISE_ESTIMATE || varies
     }
 }
 
@@ -98,7 +98,7 @@ mod tests {
         let mut trip = RoundTrip::default();
         let doubts = [400, 410, 400, 1, 400].map(|ms| {
             trip.on_probe(ms);
-            trip.is_in_doubt()
+            trip.needs_more_probes()
         });
         assert_eq!(doubts, [true, true, false, true, true]);
     }

@@ -137,10 +137,9 @@ fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> Ability) -> BTreeS
     let mut blockers = BTreeSet::new();
     for slot in topology.moving_slots() {
         let placement = ring.placement(slot);
-        let lacks_sources = topology
-            .home_replicas(slot)
-            .iter()
-            .any(|node| !SlotSources::to_catch_up(placement, *node).is_satisfied(&up, dead_leaver));
+        let lacks_sources = topology.home_replicas(slot).iter().any(|node| {
+            !SlotSources::for_catch_up(placement, *node).is_satisfied(&up, dead_leaver)
+        });
 
         for &node in &down {
             let is_source = placement.was_home(node) && Some(node) != dead_leaver;

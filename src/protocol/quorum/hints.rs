@@ -61,7 +61,7 @@ impl WriteHints {
     }
 
     /// Whether any hint is still awaiting a reply.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn has_pending_replies(&self) -> bool {
         self.possibly_stored().any(|hint| !hint.is_stored)
     }
 

@@ -29,7 +29,7 @@ impl<T> Reply<T> {
     }
 
     /// Whether a reply may still arrive.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn may_still_arrive(&self) -> bool {
         matches!(self, Reply::Pending | Reply::Overdue)
     }
 
@@ -110,7 +110,7 @@ impl<T> Replies<T> {
                 Reachability::Reachable => Reply::Pending,
                 Reachability::Slow | Reachability::LastResort => Reply::Overdue,
             };
-            if reply.is_open() {
+            if reply.may_still_arrive() {
                 recipients.push(node);
             }
             self.set(node, reply);
@@ -120,19 +120,19 @@ impl<T> Replies<T> {
 
     /// Marks all pending requests as never sent.
     pub(super) fn cancel(&mut self) {
-        for (_, reply) in self.by_node.iter_mut().filter(|(_, reply)| reply.is_open()) {
+        for (_, reply) in self.by_node.iter_mut().filter(|(_, reply)| reply.may_still_arrive()) {
             *reply = Reply::Failed(ReplyError::NotAsked);
         }
     }
 
     /// Whether this node was asked, and has not replied yet.
-    pub fn awaits(&self, node: NodeNum) -> bool {
-        self.get(node).is_some_and(Reply::is_open)
+    pub fn is_waiting_for(&self, node: NodeNum) -> bool {
+        self.get(node).is_some_and(Reply::may_still_arrive)
     }
 
     /// Records a replica's reply. Only its first reply counts.
     pub fn on_reply(&mut self, from: NodeNum, reply: Reply<T>) {
-        if self.awaits(from) {
+        if self.is_waiting_for(from) {
             self.set(from, reply);
         }
     }
@@ -193,7 +193,7 @@ impl<T> Replies<T> {
         if self.any(may_be_executed) {
             return Some(false);
         }
-        if !self.any(Reply::is_open) {
+        if !self.any(Reply::may_still_arrive) {
             return Some(true);
         }
 
@@ -228,7 +228,7 @@ impl<T> Replies<T> {
     }
 
     /// Returns the replies of nodes that owned the slot before the current topology change.
-    pub(crate) fn received_before_change(&self) -> impl Iterator<Item = (NodeNum, &T)> {
+    pub(crate) fn received_from_previous_owners(&self) -> impl Iterator<Item = (NodeNum, &T)> {
         self.received().filter(|(n, _)| self.placement.was_home(*n))
     }
 
@@ -252,7 +252,7 @@ impl<T> Replies<T> {
     }
 
     /// Whether some replica has failed, and all failures so far are due to a lack of disk space.
-    pub(super) fn disks_full(&self, has_copy: impl Fn(&Reply<T>) -> bool) -> bool {
+    pub(super) fn failed_only_from_full_disks(&self, has_copy: impl Fn(&Reply<T>) -> bool) -> bool {
         let missing = self.iter().map(|(_, reply)| reply).filter(|reply| !has_copy(reply));
         let mut failed = missing.filter(|reply| !matches!(reply, Reply::Pending)).peekable();
         failed.peek().is_some() && failed.all(Reply::lacks_space)

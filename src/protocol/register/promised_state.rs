@@ -117,7 +117,7 @@ fn is_written_everywhere(state: &Accepted, replies: &Replies<Box<Promise>>) -> b
     let Some(record) = &state.record else { return true };
 
     // A replica that is gaining the slot may not have the record yet, so it is ignored.
-    replies.received_before_change().all(|(_, promise)| match &promise.record {
+    replies.received_from_previous_owners().all(|(_, promise)| match &promise.record {
         Some(row) => row.version >= state.version(),
         // The row may have been purged, because a register outlives its key's tombstone.
         None => promise.floor.covers(&record.version, record.written),

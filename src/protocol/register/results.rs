@@ -15,9 +15,10 @@
 //! - The tables contain only results from chosen states.
 //! - When a limit is reached, new requests are rejected, so no result is forgotten early.
 //!
-//! Until the cluster has [`Features::RESULTS_BY_TIME`](a3_types::Features::RESULTS_BY_TIME),
-//! results have no expiry time, and older nodes cannot store the overflow. Failed conditions are
-//! then evicted first, because retrying one cannot apply a write twice.
+//! Until the cluster has
+//! [`Features::TIMED_RESULT_RETENTION`](a3_types::Features::TIMED_RESULT_RETENTION), results have
+//! no expiry time, and older nodes cannot store the overflow. Failed conditions are then evicted
+//! first, because retrying one cannot apply a write twice.
 
 use a3_types::limits::{RECENT_RESULTS_MAX, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
 use a3_types::{
@@ -49,13 +50,13 @@ pub fn look_up_results<E>(
 }
 
 /// Builds the list of results for the state that a proposer is about to propose.
-pub(super) struct NextResults<'s, 'a> {
+pub(super) struct ResultHistoryBuilder<'s, 'a> {
     state: &'s PromisedState<'a>,
     now: Hlc,
     new_results: Vec<IdempotencyRecord>,
 }
 
-impl<'s, 'a> NextResults<'s, 'a> {
+impl<'s, 'a> ResultHistoryBuilder<'s, 'a> {
     pub(super) fn new(state: &'s PromisedState<'a>, now: Hlc) -> Self {
         Self { state, now, new_results: Vec::new() }
     }
@@ -145,7 +146,7 @@ mod tests {
                 let promise = Promise { accepted, record: None, floor, results };
                 replies.on_reply(NodeNum(node), Reply::Given(Box::new(promise)));
             }
-            NextResults::new(&PromisedState::from_replies(&replies, Hlc::ZERO), Hlc::ZERO)
+            ResultHistoryBuilder::new(&PromisedState::from_replies(&replies, Hlc::ZERO), Hlc::ZERO)
                 .finish()
                 .entries()
                 .len()

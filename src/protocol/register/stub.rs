@@ -42,7 +42,7 @@ pub fn replace_if_redundant(
 
 /// Restores a stub's value from the stored row, if the row holds the original record. Matching
 /// versions do not prove that, because competing proposals can share a version.
-pub fn fill(key: &Key, accepted: &mut Accepted, row: Option<&Record>) {
+pub fn restore_value(key: &Key, accepted: &mut Accepted, row: Option<&Record>) {
     if let Some(record) = &mut accepted.record
         && let Some(row) = row
         && is_stub(record)
@@ -68,7 +68,7 @@ fn to_stub(key: &Key, record: &Record) -> Record {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use replace_if_redundant as under_row;
+pub use {replace_if_redundant as under_row, restore_value as fill};
 
 #[cfg(test)]
 mod tests {
@@ -104,10 +104,10 @@ mod tests {
         let own = record(v(5, 2), "value");
         let mut accepted = state(to_stub(&key(), &own));
 
-        fill(&key(), &mut accepted, Some(&record(v(5, 2), "rival")));
+        restore_value(&key(), &mut accepted, Some(&record(v(5, 2), "rival")));
         assert!(accepted.record.as_ref().is_some_and(is_stub));
 
-        fill(&key(), &mut accepted, Some(&own));
+        restore_value(&key(), &mut accepted, Some(&own));
         assert_eq!(accepted, state(own));
     }
 }

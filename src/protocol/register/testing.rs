@@ -166,7 +166,7 @@ impl Replicas {
                     for &node in write_heard {
                         self.handle(node, &request).unwrap();
                     }
-                    machine.write()
+                    machine.start_write_round()
                 }
                 ProposerStep::Write { record, have } => {
                     self.run_write(machine, &record, &have, write_heard)

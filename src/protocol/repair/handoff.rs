@@ -87,7 +87,11 @@ impl HandoffSchedule {
     /// Returns the targets whose delivery should start now. Each delivery counts as running until
     /// [`Self::on_delivery_finished`] is called. `routes` must list every target that has hints,
     /// with a route that at least some of them can take. All other targets are forgotten.
-    pub fn start(&mut self, routes: &[(NodeNum, HintRoute)], now_ms: u64) -> Vec<NodeNum> {
+    pub fn start_due_deliveries(
+        &mut self,
+        routes: &[(NodeNum, HintRoute)],
+        now_ms: u64,
+    ) -> Vec<NodeNum> {
         self.targets
             .retain(|node, target| target.is_running || routes.iter().any(|(n, _)| n == node));
 
@@ -124,7 +128,7 @@ impl HandoffSchedule {
     }
 
     /// Cancels the backoff of all targets, because the hints' routes have changed.
-    pub fn reset(&mut self) {
+    pub fn reset_backoffs(&mut self) {
         for target in self.targets.values_mut() {
             target.reset_backoff();
         }
@@ -135,7 +139,7 @@ impl HandoffSchedule {
     }
 
     /// Returns when the next delivery is due, ignoring targets that are blocked or busy.
-    pub fn next_ms(&self) -> Option<u64> {
+    pub fn next_delivery_at_ms(&self) -> Option<u64> {
         self.targets
             .values()
             .filter(|t| t.route > HintRoute::Blocked && !t.is_running)
@@ -160,11 +164,11 @@ mod tests {
     #[test]
     fn each_target_has_one_delivery_at_a_time() {
         let mut schedule = HandoffSchedule::default();
-        assert_eq!(schedule.start(&[(A, Direct), (B, Blocked)], 0), [A]);
-        assert_eq!(schedule.start(&[(A, Direct), (B, Direct)], 1), [B]);
-        assert_eq!(schedule.start(&[(A, Direct), (B, Direct)], 2), []);
+        assert_eq!(schedule.start_due_deliveries(&[(A, Direct), (B, Blocked)], 0), [A]);
+        assert_eq!(schedule.start_due_deliveries(&[(A, Direct), (B, Direct)], 1), [B]);
+        assert_eq!(schedule.start_due_deliveries(&[(A, Direct), (B, Direct)], 2), []);
         schedule.on_delivery_finished(A, true, 3, 0);
-        assert_eq!(schedule.start(&[(A, Direct), (B, Direct)], 3), [A]);
+        assert_eq!(schedule.start_due_deliveries(&[(A, Direct), (B, Direct)], 3), [A]);
     }
 
     #[test]
@@ -174,11 +178,11 @@ mod tests {
             let mut now = 0;
             let mut waits = Vec::new();
             for _ in 0..12 {
-                assert_eq!(schedule.start(&[(A, Direct)], now), [A]);
-                assert_eq!(schedule.next_ms(), None);
+                assert_eq!(schedule.start_due_deliveries(&[(A, Direct)], now), [A]);
+                assert_eq!(schedule.next_delivery_at_ms(), None);
                 schedule.on_delivery_finished(A, false, now, random);
-                let next = schedule.next_ms().unwrap();
-                assert_eq!(schedule.start(&[(A, Direct)], next - 1), []);
+                let next = schedule.next_delivery_at_ms().unwrap();
+                assert_eq!(schedule.start_due_deliveries(&[(A, Direct)], next - 1), []);
                 waits.push(next - now);
                 now = next;
             }
@@ -196,34 +200,34 @@ mod tests {
     fn target_is_retried_immediately_when_it_returns() {
         let mut schedule = HandoffSchedule::default();
         for _ in 0..10 {
-            let at = schedule.next_ms().unwrap_or(0);
-            schedule.start(&[(A, Direct)], at);
+            let at = schedule.next_delivery_at_ms().unwrap_or(0);
+            schedule.start_due_deliveries(&[(A, Direct)], at);
             schedule.on_delivery_finished(A, false, at, 0);
         }
 
-        let now = schedule.next_ms().unwrap() - 1_000;
-        assert_eq!(schedule.start(&[(A, Blocked)], now), []);
-        assert_eq!(schedule.next_ms(), None, "the target must return first");
-        assert_eq!(schedule.start(&[(A, Direct)], now), [A]);
+        let now = schedule.next_delivery_at_ms().unwrap() - 1_000;
+        assert_eq!(schedule.start_due_deliveries(&[(A, Blocked)], now), []);
+        assert_eq!(schedule.next_delivery_at_ms(), None, "the target must return first");
+        assert_eq!(schedule.start_due_deliveries(&[(A, Direct)], now), [A]);
     }
 
     #[test]
     fn direct_delivery_does_not_wait_after_a_failed_reroute() {
         let mut schedule = HandoffSchedule::default();
-        assert_eq!(schedule.start(&[(A, Rerouted)], 0), [A]);
+        assert_eq!(schedule.start_due_deliveries(&[(A, Rerouted)], 0), [A]);
         schedule.on_delivery_finished(A, false, 0, u64::MAX);
-        assert_eq!(schedule.start(&[(A, Rerouted)], 1), []);
-        assert_eq!(schedule.start(&[(A, Direct)], 1), [A]);
+        assert_eq!(schedule.start_due_deliveries(&[(A, Rerouted)], 1), []);
+        assert_eq!(schedule.start_due_deliveries(&[(A, Direct)], 1), [A]);
 
         schedule.on_delivery_finished(A, false, 1, u64::MAX);
         assert_eq!(
-            schedule.start(&[(A, Rerouted)], 2),
+            schedule.start_due_deliveries(&[(A, Rerouted)], 2),
             [],
             "a worse route does not reset the wait"
         );
 
-        schedule.reset();
-        assert_eq!(schedule.start(&[(A, Rerouted)], 2), [A]);
+        schedule.reset_backoffs();
+        assert_eq!(schedule.start_due_deliveries(&[(A, Rerouted)], 2), [A]);
     }
 
     /// Returns a ring of members 1 to 4 with two copies. `change` may move slot 0 away from members
@@ -310,11 +314,11 @@ mod tests {
     #[test]
     fn target_without_hints_is_forgotten() {
         let mut schedule = HandoffSchedule::default();
-        schedule.start(&[(A, Direct)], 0);
-        schedule.start(&[], 0);
+        schedule.start_due_deliveries(&[(A, Direct)], 0);
+        schedule.start_due_deliveries(&[], 0);
         schedule.on_delivery_finished(A, false, 0, 0);
-        schedule.start(&[], 0);
-        assert_eq!(schedule.next_ms(), None);
+        schedule.start_due_deliveries(&[], 0);
+        assert_eq!(schedule.next_delivery_at_ms(), None);
         schedule.on_delivery_finished(A, true, 0, 0);
     }
 }

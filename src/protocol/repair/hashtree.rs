@@ -7,14 +7,14 @@
 //! the differing leaves, and [`differences`] finds the newer ones.
 //!
 //! ```
-//! # use a3_protocol::repair::hashtree::{SlotSums, differing, digests};
+//! # use a3_protocol::repair::hashtree::{SlotSums, child_digests, differing};
 //! # use a3_types::{HashSum, Leaf, Slot, SlotSet, Span, Token, Version};
 //! # struct Replica(Vec<Token>);
 //! # impl SlotSums for Replica {
-//! #     fn slot(&self, slot: Slot) -> Option<HashSum> {
-//! #         Some(self.leaves(slot)?.into_iter().sum())
+//! #     fn slot_hash(&self, slot: Slot) -> Option<HashSum> {
+//! #         Some(self.leaf_hashes(slot)?.into_iter().sum())
 //! #     }
-//! #     fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>> {
+//! #     fn leaf_hashes(&self, slot: Slot) -> Option<Vec<HashSum>> {
 //! #         let mut sums = vec![HashSum::default(); Leaf::PER_SLOT];
 //! #         for &token in self.0.iter().filter(|token| token.slot() == slot) {
 //! #             let hash = HashSum::of(token, &Version::default(), 0);
@@ -32,8 +32,8 @@
 //! // Each level reveals one more digit of its token: b, be, bee, beef.
 //! let mut spans = vec![Span::ALL];
 //! for _level in 0..4 {
-//!     let ours = digests(&n1, &SlotSet::ALL, &spans);
-//!     let theirs = digests(&n2, &SlotSet::ALL, &spans);
+//!     let ours = child_digests(&n1, &SlotSet::ALL, &spans);
+//!     let theirs = child_digests(&n2, &SlotSet::ALL, &spans);
 //!     spans = differing(&spans, &ours, &theirs);
 //! }
 //! assert_eq!(spans, [Span::of_leaf(Leaf(0xbeef))]);
@@ -59,7 +59,7 @@ use crate::topology::ring::Ring;
 
 /// A record younger than this is considered in flight: the write may still reach the other replicas
 /// without any repair.
-pub const IN_FLIGHT_MS: u64 = 5_000;
+pub const WRITE_IN_FLIGHT_MS: u64 = 5_000;
 
 /// Returns the slots that both nodes replicate. Moving slots are excluded, because a slot transfer
 /// brings their new replicas up to date.
@@ -74,16 +74,27 @@ pub fn shared_slots(ring: &Ring, one: NodeNum, other: NodeNum) -> SlotSet {
 /// Provides the hashes in one replica's Merkle tree.
 pub trait SlotSums {
     /// Returns the combined hash of a slot's records, or `None` while it is being recomputed.
-    fn slot(&self, slot: Slot) -> Option<HashSum>;
+    fn slot_hash(&self, slot: Slot) -> Option<HashSum>;
 
     /// Returns the hashes of the slot's 256 leaves in order, or `None` while they are being
     /// recomputed.
-    fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>>;
+    fn leaf_hashes(&self, slot: Slot) -> Option<Vec<HashSum>>;
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>> {
+        self.leaf_hashes(slot)
+    }
+
+    #[doc(hidden)]
+    fn slot(&self, slot: Slot) -> Option<HashSum> {
+        self.slot_hash(slot)
+    }
 }
 
 /// Returns the digests of each span's sixteen children in order, counting only `slots`. A slot
 /// whose sums are being recomputed counts as empty, and so shows up as a difference.
-pub fn digests(sums: &dyn SlotSums, slots: &SlotSet, spans: &[Span]) -> Vec<Digest> {
+pub fn child_digests(sums: &dyn SlotSums, slots: &SlotSet, spans: &[Span]) -> Vec<Digest> {
     let mut digests = Vec::with_capacity(spans.len() * Span::FANOUT);
 
     // The spans of one slot are adjacent, so its leaves are fetched once for all of them.
@@ -93,15 +104,15 @@ pub fn digests(sums: &dyn SlotSums, slots: &SlotSet, spans: &[Span]) -> Vec<Dige
             // The top level: a chunk of sixteen slots.
             None => slots_in_span(part)
                 .filter(|s| slots.contains(*s))
-                .filter_map(|s| sums.slot(s))
+                .filter_map(|s| sums.slot_hash(s))
                 .sum(),
             Some(slot) if !slots.contains(slot) => HashSum::default(),
             // The second level: one slot.
-            Some(slot) if part.digits() == 2 => sums.slot(slot).unwrap_or_default(),
+            Some(slot) if part.digits() == 2 => sums.slot_hash(slot).unwrap_or_default(),
             // The two lowest levels: sixteen leaves, or one.
             Some(slot) => {
                 if cached_leaves.as_ref().is_none_or(|(cached_slot, _)| *cached_slot != slot) {
-                    cached_leaves = Some((slot, sums.leaves(slot).unwrap_or_default()));
+                    cached_leaves = Some((slot, sums.leaf_hashes(slot).unwrap_or_default()));
                 }
                 let leaves = cached_leaves.as_ref().map_or(&[][..], |(_, leaves)| leaves);
                 part.leaves().filter_map(|leaf| leaves.get(leaf.index_in_slot()).copied()).sum()
@@ -152,7 +163,7 @@ pub struct Differences {
 /// while the hybrid clock runs ahead. If two records have the same version but different contents,
 /// both sides send theirs, and both keep the same winner.
 pub fn differences(theirs: &[LeafEntry], ours: &[(LeafEntry, Key)], now_ms: u64) -> Differences {
-    compare(theirs, ours, |entry| entry.version.hlc.ms().abs_diff(now_ms) < IN_FLIGHT_MS)
+    compare(theirs, ours, |entry| entry.version.hlc.ms().abs_diff(now_ms) < WRITE_IN_FLIGHT_MS)
 }
 
 /// Compares two lists like [`differences`], but only the records with a timestamp up to `up_to`.
@@ -240,8 +251,8 @@ pub fn split_into_batches<'a>(
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use {
-    differing_spans as differing, group_by_slot as by_slot, shared_slots as shared,
-    split_into_batches as lots,
+    WRITE_IN_FLIGHT_MS as IN_FLIGHT_MS, child_digests as digests, differing_spans as differing,
+    group_by_slot as by_slot, shared_slots as shared, split_into_batches as lots,
 };
 
 #[cfg(test)]
@@ -275,11 +286,11 @@ mod tests {
     }
 
     impl SlotSums for Side {
-        fn slot(&self, slot: Slot) -> Option<HashSum> {
+        fn slot_hash(&self, slot: Slot) -> Option<HashSum> {
             Some(self.sum(|t| t.slot() == slot))
         }
 
-        fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>> {
+        fn leaf_hashes(&self, slot: Slot) -> Option<Vec<HashSum>> {
             Some(
                 Span::from_slot(slot)
                     .leaves()
@@ -299,8 +310,8 @@ mod tests {
         let mut requests = 0;
         while spans.first().is_some_and(|span| span.digits() < Span::DIGITS_MAX) {
             requests += 1;
-            let ours = digests(one, &all_slots(), &spans);
-            let theirs = digests(other, &all_slots(), &spans);
+            let ours = child_digests(one, &all_slots(), &spans);
+            let theirs = child_digests(other, &all_slots(), &spans);
             spans = differing_spans(&spans, &ours, &theirs);
         }
         (group_by_slot(&spans).into_iter().flat_map(|(_, leaves)| leaves).collect(), requests)
@@ -321,12 +332,12 @@ mod tests {
     fn digests_include_only_the_requested_slots() {
         let side = Side([(0x1234 << 48, 1)].into());
         let elsewhere: SlotSet = Slot::all().filter(|s| s.0 != 0x12).collect();
-        let empty = digests(&Side::default(), &all_slots(), &[Span::ALL]);
+        let empty = child_digests(&Side::default(), &all_slots(), &[Span::ALL]);
 
-        assert_eq!(digests(&side, &elsewhere, &[Span::ALL]), empty);
+        assert_eq!(child_digests(&side, &elsewhere, &[Span::ALL]), empty);
         for span in [Span::chunk(1), Span::from_slot(Slot(0x12)), Span::new(3, 0x123).unwrap()] {
-            assert_eq!(digests(&side, &elsewhere, &[span]), empty);
-            assert_ne!(digests(&side, &all_slots(), &[span]), empty);
+            assert_eq!(child_digests(&side, &elsewhere, &[span]), empty);
+            assert_ne!(child_digests(&side, &all_slots(), &[span]), empty);
         }
     }
 
@@ -336,12 +347,12 @@ mod tests {
         let new = Side([(1, 10_000), (2, 0), (3, 10_000)].into());
         let list = |side: &Side| side.entries().into_iter().map(|(e, _)| e).collect::<Vec<_>>();
 
-        for now in [10_000, 10_000 + IN_FLIGHT_MS - 1] {
+        for now in [10_000, 10_000 + WRITE_IN_FLIGHT_MS - 1] {
             assert_eq!(differences(&list(&new), &old.entries(), now), Differences::default());
             assert_eq!(differences(&list(&old), &new.entries(), now), Differences::default());
         }
 
-        let found = differences(&list(&new), &old.entries(), 10_000 + IN_FLIGHT_MS);
+        let found = differences(&list(&new), &old.entries(), 10_000 + WRITE_IN_FLIGHT_MS);
         assert_eq!((found.theirs, found.ours), (vec![Token(1), Token(3)], vec![]));
     }
 

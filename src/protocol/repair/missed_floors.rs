@@ -22,7 +22,7 @@ use a3_types::{
     DiskReport, Epoch, Features, Hlc, InstanceId, NodeNum, Slot, SlotFloor, SlotSet, Topology,
 };
 
-use super::rollback::INSTANCES_MAX;
+use super::rollback::TRACKED_INSTANCES_MAX;
 
 /// Whether a replica has missed the purge that raised the slot's floor to `floor`. `own` is that
 /// replica's purge state.
@@ -50,7 +50,7 @@ pub struct MissedFloors {
 impl ReportedFloors {
     /// Stores an instance's latest floors. New instances are ignored once the table is full.
     pub fn insert(&mut self, report: &DiskReport) {
-        if self.0.len() < INSTANCES_MAX || self.0.contains_key(&report.instance) {
+        if self.0.len() < TRACKED_INSTANCES_MAX || self.0.contains_key(&report.instance) {
             self.0.insert(report.instance, (report.epoch, report.floors.iter().copied().collect()));
         }
     }

@@ -26,7 +26,7 @@
 //!    version that will be dropped, and the highest sealed ballot.
 //! 6. *Drop*: replicas drop tombstones written up to the *previous* cutoff. A tombstone stays if
 //!    its register has promised a ballot above the floor. Registers of keys without a record are
-//!    dropped too, once no retry can need them ([`RegisterAge`]).
+//!    dropped too, once no retry can need them ([`RegisterRetention`]).
 //!
 //! The last step uses the previous cutoff because a conditional write may have been evaluated
 //! against a value that is older than the tombstone. Such a write began before all replicas had the
@@ -49,7 +49,7 @@ use crate::topology::ring::Ring;
 /// any request may take.
 const SEAL_AGE_MS: u64 = 120_000;
 /// The maximum number of keys with unfinished Paxos writes that a replica reports per slot.
-pub const UNSETTLED_MAX: usize = 256;
+pub const UNSETTLED_KEYS_PER_SLOT_MAX: usize = 256;
 
 /// Returns how old a ballot must be before a purge may seal it. This covers the longest time that a
 /// write can be in flight, plus the clock skew of both the writer and the purging replica. The
@@ -72,7 +72,7 @@ pub fn is_purge_owner(ring: &Ring, node: NodeNum, slot: Slot) -> bool {
 /// # Errors
 /// Returns the register's promised ballot if it is above the floor. The tombstone must then wait
 /// for a later floor.
-pub fn may_drop(
+pub fn check_tombstone_droppable(
     floor: &Floor,
     up_to: Hlc,
     (version, written): (&Version, Hlc),
@@ -88,7 +88,7 @@ pub fn may_drop(
 }
 
 /// Whether a register without a record may be dropped, because its last promise is old enough.
-pub fn may_drop_orphan(floor: &Floor, up_to: Hlc, promised: Ballot) -> bool {
+pub fn may_drop_orphan_register(floor: &Floor, up_to: Hlc, promised: Ballot) -> bool {
     promised <= floor.ballot && promised.hlc <= up_to
 }
 
@@ -98,16 +98,16 @@ pub fn may_drop_orphan(floor: &Floor, up_to: Hlc, promised: Ballot) -> bool {
 /// If the newer state were dropped, a retry would find that result and wrongly return it. A replica
 /// cannot know whether such a state exists, so it keeps its own until any such result has expired.
 #[derive(Clone, Copy, Debug)]
-pub struct RegisterAge {
+pub struct RegisterRetention {
     pub now: Hlc,
     /// A register is old enough if its last promise was made by this time. The accepted ballot is a
     /// poor measure of age, because it may have been reserved hours before it was used.
     pub promised_up_to: Hlc,
 }
 
-impl RegisterAge {
+impl RegisterRetention {
     /// Whether a register must be kept. `results` is `None` if it has never accepted anything.
-    pub fn keeps(&self, promised: Ballot, results: Option<&IdempotencyHistory>) -> bool {
+    pub fn must_keep(&self, promised: Ballot, results: Option<&IdempotencyHistory>) -> bool {
         results.is_some_and(|own| own.is_needed(self.now) || promised.hlc > self.promised_up_to)
     }
 }
@@ -119,7 +119,11 @@ pub fn is_below_floor(accepted: Ballot, slot_floor: &SlotFloor) -> bool {
 
 /// Whether the register holds an unfinished write that must be completed before the purge. That is
 /// a record that is newer than the `stored` version and that no earlier purge has invalidated.
-pub fn is_unsettled(register: &Register, stored: Option<&Version>, slot_floor: &SlotFloor) -> bool {
+pub fn has_unfinished_write(
+    register: &Register,
+    stored: Option<&Version>,
+    slot_floor: &SlotFloor,
+) -> bool {
     let Some(accepted) = &register.accepted else { return false };
     let Some(record) = &accepted.record else { return false };
     if is_below_floor(accepted.ballot, slot_floor) {
@@ -153,12 +157,12 @@ pub type SurveyReply = (Hlc, Floor, Option<Hlc>);
 
 /// For each slot, the floor that all home replicas have stored, and when a survey first showed it.
 #[derive(Clone, Debug, Default)]
-pub struct CompleteFloors {
+pub struct ReplicatedFloors {
     epoch: Option<Epoch>,
     slots: BTreeMap<Slot, (Floor, Hlc)>,
 }
 
-impl CompleteFloors {
+impl ReplicatedFloors {
     /// Decides the next purge step for a slot, given the survey replies of all its home replicas.
     ///
     /// - `seal` is the time to which the floor would be raised.
@@ -207,18 +211,23 @@ impl CompleteFloors {
 /// Returns the next purge floor, which extends to the sealed time. `greatest` is the highest
 /// version that will be dropped.
 pub fn next_floor(floor: &Floor, sealed: Hlc, greatest: Version) -> Floor {
-    floor.merge(&Floor { written: sealed, version: greatest, ballot: Ballot::sealing(sealed) })
+    floor.merge(&Floor { written: sealed, version: greatest, ballot: Ballot::highest_at(sealed) })
 }
 
 /// Returns the cutoff for dropping tombstones. A tombstone must be past the grace period, and also
 /// be covered by the previous floor, `before`.
-pub fn drop_up_to(before: &Floor, grace_cutoff: Hlc) -> Hlc {
+pub fn tombstone_drop_cutoff(before: &Floor, grace_cutoff: Hlc) -> Hlc {
     before.written.min(grace_cutoff)
 }
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use is_purge_owner as owns_floor;
+pub use {
+    RegisterRetention as RegisterAge, ReplicatedFloors as CompleteFloors,
+    UNSETTLED_KEYS_PER_SLOT_MAX as UNSETTLED_MAX, check_tombstone_droppable as may_drop,
+    has_unfinished_write as is_unsettled, is_purge_owner as owns_floor,
+    may_drop_orphan_register as may_drop_orphan, tombstone_drop_cutoff as drop_up_to,
+};
 
 #[cfg(test)]
 mod tests {
@@ -234,36 +243,46 @@ mod tests {
     }
 
     fn floor(g: u64, v: u64) -> Floor {
-        Floor { written: Hlc(g), version: version(v), ballot: Ballot::sealing(Hlc(g)) }
+        Floor { written: Hlc(g), version: version(v), ballot: Ballot::highest_at(Hlc(g)) }
     }
 
     #[test]
     fn tombstone_and_register_are_dropped_only_below_the_floor() {
-        let at =
-            |written: u64| may_drop(&floor(10, 8), Hlc(5), (&version(written), Hlc(written)), None);
+        let at = |written: u64| {
+            check_tombstone_droppable(
+                &floor(10, 8),
+                Hlc(5),
+                (&version(written), Hlc(written)),
+                None,
+            )
+        };
         assert_eq!([at(5), at(6)], [Ok(true), Ok(false)]);
         assert_eq!(
-            may_drop(&floor(10, 4), Hlc(5), (&version(5), Hlc(5)), None),
+            check_tombstone_droppable(&floor(10, 4), Hlc(5), (&version(5), Hlc(5)), None),
             Ok(false),
             "the version is above the floor"
         );
 
         let with = |hlc| {
             let promised = Ballot { hlc: Hlc(hlc), writer: Writer(3) };
-            may_drop(&floor(10, 8), Hlc(5), (&version(5), Hlc(5)), Some(promised))
+            check_tombstone_droppable(&floor(10, 8), Hlc(5), (&version(5), Hlc(5)), Some(promised))
         };
         assert_eq!(with(10), Ok(true));
         assert!(with(11).is_err());
 
         let orphan = |hlc| {
-            may_drop_orphan(&floor(10, 8), Hlc(5), Ballot { hlc: Hlc(hlc), writer: Writer(3) })
+            may_drop_orphan_register(
+                &floor(10, 8),
+                Hlc(5),
+                Ballot { hlc: Hlc(hlc), writer: Writer(3) },
+            )
         };
         assert_eq!([orphan(5), orphan(6), orphan(11)], [true, false, false]);
     }
 
     #[test]
     fn register_stays_for_a_needed_result_or_a_recent_promise() {
-        let age = RegisterAge { now: Hlc::from_ms(1000), promised_up_to: Hlc(5) };
+        let age = RegisterRetention { now: Hlc::from_ms(1000), promised_up_to: Hlc(5) };
         let [old, recent] = [5, 6].map(|hlc| Ballot { hlc: Hlc(hlc), writer: Writer(3) });
         let [expired, needed] = [1000, 1001].map(|until_ms| {
             IdempotencyHistory::new(vec![IdempotencyRecord {
@@ -274,10 +293,10 @@ mod tests {
             }])
         });
 
-        assert!(age.keeps(old, Some(&needed)));
-        assert!(age.keeps(recent, Some(&expired)));
-        assert!(!age.keeps(old, Some(&expired)));
-        assert!(!age.keeps(recent, None), "it has accepted nothing");
+        assert!(age.must_keep(old, Some(&needed)));
+        assert!(age.must_keep(recent, Some(&expired)));
+        assert!(!age.must_keep(old, Some(&expired)));
+        assert!(!age.must_keep(recent, None), "it has accepted nothing");
     }
 
     #[test]
@@ -295,42 +314,42 @@ mod tests {
         let state = |hlc, written| holding(hlc, written, &Content::Tombstone);
 
         let none = SlotFloor::default();
-        assert!(is_unsettled(&state(5, Some(4)), None, &none));
-        assert!(is_unsettled(&state(5, Some(4)), Some(&version(3)), &none));
-        assert!(!is_unsettled(&state(5, Some(4)), Some(&version(4)), &none));
-        assert!(!is_unsettled(&state(5, None), None, &none));
+        assert!(has_unfinished_write(&state(5, Some(4)), None, &none));
+        assert!(has_unfinished_write(&state(5, Some(4)), Some(&version(3)), &none));
+        assert!(!has_unfinished_write(&state(5, Some(4)), Some(&version(4)), &none));
+        assert!(!has_unfinished_write(&state(5, None), None, &none));
 
         let sealed = SlotFloor { sealed: Hlc(9), ..none };
         assert!(
-            is_unsettled(&state(5, Some(4)), None, &sealed),
+            has_unfinished_write(&state(5, Some(4)), None, &sealed),
             "a seal does not settle the write"
         );
 
         let raised = SlotFloor { floor: floor(5, 0), sealed: Hlc(5) };
-        assert!(!is_unsettled(&state(5, Some(4)), None, &raised));
+        assert!(!has_unfinished_write(&state(5, Some(4)), None, &raised));
 
         let purged = SlotFloor { floor: floor(4, 4), sealed: Hlc(4) };
         assert!(
-            !is_unsettled(&state(5, Some(4)), None, &purged),
+            !has_unfinished_write(&state(5, Some(4)), None, &purged),
             "the tombstone is below the floor"
         );
         assert!(
-            is_unsettled(&state(6, Some(5)), None, &purged),
+            has_unfinished_write(&state(6, Some(5)), None, &purged),
             "the tombstone is above the floor"
         );
         assert!(
-            is_unsettled(&state(5, Some(4)), Some(&version(3)), &purged),
+            has_unfinished_write(&state(5, Some(4)), Some(&version(3)), &purged),
             "the replica has another record"
         );
         assert!(
-            is_unsettled(&holding(5, Some(4), &Content::value("v")), None, &purged),
+            has_unfinished_write(&holding(5, Some(4), &Content::value("v")), None, &purged),
             "values are never purged"
         );
     }
 
     #[test]
     fn floor_is_raised_once_replicas_agree_and_time_has_passed() {
-        let mut complete = CompleteFloors::default();
+        let mut complete = ReplicatedFloors::default();
         let slot = Slot(3);
         let mut next = |epoch, replies: &[SurveyReply], seal| {
             complete.next(Epoch(epoch), slot, replies, (Hlc(seal), Hlc(50)))
@@ -365,7 +384,7 @@ mod tests {
 
     #[test]
     fn floor_stays_until_a_tombstone_is_past_its_grace_period() {
-        let mut complete = CompleteFloors::default();
+        let mut complete = ReplicatedFloors::default();
         let mut next = |at: u64, oldest: [Option<Hlc>; 2], grace_cutoff| {
             let replies = oldest.map(|oldest| (Hlc(at), floor(4, 1), oldest));
             complete.next(Epoch(1), Slot(3), &replies, (Hlc(at - 10), Hlc(grace_cutoff)))
@@ -380,7 +399,7 @@ mod tests {
     /// Surveys one tombstone at regular intervals. Returns how many floors were raised after its
     /// grace period until it was dropped.
     fn floors_until_dropped(written: u64, grace_ms: u64, interval_ms: u64) -> Option<usize> {
-        let mut complete = CompleteFloors::default();
+        let mut complete = ReplicatedFloors::default();
         let mut stored_floor = Floor::default();
         let tombstone = version(Hlc::from_ms(written).0);
         let mut floors = 0;
@@ -398,10 +417,12 @@ mod tests {
 
             assert!(tombstone.hlc <= grace_cutoff, "the floor was raised without need");
             floors += 1;
-            let up_to = drop_up_to(&before, grace_cutoff);
+            let up_to = tombstone_drop_cutoff(&before, grace_cutoff);
             let greatest = if tombstone.hlc <= up_to { tombstone } else { Version::default() };
             stored_floor = next_floor(&before, seal, greatest);
-            if may_drop(&stored_floor, up_to, (&tombstone, tombstone.hlc), None) == Ok(true) {
+            if check_tombstone_droppable(&stored_floor, up_to, (&tombstone, tombstone.hlc), None)
+                == Ok(true)
+            {
                 return Some(floors);
             }
         }
@@ -428,13 +449,13 @@ mod tests {
         let next = next_floor(&before, Hlc(9), version(2));
         assert_eq!(
             next,
-            Floor { written: Hlc(9), version: version(3), ballot: Ballot::sealing(Hlc(9)) }
+            Floor { written: Hlc(9), version: version(3), ballot: Ballot::highest_at(Hlc(9)) }
         );
 
         let at = |ms: u64| Hlc::from_ms(ms);
         let before = Floor { written: at(50), ..before };
-        assert_eq!(drop_up_to(&before, at(80)), at(50));
-        assert_eq!(drop_up_to(&before, at(40)), at(40));
+        assert_eq!(tombstone_drop_cutoff(&before, at(80)), at(50));
+        assert_eq!(tombstone_drop_cutoff(&before, at(40)), at(40));
 
         assert_eq!(seal_age_ms(86_400_000, 300_000), 720_000);
         assert_eq!(seal_age_ms(5_000, 300_000), 5_000);

@@ -28,11 +28,11 @@ use crate::topology::ring::Ring;
 use crate::topology::slot_sources::SlotSources;
 
 /// Marks are kept for at most this many instances: all members, and those that they replaced.
-pub(super) const INSTANCES_MAX: usize = 4 * MEMBERS_MAX;
+pub(super) const TRACKED_INSTANCES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// Evidence of a rollback: a member remembers a higher mark than the one on this node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RolledBack {
+pub struct RollbackEvidence {
     pub member: NodeNum,
     /// The highest disk mark that the member has received from this node.
     pub remembered: u64,
@@ -53,7 +53,7 @@ pub struct ReceivedMarks {
 
 /// Tracks the marks of this node and its peers, in order to detect a rollback.
 #[derive(Debug)]
-pub struct Marks {
+pub struct DiskMarkTracker {
     disk_mark_at_start: u64,
     peers: BTreeMap<InstanceId, PeerMark>,
 }
@@ -66,7 +66,7 @@ struct PeerMark {
     is_checked: bool,
 }
 
-impl Marks {
+impl DiskMarkTracker {
     /// Creates the tracker. Each member's first message is checked against `mark_at_start`, a disk
     /// mark from before this process started.
     pub fn new(mark_at_start: u64) -> Self {
@@ -77,13 +77,13 @@ impl Marks {
     ///
     /// # Errors
     /// Fails if the message proves that this node's disk was rolled back.
-    pub fn receive(&mut self, received: &ReceivedMarks, own: u64) -> Result<(), RolledBack> {
+    pub fn receive(&mut self, received: &ReceivedMarks, own: u64) -> Result<(), RollbackEvidence> {
         let (member, instance) = received.from;
         let known = self.peers.get(&instance).copied().unwrap_or_default();
         if let Some(remembered) = received.remembered {
             let held = if known.is_checked { own } else { self.disk_mark_at_start };
             if remembered > held {
-                return Err(RolledBack { member, remembered, held });
+                return Err(RollbackEvidence { member, remembered, held });
             }
         }
 
@@ -104,11 +104,11 @@ impl Marks {
         report: &DiskReport,
         me: InstanceId,
         own: Option<u64>,
-    ) -> Result<(), RolledBack> {
+    ) -> Result<(), RollbackEvidence> {
         let held = own.unwrap_or(self.disk_mark_at_start);
         for (instance, mark) in report.marks.iter().copied() {
             if instance == me && mark > held {
-                return Err(RolledBack { member: report.node, remembered: mark, held });
+                return Err(RollbackEvidence { member: report.node, remembered: mark, held });
             }
             if let Some(peer) = self.peer_entry(instance)
                 && instance != me
@@ -130,17 +130,18 @@ impl Marks {
 
     /// Returns an instance's entry, creating it if necessary. Returns `None` if the table is full.
     fn peer_entry(&mut self, instance: InstanceId) -> Option<&mut PeerMark> {
-        let has_capacity = self.peers.len() < INSTANCES_MAX || self.peers.contains_key(&instance);
+        let has_capacity =
+            self.peers.len() < TRACKED_INSTANCES_MAX || self.peers.contains_key(&instance);
         has_capacity.then(|| self.peers.entry(instance).or_default())
     }
 
     /// Whether this node's disk mark has been checked against the given instance since startup.
-    pub fn is_compared(&self, instance: InstanceId) -> bool {
+    pub fn is_checked_against(&self, instance: InstanceId) -> bool {
         self.peers.get(&instance).is_some_and(|peer| peer.is_checked)
     }
 
     /// Whether our mark has been checked against at least one member since startup.
-    pub fn is_any_compared(&self) -> bool {
+    pub fn is_checked_against_any_peer(&self) -> bool {
         self.peers.values().any(|peer| peer.is_checked)
     }
 
@@ -153,7 +154,7 @@ impl Marks {
 /// Whether the `serving` members can restore what this node lost in a rollback. A majority must be
 /// available to vote in its new instance, and each of its slots needs enough replicas to copy from.
 /// If there are only two voters, the other one is enough, because it is part of every majority.
-pub fn can_be_renewed(ring: &Ring, me: NodeNum, serving: &BTreeSet<NodeNum>) -> bool {
+pub fn can_restore_from_peers(ring: &Ring, me: NodeNum, serving: &BTreeSet<NodeNum>) -> bool {
     let others = || other_voters(ring, me);
     let votes_needed = majority(ring.topology().voters().count()).min(others().count());
     let has_votes = others().filter(|node| serving.contains(node)).count() >= votes_needed;
@@ -175,18 +176,18 @@ fn other_voters(ring: &Ring, me: NodeNum) -> impl Iterator<Item = NodeNum> {
 /// Decides how a rolled-back node restarts. It normally becomes a new instance, so that no peer
 /// relies on the promises that it lost. However, it keeps its instance if the other voters are too
 /// few to approve a replacement.
-pub fn renewal(ring: &Ring, me: NodeNum, rollback: RolledBack) -> Renewal {
+pub fn choose_renewal(ring: &Ring, me: NodeNum, rollback: RollbackEvidence) -> Renewal {
     let keeps_instance =
         other_voters(ring, me).count() < majority(ring.topology().voters().count());
     Renewal::Forget {
         keeps_instance_above: keeps_instance.then_some(rollback.remembered),
-        only_copies: only_copies(ring, me),
+        only_copies: sole_replica_slots(ring, me),
     }
 }
 
 /// Returns the slots for which this node is the only replica. No other member relies on its Paxos
 /// promises for these slots.
-pub fn only_copies(ring: &Ring, me: NodeNum) -> Vec<Slot> {
+pub fn sole_replica_slots(ring: &Ring, me: NodeNum) -> Vec<Slot> {
     let is_only_copy = |slot: &Slot| {
         let placement = ring.placement(*slot);
         placement.is_home(me) && SlotSources::for_rebuild(placement, me).all().is_empty()
@@ -196,7 +197,11 @@ pub fn only_copies(ring: &Ring, me: NodeNum) -> Vec<Slot> {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use ReceivedMarks as MarksHeard;
+pub use {
+    DiskMarkTracker as Marks, ReceivedMarks as MarksHeard, RollbackEvidence as RolledBack,
+    can_restore_from_peers as can_be_renewed, choose_renewal as renewal,
+    sole_replica_slots as only_copies,
+};
 
 #[cfg(test)]
 mod tests {
@@ -215,22 +220,22 @@ mod tests {
 
     #[test]
     fn mark_that_a_member_remembers_reveals_a_rollback() {
-        let mut marks = Marks::new(100);
+        let mut marks = DiskMarkTracker::new(100);
         assert_eq!(marks.receive(&received(ONE, 1, Some(100)), 100), Ok(()));
 
-        let rolled_back = Err(RolledBack { member: NodeNum(7), remembered: 101, held: 100 });
+        let rolled_back = Err(RollbackEvidence { member: NodeNum(7), remembered: 101, held: 100 });
         assert_eq!(
             marks.receive(&received(TWO, 1, Some(101)), 500),
             rolled_back,
             "the first message is compared with the mark at the start"
         );
-        assert!(marks.is_any_compared());
-        assert!(!marks.is_compared(TWO));
+        assert!(marks.is_checked_against_any_peer());
+        assert!(!marks.is_checked_against(TWO));
     }
 
     #[test]
     fn marks_sent_since_startup_do_not_indicate_a_rollback() {
-        let mut marks = Marks::new(100);
+        let mut marks = DiskMarkTracker::new(100);
         marks.receive(&received(ONE, 1, Some(90)), 100).unwrap();
         assert_eq!(marks.receive(&received(ONE, 1, Some(150)), 150), Ok(()));
         assert!(
@@ -241,16 +246,20 @@ mod tests {
 
     #[test]
     fn message_without_a_remembered_mark_compares_nothing() {
-        let mut marks = Marks::new(0);
+        let mut marks = DiskMarkTracker::new(0);
         assert_eq!(marks.receive(&received(ONE, 5, None), 0), Ok(()));
         assert_eq!(
-            (marks.is_compared(ONE), marks.is_any_compared(), marks.remembered_disk_mark(ONE)),
+            (
+                marks.is_checked_against(ONE),
+                marks.is_checked_against_any_peer(),
+                marks.remembered_disk_mark(ONE)
+            ),
             (false, false, 5)
         );
 
         marks.receive(&received(ONE, 3, Some(0)), 0).unwrap();
         assert_eq!(
-            (marks.is_compared(ONE), marks.remembered_disk_mark(ONE)),
+            (marks.is_checked_against(ONE), marks.remembered_disk_mark(ONE)),
             (true, 5),
             "late messages change nothing"
         );
@@ -260,7 +269,7 @@ mod tests {
     fn relayed_mark_reveals_a_rollback_without_false_alarms() {
         let topology = initial_topology(3, 3);
         let [first, older, third] = [0, 1, 2].map(|at| topology.members[at].instance);
-        let report = |marks: &Marks, instance| DiskReport {
+        let report = |marks: &DiskMarkTracker, instance| DiskReport {
             node: NodeNum(7),
             instance,
             epoch: topology.epoch,
@@ -268,8 +277,8 @@ mod tests {
             floors: Vec::new(),
         };
 
-        let mut running = Marks::new(0);
-        let mut restarted = Marks::new(0);
+        let mut running = DiskMarkTracker::new(0);
+        let mut restarted = DiskMarkTracker::new(0);
         running.receive(&received(older, 105, Some(0)), 0).unwrap();
         restarted.receive_relayed(&report(&running, third), first, None).unwrap();
         assert_eq!(
@@ -280,10 +289,10 @@ mod tests {
 
         let relayed = report(&restarted, first);
         assert_eq!(
-            Marks::new(100).receive_relayed(&relayed, older, None),
-            Err(RolledBack { member: NodeNum(7), remembered: 105, held: 100 })
+            DiskMarkTracker::new(100).receive_relayed(&relayed, older, None),
+            Err(RollbackEvidence { member: NodeNum(7), remembered: 105, held: 100 })
         );
-        assert_eq!(Marks::new(100).receive_relayed(&relayed, older, Some(105)), Ok(()));
+        assert_eq!(DiskMarkTracker::new(100).receive_relayed(&relayed, older, Some(105)), Ok(()));
     }
 
     fn ring(members: u16, rf: u8) -> Ring {
@@ -305,7 +314,7 @@ mod tests {
         ] {
             let serving = serving.iter().copied().map(NodeNum).collect();
             assert_eq!(
-                can_be_renewed(&ring(members, rf), NodeNum(1), &serving),
+                can_restore_from_peers(&ring(members, rf), NodeNum(1), &serving),
                 is_enough,
                 "{members} {rf} {serving:?}"
             );
@@ -314,9 +323,9 @@ mod tests {
 
     #[test]
     fn rolled_back_node_keeps_its_instance_only_in_a_cluster_of_two() {
-        let rollback = RolledBack { member: NodeNum(2), remembered: 70, held: 3 };
+        let rollback = RollbackEvidence { member: NodeNum(2), remembered: 70, held: 3 };
         for (members, kept) in [(2, Some(70)), (3, None), (5, None)] {
-            let renewal = renewal(&ring(members, 2), NodeNum(1), rollback);
+            let renewal = choose_renewal(&ring(members, 2), NodeNum(1), rollback);
             assert_eq!(
                 renewal,
                 Renewal::Forget { keeps_instance_above: kept, only_copies: vec![] },
@@ -327,13 +336,13 @@ mod tests {
 
     #[test]
     fn joining_member_does_not_vote_on_a_renewal() {
-        let rollback = RolledBack { member: NodeNum(2), remembered: 70, held: 3 };
+        let rollback = RollbackEvidence { member: NodeNum(2), remembered: 70, held: 3 };
         let joining = |members| {
             let join = TopologyRequest::Join(newcomer(members + 1, 99));
             Ring::new(begin(&initial_topology(members, 1), &join).unwrap().into())
         };
         let keeps_instance = |members, me| {
-            let renewal = renewal(&joining(members), NodeNum(me), rollback);
+            let renewal = choose_renewal(&joining(members), NodeNum(me), rollback);
             matches!(renewal, Renewal::Forget { keeps_instance_above: Some(_), .. })
         };
 
@@ -344,8 +353,8 @@ mod tests {
         assert!(!keeps_instance(1, 2));
 
         let serving = |nodes: [u16; 2]| nodes.map(NodeNum).into();
-        assert!(!can_be_renewed(&joining(3), NodeNum(1), &serving([2, 4])));
-        assert!(can_be_renewed(&joining(2), NodeNum(1), &serving([2, 3])));
+        assert!(!can_restore_from_peers(&joining(3), NodeNum(1), &serving([2, 4])));
+        assert!(can_restore_from_peers(&joining(2), NodeNum(1), &serving([2, 3])));
     }
 
     #[test]
@@ -353,8 +362,8 @@ mod tests {
         let mut topology = (**ring(3, 2).topology()).clone();
         topology.ring[5] = vec![NodeNum(1)];
         topology.ring[6] = vec![NodeNum(2)];
-        assert_eq!(only_copies(&Ring::new(topology.into()), NodeNum(1)), [Slot(5)]);
-        assert_eq!(only_copies(&ring(3, 2), NodeNum(1)), []);
-        assert_eq!(only_copies(&ring(1, 1), NodeNum(1)).len(), Slot::COUNT);
+        assert_eq!(sole_replica_slots(&Ring::new(topology.into()), NodeNum(1)), [Slot(5)]);
+        assert_eq!(sole_replica_slots(&ring(3, 2), NodeNum(1)), []);
+        assert_eq!(sole_replica_slots(&ring(1, 1), NodeNum(1)).len(), Slot::COUNT);
     }
 }

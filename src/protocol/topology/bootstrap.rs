@@ -136,7 +136,7 @@ impl BootstrapMachine {
     /// be stale, and only a reply proves that the other node is still alive.
     pub fn on_announcement(&mut self, other: Announcement, now: Duration) {
         self.reported_addresses.insert(other.mesh_address.clone(), now);
-        if other.node != self.me.node && self.mismatch(&other).is_none() {
+        if other.node != self.me.node && self.find_conflict(&other).is_none() {
             self.record_announcement(other, now);
         }
     }
@@ -167,7 +167,7 @@ impl BootstrapMachine {
                 there: responder.mesh_address,
             });
         }
-        if let Some(conflict) = self.mismatch(&responder) {
+        if let Some(conflict) = self.find_conflict(&responder) {
             return Err(conflict);
         }
 
@@ -186,14 +186,14 @@ impl BootstrapMachine {
 
     /// Records that the node at `address` knows of an existing cluster.
     pub fn on_existing_cluster(&mut self, address: &str, now: Duration) {
-        self.expire(now);
+        self.expire_silent_peers(now);
         self.members.insert(address.to_owned(), now);
         self.has_seen_cluster = true;
     }
 
     /// Returns the addresses of nodes that know of an existing cluster. As long as there are any,
     /// this node does not take part in a bootstrap.
-    pub fn members(&self) -> impl Iterator<Item = &String> {
+    pub fn existing_cluster_addresses(&self) -> impl Iterator<Item = &String> {
         self.members.keys()
     }
 
@@ -214,7 +214,7 @@ impl BootstrapMachine {
         node
     }
 
-    fn mismatch(&self, other: &Announcement) -> Option<BootstrapConflict> {
+    fn find_conflict(&self, other: &Announcement) -> Option<BootstrapConflict> {
         let (setting, mine, theirs) = if self.me.cluster_size != other.cluster_size {
             ("CLUSTER_SIZE", self.me.cluster_size.into(), other.cluster_size.into())
         } else if self.me.rf != other.rf {
@@ -232,7 +232,7 @@ impl BootstrapMachine {
     }
 
     /// Removes nodes and addresses that were silent for too long.
-    pub fn expire(&mut self, now: Duration) {
+    pub fn expire_silent_peers(&mut self, now: Duration) {
         self.peers.retain(|_, peer| now.saturating_sub(peer.last_seen) < ANNOUNCEMENT_TTL);
         self.reported_addresses.retain(|_, at| now.saturating_sub(*at) < ANNOUNCEMENT_TTL);
         self.members.retain(|_, at| now.saturating_sub(*at) < CLUSTER_EVIDENCE_TTL);
@@ -262,7 +262,10 @@ impl BootstrapMachine {
     }
 
     /// Returns where to send announcements: all known and discovered addresses except our own.
-    pub fn addresses<'a>(&'a self, known: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
+    pub fn announcement_targets<'a>(
+        &'a self,
+        known: impl Iterator<Item = &'a String>,
+    ) -> BTreeSet<String> {
         let announced = self.peers.values().map(|peer| &peer.announcement.mesh_address);
         known
             .chain(announced)
@@ -342,7 +345,7 @@ impl BootstrapMachine {
                 "is waiting for one of the two nodes started as {node} to stop: {instances}"
             );
         }
-        if let Some(address) = self.members().next() {
+        if let Some(address) = self.existing_cluster_addresses().next() {
             return format!(
                 "will not bootstrap a cluster, because the node at {address} already knows of one \
                  (to join it, add that address to SEEDS; otherwise stop that node and restart this \
@@ -424,7 +427,7 @@ fn proposer(topology: &Topology) -> Option<NodeInstance> {
 ///
 /// # Errors
 /// Returns the reason for the rejection, which the proposer shows to its operator.
-pub fn may_accept(
+pub fn check_may_accept(
     me: &Announcement,
     from: (NodeNum, InstanceId),
     proposal: &Topology,
@@ -479,7 +482,7 @@ fn has_member(topology: &Topology, me: &Announcement) -> bool {
 ///
 /// # Errors
 /// Fails if the topology belongs to another cluster or does not list this instance.
-pub fn may_serve(
+pub fn check_may_serve(
     me: &Announcement,
     cluster: Option<ClusterId>,
     topology: &Topology,
@@ -518,4 +521,7 @@ pub fn may_serve(
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {BootstrapMachine as BootstrapFold, format_nodes as list};
+pub use {
+    BootstrapMachine as BootstrapFold, check_may_accept as may_accept,
+    check_may_serve as may_serve, format_nodes as list,
+};

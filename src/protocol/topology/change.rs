@@ -15,7 +15,7 @@ use a3_types::{
 };
 
 use crate::topology::planner;
-use crate::topology::slot_sources::one_may_be_missing;
+use crate::topology::slot_sources::tolerates_one_dead_replica;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TopologyRequest {
@@ -85,7 +85,7 @@ pub enum InvalidChange {
 /// # Errors
 /// Fails if another change is pending, the request is invalid, or too few members would remain.
 pub fn begin(topology: &Topology, request: &TopologyRequest) -> Result<Topology, InvalidChange> {
-    if let Some(pending) = topology.change_text() {
+    if let Some(pending) = topology.describe_pending_change() {
         return Err(InvalidChange::UnderWay(pending));
     }
 
@@ -129,7 +129,7 @@ pub fn begin_dead_member_removal(
     let holds_only_copy = topology
         .ring
         .iter()
-        .any(|homes| homes.contains(&leaver) && !one_may_be_missing(homes.len()));
+        .any(|homes| homes.contains(&leaver) && !tolerates_one_dead_replica(homes.len()));
     if holds_only_copy { Err(InvalidChange::OnlyCopy(leaver)) } else { Ok(next) }
 }
 

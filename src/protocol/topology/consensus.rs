@@ -59,7 +59,7 @@ pub fn with_features(topology: &Topology, features: Features) -> Option<Topology
 }
 
 /// Records a data loss in these slots. Returns `None` if that would not change the topology.
-pub fn with_loss(topology: &Topology, slots: BTreeSet<Slot>, now: Hlc) -> Option<Topology> {
+pub fn with_data_loss(topology: &Topology, slots: BTreeSet<Slot>, now: Hlc) -> Option<Topology> {
     let mut next = Topology { epoch: Epoch(topology.epoch.0 + 1), ..topology.clone() };
     next.record_loss(slots, now);
     (next.data_losses != topology.data_losses).then_some(next)
@@ -79,7 +79,11 @@ pub fn replaced_members(older: &Topology, newer: &Topology) -> Vec<NodeNum> {
 /// Returns the members whose acknowledgements for `slot` no longer count after a topology change.
 /// They were removed or replaced, or are fetching the slot from scratch. If more than one change
 /// has taken place, it returns all members.
-pub fn discounted_acks(older: &Topology, newer: &Topology, slot: Slot) -> Vec<NodeNum> {
+pub fn members_with_invalidated_acks(
+    older: &Topology,
+    newer: &Topology,
+    slot: Slot,
+) -> Vec<NodeNum> {
     if newer.epoch.0 > older.epoch.0 + 2 {
         return newer.members.iter().map(|m| m.node).collect();
     }
@@ -115,7 +119,7 @@ fn is_feature_step(topology: &Topology, proposal: &Topology) -> bool {
 
 fn is_data_loss_step(topology: &Topology, proposal: &Topology) -> bool {
     let Some(loss) = proposal.data_losses.last() else { return false };
-    with_loss(topology, loss.slots.clone(), loss.base.hlc).as_ref() == Some(proposal)
+    with_data_loss(topology, loss.slots.clone(), loss.base.hlc).as_ref() == Some(proposal)
 }
 
 /// Handles an accept request, or a prepare request if there is no proposal. Returns the member's
@@ -203,7 +207,10 @@ impl VoteRound {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use with_replacement as replaced;
+pub use {
+    members_with_invalidated_acks as discounted_acks, with_data_loss as with_loss,
+    with_replacement as replaced,
+};
 
 #[cfg(test)]
 mod tests {
@@ -263,17 +270,17 @@ mod tests {
     #[test]
     fn loss_is_one_step_and_raises_the_base_of_its_slots_only() {
         let slots = |numbers: [u8; 2]| numbers.map(Slot).into();
-        let first = with_loss(&initial_topology(3, 1), slots([1, 2]), Hlc(50)).unwrap();
-        let second = with_loss(&first, slots([2, 3]), Hlc(7)).unwrap();
+        let first = with_data_loss(&initial_topology(3, 1), slots([1, 2]), Hlc(50)).unwrap();
+        let second = with_data_loss(&first, slots([2, 3]), Hlc(7)).unwrap();
 
         assert!(is_next_epoch(&first, &second));
         assert!(!is_next_epoch(&initial_topology(3, 1), &second));
         let second = Topology::decode(&second.encode()).unwrap();
-        let bases = [0, 1, 2, 3].map(|slot| second.base_after_loss(Slot(slot)).hlc.0);
+        let bases = [0, 1, 2, 3].map(|slot| second.base_version_after_loss(Slot(slot)).hlc.0);
         assert_eq!(bases, [0, 50, 51, 51], "a base never falls, even if the clock does");
 
         let mixed = Topology { features: Features::default(), ..initial_topology(3, 1) };
-        assert_eq!(with_loss(&mixed, slots([1, 2]), Hlc(50)), None);
+        assert_eq!(with_data_loss(&mixed, slots([1, 2]), Hlc(50)), None);
     }
 
     #[test]

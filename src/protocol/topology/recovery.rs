@@ -2,7 +2,7 @@
 //!
 //! No node can know that a member is permanently lost, so an operator has to declare it. One of the
 //! surviving members then creates the next topology alone, without a vote, and lists only the
-//! members that respond. Each slot stays on its surviving replicas (`sources`), and is copied from
+//! members that respond. Each slot stays on its surviving replicas, and is copied from
 //! them until it is fully replicated again.
 //!
 //! Invariants:
@@ -42,7 +42,7 @@ pub enum MemberCondition {
     Lost,
 }
 
-pub type Conditions = BTreeMap<NodeNum, MemberCondition>;
+pub type MemberConditions = BTreeMap<NodeNum, MemberCondition>;
 
 /// How many of the 256 slots lost copies, and what this means for their writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,10 @@ pub struct Losses {
     pub lost: usize,
 }
 
-fn members_in_condition(conditions: &Conditions, wanted: MemberCondition) -> BTreeSet<NodeNum> {
+fn members_in_condition(
+    conditions: &MemberConditions,
+    wanted: MemberCondition,
+) -> BTreeSet<NodeNum> {
     conditions
         .iter()
         .filter(|(_, condition)| **condition == wanted)
@@ -79,7 +82,7 @@ fn copies_left(topology: &Topology, intact: &BTreeSet<NodeNum>, slot: Slot) -> (
 }
 
 /// Returns the slots that are lost or at risk.
-pub fn slots_with_losses(topology: &Topology, conditions: &Conditions) -> BTreeSet<Slot> {
+pub fn slots_with_losses(topology: &Topology, conditions: &MemberConditions) -> BTreeSet<Slot> {
     let intact = members_in_condition(conditions, MemberCondition::Intact);
     let is_unsafe = |slot: &Slot| {
         let (left, copies) = copies_left(topology, &intact, *slot);
@@ -89,7 +92,7 @@ pub fn slots_with_losses(topology: &Topology, conditions: &Conditions) -> BTreeS
 }
 
 /// Classifies the slots by how many intact copies they have left.
-pub fn assess_losses(topology: &Topology, conditions: &Conditions) -> Losses {
+pub fn assess_losses(topology: &Topology, conditions: &MemberConditions) -> Losses {
     let intact = members_in_condition(conditions, MemberCondition::Intact);
     let mut losses = Losses::default();
     for slot in Slot::all() {
@@ -107,7 +110,7 @@ pub fn assess_losses(topology: &Topology, conditions: &Conditions) -> Losses {
 
 /// Whether the cluster cannot continue without a recovery: no majority can vote, or a new instance
 /// has too few sources for its rebuild.
-pub fn is_needed(topology: &Topology, conditions: &Conditions) -> bool {
+pub fn is_needed(topology: &Topology, conditions: &MemberConditions) -> bool {
     let intact = members_in_condition(conditions, MemberCondition::Intact);
     let lost = members_in_condition(conditions, MemberCondition::Lost);
 
@@ -149,7 +152,11 @@ pub fn is_needed_without(topology: &Topology, down: &[NodeNum], rebuilding: &[No
 
 /// Returns the members that keep their rows of a slot through the recovery. All other replicas copy
 /// the slot from scratch.
-fn sources(topology: &Topology, conditions: &Conditions, slot: Slot) -> Vec<NodeNum> {
+fn surviving_replicas(
+    topology: &Topology,
+    conditions: &MemberConditions,
+    slot: Slot,
+) -> Vec<NodeNum> {
     let after = topology.home_replicas(slot);
     let before = topology.previous_replicas(slot).unwrap_or(after);
     let gained = || after.iter().filter(|node| !before.contains(node));
@@ -178,7 +185,11 @@ pub fn happened_between(older: Epoch, newer: Epoch) -> bool {
 }
 
 /// Returns the topology without the lost members.
-pub fn recovered_topology(topology: &Topology, conditions: &Conditions, now_ms: u64) -> Topology {
+pub fn recovered_topology(
+    topology: &Topology,
+    conditions: &MemberConditions,
+    now_ms: u64,
+) -> Topology {
     let lost = members_in_condition(conditions, MemberCondition::Lost);
     let mut next = topology.clone();
     next.epoch = Epoch(now_ms.max(topology.epoch.0 + EPOCH_JUMP_MIN));
@@ -186,7 +197,7 @@ pub fn recovered_topology(topology: &Topology, conditions: &Conditions, now_ms: 
     next.members.retain(|m| !lost.contains(&m.node));
 
     let mut source_ring: Vec<Vec<NodeNum>> =
-        Slot::all().map(|slot| sources(topology, conditions, slot)).collect();
+        Slot::all().map(|slot| surviving_replicas(topology, conditions, slot)).collect();
     for sources in &mut source_ring {
         sources.truncate(next.rf.into());
     }
@@ -214,7 +225,8 @@ pub fn recovered_topology(topology: &Topology, conditions: &Conditions, now_ms: 
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use {
-    assess_losses as losses, happened_between as is_between, recovered_topology as recovered,
+    MemberConditions as Conditions, assess_losses as losses, happened_between as is_between,
+    recovered_topology as recovered,
 };
 
 #[cfg(test)]
@@ -228,7 +240,7 @@ mod tests {
 
     const NOW_MS: u64 = 1_700_000_000_000;
 
-    fn found(conditions: &[MemberCondition]) -> Conditions {
+    fn found(conditions: &[MemberCondition]) -> MemberConditions {
         (1..).map(NodeNum).zip(conditions.iter().copied()).collect()
     }
 
@@ -244,7 +256,7 @@ mod tests {
             (5, 5, Losses { at_risk: 256, ..Losses::default() }),
         ] {
             let old = initial_topology(size, rf);
-            let conditions: Conditions =
+            let conditions: MemberConditions =
                 (1..=size).map(|n| (NodeNum(n), if n == 1 { Intact } else { Lost })).collect();
             assert!(is_needed(&old, &conditions), "{size} members");
             assert_eq!(assess_losses(&old, &conditions), expected_losses, "{size} members");
@@ -414,12 +426,16 @@ mod tests {
         let mut conditions = found(&[Intact; 5]);
         conditions.extend(others.map(|node| (node, Lost)));
 
-        let kept = sources(&old, &conditions, slot);
+        let kept = surviving_replicas(&old, &conditions, slot);
         assert!(kept[0] == NodeNum(1), "{kept:?}");
         assert!(kept.len() == 2, "{kept:?}");
 
         conditions.insert(NodeNum(1), Rebuilding);
-        assert_eq!(sources(&old, &conditions, slot).len(), 3, "each replica may have other rows");
+        assert_eq!(
+            surviving_replicas(&old, &conditions, slot).len(),
+            3,
+            "each replica may have other rows"
+        );
     }
 
     #[test]
@@ -430,7 +446,7 @@ mod tests {
         assert_eq!(second.epoch, Epoch(NOW_MS + EPOCH_JUMP_MIN));
     }
 
-    fn conditions(size: u16) -> impl Strategy<Value = Conditions> {
+    fn conditions(size: u16) -> impl Strategy<Value = MemberConditions> {
         let condition = prop_oneof![Just(Intact), Just(Rebuilding), Just(Lost)];
         prop::collection::vec(condition, usize::from(size)).prop_map(|found| self::found(&found))
     }

@@ -166,7 +166,7 @@ impl Placement {
     /// Returns how many replies the consistency level requires. For a moving slot, this is the
     /// larger of its two quorums.
     pub fn replies_needed(&self, level: Level) -> usize {
-        self.write_sets.iter().map(|set| level.required(set.len())).max().unwrap_or(0)
+        self.write_sets.iter().map(|set| level.replies_needed(set.len())).max().unwrap_or(0)
     }
 
     /// Whether the nodes for which `counts` is true meet the consistency level in every write set.
@@ -182,7 +182,9 @@ impl Placement {
         fallbacks: impl Fn(&WriteSet) -> usize,
     ) -> bool {
         let homes = |set: &WriteSet| set.iter().filter(|node| counts(**node)).count();
-        self.write_sets.iter().all(|set| homes(set) + fallbacks(set) >= level.required(set.len()))
+        self.write_sets
+            .iter()
+            .all(|set| homes(set) + fallbacks(set) >= level.replies_needed(set.len()))
     }
 
     /// Whether these nodes form a sloppy read quorum: a majority of every write set, with fallbacks
@@ -201,7 +203,7 @@ impl Placement {
 
     /// Whether these nodes overlap every majority of the home replicas (R + W > N), and so have
     /// seen every strict write. With two replicas, either one is enough.
-    pub fn is_covered_by(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
+    pub fn overlaps_every_majority(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
         // While the slot moves, only its old replicas have the earlier writes.
         self.write_sets.first().is_some_and(|set| {
             set.iter().filter(|node| counts(**node)).count() + majority(set.len()) > set.len()

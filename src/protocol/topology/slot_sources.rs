@@ -49,23 +49,27 @@ impl SourceQuorum {
 }
 
 /// Whether a slot with this many copies still has every acknowledged write if one replica is dead.
-pub(crate) fn one_may_be_missing(copies: usize) -> bool {
+pub(crate) fn tolerates_one_dead_replica(copies: usize) -> bool {
     copies > 1
 }
 
 /// Returns how many replicas of a set must reply if one is dead: a majority, or all the others.
-fn required_if_one_dead(copies: usize) -> usize {
-    if one_may_be_missing(copies) { majority(copies).min(copies - 1) } else { majority(copies) }
+fn quorum_size_if_one_dead(copies: usize) -> usize {
+    if tolerates_one_dead_replica(copies) {
+        majority(copies).min(copies - 1)
+    } else {
+        majority(copies)
+    }
 }
 
 impl SlotSources {
     /// Returns the sources for a replica that owns the slot after the change. If it owned the slot
     /// before, it counts as one of the replicas that have the writes.
-    pub fn to_catch_up(placement: &Placement, me: NodeNum) -> Self {
+    pub fn for_catch_up(placement: &Placement, me: NodeNum) -> Self {
         let before = placement.write_sets.iter().take(1).map(|set| {
             let own_copies = usize::from(set.contains(&me));
             let replies_needed = majority(set.len()) - own_copies;
-            let replies_needed_if_one_dead = required_if_one_dead(set.len()) - own_copies;
+            let replies_needed_if_one_dead = quorum_size_if_one_dead(set.len()) - own_copies;
             SourceQuorum {
                 replicas: other_replicas(set, me),
                 replies_needed,
@@ -161,18 +165,18 @@ mod tests {
     #[test]
     fn catch_up_needs_a_majority_of_the_previous_replicas() {
         let placement = placement(&[&[1, 2, 3], &[1, 2, 4]]);
-        let new = SlotSources::to_catch_up(&placement, NodeNum(4));
+        let new = SlotSources::for_catch_up(&placement, NodeNum(4));
         assert_eq!(numbers(&new), [3, 1, 2], "the replica that leaves the slot comes first");
         assert!(!is_enough(&new, &[3]));
         assert!(!is_enough(&new, &[3, 4]));
         assert!(is_enough(&new, &[1, 3]));
 
-        let stays = SlotSources::to_catch_up(&placement, NodeNum(1));
+        let stays = SlotSources::for_catch_up(&placement, NodeNum(1));
         assert!(!is_enough(&stays, &[]), "the replica counts itself");
         assert!(is_enough(&stays, &[2]), "the replica counts itself");
         assert!(is_enough(&stays, &[3]), "the replica counts itself");
 
-        let alone = SlotSources::to_catch_up(&self::placement(&[&[1], &[1, 2]]), NodeNum(1));
+        let alone = SlotSources::for_catch_up(&self::placement(&[&[1], &[1, 2]]), NodeNum(1));
         assert!(is_enough(&alone, &[]), "the replica had the only copy");
     }
 
@@ -204,7 +208,7 @@ mod tests {
                 .chain([7])
                 .collect();
             let placement = placement(&[before, &after]);
-            let new = SlotSources::to_catch_up(&placement, NodeNum(7));
+            let new = SlotSources::for_catch_up(&placement, NodeNum(7));
             assert_eq!(
                 is_enough_without(&new, responders, *dead_leaver),
                 *enough,
@@ -212,7 +216,7 @@ mod tests {
             );
 
             if let Some((me, others)) = responders.split_first() {
-                let stays = SlotSources::to_catch_up(&placement, NodeNum(*me));
+                let stays = SlotSources::for_catch_up(&placement, NodeNum(*me));
                 assert_eq!(
                     is_enough_without(&stays, others, *dead_leaver),
                     *enough,

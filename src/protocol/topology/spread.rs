@@ -26,7 +26,7 @@ pub struct MemberShare {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Spread {
+pub struct SlotDistribution {
     /// One entry per member, sorted by node number.
     pub shares: Vec<MemberShare>,
     /// Whether every member is within one slot of the share that its weight calls for.
@@ -50,7 +50,7 @@ impl<'a> ZoneKey<'a> {
     }
 }
 
-impl Spread {
+impl SlotDistribution {
     /// Evaluates the topology's ring. During a topology change, this is the new ring.
     pub fn from_topology(topology: &Topology) -> Self {
         let eligible: Vec<&Member> = topology.slot_owners().collect();
@@ -112,7 +112,7 @@ fn shares(topology: &Topology) -> Vec<MemberShare> {
         .cloned()
         .collect();
     let by_weight: BTreeMap<NodeNum, usize> =
-        planner::shares(&remaining_members, topology.rf, slots_of).into_iter().collect();
+        planner::fair_slot_counts(&remaining_members, topology.rf, slots_of).into_iter().collect();
 
     let share = |m: &Member| MemberShare {
         node: m.node,
@@ -187,6 +187,10 @@ fn has_colocated_copies(topology: &Topology, slot: Slot) -> bool {
         .any(|m| !seen.insert(ZoneKey::for_member(m)))
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use SlotDistribution as Spread;
+
 #[cfg(test)]
 mod tests {
     use a3_types::ClusterId;
@@ -208,12 +212,12 @@ mod tests {
     }
 
     fn warnings(zones: &str, rf: u8) -> Vec<String> {
-        Spread::from_topology(&in_zones(zones, rf)).warnings
+        SlotDistribution::from_topology(&in_zones(zones, rf)).warnings
     }
 
     #[test]
     fn spread_reports_actual_and_expected_shares() {
-        let spread = Spread::from_topology(&in_zones("- - -", 2));
+        let spread = SlotDistribution::from_topology(&in_zones("- - -", 2));
         assert_eq!((spread.even, spread.narrow, spread.warnings.len()), (true, 0, 0));
         let slots: usize = spread.shares.iter().map(|s| s.slots).sum();
         assert_eq!((slots, spread.shares.iter().map(|s| s.part).sum::<f64>().round()), (512, 1.0));
@@ -226,21 +230,23 @@ mod tests {
 
         let heavier =
             change::begin(&in_zones("- - -", 2), &TopologyRequest::Weight(NodeNum(1), 2)).unwrap();
-        let spread = Spread::from_topology(&heavier);
+        let spread = SlotDistribution::from_topology(&heavier);
         assert_eq!((spread.even, spread.shares[0].slots, spread.shares[0].weight), (true, 256, 2));
     }
 
     #[test]
     fn one_copy_is_spread_evenly_if_all_weights_are_zero() {
         let founders: Vec<_> = (1..=3).map(|n| founder(n, None, 0, 1)).collect();
-        let spread =
-            Spread::from_topology(&first_topology(&founders, ClusterId(Uuid::from_u128(9))));
+        let spread = SlotDistribution::from_topology(&first_topology(
+            &founders,
+            ClusterId(Uuid::from_u128(9)),
+        ));
         assert_eq!((spread.even, spread.warnings), (true, Vec::new()));
     }
 
     #[test]
     fn zone_with_more_copies_than_its_weight_causes_a_warning() {
-        let spread = Spread::from_topology(&in_zones("a a b", 2));
+        let spread = SlotDistribution::from_topology(&in_zones("a a b", 2));
         assert_eq!((spread.even, spread.narrow), (false, 0));
         let warnings = spread.warnings.join("\n");
         assert!(warnings.contains("n3 has 256 slots instead of 17"), "{warnings}");
@@ -274,10 +280,10 @@ mod tests {
     #[test]
     fn slots_in_fewer_zones_than_possible_are_counted() {
         let mut topology = in_zones("a a b b", 2);
-        assert_eq!(Spread::from_topology(&topology).narrow, 0);
+        assert_eq!(SlotDistribution::from_topology(&topology).narrow, 0);
 
         topology.ring[7] = vec![NodeNum(1), NodeNum(2)];
-        let spread = Spread::from_topology(&topology);
+        let spread = SlotDistribution::from_topology(&topology);
         assert_eq!(spread.narrow, 1);
         assert!(
             spread.warnings[0].starts_with("1 of 256 slots have their copies in fewer zones"),
@@ -289,7 +295,7 @@ mod tests {
     fn leaving_member_has_no_share_and_its_zone_does_not_count() {
         let leaving =
             change::begin(&in_zones("a a b", 2), &TopologyRequest::Leave(NodeNum(3))).unwrap();
-        let spread = Spread::from_topology(&leaving);
+        let spread = SlotDistribution::from_topology(&leaving);
         assert_eq!((spread.shares[2].slots, spread.shares[2].by_weight, spread.even), (0, 0, true));
         assert_eq!(spread.narrow, 0, "no other zone is left");
         assert_eq!(

@@ -4,7 +4,7 @@ use a3_types::{Epoch, LogPosition, NodeNum};
 use bytes::Buf;
 
 /// The version of the encoding. Cursors in any other format are rejected.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The header consists of the format, the cluster digest and the epoch.
 const HEADER_BYTES: usize = 1 + 4 + 8;
 /// Each entry consists of a node number and a position in that node's log.
@@ -36,7 +36,7 @@ impl Cursor {
 
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + self.places.len() * ENTRY_BYTES);
-        bytes.push(FORMAT);
+        bytes.push(FORMAT_VERSION);
         bytes.extend(self.cluster.to_be_bytes());
         bytes.extend(self.epoch.0.to_be_bytes());
 
@@ -55,7 +55,7 @@ impl Cursor {
     pub fn from_bytes(mut bytes: &[u8]) -> Result<Self, CursorError> {
         // Check the length up front, so that none of the reads below can run out of input.
         let body_bytes = bytes.len().checked_sub(HEADER_BYTES).ok_or(CursorError)?;
-        if !body_bytes.is_multiple_of(ENTRY_BYTES) || bytes.get_u8() != FORMAT {
+        if !body_bytes.is_multiple_of(ENTRY_BYTES) || bytes.get_u8() != FORMAT_VERSION {
             return Err(CursorError);
         }
         let cluster = bytes.get_u32();

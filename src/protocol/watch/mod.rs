@@ -22,7 +22,8 @@
 //! **Restarts.** A restarted member is followed from the end of its new log. Its old log may have
 //! held changes that the watch never saw, so the member counts toward coverage again only after the
 //! slot's other home replicas have reported all of their changes. They must be polled at least
-//! [`IN_FLIGHT_MS`] after the restart was noticed, because a write may still be on its way to them.
+//! [`WRITE_IN_FLIGHT_MS`] after the restart was noticed, because a write may still be on its way to
+//! them.
 //!
 //! **Unreachable members.** An unreachable member keeps its log position, and still counts toward
 //! coverage. When it returns, its log either continues or turns out to be lost. However, it reports
@@ -47,13 +48,13 @@
 //!
 //! Invariants:
 //! - A key's versions are reported in ascending order for as long as [`ReportedVersions`] remembers
-//!   the key, which is limited by [`REPORTED_BYTES_MAX`]. After that, a member that was unreachable
-//!   may cause an older change to be reported again.
+//!   the key, which is limited by [`REPORTED_KEYS_BYTES_MAX`]. After that, a member that was
+//!   unreachable may cause an older change to be reported again.
 //! - A cursor contains only logs that count toward coverage, and every change before its positions
 //!   has been reported.
 //!
-//! Caveat: a write may reach one replica more than [`IN_FLIGHT_MS`] before another. If the first
-//! replica restarts in between and the second one afterwards, the watch may miss the write.
+//! Caveat: a write may reach one replica more than [`WRITE_IN_FLIGHT_MS`] before another. If the
+//! first replica restarts in between and the second one afterwards, the watch may miss the write.
 
 mod cursor;
 mod reported;
@@ -69,11 +70,11 @@ pub use cursor::{Cursor, CursorError};
 
 use super::topology::consensus;
 use super::topology::ring::{Ring, WriteSet};
-pub use reported::{REPORTED_BYTES_MAX, ReportedVersions};
+pub use reported::{REPORTED_KEYS_BYTES_MAX, ReportedVersions};
 
 /// The longest time that a write is assumed to be in flight to the other replicas after the first
 /// one has stored it.
-pub const IN_FLIGHT_MS: u64 = 5_000;
+pub const WRITE_IN_FLIGHT_MS: u64 = 5_000;
 
 /// Why a watch may have missed a change and cannot continue. The client must reread the keys and
 /// start a new watch.
@@ -218,7 +219,7 @@ impl WatchMachine {
     }
 
     /// Returns the position from which to continue reading a member's log.
-    pub fn position(&self, node: NodeNum) -> Option<LogPosition> {
+    pub fn log_position(&self, node: NodeNum) -> Option<LogPosition> {
         match self.members.get(&node)?.state {
             FollowState::Unknown => None,
             FollowState::Following(at) | FollowState::Recovering { at, .. } => Some(at),
@@ -226,7 +227,7 @@ impl WatchMachine {
     }
 
     /// Whether the members that have replied cover every slot, so that the watch can be activated.
-    pub fn is_covered(&self) -> bool {
+    pub fn covers_all_slots(&self) -> bool {
         self.uncovered_slots().is_empty()
     }
 
@@ -258,7 +259,7 @@ impl WatchMachine {
         &self,
         is_responsive: impl Fn(NodeNum) -> bool,
     ) -> Result<bool, WatchGone> {
-        let are_enough = |slot| self.ring.placement(slot).is_covered_by(&is_responsive);
+        let are_enough = |slot| self.ring.placement(slot).overlaps_every_majority(&is_responsive);
         if !self.slots.iter().all(are_enough) {
             return Ok(false);
         }
@@ -351,18 +352,19 @@ impl WatchMachine {
         self.reported.last_sequence()
     }
 
-    /// Returns the members that have sent changes within [`IN_FLIGHT_MS`]. Other replicas may not
-    /// have these writes yet.
-    pub fn busy_members(&self, now_ms: u64) -> Vec<NodeNum> {
-        let is_busy =
-            |log: &FollowedLog| log.last_change_ms.is_some_and(|at| now_ms < at + IN_FLIGHT_MS);
+    /// Returns the members that have sent changes within [`WRITE_IN_FLIGHT_MS`]. Other replicas may
+    /// not have these writes yet.
+    pub fn members_with_recent_changes(&self, now_ms: u64) -> Vec<NodeNum> {
+        let is_busy = |log: &FollowedLog| {
+            log.last_change_ms.is_some_and(|at| now_ms < at + WRITE_IN_FLIGHT_MS)
+        };
         self.members.iter().filter(|(_, log)| is_busy(log)).map(|(node, _)| *node).collect()
     }
 
     /// Whether this watch has seen everything that the shared feed had reported before `since_ms`.
     /// Since then, it must have read to the end of enough logs to cover every slot. It must also
-    /// have read the logs of `busy`, the feed's [busy members](Self::busy_members) at that time,
-    /// because their latest writes may not have reached any other replica yet.
+    /// have read the logs of `busy`, the feed's [busy members](Self::members_with_recent_changes)
+    /// at that time, because their latest writes may not have reached any other replica yet.
     pub fn has_caught_up(&self, since_ms: u64, busy: &[NodeNum]) -> bool {
         let is_read = |log: &FollowedLog| log.read_to_end_ms.is_some_and(|at| at > since_ms);
         busy.iter().all(|node| self.members.get(node).is_some_and(is_read))
@@ -370,7 +372,7 @@ impl WatchMachine {
     }
 
     /// Like [`Self::has_caught_up`], but compares with the feed's cursor, which saves a request.
-    pub fn has_passed(&self, feed: &Cursor, busy: &[NodeNum]) -> bool {
+    pub fn has_reached_cursor(&self, feed: &Cursor, busy: &[NodeNum]) -> bool {
         let is_in_feed = |node: NodeNum| feed.places.iter().any(|(member, _)| *member == node);
         busy.iter().all(|node| is_in_feed(*node))
             && self.slots.iter().all(|slot| self.covers(slot, |node, _| is_in_feed(node)))
@@ -397,11 +399,11 @@ impl WatchMachine {
     }
 
     /// Records that a member's log has been read to the end. This helps fill the gaps left by
-    /// members that restarted at least [`IN_FLIGHT_MS`] before the request.
+    /// members that restarted at least [`WRITE_IN_FLIGHT_MS`] before the request.
     fn on_end_of_log(&mut self, node: NodeNum, sent_ms: u64) {
         for member in self.members.values_mut() {
             if let FollowState::Recovering { at, since_ms, waiting_for } = &mut member.state
-                && sent_ms >= *since_ms + IN_FLIGHT_MS
+                && sent_ms >= *since_ms + WRITE_IN_FLIGHT_MS
                 && waiting_for.remove(&node)
                 && waiting_for.is_empty()
             {
@@ -432,7 +434,7 @@ impl WatchMachine {
     /// no gap and satisfy `counts` are considered.
     fn covers(&self, slot: Slot, counts: impl Fn(NodeNum, &FollowedLog) -> bool) -> bool {
         let homes = covering_replicas(&self.ring, slot);
-        self.ring.placement(slot).is_covered_by(|node| {
+        self.ring.placement(slot).overlaps_every_majority(|node| {
             self.members
                 .get(&node)
                 .is_some_and(|log| counts(node, log) && log.is_gapless_for(homes))
@@ -455,4 +457,7 @@ fn starts_change_after(topology: &Topology, epoch: Epoch) -> bool {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use WatchMachine as WatchFold;
+pub use {
+    REPORTED_KEYS_BYTES_MAX as REPORTED_BYTES_MAX, WRITE_IN_FLIGHT_MS as IN_FLIGHT_MS,
+    WatchMachine as WatchFold,
+};

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use a3_types::{ChangeKind, Key, KeyChange, Version};
 
 /// The memory budget for one watch's remembered keys.
-pub const REPORTED_BYTES_MAX: usize = 1536 * 1024;
+pub const REPORTED_KEYS_BYTES_MAX: usize = 1536 * 1024;
 /// The estimated memory used per key, in addition to the key itself.
 const KEY_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug)]
-struct Report {
+struct ReportedChange {
     version: Version,
     kind: ChangeKind,
     /// The sequence numbers under which this version was first and last reported.
@@ -21,8 +21,8 @@ struct Report {
 /// Filters out duplicate and outdated changes, so that each key's versions are reported in order.
 #[derive(Debug, Default)]
 pub struct ReportedVersions {
-    by_key: BTreeMap<Key, Report>,
-    /// The keys by [`Report::first_sequence`], so that the oldest can be evicted.
+    by_key: BTreeMap<Key, ReportedChange>,
+    /// The keys by [`ReportedChange::first_sequence`], so that the oldest can be evicted.
     eviction_order: BTreeMap<u64, Key>,
     last_sequence: u64,
     bytes: usize,
@@ -64,13 +64,13 @@ impl ReportedVersions {
             None => {
                 self.bytes += change.key.as_bytes().len() + KEY_OVERHEAD_BYTES;
                 // Copy the key, because its bytes would keep the whole message in memory.
-                change.key.detached()
+                change.key.deep_copy()
             }
         };
 
         self.last_sequence += 1;
         let sequence = self.last_sequence;
-        let report = Report {
+        let report = ReportedChange {
             version: change.version,
             kind: change.kind,
             first_sequence: sequence,
@@ -78,7 +78,7 @@ impl ReportedVersions {
         };
         self.by_key.insert(key.clone(), report);
         self.eviction_order.insert(sequence, key);
-        self.shrink_to(REPORTED_BYTES_MAX);
+        self.shrink_to(REPORTED_KEYS_BYTES_MAX);
         true
     }
 
@@ -118,7 +118,7 @@ mod tests {
         let mut reported = ReportedVersions::default();
         let name = |n: usize| format!("k{n}");
         let capacity =
-            (0..).find(|n| n * (KEY_OVERHEAD_BYTES + 5) > REPORTED_BYTES_MAX).unwrap_or(0);
+            (0..).find(|n| n * (KEY_OVERHEAD_BYTES + 5) > REPORTED_KEYS_BYTES_MAX).unwrap_or(0);
         for n in 0..capacity {
             assert!(reported.record_if_new(&change(name(n), 1)));
         }
@@ -133,7 +133,7 @@ mod tests {
 
         for n in 0..2_000 {
             reported.record_if_new(&change(format!("{n:01000}"), 1));
-            assert!(reported.bytes <= REPORTED_BYTES_MAX);
+            assert!(reported.bytes <= REPORTED_KEYS_BYTES_MAX);
             assert!(reported.by_key.len() == reported.eviction_order.len());
         }
         assert!(reported.eviction_order.len() > 800);

@@ -74,7 +74,7 @@ pub(crate) struct BackupSource {
     /// The live database file.
     pub(crate) file: Arc<File>,
     /// The path for the temporary copy, inside the data directory.
-    pub(crate) copy: PathBuf,
+    pub(crate) copy_path: PathBuf,
     pub(crate) identity: Identity,
 }
 
@@ -259,18 +259,18 @@ impl BackupJob {
 
     /// Backs up through a temporary copy if there is space for one, and in place otherwise.
     fn prepare(&self) -> Result<VerifiedBackup, BackupError> {
-        remove_temp_copy(&self.source.copy);
+        remove_temp_copy(&self.source.copy_path);
         let result = match self.prepare_copy() {
             Err(BackupError::DiskFull(reason)) => {
                 log::info!("{reason}; backing up directly from the database file");
-                remove_temp_copy(&self.source.copy);
+                remove_temp_copy(&self.source.copy_path);
                 self.prepare_in_place()
             }
             result => result,
         };
 
         // Unlink the copy even on success. The open file keeps its contents.
-        remove_temp_copy(&self.source.copy);
+        remove_temp_copy(&self.source.copy_path);
         result
     }
 
@@ -287,7 +287,8 @@ impl BackupJob {
         self.copy()?;
 
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let conn = Connection::open_with_flags(&self.source.copy, flags).map_err(sqlite_error)?;
+        let conn =
+            Connection::open_with_flags(&self.source.copy_path, flags).map_err(sqlite_error)?;
         // The copy needs no journal or syncs, because it is deleted after a crash anyway.
         conn.execute_batch(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA trusted_schema = OFF",
@@ -295,17 +296,18 @@ impl BackupJob {
         .map_err(sqlite_error)?;
 
         let metadata = self.verify(&conn)?;
-        super::write_description(&conn, &metadata).map_err(sqlite_error)?;
+        super::write_metadata(&conn, &metadata).map_err(sqlite_error)?;
         conn.close().map_err(|(_, error)| sqlite_error(error))?;
 
-        let mut file = File::open(&self.source.copy).map_err(backup_error)?;
+        let mut file = File::open(&self.source.copy_path).map_err(backup_error)?;
         let digest = self.hash(&mut file)?;
         file.rewind().map_err(backup_error)?;
         Ok(VerifiedBackup { metadata, digest, contents: Contents::Copy(file) })
     }
 
     fn prepare_in_place(&self) -> Result<VerifiedBackup, BackupError> {
-        let conn = connection::open(self.database(), Role::Checkpointer).map_err(backup_error)?;
+        let conn =
+            connection::open(self.database_path(), Role::Checkpointer).map_err(backup_error)?;
         let Some(snapshot) = self.source.checkpointer.freeze_file(&conn) else {
             let reason = "there is not enough disk space for a copy, and the write-ahead log \
                           cannot be checkpointed; free some space, or stop other processes that \
@@ -316,20 +318,20 @@ impl BackupJob {
         let metadata = self.verify(&conn)?;
 
         let file = Arc::clone(&self.source.file);
-        let description = super::description_page(&metadata);
+        let description = super::encode_metadata_page(&metadata);
         let mut pages = SnapshotPages::new(conn, file, description).map_err(backup_error)?;
         let digest = self.hash(&mut pages)?;
         pages.position = 0;
         Ok(VerifiedBackup { metadata, digest, contents: Contents::InPlace(Box::new(pages)) })
     }
 
-    fn database(&self) -> &Path {
+    fn database_path(&self) -> &Path {
         &self.source.checkpointer.disk.database
     }
 
     /// Returns how much disk space must remain free after the copy is made.
     fn free_bytes_min(&self) -> u64 {
-        self.source.checkpointer.disk.measure_files().reserve() + RESERVE_BYTES
+        self.source.checkpointer.disk.measure_files().reserve_bytes() + RESERVE_BYTES
     }
 
     fn check_capacity(&self) -> Result<(), BackupError> {
@@ -339,7 +341,7 @@ impl BackupJob {
 
         let live = self.source.pool.read_detached(disk_space::live_bytes).map_err(store_error)?;
         let required_bytes = live.map_err(sqlite_error)? + self.free_bytes_min();
-        let (_, free) = disk_space::filesystem_space(self.database()).map_err(backup_error)?;
+        let (_, free) = disk_space::filesystem_space(self.database_path()).map_err(backup_error)?;
         if free < required_bytes {
             let reason =
                 format!("a backup copy needs {required_bytes} bytes, but only {free} are free");
@@ -351,7 +353,7 @@ impl BackupJob {
     /// Copies the database, giving up if the backup is canceled or disk space runs low.
     fn copy(&self) -> Result<(), BackupError> {
         let cancellation = Arc::clone(&self.cancellation);
-        let database = self.database().to_owned();
+        let database = self.database_path().to_owned();
         let free_min = self.free_bytes_min();
         let is_out_of_space = Arc::new(AtomicBool::new(false));
         let out_of_space_flag = Arc::clone(&is_out_of_space);
@@ -362,8 +364,11 @@ impl BackupJob {
             lacks_space || cancellation.is_cancelled()
         };
 
-        let copy =
-            self.source.copy.to_str().ok_or_else(|| backup_error("DATA_DIR is not valid UTF-8"))?;
+        let copy = self
+            .source
+            .copy_path
+            .to_str()
+            .ok_or_else(|| backup_error("DATA_DIR is not valid UTF-8"))?;
         let copy = copy.to_owned();
         let result = self.source.pool.read_detached(move |conn| {
             // With a memory map, the whole file would count toward the process's memory usage.
@@ -374,7 +379,7 @@ impl BackupJob {
         let Err(error) = result.map_err(store_error)? else { return Ok(()) };
 
         let was_interrupted = error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted);
-        if is_quota_exhausted(&error, self.database()) {
+        if is_quota_exhausted(&error, self.database_path()) {
             Err(BackupError::DiskFull("the disk quota was exhausted during the backup".into()))
         } else if was_interrupted && is_out_of_space.load(Ordering::Relaxed) {
             Err(BackupError::DiskFull("the disk filled up during the backup".into()))

@@ -28,7 +28,7 @@ use base64::prelude::BASE64_STANDARD;
 use rusqlite::{Connection, OpenFlags};
 use serde::Serialize;
 
-use super::read_description;
+use super::read_metadata;
 use super::stopped::{self, StoppedDatabase};
 use super::verify::{self, InvalidBackup};
 use crate::database::batch_error::is_damage_or_bad_schema;
@@ -236,7 +236,7 @@ fn open_backup(file: &Path) -> Result<(Connection, BackupMetadata), ExportError>
     conn.pragma_update(None, "trusted_schema", false).map_err(sqlite_error)?;
 
     let about =
-        read_description(&conn, file).map_err(|error| ExportError::aborted(file, error.into()))?;
+        read_metadata(&conn, file).map_err(|error| ExportError::aborted(file, error.into()))?;
     if about.schema > SCHEMA_VERSION {
         let newer = MigrationError::Newer { found: about.schema };
         return Err(ExportError::invalid(file, newer.to_string()));
@@ -255,7 +255,7 @@ fn print(out: &mut dyn Write, line: &impl Serialize) -> io::Result<()> {
 
 /// Returns the values for a pair of fields such as `key` and `key_base64`. Exactly one is set.
 fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
-    match text::as_text(bytes, text::json_cost) {
+    match text::as_text(bytes, text::json_escaped_len) {
         Some(text) => (Some(text), None),
         None => (None, Some(BASE64_STANDARD.encode(bytes))),
     }

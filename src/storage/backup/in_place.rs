@@ -15,7 +15,7 @@ use crate::database::connection::PAGE_BYTES;
 use crate::disk_space::free_pages::FreePages;
 
 /// The header bytes that say whether a database uses a write-ahead log.
-pub(super) const JOURNAL_MODE: std::ops::Range<usize> = 18..20;
+pub(super) const JOURNAL_MODE_BYTES: std::ops::Range<usize> = 18..20;
 /// The header value for a database without a write-ahead log. Backups use it so that SQLite does
 /// not create log files when it opens them.
 const ROLLBACK_JOURNAL_MODE: u8 = 1;
@@ -25,7 +25,7 @@ const ROLLBACK_JOURNAL_MODE: u8 = 1;
 pub(super) struct SnapshotPages {
     file: Arc<File>,
     free: FreePages,
-    description: Vec<u8>,
+    metadata_page: Vec<u8>,
     pub(super) position: u64,
     /// Holds the snapshot open.
     _conn: Connection,
@@ -33,7 +33,13 @@ pub(super) struct SnapshotPages {
 
 impl SnapshotPages {
     pub(super) fn new(conn: Connection, file: Arc<File>, description: Vec<u8>) -> io::Result<Self> {
-        Ok(Self { free: FreePages::read(&file)?, file, description, position: 0, _conn: conn })
+        Ok(Self {
+            free: FreePages::read(&file)?,
+            file,
+            metadata_page: description,
+            position: 0,
+            _conn: conn,
+        })
     }
 }
 
@@ -49,13 +55,13 @@ impl Read for SnapshotPages {
         // may be reclaimed at any time.
         let mut page = [0; PAGE_BYTES as usize];
         if page_index == self.free.pages {
-            let length = self.description.len().min(page.len());
-            page[..length].copy_from_slice(&self.description[..length]);
+            let length = self.metadata_page.len().min(page.len());
+            page[..length].copy_from_slice(&self.metadata_page[..length]);
         } else if !self.free.contains(page_index) {
             self.file.read_exact_at(&mut page, page_index * PAGE_BYTES)?;
         }
         if page_index == 0 {
-            page[JOURNAL_MODE].fill(ROLLBACK_JOURNAL_MODE);
+            page[JOURNAL_MODE_BYTES].fill(ROLLBACK_JOURNAL_MODE);
         }
 
         let read = (&page[offset..]).read(buffer)?;

@@ -40,10 +40,10 @@ const CREATE_BACKUP_TABLE: &str =
 
 /// Marks the start of the metadata page at the end of an in-place backup. The checksum and the JSON
 /// metadata follow it.
-const DESCRIPTION_MAGIC: &[u8] = b"a3.store backup\n";
+const METADATA_MAGIC: &[u8] = b"a3.store backup\n";
 
 /// Adds the `backup` table, which holds the backup's metadata, to a copy of the database.
-fn write_description(conn: &Connection, about: &BackupMetadata) -> rusqlite::Result<()> {
+fn write_metadata(conn: &Connection, about: &BackupMetadata) -> rusqlite::Result<()> {
     // The metadata contains only strings and numbers, so serializing it cannot fail.
     let text = serde_json::to_string(about).unwrap_or_default();
     conn.execute(CREATE_BACKUP_TABLE, [])?;
@@ -55,9 +55,9 @@ fn write_description(conn: &Connection, about: &BackupMetadata) -> rusqlite::Res
 }
 
 /// Encodes the metadata page that ends an in-place backup. The caller pads it to a full page.
-fn description_page(about: &BackupMetadata) -> Vec<u8> {
+fn encode_metadata_page(about: &BackupMetadata) -> Vec<u8> {
     let text = serde_json::to_vec(about).unwrap_or_default();
-    [DESCRIPTION_MAGIC, &xxh3_64(&text).to_be_bytes(), &text].concat()
+    [METADATA_MAGIC, &xxh3_64(&text).to_be_bytes(), &text].concat()
 }
 
 /// Returns the size of the database, excluding the metadata page that ends an in-place backup.
@@ -71,14 +71,14 @@ fn read_description_page(path: &Path, offset: u64) -> Option<(String, u64)> {
     let mut page = [0; PAGE_BYTES as usize];
     File::open(path).ok()?.read_exact_at(&mut page, offset).ok()?;
 
-    let (checksum, text) = page.strip_prefix(DESCRIPTION_MAGIC)?.split_first_chunk()?;
+    let (checksum, text) = page.strip_prefix(METADATA_MAGIC)?.split_first_chunk()?;
     let text = String::from_utf8_lossy(text).trim_end_matches('\0').to_owned();
     Some((text, u64::from_be_bytes(*checksum)))
 }
 
 /// Reads and verifies a backup's metadata, which is in either the `backup` table or an extra page
 /// at the end of the file.
-fn read_description(conn: &Connection, path: &Path) -> Result<BackupMetadata, InvalidBackup> {
+fn read_metadata(conn: &Connection, path: &Path) -> Result<BackupMetadata, InvalidBackup> {
     let damaged = |reason: &str| InvalidBackup::Damaged(reason.to_owned());
     let table: Option<String> = conn
         .query_row("SELECT sql FROM sqlite_schema WHERE name = 'backup'", [], |row| row.get(0))

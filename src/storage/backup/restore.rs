@@ -42,7 +42,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use a3_ports::Entropy;
-use a3_protocol::repair::rollback::only_copies;
+use a3_protocol::repair::rollback::sole_replica_slots;
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
@@ -51,7 +51,7 @@ use a3_types::{
 };
 use rusqlite::{Connection, OpenFlags, params};
 
-use super::read_description;
+use super::read_metadata;
 use super::verify::{self, InvalidBackup};
 use crate::OpenError;
 use crate::database::batch_error::is_damage_or_bad_schema;
@@ -65,7 +65,7 @@ use crate::tables::singletons;
 
 /// A sole member picks its writer number from a range of this size, above all assigned numbers. It
 /// is small enough to keep versions short and to allow a few hundred successive restores.
-const WRITER_RANGE: u32 = 1 << 24;
+const RANDOM_WRITER_RANGE_SIZE: u32 = 1 << 24;
 
 /// The backup to restore, and the node that it is for.
 #[derive(Clone, Debug)]
@@ -170,7 +170,7 @@ pub fn restore(
         }
     };
 
-    dir.save(&identity).map_err(io_error(data_dir))?;
+    dir.save_identity(&identity).map_err(io_error(data_dir))?;
     change_owner(data_dir)?;
     File::open(&database).and_then(|file| file.sync_all()).map_err(io_error(&database))?;
 
@@ -288,7 +288,7 @@ struct Restore<'a> {
 impl Restore<'_> {
     fn verify_copy(&self) -> Result<VerifiedCopy, RestoreError> {
         let mut conn = self.open_copy()?;
-        let metadata = self.check_description(&conn)?;
+        let metadata = self.check_metadata(&conn)?;
         self.require_intact(page_check::check_integrity(&conn))?;
 
         self.migrate(&mut conn)?;
@@ -296,34 +296,35 @@ impl Restore<'_> {
         self.verify_rows(&conn, &metadata)?;
 
         let topology = singletons::load_topology(&conn)
-            .map_err(|e| self.invalid(e))?
+            .map_err(|e| self.invalid_backup_error(e))?
             .filter(|t| t.cluster_id == metadata.cluster && t.epoch == metadata.epoch)
-            .ok_or_else(|| self.invalid("it has no valid topology for its cluster"))?;
+            .ok_or_else(|| self.invalid_backup_error("it has no valid topology for its cluster"))?;
         Ok(VerifiedCopy { conn, metadata, topology })
     }
 
     fn open_copy(&self) -> Result<Connection, RestoreError> {
         let database = self.database;
         if fs::metadata(database).map_err(io_error(database))?.len() == 0 {
-            return Err(self.invalid("the file is empty"));
+            return Err(self.invalid_backup_error("the file is empty"));
         }
         if let Some(reason) = page_check::check_header(database).map_err(io_error(database))? {
-            return Err(self.invalid(reason));
+            return Err(self.invalid_backup_error(reason));
         }
 
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let conn = Connection::open_with_flags(database, flags).map_err(|e| self.classify(e))?;
-        conn.pragma_update(None, "trusted_schema", false).map_err(|e| self.classify(e))?;
+        let conn =
+            Connection::open_with_flags(database, flags).map_err(|e| self.classify_error(e))?;
+        conn.pragma_update(None, "trusted_schema", false).map_err(|e| self.classify_error(e))?;
         Ok(conn)
     }
 
     /// Reads the backup's metadata, and checks that the backup is for this node and has a supported
     /// schema version.
-    fn check_description(&self, conn: &Connection) -> Result<BackupMetadata, RestoreError> {
+    fn check_metadata(&self, conn: &Connection) -> Result<BackupMetadata, RestoreError> {
         let schema: u32 = conn
             .pragma_query_value(None, "user_version", |row| row.get(0))
-            .map_err(|e| self.classify(e))?;
-        let about = read_description(conn, self.database).map_err(|e| self.classify(e))?;
+            .map_err(|e| self.classify_error(e))?;
+        let about = read_metadata(conn, self.database).map_err(|e| self.classify_error(e))?;
 
         let path = self.options.file.clone();
         if schema > SCHEMA_VERSION {
@@ -339,35 +340,35 @@ impl Restore<'_> {
         if schema != about.schema {
             let reason =
                 format!("the file has schema {schema}, but its metadata says {}", about.schema);
-            return Err(self.invalid(reason));
+            return Err(self.invalid_backup_error(reason));
         }
         Ok(about)
     }
 
     /// Removes the backup metadata from the copy, and migrates the copy to the current schema.
     fn migrate(&self, conn: &mut Connection) -> Result<(), RestoreError> {
-        let length = super::database_bytes(conn).map_err(|e| self.classify(e))?;
+        let length = super::database_bytes(conn).map_err(|e| self.classify_error(e))?;
         let file = OpenOptions::new().write(true).open(self.database);
         file.and_then(|file| file.set_len(length)).map_err(io_error(self.database))?;
-        conn.execute_batch("DROP TABLE IF EXISTS backup").map_err(|e| self.classify(e))?;
+        conn.execute_batch("DROP TABLE IF EXISTS backup").map_err(|e| self.classify_error(e))?;
 
         migrations::migrate(conn).map_err(|error| match error {
             MigrationError::Newer { found } => {
                 RestoreError::NewerSchema { path: self.options.file.clone(), found }
             }
-            MigrationError::Sqlite(error) => self.classify(error),
+            MigrationError::Sqlite(error) => self.classify_error(error),
         })
     }
 
     fn verify_rows(&self, conn: &Connection, about: &BackupMetadata) -> Result<(), RestoreError> {
         let rows = verify::verify_rows(conn, TokenSeed::for_cluster(about.cluster))
-            .map_err(|e| self.classify(e))?;
+            .map_err(|e| self.classify_error(e))?;
         if rows == about.rows {
             return Ok(());
         }
 
         let BackupRows { records, registers, hints } = about.rows;
-        Err(self.invalid(format!(
+        Err(self.invalid_backup_error(format!(
             "it should have {records} records, {registers} registers and {hints} hints, but has \
              {} records, {} registers and {} hints",
             rows.records, rows.registers, rows.hints
@@ -393,14 +394,14 @@ impl Restore<'_> {
             Some(self.admit_sole_member(&conn, &topology, instance)?)
         };
 
-        let only_copies = only_copies(&Ring::new(topology.clone().into()), metadata.node);
+        let only_copies = sole_replica_slots(&Ring::new(topology.clone().into()), metadata.node);
         let retention = Retention {
             keep_hints: false,
             sole_copy_slots: &only_copies,
             topology: next_topology.as_ref(),
         };
         delete_promises(&conn, &retention).map_err(|e| self.sqlite_error(&e))?;
-        rebuild_lists(&conn, TokenSeed::for_cluster(metadata.cluster))
+        rebuild_expiry_and_tombstone_lists(&conn, TokenSeed::for_cluster(metadata.cluster))
             .map_err(|e| self.sqlite_error(&e))?;
         conn.close().map_err(|(_, e)| self.sqlite_error(&e))?;
 
@@ -431,9 +432,12 @@ impl Restore<'_> {
     ) -> Result<Topology, RestoreError> {
         let mut next =
             consensus::with_replacement(topology, &announcement(self.options, topology, instance))
-                .ok_or_else(|| self.invalid("its topology does not list this node as a member"))?;
+                .ok_or_else(|| {
+                    self.invalid_backup_error("its topology does not list this node as a member")
+                })?;
 
-        let reservation = singletons::clock_reservation(conn).map_err(|e| self.invalid(e))?;
+        let reservation =
+            singletons::clock_reservation(conn).map_err(|e| self.invalid_backup_error(e))?;
         let now = Hlc::from_ms(self.options.now_ms).max(reservation);
         singletons::reserve_clock(conn, now).map_err(|e| self.sqlite_error(&e))?;
 
@@ -446,22 +450,24 @@ impl Restore<'_> {
     fn require_intact(&self, check: rusqlite::Result<Option<String>>) -> Result<(), RestoreError> {
         match check {
             Ok(None) => Ok(()),
-            Ok(Some(damage)) => Err(self.invalid(damage)),
-            Err(error) => Err(self.classify(error)),
+            Ok(Some(damage)) => Err(self.invalid_backup_error(damage)),
+            Err(error) => Err(self.classify_error(error)),
         }
     }
 
     /// Converts a verification error. Damage is reported as an invalid backup, and anything else as
     /// an SQLite error in the data directory.
-    fn classify(&self, error: impl Into<InvalidBackup>) -> RestoreError {
+    fn classify_error(&self, error: impl Into<InvalidBackup>) -> RestoreError {
         match error.into() {
-            InvalidBackup::Damaged(reason) => self.invalid(reason),
-            InvalidBackup::Sqlite(error) if is_damage_or_bad_schema(&error) => self.invalid(error),
+            InvalidBackup::Damaged(reason) => self.invalid_backup_error(reason),
+            InvalidBackup::Sqlite(error) if is_damage_or_bad_schema(&error) => {
+                self.invalid_backup_error(error)
+            }
             InvalidBackup::Sqlite(error) => self.sqlite_error(&error),
         }
     }
 
-    fn invalid(&self, reason: impl Display) -> RestoreError {
+    fn invalid_backup_error(&self, reason: impl Display) -> RestoreError {
         RestoreError::Unsound { path: self.options.file.clone(), reason: reason.to_string() }
     }
 
@@ -493,13 +499,13 @@ fn announcement(
 /// yield the same number.
 fn random_writer(next: Writer, entropy: &dyn Entropy) -> Writer {
     // `u32::MAX` is never assigned, and one number must be left for the next member.
-    let range = (u32::MAX - 1).saturating_sub(next.0).min(WRITER_RANGE);
+    let range = (u32::MAX - 1).saturating_sub(next.0).min(RANDOM_WRITER_RANGE_SIZE);
     Writer(next.0 + entropy.below(range.into()) as u32)
 }
 
 /// Rebuilds the expiry and tombstone lists from the records in one transaction, since there is no
 /// way to tell whether the old lists are complete.
-fn rebuild_lists(conn: &Connection, seed: TokenSeed) -> rusqlite::Result<()> {
+fn rebuild_expiry_and_tombstone_lists(conn: &Connection, seed: TokenSeed) -> rusqlite::Result<()> {
     let transaction = conn.unchecked_transaction()?;
     transaction.execute_batch(
         "DELETE FROM ends; DELETE FROM tombstones; INSERT INTO tombstones \
@@ -515,7 +521,7 @@ fn fill_expiry_list(conn: &Connection, seed: TokenSeed) -> rusqlite::Result<()> 
         "SELECT expires_at_ms, key FROM records \
          WHERE expires_at_ms IS NOT NULL AND (value IS NOT NULL OR large IS NOT NULL)",
     )?;
-    let mut put = conn.prepare(expiry::PUT)?;
+    let mut put = conn.prepare(expiry::PUT_EXPIRY)?;
 
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
@@ -549,9 +555,11 @@ mod tests {
     #[test]
     fn new_writer_number_exceeds_all_earlier_ones() {
         let entropy = TestEntropy;
-        for (next, last) in
-            [(2, 1 + WRITER_RANGE), (u32::MAX - 9, u32::MAX - 2), (u32::MAX - 1, u32::MAX - 1)]
-        {
+        for (next, last) in [
+            (2, 1 + RANDOM_WRITER_RANGE_SIZE),
+            (u32::MAX - 9, u32::MAX - 2),
+            (u32::MAX - 1, u32::MAX - 1),
+        ] {
             for _ in 0..100 {
                 let writer = random_writer(Writer(next), &entropy).0;
                 assert!((next..=last).contains(&writer), "{writer}");

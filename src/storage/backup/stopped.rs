@@ -12,7 +12,7 @@ use std::path::Path;
 use a3_types::{Key, Record, Slot};
 use rusqlite::{Connection, OpenFlags, Params, Row};
 
-use super::in_place::JOURNAL_MODE;
+use super::in_place::JOURNAL_MODE_BYTES;
 use crate::database::connection;
 use crate::database::migrations::{MigrationError, SCHEMA_VERSION};
 use crate::startup::data_dir::{DATABASE_FILE, LOCK_FILE};
@@ -28,7 +28,7 @@ type Visitor<'a> = &'a mut dyn FnMut(&Key, &Record) -> io::Result<()>;
 pub(super) fn is_database(path: &Path) -> bool {
     let Ok(file) = File::open(path) else { return false };
     let mut mode = [0; 2];
-    file.read_exact_at(&mut mode, JOURNAL_MODE.start as u64).is_ok() && mode == WAL_MODE
+    file.read_exact_at(&mut mode, JOURNAL_MODE_BYTES.start as u64).is_ok() && mode == WAL_MODE
 }
 
 pub(super) struct StoppedDatabase {

@@ -22,7 +22,7 @@ use super::DiskUsage;
 use crate::database::connection::PAGE_BYTES;
 
 /// Reclaiming starts once the unused space reaches `1 / UNUSED_DIVISOR` of the live data size.
-const UNUSED_DIVISOR: u64 = 16;
+const RECLAIM_THRESHOLD_DIVISOR: u64 = 16;
 /// The minimum amount of unused space that is worth reclaiming.
 const UNUSED_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// How long each round of hole punching may block commits.
@@ -108,11 +108,11 @@ pub(crate) struct Reclaimer {
 impl Reclaimer {
     /// Starts a pass if enough space is unused. Returns whether a pass is running.
     pub(crate) fn is_due(&mut self, usage: &DiskUsage) -> bool {
-        let unused = usage.allocated.saturating_sub(usage.used_bytes);
+        let unused = usage.allocated_bytes.saturating_sub(usage.used_bytes);
         if self.next_page.is_none() && !self.has_failed {
             self.unreclaimed_bytes = self.unreclaimed_bytes.min(unused);
             if unused - self.unreclaimed_bytes
-                >= UNUSED_BYTES_MIN.max(usage.used_bytes / UNUSED_DIVISOR)
+                >= UNUSED_BYTES_MIN.max(usage.used_bytes / RECLAIM_THRESHOLD_DIVISOR)
             {
                 self.next_page = Some(0);
                 self.used_bytes_at_start = usage.used_bytes;

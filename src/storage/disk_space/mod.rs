@@ -36,7 +36,7 @@ const RESERVE_BYTES_MIN: u64 = 4 * MIB;
 const RESERVE_BYTES_MAX: u64 = 64 * MIB;
 /// The write-ahead log is limited to the free space divided by this number. A lack of space never
 /// pushes the limit below [`LOG_BYTES_MIN`].
-const LOG_DIVISOR: u64 = 8;
+const WAL_LIMIT_DIVISOR: u64 = 8;
 const LOG_BYTES_MIN: u64 = MIB;
 /// A ballast file that is deleted to make space if the disk is completely full at startup.
 const SPARE_FILE: &str = "spare";
@@ -50,9 +50,9 @@ pub(crate) struct DiskUsage {
     pub(crate) total: u64,
     pub(crate) free: u64,
     /// The apparent length of the database file.
-    pub(crate) length: u64,
+    pub(crate) file_length: u64,
     /// The disk space that the database file occupies, which excludes holes.
-    pub(crate) allocated: u64,
+    pub(crate) allocated_bytes: u64,
     /// The size of the pages in use, including those that so far exist only in the log.
     pub(crate) used_bytes: u64,
     pub(crate) wal_bytes: u64,
@@ -61,7 +61,7 @@ pub(crate) struct DiskUsage {
 }
 
 impl DiskUsage {
-    pub(crate) fn reserve(&self) -> u64 {
+    pub(crate) fn reserve_bytes(&self) -> u64 {
         (self.total / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
     }
 
@@ -73,9 +73,10 @@ impl DiskUsage {
         }
 
         let free = self.free as i64;
-        let reserve = self.reserve() as i64;
+        let reserve = self.reserve_bytes() as i64;
         // On a compressing file system, the allocated size can be smaller than the live data.
-        let unused = (self.allocated as i64 - self.used_bytes as i64).max(-(self.wal_bytes as i64));
+        let unused =
+            (self.allocated_bytes as i64 - self.used_bytes as i64).max(-(self.wal_bytes as i64));
         // New values can reuse free pages, but the log needs actual free disk space.
         (free + unused - reserve).min(self.space_for_deletes() - reserve / 4)
     }
@@ -91,7 +92,7 @@ impl DiskUsage {
         if self.total == 0 {
             return i64::MAX / 2;
         }
-        self.free as i64 - self.uncheckpointed_bytes as i64 - self.reserve() as i64 / 4
+        self.free as i64 - self.uncheckpointed_bytes as i64 - self.reserve_bytes() as i64 / 4
     }
 }
 
@@ -126,8 +127,8 @@ impl Disk {
         DiskUsage {
             total,
             free,
-            length,
-            allocated,
+            file_length: length,
+            allocated_bytes: allocated,
             used_bytes: length,
             wal_bytes,
             uncheckpointed_bytes: 0,
@@ -170,15 +171,15 @@ impl Disk {
             checkpoint(conn, &CheckpointMode::Noop).map_or(0, |(_, log)| log.uncopied_bytes());
 
         if usage.total > 0 {
-            let limit = ((usage.free + usage.wal_bytes) / LOG_DIVISOR).max(LOG_BYTES_MIN);
+            let limit = ((usage.free + usage.wal_bytes) / WAL_LIMIT_DIVISOR).max(LOG_BYTES_MIN);
             self.log_limit.store(limit.min(self.wal_bytes_max), Ordering::Relaxed);
         }
 
         if status.fault() == Some(DiskFault::Full) && usage.headroom() > 0 {
             // Simulate a disk on which only the reserve is left.
             usage = DiskUsage {
-                free: usage.reserve(),
-                allocated: usage.used_bytes,
+                free: usage.reserve_bytes(),
+                allocated_bytes: usage.used_bytes,
                 uncheckpointed_bytes: 0,
                 ..usage
             };
@@ -272,7 +273,7 @@ impl WriteBudget {
 
     /// Returns whether there is space for a mutation, and if so, charges its cost to the budget.
     /// `is_stored` reports whether the mutation's value is already on disk.
-    pub(crate) fn admits(
+    pub(crate) fn try_charge(
         &mut self,
         mutation: &Mutation,
         kind: CallKind,
@@ -285,7 +286,7 @@ impl WriteBudget {
         let cost = disk_cost(mutation);
         let remaining = self.usage.headroom() - self.spent_bytes;
         // Let the last value cross the watermark, so that the store then reports itself as full.
-        let fits = remaining + self.usage.reserve() as i64 / 2 >= cost;
+        let fits = remaining + self.usage.reserve_bytes() as i64 / 2 >= cost;
         let accepts_value = fits && (remaining > 0 || kind == CallKind::ReadRepair);
 
         if !mutation.has_value() || accepts_value {
@@ -318,8 +319,8 @@ mod tests {
         DiskUsage {
             total: 400 * MIB,
             free: free_mib * MIB,
-            length: allocated,
-            allocated,
+            file_length: allocated,
+            allocated_bytes: allocated,
             used_bytes: 300 * MIB,
             wal_bytes: MIB,
             uncheckpointed_bytes: 0,
@@ -338,7 +339,7 @@ mod tests {
     }
 
     fn admits(usage: DiskUsage, mutation: &Mutation, kind: CallKind) -> bool {
-        WriteBudget::new(usage).admits(mutation, kind, || false)
+        WriteBudget::new(usage).try_charge(mutation, kind, || false)
     }
 
     #[test]
@@ -370,7 +371,8 @@ mod tests {
 
     #[test]
     fn value_that_is_stored_already_needs_the_space_of_a_delete() {
-        let admits = |free| WriteBudget::new(usage(free, 0)).admits(&value(30), Client, || true);
+        let admits =
+            |free| WriteBudget::new(usage(free, 0)).try_charge(&value(30), Client, || true);
         assert_eq!([admits(4), admits(3)], [true, false]);
     }
 
@@ -383,7 +385,7 @@ mod tests {
     #[test]
     fn values_of_one_batch_add_up() {
         let mut allowance = WriteBudget::new(usage(17, 0));
-        let admitted = (0..9).filter(|_| allowance.admits(&value(1), Client, || false));
+        let admitted = (0..9).filter(|_| allowance.try_charge(&value(1), Client, || false));
         assert_eq!(admitted.count(), 3);
         assert!(allowance.is_outdated());
     }
@@ -406,7 +408,7 @@ mod tests {
     fn prefix_watermark_ignores_deletes_and_unrelated_files() {
         assert!(!is_prefix_full(usage(20, 0), &write(Content::Tombstone), Client));
 
-        let shared = DiskUsage { used_bytes: MIB, allocated: MIB, ..usage(40, 0) };
+        let shared = DiskUsage { used_bytes: MIB, allocated_bytes: MIB, ..usage(40, 0) };
         let unknown = DiskUsage::default();
         let full = usage(12, 0);
         for usage in [shared, unknown, full] {
@@ -416,7 +418,7 @@ mod tests {
 
     #[test]
     fn compression_and_unknown_sizes_do_not_look_full() {
-        assert!(DiskUsage { allocated: 30 * MIB, ..usage(50, 0) }.headroom() > 0);
+        assert!(DiskUsage { allocated_bytes: 30 * MIB, ..usage(50, 0) }.headroom() > 0);
         assert!(DiskUsage::default().headroom() > 0);
     }
 }

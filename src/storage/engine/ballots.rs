@@ -84,7 +84,7 @@ impl Batch<'_> {
         let RegisterHead { promised, accepted: state } = register::load_head(conn, slot, key)?;
         let last_accepted = state.as_ref().map(|state| state.ballot);
         if let Err(promised) =
-            rules::prepare(promised, last_accepted, slot_floor.refused_up_to(), ballot)
+            rules::prepare(promised, last_accepted, slot_floor.max_rejected_ballot(), ballot)
         {
             return Ok(ReplicaReply::Preempted { promised });
         }
@@ -101,7 +101,7 @@ impl Batch<'_> {
 
         let floor = slot_floor.reported_floor();
         if let Some(accepted) = &mut accepted {
-            stub::fill(key, accepted, record.as_ref());
+            stub::restore_value(key, accepted, record.as_ref());
             if stub::lacks_value(accepted, record.as_ref(), &floor) {
                 return Err(RegisterReadError::Damaged(
                     "the register's value is lost; write or delete the key without a condition",
@@ -127,7 +127,7 @@ impl Batch<'_> {
         accepted: &Accepted,
         next: Ballot,
     ) -> Result<ReplicaReply, RegisterReadError> {
-        let refused_up_to = self.slot_floor(slot).refused_up_to();
+        let refused_up_to = self.slot_floor(slot).max_rejected_ballot();
         let conn = &self.engine.conn;
         let RegisterHead { promised, accepted: previous } = register::load_head(conn, slot, key)?;
         if let Err(promised) = rules::accept(promised, refused_up_to, accepted.ballot) {

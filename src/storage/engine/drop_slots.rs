@@ -86,15 +86,15 @@ impl Batch<'_> {
         self.engine.conn.prepare_cached(delete)?.execute(params![stored_slot, raw_key])?;
         let mut count = SlotCount::default();
         count.add(size, -1);
-        self.mark_uncertain(u8::try_from(stored_slot).map_or(slot, Slot), count);
-        self.mark_uncertain(slot, SlotCount::default());
-        self.mark_uncertain(token.slot(), SlotCount::default());
+        self.invalidate_hashes(u8::try_from(stored_slot).map_or(slot, Slot), count);
+        self.invalidate_hashes(slot, SlotCount::default());
+        self.invalidate_hashes(token.slot(), SlotCount::default());
         Ok(())
     }
 
     /// Invalidates the slot's Merkle hashes, because we cannot tell what a damaged row contributed
     /// to them. The row's real key is unknown too, so the whole cache has to be cleared.
-    fn mark_uncertain(&mut self, slot: Slot, count: SlotCount) {
+    fn invalidate_hashes(&mut self, slot: Slot, count: SlotCount) {
         self.engine.cache.clear();
         let leaf = Leaf((slot.index() * Leaf::PER_SLOT) as u16);
         self.counter_changes.rows.push(HashTreeChange {
@@ -219,7 +219,7 @@ impl Batch<'_> {
                 .execute(primary_key)?;
             let mut count = SlotCount::default();
             count.add(size, -1);
-            self.mark_uncertain(u8::try_from(*stored_slot).map_or(slot, Slot), count);
+            self.invalidate_hashes(u8::try_from(*stored_slot).map_or(slot, Slot), count);
             removed += 1;
         }
         Ok(removed)

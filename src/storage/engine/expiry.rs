@@ -18,15 +18,19 @@ use crate::metrics::{Metrics, read_error};
 use crate::tables::record;
 use crate::tables::row::LoadedRow;
 
-pub(crate) const PUT: &str = "REPLACE INTO ends VALUES (?1, ?2, ?3)";
-const DELETE: &str = "DELETE FROM ends WHERE expires_at_ms = ?1 AND token = ?2 AND key = ?3";
-const SELECT_DUE: &str = "SELECT expires_at_ms, token, key FROM ends WHERE expires_at_ms <= ?1 \
+pub(crate) const PUT_EXPIRY: &str = "REPLACE INTO ends VALUES (?1, ?2, ?3)";
+const DELETE_EXPIRY: &str = "DELETE FROM ends WHERE expires_at_ms = ?1 AND token = ?2 AND key = ?3";
+const SELECT_EXPIRED: &str = "SELECT expires_at_ms, token, key FROM ends WHERE expires_at_ms <= ?1 \
     ORDER BY expires_at_ms, token, key LIMIT ?2";
-const ANY_DUE: &str = "SELECT EXISTS (SELECT 1 FROM ends WHERE expires_at_ms <= ?1)";
+const SELECT_ANY_EXPIRED: &str = "SELECT EXISTS (SELECT 1 FROM ends WHERE expires_at_ms <= ?1)";
 
 /// Whether any value has expired.
-pub(crate) fn any_due(conn: &Connection, metrics: &Metrics, now: Hlc) -> Result<bool, StoreError> {
-    let mut select = conn.prepare_cached(ANY_DUE).map_err(|e| read_error(metrics, e))?;
+pub(crate) fn has_expired_values(
+    conn: &Connection,
+    metrics: &Metrics,
+    now: Hlc,
+) -> Result<bool, StoreError> {
+    let mut select = conn.prepare_cached(SELECT_ANY_EXPIRED).map_err(|e| read_error(metrics, e))?;
     select.query_row([now.ms() as i64], |row| row.get(0)).map_err(|e| read_error(metrics, e))
 }
 
@@ -47,7 +51,7 @@ impl Batch<'_> {
         }
 
         let conn = &self.engine.conn;
-        for (sql, expires_at_ms) in [(DELETE, old), (PUT, new)] {
+        for (sql, expires_at_ms) in [(DELETE_EXPIRY, old), (PUT_EXPIRY, new)] {
             if let Some(expires_at_ms) = expires_at_ms {
                 let entry = params![expires_at_ms as i64, token.0 as i64, key.as_bytes()];
                 conn.prepare_cached(sql)?.execute(entry)?;
@@ -63,7 +67,7 @@ impl Batch<'_> {
         limit: usize,
     ) -> rusqlite::Result<MutationOutcome> {
         let due: Vec<(i64, i64, Vec<u8>)> = {
-            let mut select = self.engine.conn.prepare_cached(SELECT_DUE)?;
+            let mut select = self.engine.conn.prepare_cached(SELECT_EXPIRED)?;
             let rows = select.query_map(params![now.ms() as i64, limit as i64], |row| {
                 Ok((row.get(0)?, row.get(1)?, row.get(2)?))
             })?;
@@ -75,7 +79,7 @@ impl Batch<'_> {
             match self.expire_one(now, expires_at_ms, Token(token as u64), &raw_key)? {
                 Some(tombstone) => tombstones.push(tombstone),
                 None => {
-                    self.engine.conn.prepare_cached(DELETE)?.execute(params![
+                    self.engine.conn.prepare_cached(DELETE_EXPIRY)?.execute(params![
                         expires_at_ms,
                         token,
                         raw_key

@@ -61,7 +61,7 @@ impl Batch<'_> {
                 )?;
 
                 self.hints_stored += 1;
-                self.observe(key, Some(target), Some(record));
+                self.record_disk_change(key, Some(target), Some(record));
                 self.changes.push(KeyChange::from_record(key, record));
             }
         }
@@ -143,7 +143,7 @@ impl Batch<'_> {
         }
 
         self.subtract_from_totals(target, &hint);
-        self.observe(key, Some(target), None);
+        self.record_disk_change(key, Some(target), None);
         Ok(true)
     }
 

@@ -152,10 +152,10 @@ impl Engine {
             match abort {
                 BatchAbort::Damaged(index) => damaged.push(index),
                 BatchAbort::Statement(error) => {
-                    break Err(self.classify(&error, BatchError::from_sqlite));
+                    break Err(self.classify_error(&error, BatchError::from_sqlite));
                 }
                 BatchAbort::Commit(error) => {
-                    break Err(self.classify(&error, BatchError::from_commit_error));
+                    break Err(self.classify_error(&error, BatchError::from_commit_error));
                 }
             }
         };
@@ -175,7 +175,7 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the sums cannot be written, in which case the next startup recounts the slots.
-    pub fn save_sums(self) -> Result<(), BatchError> {
+    pub fn save_counters(self) -> Result<(), BatchError> {
         saved_counters::save(&self.conn, &self.counters).map_err(|e| BatchError::from_sqlite(&e))
     }
 
@@ -225,7 +225,7 @@ impl Engine {
         }
     }
 
-    fn classify(
+    fn classify_error(
         &self,
         error: &rusqlite::Error,
         convert: fn(&rusqlite::Error) -> BatchError,
@@ -271,7 +271,7 @@ pub(crate) struct Batch<'e> {
     pub(crate) now: BatchTime,
     pub(crate) counter_changes: CounterChanges,
     pub(crate) metrics: &'e Metrics,
-    put: CachedStatement<'e>,
+    put_statement: CachedStatement<'e>,
     pub(crate) hints_stored: u64,
     /// The number of rows in the `results` table, including this batch's changes.
     result_row_count: u64,
@@ -298,7 +298,7 @@ impl<'e> Batch<'e> {
             now,
             counter_changes: CounterChanges::default(),
             metrics: &engine.metrics,
-            put: conn.prepare_cached(row::PUT_RECORD)?,
+            put_statement: conn.prepare_cached(row::PUT_RECORD)?,
             hints_stored: 0,
             result_row_count: engine.result_row_count.get(),
             log: results::LogChanges::default(),
@@ -347,7 +347,9 @@ impl<'e> Batch<'e> {
             Mutation::ReserveClock(until) => singletons::reserve_clock(conn, *until).map(done),
             Mutation::ReleaseClock(last) => singletons::release_clock(conn, *last).map(done),
             Mutation::MergeEntries(entries) => self.merge_entries(entries),
-            Mutation::DropCovered { floor, keys } => self.drop_covered(floor, keys).map(Dropped),
+            Mutation::DropCovered { floor, keys } => {
+                self.drop_records_below_floor(floor, keys).map(Dropped)
+            }
             Mutation::DropSlot { seed, slot } => self.drop_slot(*seed, *slot),
             Mutation::DropOldCopies => self.drop_old_copies().map(done),
             Mutation::Raise(floors) => self.raise_floors(floors).map(done),
@@ -426,7 +428,7 @@ impl<'e> Batch<'e> {
     ) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
         let large = old.and_then(LoadedRow::large_value_id);
-        let columns = match self.release_copy(token.slot(), key, record)? {
+        let columns = match self.drop_redundant_register_value(token.slot(), key, record)? {
             // The Paxos register has already stored this large value, so reuse it instead of
             // writing it again.
             Some(id) => {
@@ -437,7 +439,7 @@ impl<'e> Batch<'e> {
             }
             None => RecordColumns::store_value(conn, key, record, large)?,
         };
-        columns.put(&mut self.put, params![token.slot().0, key.as_bytes()])?;
+        columns.put(&mut self.put_statement, params![token.slot().0, key.as_bytes()])?;
 
         self.update_index(token, key, old, Some(record))?;
         self.changes.push(KeyChange::from_record(key, record));
@@ -470,7 +472,7 @@ impl<'e> Batch<'e> {
         new: Option<&Record>,
     ) -> rusqlite::Result<()> {
         let stored = old.and_then(LoadedRow::record);
-        self.observe(key, None, new);
+        self.record_disk_change(key, None, new);
         self.update_expiry(token, key, stored, new)?;
         self.update_tombstones(token, key, stored, new)?;
         self.counter_changes.rows.push(HashTreeChange::new(token, key, old, new));
@@ -480,7 +482,12 @@ impl<'e> Batch<'e> {
         Ok(())
     }
 
-    fn observe(&mut self, key: &Key, hint_for: Option<NodeNum>, record: Option<&Record>) {
+    fn record_disk_change(
+        &mut self,
+        key: &Key,
+        hint_for: Option<NodeNum>,
+        record: Option<&Record>,
+    ) {
         if self.engine.observer.get().is_some() {
             let record = record.cloned();
             self.disk_changes.push(DiskChange {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use a3_ports::{DiskChangeReason, ReplicaReply, ReplicaRequest, SlotEntry};
 use a3_protocol::access::ListedToken;
-use a3_protocol::repair::purge::RegisterAge;
+use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
     Accepted, AccessId, Ballot, DropRequest, DropResult, Floor, Hlc, IdempotencyRecord, Key,
     NodeNum, Record, ResultId, Slot, SlotFloor, StoredResult, Token, TokenSeed, Topology, Version,
@@ -92,7 +92,7 @@ pub enum Mutation {
     Purge {
         seed: TokenSeed,
         drop: DropRequest,
-        age: RegisterAge,
+        age: RegisterRetention,
         keys: Vec<(Vec<u8>, Option<Hlc>)>,
     },
     /// Deletes these rows, identified by their raw slot and key, if they are damaged.

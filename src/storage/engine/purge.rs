@@ -7,7 +7,7 @@
 //! - Damaged tombstones and registers are kept, since there is no telling whether they are safe to
 //!   delete.
 
-use a3_protocol::repair::purge::{self, RegisterAge};
+use a3_protocol::repair::purge::{self, RegisterRetention};
 use a3_types::{DropRequest, DropResult, Floor, Hlc, Key, Slot, SlotFloor, TokenSeed};
 
 use super::Batch;
@@ -48,7 +48,7 @@ impl Batch<'_> {
         &mut self,
         seed: TokenSeed,
         request: &DropRequest,
-        age: RegisterAge,
+        age: RegisterRetention,
         keys: &[PurgeCandidate],
     ) -> rusqlite::Result<DropResult> {
         let mut dropped = DropResult::default();
@@ -85,7 +85,7 @@ impl Batch<'_> {
         &mut self,
         seed: TokenSeed,
         request: &DropRequest,
-        age: RegisterAge,
+        age: RegisterRetention,
         floor: &Floor,
         key: &Key,
         listed_at: Option<Hlc>,
@@ -123,7 +123,7 @@ impl Batch<'_> {
         match (&found, tombstone) {
             (Some(row), Some(record)) => {
                 let written = (&record.version, record.written);
-                match purge::may_drop(floor, request.up_to, written, promised) {
+                match purge::check_tombstone_droppable(floor, request.up_to, written, promised) {
                     Ok(true) => self.delete_record(token, key, row)?,
                     Ok(false) => return Ok(dropped),
                     Err(_) => return Ok(DropResult { kept: 1, ..dropped }),
@@ -133,12 +133,13 @@ impl Batch<'_> {
             // An orphaned register has no record, so only the register itself is dropped.
             (None, _)
                 if listed_at.is_none()
-                    && promised
-                        .is_some_and(|p| purge::may_drop_orphan(floor, request.up_to, p)) => {}
+                    && promised.is_some_and(|p| {
+                        purge::may_drop_orphan_register(floor, request.up_to, p)
+                    }) => {}
             _ => return Ok(dropped),
         }
 
-        if register.is_some_and(|(promised, results)| !age.keeps(promised, results.as_ref())) {
+        if register.is_some_and(|(promised, results)| !age.must_keep(promised, results.as_ref())) {
             register::remove(conn, slot, key)?;
             dropped.registers += 1;
         }
@@ -163,7 +164,7 @@ mod tests {
         let batch = [Mutation::Purge {
             seed: TokenSeed::for_cluster(ClusterId(uuid::Uuid::nil())),
             drop: DropRequest { slot: Slot(7), floor: Floor::default(), up_to: Hlc::ZERO },
-            age: RegisterAge { now: Hlc::ZERO, promised_up_to: Hlc::ZERO },
+            age: RegisterRetention { now: Hlc::ZERO, promised_up_to: Hlc::ZERO },
             keys: vec![(b"key".to_vec(), None)],
         }];
         engine.apply(BatchTime::default(), &batch).unwrap();

@@ -71,7 +71,7 @@ impl Batch<'_> {
 
     /// Removes the copy of the value in the Paxos register if this row makes it redundant. If both
     /// have the same large value, returns its ID in `large_values` so that the caller can reuse it.
-    pub(super) fn release_copy(
+    pub(super) fn drop_redundant_register_value(
         &self,
         slot: Slot,
         key: &Key,
@@ -163,7 +163,7 @@ impl Batch<'_> {
         let Some(found) = record::load(conn, slot, &key)? else { return Ok(0) };
         let Some(record) = found.record() else { return Ok(0) };
 
-        if let Some(id) = self.release_copy(slot, &key, record)? {
+        if let Some(id) = self.drop_redundant_register_value(slot, &key, record)? {
             row::delete_large_value(conn, id)?;
         }
         Ok(found.size.bytes)

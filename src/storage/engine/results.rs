@@ -8,13 +8,15 @@ use rusqlite::params;
 use super::Batch;
 use crate::index::result_log::{self, LogEntries, entry_from_row, fingerprint, position_at};
 use crate::tables::register::RegisterReadError;
-use crate::tables::results::{self, DELETE_DUE, INSERT, UPDATE, checksum, encode};
+use crate::tables::results::{
+    self, DELETE_EXPIRED, INSERT_RESULT, UPDATE_RESULT, checksum, encode,
+};
 
-const LAST_POSITION: &str = "SELECT ifnull(max(position), 0) FROM result_log";
-const APPEND: &str = "INSERT INTO result_log VALUES (?1, ?2, ?3, ?4, ?5)";
-const SELECT_DUE: &str =
+const SELECT_LAST_POSITION: &str = "SELECT ifnull(max(position), 0) FROM result_log";
+const APPEND_RESULT: &str = "INSERT INTO result_log VALUES (?1, ?2, ?3, ?4, ?5)";
+const SELECT_EXPIRED: &str =
     "SELECT slot, id, position FROM result_log WHERE position < ?1 ORDER BY position LIMIT ?2";
-const DELETE_UP_TO: &str = "DELETE FROM result_log WHERE position <= ?1";
+const DELETE_RESULTS_UP_TO: &str = "DELETE FROM result_log WHERE position <= ?1";
 
 /// A transaction's changes to the result log. They are applied to the log's in-memory index after
 /// the commit.
@@ -80,15 +82,15 @@ impl Batch<'_> {
             let checksum = checksum(slot, &id_bytes, &bytes);
 
             if let Some(position) = self.next_position(result)? {
-                conn.prepare_cached(APPEND)?
+                conn.prepare_cached(APPEND_RESULT)?
                     .execute(params![position, slot.0, id_bytes, bytes, checksum])?;
                 self.log.added.insert((fingerprint(slot, *id), position));
                 continue;
             }
 
             let row = params![slot.0, id_bytes, result.until_ms as i64, bytes, checksum];
-            match conn.prepare_cached(INSERT)?.execute(row)? {
-                0 => drop(conn.prepare_cached(UPDATE)?.execute(row)?),
+            match conn.prepare_cached(INSERT_RESULT)?.execute(row)? {
+                0 => drop(conn.prepare_cached(UPDATE_RESULT)?.execute(row)?),
                 _ => self.result_row_count += 1,
             }
         }
@@ -104,9 +106,11 @@ impl Batch<'_> {
 
         let last = match self.log.last_position {
             Some(last) => last,
-            None => {
-                self.engine.conn.prepare_cached(LAST_POSITION)?.query_row([], |row| row.get(0))?
-            }
+            None => self
+                .engine
+                .conn
+                .prepare_cached(SELECT_LAST_POSITION)?
+                .query_row([], |row| row.get(0))?,
         };
 
         let next = last.saturating_add(1).max(position_at(result.until_ms));
@@ -122,11 +126,11 @@ impl Batch<'_> {
     /// Deletes up to `limit` expired results, and returns how many it deleted.
     pub(crate) fn expire_results(&mut self, now: Hlc, limit: usize) -> rusqlite::Result<u64> {
         let conn = &self.engine.conn;
-        let mut select = conn.prepare_cached(SELECT_DUE)?;
+        let mut select = conn.prepare_cached(SELECT_EXPIRED)?;
         let due = select.query_map([position_at(now.ms() + 1), limit as i64], entry_from_row)?;
         let due = due.collect::<Result<Vec<_>, _>>()?;
         if let Some((_, last)) = due.last() {
-            conn.prepare_cached(DELETE_UP_TO)?.execute([last])?;
+            conn.prepare_cached(DELETE_RESULTS_UP_TO)?.execute([last])?;
         }
         for entry in &due {
             if !self.log.added.remove(entry) {
@@ -136,7 +140,7 @@ impl Batch<'_> {
 
         let remaining = (limit - due.len()) as i64;
         let deleted =
-            conn.prepare_cached(DELETE_DUE)?.execute([now.ms() as i64, remaining])? as u64;
+            conn.prepare_cached(DELETE_EXPIRED)?.execute([now.ms() as i64, remaining])? as u64;
         self.result_row_count = self.result_row_count.saturating_sub(deleted);
         Ok(deleted + due.len() as u64)
     }

@@ -182,7 +182,7 @@ impl Batch<'_> {
 
     /// Deletes the records that fall below the purge floor. A damaged record is kept because its
     /// version is unknown, but any transferred record will replace it.
-    pub(super) fn drop_covered(
+    pub(super) fn drop_records_below_floor(
         &mut self,
         floor: &Floor,
         keys: &[(Token, Key)],

@@ -5,9 +5,10 @@ use rusqlite::params;
 
 use super::Batch;
 
-const PUT: &str = "REPLACE INTO tombstones VALUES (?1, ?2, ?3)";
+const PUT_TOMBSTONE: &str = "REPLACE INTO tombstones VALUES (?1, ?2, ?3)";
 
-const DELETE: &str = "DELETE FROM tombstones WHERE slot = ?1 AND written = ?2 AND key = ?3";
+const DELETE_TOMBSTONE: &str =
+    "DELETE FROM tombstones WHERE slot = ?1 AND written = ?2 AND key = ?3";
 
 impl Batch<'_> {
     /// Updates the tombstone list when the key's record changes from `old` to `new`. `None` means
@@ -30,7 +31,7 @@ impl Batch<'_> {
             self.delete_tombstone_entry(token.slot(), written, key.as_bytes())?;
         }
         if let Some(written) = new {
-            let mut put = self.engine.conn.prepare_cached(PUT)?;
+            let mut put = self.engine.conn.prepare_cached(PUT_TOMBSTONE)?;
             put.execute(params![token.slot().0, written.0 as i64, key.as_bytes()])?;
         }
         Ok(())
@@ -43,6 +44,6 @@ impl Batch<'_> {
         raw_key: &[u8],
     ) -> rusqlite::Result<()> {
         let entry = params![slot.0, written.0 as i64, raw_key];
-        self.engine.conn.prepare_cached(DELETE)?.execute(entry).map(drop)
+        self.engine.conn.prepare_cached(DELETE_TOMBSTONE)?.execute(entry).map(drop)
     }
 }

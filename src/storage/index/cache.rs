@@ -79,7 +79,7 @@ impl RecordCache {
             return;
         }
 
-        let key = key.detached();
+        let key = key.deep_copy();
         let entry = Entry::Row(row.cloned());
         let mut state = self.0.lock();
         if state.last_commit_by_group[group_of(&key)] <= as_of {
@@ -109,10 +109,10 @@ impl RecordCache {
     /// Advances the commit number, and refills the entries that the commit had hidden.
     pub(crate) fn on_commit(&self, rows: &[(Key, Option<Record>)]) {
         let entry_of = |row: Option<&Record>| {
-            if is_cacheable(row) { Entry::Row(row.map(Record::detached)) } else { Entry::Hidden }
+            if is_cacheable(row) { Entry::Row(row.map(Record::deep_copy)) } else { Entry::Hidden }
         };
         let entries: Vec<_> =
-            rows.iter().map(|(key, row)| (key.detached(), entry_of(row.as_ref()))).collect();
+            rows.iter().map(|(key, row)| (key.deep_copy(), entry_of(row.as_ref()))).collect();
 
         // Hold the lock throughout: if a key was written twice, no read may see the first version.
         let mut state = self.0.lock();

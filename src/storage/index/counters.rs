@@ -40,7 +40,7 @@ impl HintCounters {
     /// Counts all hints in the database. This is only needed at startup.
     pub(crate) fn load(conn: &Connection) -> rusqlite::Result<Self> {
         let mut targets = BTreeMap::new();
-        let mut select = conn.prepare(row::HINT_TOTALS)?;
+        let mut select = conn.prepare(row::SELECT_HINT_TOTALS)?;
         let mut rows = select.query([])?;
 
         while let Some(row) = rows.next()? {
@@ -77,7 +77,7 @@ struct RecountState {
 }
 
 impl RecountState {
-    const DUE: RecountState = RecountState {
+    const NEEDS_RECOUNT: RecountState = RecountState {
         is_due: true,
         has_exact_totals: false,
         has_exact_sums: false,
@@ -86,7 +86,7 @@ impl RecountState {
         has_rejected_write: false,
     };
 
-    fn mark_uncertain(&mut self) {
+    fn invalidate_hashes(&mut self) {
         self.is_due = true;
         self.has_exact_sums = false;
         self.invalidation_count += 1;
@@ -108,7 +108,7 @@ impl RecordCounters {
         self.total.merge(change, sign);
     }
 
-    fn take_due(&mut self) -> Option<Slot> {
+    fn take_slot_to_recount(&mut self) -> Option<Slot> {
         let slot = Slot::all().find(|slot| self.recounts[slot.index()].is_due)?;
         let recount = &mut self.recounts[slot.index()];
         recount.is_due = false;
@@ -116,7 +116,7 @@ impl RecordCounters {
         Some(slot)
     }
 
-    fn any_failed(&self) -> bool {
+    fn has_failed_recount(&self) -> bool {
         self.recounts.iter().any(|recount| recount.has_failed)
     }
 }
@@ -145,7 +145,7 @@ pub(crate) struct Counters {
     hint_count: AtomicU64,
     /// The total size of the stored hints when a new one was last rejected for lack of space. It is
     /// 0 if hint storage is not full.
-    hints_full_at: AtomicU64,
+    hint_bytes_at_last_rejection: AtomicU64,
     file_bytes: AtomicU64,
     wal_bytes: AtomicU64,
 }
@@ -156,7 +156,7 @@ impl Counters {
             slots: vec![SlotCount::default(); Slot::COUNT].into(),
             total: SlotCount::default(),
             tree: HashTree::new(),
-            recounts: vec![RecountState::DUE; Slot::COUNT].into(),
+            recounts: vec![RecountState::NEEDS_RECOUNT; Slot::COUNT].into(),
             closing: false,
         };
 
@@ -165,7 +165,7 @@ impl Counters {
             rows: Mutex::new(rows),
             wake: Condvar::new(),
             hint_count: AtomicU64::new(hints.count()),
-            hints_full_at: AtomicU64::new(0),
+            hint_bytes_at_last_rejection: AtomicU64::new(0),
             hints: Mutex::new(hints),
             file_bytes: AtomicU64::new(0),
             wal_bytes: AtomicU64::new(0),
@@ -186,7 +186,7 @@ impl Counters {
                 rows.merge(leaf.slot(), count, 1);
                 rows.tree.add(leaf, sum);
                 if needs_recount {
-                    rows.recounts[leaf.slot().index()].mark_uncertain();
+                    rows.recounts[leaf.slot().index()].invalidate_hashes();
                     self.wake.notify_one();
                 }
             }
@@ -205,7 +205,7 @@ impl Counters {
         let invalidation_count = rows.recounts[slot.index()].invalidation_count;
         CounterSnapshot {
             count: rows.slots[slot.index()],
-            leaves: rows.tree.leaves(slot),
+            leaves: rows.tree.leaf_hashes(slot),
             invalidation_count,
         }
     }
@@ -222,7 +222,7 @@ impl Counters {
         rows.merge(slot, found.count, 1);
         rows.merge(slot, baseline.count, -1);
         if let Some(leaves) = &found.leaves {
-            rows.tree.replace(slot, leaves, &baseline.leaves);
+            rows.tree.apply_recount(slot, leaves, &baseline.leaves);
         }
 
         let recount = &mut rows.recounts[slot.index()];
@@ -232,8 +232,8 @@ impl Counters {
     }
 
     /// Invalidates a slot's Merkle hashes and schedules a recount.
-    pub(crate) fn mark_uncertain(&self, slot: Slot) {
-        self.rows.lock().recounts[slot.index()].mark_uncertain();
+    pub(crate) fn invalidate_hashes(&self, slot: Slot) {
+        self.rows.lock().recounts[slot.index()].invalidate_hashes();
         self.wake.notify_one();
     }
 
@@ -248,24 +248,24 @@ impl Counters {
     }
 
     /// Returns a slot that needs a recount.
-    pub(crate) fn take_due(&self) -> Option<Slot> {
-        self.rows.lock().take_due()
+    pub(crate) fn take_slot_to_recount(&self) -> Option<Slot> {
+        self.rows.lock().take_slot_to_recount()
     }
 
     /// Waits for a slot that needs a recount. Returns `None` after [`Counters::stop_recounts`]. A
     /// failed recount is retried after `retry_after`, or when the slot's hashes are invalidated
     /// again.
-    pub(super) fn wait_due(&self, retry_after: Duration) -> Option<Slot> {
+    pub(super) fn wait_for_slot_to_recount(&self, retry_after: Duration) -> Option<Slot> {
         let mut rows = self.rows.lock();
         loop {
             if rows.closing {
                 return None;
             }
-            if let Some(slot) = rows.take_due() {
+            if let Some(slot) = rows.take_slot_to_recount() {
                 return Some(slot);
             }
 
-            if !rows.any_failed() {
+            if !rows.has_failed_recount() {
                 self.wake.wait(&mut rows);
             } else if self.wake.wait_for(&mut rows, retry_after).timed_out() {
                 for recount in &mut rows.recounts {
@@ -299,7 +299,7 @@ impl Counters {
         let rows = self.rows.lock();
         rows.recounts[slot.index()]
             .has_exact_sums
-            .then(|| (rows.slots[slot.index()], rows.tree.leaves(slot)))
+            .then(|| (rows.slots[slot.index()], rows.tree.leaf_hashes(slot)))
     }
 
     /// Initializes a slot's counters from the values saved at shutdown, which avoids a recount.
@@ -307,17 +307,17 @@ impl Counters {
     pub(crate) fn restore(&self, slot: Slot, count: SlotCount, leaves: &[HashSum]) {
         let mut rows = self.rows.lock();
         rows.merge(slot, count, 1);
-        rows.tree.replace(slot, leaves, &[HashSum::default(); Leaf::PER_SLOT]);
+        rows.tree.apply_recount(slot, leaves, &[HashSum::default(); Leaf::PER_SLOT]);
         rows.recounts[slot.index()] = RecountState {
             is_due: false,
             has_exact_totals: true,
             has_exact_sums: true,
-            ..RecountState::DUE
+            ..RecountState::NEEDS_RECOUNT
         };
     }
 
     /// Returns the number of tombstones in a slot, or `None` if it has not been counted yet.
-    pub(crate) fn tombstones(&self, slot: Slot) -> Option<u64> {
+    pub(crate) fn tombstone_count(&self, slot: Slot) -> Option<u64> {
         let rows = self.rows.lock();
         rows.recounts[slot.index()]
             .has_exact_totals
@@ -329,15 +329,15 @@ impl Counters {
     }
 
     pub(crate) fn on_hint_rejected(&self, stored_bytes: u64) {
-        self.hints_full_at.store(stored_bytes, Ordering::Relaxed);
+        self.hint_bytes_at_last_rejection.store(stored_bytes, Ordering::Relaxed);
     }
 
     /// Whether hint storage is full. After a hint is rejected for lack of space, this stays true
     /// until usage has dropped by 10%.
     pub(crate) fn has_full_hints(&self) -> bool {
-        let full_at = self.hints_full_at.load(Ordering::Relaxed);
+        let full_at = self.hint_bytes_at_last_rejection.load(Ordering::Relaxed);
         if full_at > 0 && self.hints.lock().bytes() < full_at - full_at / 10 {
-            self.hints_full_at.store(0, Ordering::Relaxed);
+            self.hint_bytes_at_last_rejection.store(0, Ordering::Relaxed);
             return false;
         }
         full_at > 0

@@ -79,18 +79,18 @@ impl HashTree {
     }
 
     /// Returns the hashes of the slot's leaves, in order.
-    pub(super) fn leaves(&self, slot: Slot) -> Vec<HashSum> {
-        leaves_of(slot).map(|leaf| self.leaf(leaf)).collect()
+    pub(super) fn leaf_hashes(&self, slot: Slot) -> Vec<HashSum> {
+        leaves_of(slot).map(|leaf| self.leaf_hash(leaf)).collect()
     }
 
-    fn leaf(&self, leaf: Leaf) -> HashSum {
+    fn leaf_hash(&self, leaf: Leaf) -> HashSum {
         HashSum { hash: self.hashes[leaf.index()], records: self.records[leaf.index()] }
     }
 
     /// Corrects a slot's leaf hashes after a recount. `found` holds the recomputed hashes, and
     /// `before` the hashes when the recount began. Adding only the difference preserves any changes
     /// made in the meantime.
-    pub(super) fn replace(&mut self, slot: Slot, found: &[HashSum], before: &[HashSum]) {
+    pub(super) fn apply_recount(&mut self, slot: Slot, found: &[HashSum], before: &[HashSum]) {
         for (leaf, (found, before)) in leaves_of(slot).zip(found.iter().zip(before)) {
             let mut change = *found;
             change.remove(*before);
@@ -138,7 +138,7 @@ mod tests {
         }
 
         for slot in Slot::all() {
-            let leaves = tree.leaves(slot);
+            let leaves = tree.leaf_hashes(slot);
             assert_eq!(leaves.iter().copied().sum::<HashSum>(), tree.slot(slot));
             let bytes = encode(&leaves);
             assert_eq!(decode(&bytes), Some(leaves));
@@ -152,14 +152,14 @@ mod tests {
         let slot = Slot(3);
         let sum = |n: u128| HashSum { hash: n, records: 1 };
         tree.add(Leaf(0x0305), sum(1));
-        let before = tree.leaves(slot);
+        let before = tree.leaf_hashes(slot);
         tree.add(Leaf(0x0305), sum(20));
 
         let mut found = vec![HashSum::default(); Leaf::PER_SLOT];
         found[5] = sum(300);
-        tree.replace(slot, &found, &before);
+        tree.apply_recount(slot, &found, &before);
 
-        assert_eq!(tree.leaves(slot)[5], HashSum { hash: 320, records: 2 });
+        assert_eq!(tree.leaf_hashes(slot)[5], HashSum { hash: 320, records: 2 });
         assert_eq!(tree.slot(slot), HashSum { hash: 320, records: 2 });
     }
 }

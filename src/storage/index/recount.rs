@@ -14,7 +14,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, params};
 
 use super::counters::{Counters, SlotRecount};
-use crate::tables::row::{self, COLUMN_LARGE, LoadedRow};
+use crate::tables::row::{self, COLUMN_LARGE_VALUE_ID, LoadedRow};
 use crate::tables::slot_count::SlotCount;
 use crate::tables::slot_walk;
 
@@ -31,7 +31,7 @@ pub(crate) fn run(
     seed: impl Fn() -> Option<TokenSeed>,
     on_error: impl Fn(&rusqlite::Error),
 ) {
-    while let Some(slot) = counters.wait_due(RETRY_DELAY) {
+    while let Some(slot) = counters.wait_for_slot_to_recount(RETRY_DELAY) {
         let result = recount_slot(conn, counters, slot, &seed);
         if let Err(error) = &result {
             counters.on_recount_failed(slot);
@@ -42,8 +42,8 @@ pub(crate) fn run(
 }
 
 /// Like [`run`], but for an engine without threads. Returns once no slot needs a recount.
-pub(crate) fn run_due(conn: &Connection, counters: &Counters, seed: Option<TokenSeed>) {
-    while let Some(slot) = counters.take_due() {
+pub(crate) fn recount_due_slots(conn: &Connection, counters: &Counters, seed: Option<TokenSeed>) {
+    while let Some(slot) = counters.take_slot_to_recount() {
         log_failure(slot, recount_slot(conn, counters, slot, &|| seed));
     }
 }
@@ -120,7 +120,7 @@ fn count_rows(
 /// large value is not verified, because that would require reading the value.
 fn row_hash_sum(row: &Row<'_>, token: Token, raw_key: &[u8]) -> rusqlite::Result<Option<HashSum>> {
     let Ok(key) = Key::new(raw_key.to_vec()) else { return Ok(None) };
-    if row.get_ref(COLUMN_LARGE)? == ValueRef::Null {
+    if row.get_ref(COLUMN_LARGE_VALUE_ID)? == ValueRef::Null {
         let loaded = LoadedRow::from_row(row, &key)?;
         return Ok(loaded.record().map(|r| HashSum::for_record(token, &r.version, r.checksum)));
     }

@@ -128,7 +128,7 @@ pub(crate) fn read(
 }
 
 /// Whether the result log or the `results` table contains an expired result.
-pub(crate) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
+pub(crate) fn has_expired_results(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
     let mut select = conn.prepare_cached("SELECT 1 FROM result_log WHERE position < ?1")?;
-    Ok(select.exists([position_at(now.ms() + 1)])? || results::any_due(conn, now)?)
+    Ok(select.exists([position_at(now.ms() + 1)])? || results::has_expired_results(conn, now)?)
 }

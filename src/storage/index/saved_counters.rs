@@ -60,7 +60,7 @@ pub(crate) fn restore(
     counters: &Counters,
     durability: SyncMode,
 ) -> rusqlite::Result<()> {
-    let Some(expected_checksum) = singletons::sums_checksum(conn)? else { return Ok(()) };
+    let Some(expected_checksum) = singletons::load_counters_checksum(conn)? else { return Ok(()) };
     let loaded = load(conn);
 
     connection::set_synchronous(conn, SyncMode::Full)?;

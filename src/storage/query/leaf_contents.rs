@@ -15,7 +15,7 @@ use crate::metrics::{Metrics, read_error};
 use crate::query::chunks::{ChunkedScan, PageBuilder};
 use crate::tables::record;
 use crate::tables::register;
-use crate::tables::row::{self, COLUMN_LARGE, LoadedRow};
+use crate::tables::row::{self, COLUMN_LARGE_VALUE_ID, LoadedRow};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 /// The maximum number of rows per chunk. Reading this many takes a millisecond or two.
@@ -58,7 +58,7 @@ impl LeafScan {
         if !self.contents.strays.is_empty() {
             // The Merkle tree still reflects these rows as they were before the damage, so it must
             // be recomputed.
-            counters.mark_uncertain(self.slot);
+            counters.invalidate_hashes(self.slot);
         }
         self.contents.intact.sort_unstable();
         self.contents
@@ -177,7 +177,7 @@ fn load(
     slot: Slot,
     key: &Key,
 ) -> rusqlite::Result<Option<LoadedRow>> {
-    match row.get_ref(COLUMN_LARGE)? {
+    match row.get_ref(COLUMN_LARGE_VALUE_ID)? {
         ValueRef::Null => LoadedRow::from_row(row, key).map(Some),
         _ => record::load(conn, slot, key),
     }

@@ -91,8 +91,8 @@ struct ScanRange {
     /// The total number of rows requested by all earlier chunks.
     rows_requested: usize,
     /// The number of tombstones omitted so far.
-    omitted: usize,
-    omitted_max: usize,
+    omitted_tombstones: usize,
+    omitted_tombstones_max: usize,
 }
 
 struct ScanMerge<'a> {
@@ -131,8 +131,8 @@ impl<'a> ScanMerge<'a> {
             next: Some(from.clone()),
             chunk_rows,
             rows_requested: 0,
-            omitted: 0,
-            omitted_max: OMITTED_TOMBSTONES_MAX.min(scan.omitted_max as usize),
+            omitted_tombstones: 0,
+            omitted_tombstones_max: OMITTED_TOMBSTONES_MAX.min(scan.omitted_max as usize),
         };
         let records = scan.slots.iter().map(|slot| range(slot, None, expected_rows + 1));
         let hints = targets
@@ -176,7 +176,7 @@ impl<'a> ScanMerge<'a> {
             }
         }
 
-        let has_omitted = self.ranges.iter().any(|range| range.omitted > 0);
+        let has_omitted = self.ranges.iter().any(|range| range.omitted_tombstones > 0);
         Ok(ScanPage { doubtful: self.uncertain_slots, has_omitted, ..builder.finish() })
     }
 
@@ -361,9 +361,11 @@ fn read_records(
             RowPlacement::End => return Ok(()),
         }
 
-        if range.omitted < range.omitted_max && walk.key().starts_with(prefix) && is_tombstone(row)?
+        if range.omitted_tombstones < range.omitted_tombstones_max
+            && walk.key().starts_with(prefix)
+            && is_tombstone(row)?
         {
-            range.omitted += 1;
+            range.omitted_tombstones += 1;
             continue;
         }
 

@@ -13,7 +13,7 @@
 //! Caveat: a tombstone whose entry in the list was damaged stays until the key is written again.
 
 use a3_protocol::register::stub::is_stub;
-use a3_protocol::repair::purge::{self, UNSETTLED_MAX};
+use a3_protocol::repair::purge::{self, UNSETTLED_KEYS_PER_SLOT_MAX};
 use a3_types::{
     DropRequest, Floor, Hlc, Key, Register, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey,
     Version,
@@ -114,20 +114,20 @@ impl ChunkedScan for SurveyScan {
 }
 
 /// Finds the highest version among a slot's tombstones written at or before `up_to`.
-pub(crate) struct GreatestTombstoneScan {
-    pub(crate) greatest: Version,
+pub(crate) struct MaxTombstoneVersionScan {
+    pub(crate) max_version: Version,
     slot: Slot,
     up_to: Hlc,
     resume_after: (i64, Vec<u8>),
 }
 
-impl GreatestTombstoneScan {
+impl MaxTombstoneVersionScan {
     pub(crate) fn new(slot: Slot, up_to: Hlc) -> Self {
-        Self { greatest: Version::default(), slot, up_to, resume_after: (-1, Vec::new()) }
+        Self { max_version: Version::default(), slot, up_to, resume_after: (-1, Vec::new()) }
     }
 }
 
-impl ChunkedScan for GreatestTombstoneScan {
+impl ChunkedScan for MaxTombstoneVersionScan {
     fn read_chunk(&mut self, conn: &Connection, _: &Metrics) -> rusqlite::Result<bool> {
         let mut select = conn.prepare_cached(row::SELECT_LISTED_TOMBSTONES)?;
         let (written, raw_key) = &self.resume_after;
@@ -143,7 +143,7 @@ impl ChunkedScan for GreatestTombstoneScan {
                 && let Some(record) = LoadedRow::from_row(row, &key)?.record()
                 && record.written <= self.up_to
             {
-                self.greatest = self.greatest.max(record.version);
+                self.max_version = self.max_version.max(record.version);
             }
 
             if rows_read == CHUNK_ROWS_MAX {
@@ -194,13 +194,13 @@ impl ChunkedScan for HintedSlotsScan {
 
 /// Finds the Paxos registers with unfinished writes, which must be completed before the slot's
 /// tombstones can be purged.
-pub(crate) struct UnsettledScan {
+pub(crate) struct UnsettledRegisterScan {
     pub(crate) result: SealResult,
     floor: SlotFloor,
     resume_after: Vec<u8>,
 }
 
-impl UnsettledScan {
+impl UnsettledRegisterScan {
     pub(crate) fn new(slot: Slot, floor: SlotFloor) -> Self {
         Self { result: SealResult::empty(slot), floor, resume_after: Vec::new() }
     }
@@ -238,8 +238,8 @@ impl UnsettledScan {
         // Give a damaged record the lowest version, so that it is not mistaken for a purged one.
         let version = stored.map(|row| row.record().map(|r| r.version).unwrap_or_default());
         let register = Register { promised: head.promised, accepted: Some(accepted) };
-        if purge::is_unsettled(&register, version.as_ref(), &self.floor) {
-            if self.result.unsettled.len() < UNSETTLED_MAX {
+        if purge::has_unfinished_write(&register, version.as_ref(), &self.floor) {
+            if self.result.unsettled.len() < UNSETTLED_KEYS_PER_SLOT_MAX {
                 self.result.unsettled.push(key);
             } else {
                 self.result.more = true;
@@ -249,7 +249,7 @@ impl UnsettledScan {
     }
 }
 
-impl ChunkedScan for UnsettledScan {
+impl ChunkedScan for UnsettledRegisterScan {
     fn read_chunk(&mut self, conn: &Connection, metrics: &Metrics) -> rusqlite::Result<bool> {
         let slot = self.result.slot;
         let mut rows_read = 0;

@@ -30,9 +30,9 @@ pub(crate) fn update(
     let identity =
         Identity { node: old.node, instance: old.instance, generation: old.generation, ..identity };
 
-    match dir.save(&identity) {
+    match dir.save_identity(&identity) {
         Ok(()) => {
-            status.set_replaceable(identity.has_peers());
+            status.set_has_other_replicas(identity.has_peers());
             *current.lock() = identity;
             Ok(())
         }

@@ -54,7 +54,7 @@ pub(crate) struct CheckOutcome {
     /// they are checked in the background.
     pub(crate) pages_checked: bool,
     /// The role for read connections. They avoid memory mapping if the file has an unreadable page.
-    pub(crate) reader: Role,
+    pub(crate) reader_role: Role,
 }
 
 /// Opens the database, replacing it if it is damaged. Records on disk that the directory is in use,
@@ -65,16 +65,16 @@ pub(crate) fn open(
     now_ms: u64,
     entropy: &dyn Entropy,
 ) -> Result<(Identity, Engine, CheckOutcome), OpenError> {
-    let identity = dir.start(options.node, now_ms, entropy)?;
+    let identity = dir.start_next_generation(options.node, now_ms, entropy)?;
 
     // Recovering from a disk rollback deletes state that the engine has already loaded, so the
     // database is reopened in that case.
-    let result = apply_renewal(dir, options, &identity)
+    let result = apply_rollback_recovery(dir, options, &identity)
         .and_then(|()| open_checked(dir, options, identity.has_peers()));
     let (mut identity, (engine, checks)) = match result {
         Ok(checked) => (renewal::renewed_identity(identity, entropy), checked),
         Err(OpenError::Damaged { reason, .. }) => {
-            let identity = dir.set_aside(identity, &reason, now_ms, entropy)?;
+            let identity = dir.set_aside_damaged_database(identity, &reason, now_ms, entropy)?;
             (identity, open_checked(dir, options, true)?)
         }
         Err(error) => return Err(error),
@@ -88,7 +88,7 @@ pub(crate) fn open(
     dir.record_open(&identity, SCHEMA_VERSION)
         .map_err(|source| OpenError::Io { path: options.data_dir.clone(), source })?;
 
-    if checks.reader == Role::Reader {
+    if checks.reader_role == Role::Reader {
         connection::enable_mmap(&engine.conn)
             .map_err(|e| OpenError::sqlite(&dir.database_path(), &e))?;
     }
@@ -96,7 +96,11 @@ pub(crate) fn open(
 }
 
 /// Deletes the node's Paxos promises if the identity file records a disk rollback.
-fn apply_renewal(dir: &DataDir, options: &Options, identity: &Identity) -> Result<(), OpenError> {
+fn apply_rollback_recovery(
+    dir: &DataDir,
+    options: &Options,
+    identity: &Identity,
+) -> Result<(), OpenError> {
     match &identity.renewal {
         Some(Renewal::Forget { keeps_instance_above, only_copies }) => {
             let (engine, _) = open_checked(dir, options, identity.has_peers())?;
@@ -171,7 +175,7 @@ fn open_checked(
     match page_check::check_contents(&engine.conn, check_pages) {
         Ok(None) => {
             let are_checked = check_pages || !replaceable || bytes == 0;
-            Ok((engine, CheckOutcome { pages_checked: are_checked, reader }))
+            Ok((engine, CheckOutcome { pages_checked: are_checked, reader_role: reader }))
         }
         Ok(Some(reason)) => Err(damaged(reason)),
         Err(error) => Err(OpenError::sqlite(&path, &error)),

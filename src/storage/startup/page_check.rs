@@ -215,7 +215,7 @@ mod tests {
         let run_check = |replaceable| {
             let status =
                 StoreStatus::new(std::sync::Arc::new(crate::tests::system::SystemClock), 0);
-            status.set_replaceable(replaceable);
+            status.set_has_other_replicas(replaceable);
             run(&Connection::open(&path).unwrap(), &status);
             status.damage()
         };

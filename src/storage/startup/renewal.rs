@@ -55,7 +55,7 @@ pub(super) fn renewed_identity(identity: Identity, entropy: &dyn Entropy) -> Ide
             ..identity
         },
         Some(Renewal::Forget { keeps_instance_above: Some(mark), .. }) => {
-            identity.renewed_above(mark)
+            identity.after_rollback(mark)
         }
         Some(Renewal::Forget { .. }) => {
             let new = identity.successor(InstanceId(entropy.uuid()));

@@ -18,8 +18,8 @@ impl HashTreeStore for SqliteStore {
         self.counters.leaf_sums(slot)
     }
 
-    fn recount(&self, slot: Slot) {
-        self.counters.mark_uncertain(slot);
+    fn recompute_hashes(&self, slot: Slot) {
+        self.counters.invalidate_hashes(slot);
     }
 
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents> {
@@ -41,7 +41,7 @@ impl HashTreeStore for SqliteStore {
         dropped_row_count(self.mutate(Mutation::Discard { seed, slot, rows }))
     }
 
-    fn set_aside(&self, damage: &str) {
+    fn quarantine_database(&self, damage: &str) {
         self.status.stop_for_damage(damage);
     }
 

@@ -40,7 +40,10 @@ impl HintStore for SqliteStore {
         .boxed()
     }
 
-    fn forget_hints(&self, delivered: Vec<(NodeNum, Slot, Key, Version)>) -> StoreFuture<()> {
+    fn delete_delivered_hints(
+        &self,
+        delivered: Vec<(NodeNum, Slot, Key, Version)>,
+    ) -> StoreFuture<()> {
         ignore_outcome(self.mutate(Mutation::ForgetHints(delivered)))
     }
 

@@ -105,7 +105,7 @@ impl SqliteStore {
         };
         let conns = Connections {
             readers: (0..reader_count())
-                .map(|_| connect(pages.reader))
+                .map(|_| connect(pages.reader_role))
                 .collect::<Result<_, _>>()?,
             counter: connect(Role::UnmappedReader)?,
             checkpointer: connect(Role::Checkpointer)?,
@@ -119,7 +119,7 @@ impl SqliteStore {
         let mark = singletons::load_disk_mark(&engine.conn)
             .map_err(|e| OpenError::damaged(&database, &e))?;
         let status = Arc::new(StoreStatus::new(clock, mark));
-        status.set_replaceable(identity.has_peers());
+        status.set_has_other_replicas(identity.has_peers());
 
         let counters = engine.counters.clone();
         let changes = Arc::new(ChangeLog::new(entropy.u64()));
@@ -131,7 +131,7 @@ impl SqliteStore {
 
         let io_error = |source| OpenError::Io { path: database.clone(), source };
         let (pool, pool_thread) =
-            ReadPool::new(database.clone(), pages.reader, reader_count(), status.clone())
+            ReadPool::new(database.clone(), pages.reader_role, reader_count(), status.clone())
                 .map_err(io_error)?;
 
         let store = Self {
@@ -295,7 +295,7 @@ impl SqliteStore {
     }
 
     /// Returns the memory budget for large values being read, which is shared with the mesh.
-    pub fn read_values(&self) -> Arc<ValuePool> {
+    pub fn read_value_pool(&self) -> Arc<ValuePool> {
         Arc::clone(&self.values)
     }
 
@@ -306,7 +306,7 @@ impl SqliteStore {
 
     /// Registers an observer for all future changes to records and hints. Only the first call has
     /// any effect.
-    pub fn observe(&self, observer: Arc<dyn CommitObserver>) {
+    pub fn set_commit_observer(&self, observer: Arc<dyn CommitObserver>) {
         self.observer.get_or_init(|| observer);
     }
 

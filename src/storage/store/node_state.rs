@@ -15,8 +15,8 @@ use crate::tables::{singletons, tokens};
 use crate::writer::ignore_outcome;
 
 impl NodeStateStore for SqliteStore {
-    fn mark(&self) -> u64 {
-        self.status.mark()
+    fn disk_mark(&self) -> u64 {
+        self.status.disk_mark()
     }
 
     fn identity(&self) -> Identity {
@@ -46,11 +46,11 @@ impl NodeStateStore for SqliteStore {
         ignore_outcome(self.mutate(Mutation::Topology(topology)))
     }
 
-    fn proposal(&self) -> StoreFuture<Option<Topology>> {
+    fn bootstrap_proposal(&self) -> StoreFuture<Option<Topology>> {
         self.pool.read(|conn, _| singletons::load_proposal(conn))
     }
 
-    fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
+    fn save_bootstrap_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
         ignore_outcome(self.mutate(Mutation::Proposal(topology)))
     }
 
@@ -78,7 +78,7 @@ impl NodeStateStore for SqliteStore {
         ignore_outcome(self.mutate(Mutation::ReserveClock(until)))
     }
 
-    fn release_clock(&self, last: Hlc) -> StoreFuture<()> {
+    fn shrink_clock_reservation(&self, last: Hlc) -> StoreFuture<()> {
         ignore_outcome(self.mutate(Mutation::ReleaseClock(last)))
     }
 }

@@ -1,7 +1,7 @@
 //! Implements the [`PurgeStore`] port.
 
 use a3_ports::{NodeStateStore, PurgeStore, StoreFuture};
-use a3_protocol::repair::purge::RegisterAge;
+use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
     DropRequest, DropResult, Floor, Hlc, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, Version,
 };
@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use super::{SqliteStore, token_seed};
 use crate::engine::{Mutation, MutationOutcome};
 use crate::query::tombstones::{
-    GreatestTombstoneScan, HintedSlotsScan, PurgeCandidateScan, SurveyScan, UnsettledScan,
+    HintedSlotsScan, MaxTombstoneVersionScan, PurgeCandidateScan, SurveyScan, UnsettledRegisterScan,
 };
 use crate::writer::{ignore_outcome, submit_mutation};
 
@@ -28,7 +28,7 @@ impl PurgeStore for SqliteStore {
             let mut results = Vec::new();
             for slot in slots.iter() {
                 let survey =
-                    SurveyScan::new(slot, floors.get(slot).floor, counters.tombstones(slot));
+                    SurveyScan::new(slot, floors.get(slot).floor, counters.tombstone_count(slot));
                 results.push(pool.run_in_chunks(survey).await?.survey);
             }
             Ok(results)
@@ -36,10 +36,10 @@ impl PurgeStore for SqliteStore {
         .boxed()
     }
 
-    fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
+    fn max_tombstone_version(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
         let pool = self.pool.clone();
-        let scan = GreatestTombstoneScan::new(slot, up_to);
-        async move { Ok(pool.run_in_chunks(scan).await?.greatest) }.boxed()
+        let scan = MaxTombstoneVersionScan::new(slot, up_to);
+        async move { Ok(pool.run_in_chunks(scan).await?.max_version) }.boxed()
     }
 
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet> {
@@ -65,7 +65,7 @@ impl PurgeStore for SqliteStore {
 
             let mut results = Vec::new();
             for slot in slots.iter() {
-                let scan = UnsettledScan::new(slot, floors.get(slot));
+                let scan = UnsettledRegisterScan::new(slot, floors.get(slot));
                 results.push(pool.run_in_chunks(scan).await?.result);
             }
             Ok(results)
@@ -81,7 +81,7 @@ impl PurgeStore for SqliteStore {
     fn drop_tombstones(
         &self,
         drops: Vec<DropRequest>,
-        age: RegisterAge,
+        age: RegisterRetention,
     ) -> StoreFuture<DropResult> {
         let pool = self.pool.clone();
         let writes = self.writes.clone();

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use super::{SqliteStore, Threads, token_seed};
 use crate::backup::BackupSource;
 use crate::database::files;
-use crate::engine::expiry::any_due;
+use crate::engine::expiry::has_expired_values;
 use crate::engine::{Mutation, MutationOutcome, to_mutation};
 use crate::index::result_log;
 use crate::metrics::read_error;
@@ -99,7 +99,7 @@ impl RecordStore for SqliteStore {
     fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64> {
         // Usually nothing has expired, so check with a read before involving the writer.
         let is_due = self.pool.read(move |conn, metrics| {
-            result_log::any_due(conn, now).map_err(|error| read_error(metrics, error))
+            result_log::has_expired_results(conn, now).map_err(|error| read_error(metrics, error))
         });
         let writes = self.writes.clone();
 
@@ -113,9 +113,9 @@ impl RecordStore for SqliteStore {
         .boxed()
     }
 
-    fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
+    fn expire_values(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
         // Usually nothing has expired, so check with a read before involving the writer.
-        let is_due = self.pool.read(move |conn, metrics| any_due(conn, metrics, now));
+        let is_due = self.pool.read(move |conn, metrics| has_expired_values(conn, metrics, now));
         let writes = self.writes.clone();
 
         async move {
@@ -141,14 +141,14 @@ impl RecordStore for SqliteStore {
             pool: self.pool.clone(),
             checkpointer: self.checkpointer.clone(),
             file: Arc::clone(file),
-            copy: dir.backup_path(),
+            copy_path: dir.backup_path(),
             identity: NodeStateStore::identity(self),
         };
         self.backups.start(source, &self.status)
     }
 
-    fn failed(&self) -> BoxFuture<'static, StoreError> {
-        let mut failure = self.status.subscribe();
+    fn wait_for_failure(&self) -> BoxFuture<'static, StoreError> {
+        let mut failure = self.status.subscribe_to_failure();
         async move {
             let error =
                 failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());

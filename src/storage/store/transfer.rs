@@ -78,7 +78,7 @@ impl TransferStore for SqliteStore {
         ignore_outcome(self.mutate(Mutation::Remember { slot, results }))
     }
 
-    fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
+    fn drop_records_below_floor(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
         dropped_row_count(self.mutate(Mutation::DropCovered { floor, keys }))
     }
 

@@ -17,9 +17,9 @@ use parking_lot::RwLock;
 use rusqlite::{Connection, Row, params};
 use xxhash_rust::xxh3::xxh3_64;
 
-const SELECT: &str = "SELECT slot, written, hlc, writer, rmw, ballot_hlc, ballot_writer, sealed, \
-    checksum FROM floors ORDER BY slot";
-const PUT: &str = "REPLACE INTO floors VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
+const SELECT_FLOORS: &str = "SELECT slot, written, hlc, writer, rmw, ballot_hlc, ballot_writer, \
+    sealed, checksum FROM floors ORDER BY slot";
+const PUT_FLOOR: &str = "REPLACE INTO floors VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
 
 /// The purge floors of all slots, shared by the store's threads.
 pub(crate) struct FloorTable(RwLock<Box<[SlotFloor]>>);
@@ -33,7 +33,7 @@ impl FloorTable {
         let mut floors = vec![SlotFloor::default(); Slot::COUNT];
         let damaged =
             |e: rusqlite::Error| StoreError::Damaged(format!("cannot read the purge floors: {e}"));
-        let mut select = conn.prepare(SELECT).map_err(damaged)?;
+        let mut select = conn.prepare(SELECT_FLOORS).map_err(damaged)?;
         let mut rows = select.query([]).map_err(damaged)?;
 
         while let Some(row) = rows.next().map_err(damaged)? {
@@ -60,7 +60,7 @@ impl FloorTable {
 /// Inserts or replaces a slot's purge state.
 pub(crate) fn put(conn: &Connection, slot: Slot, slot_floor: &SlotFloor) -> rusqlite::Result<()> {
     let SlotFloor { floor: Floor { written, version, ballot }, sealed } = slot_floor;
-    conn.prepare_cached(PUT)?.execute(params![
+    conn.prepare_cached(PUT_FLOOR)?.execute(params![
         slot.0,
         written.0 as i64,
         version.hlc.0 as i64,

@@ -3,9 +3,9 @@
 //! take. Both use the encoding defined here.
 //!
 //! A result is encoded in little-endian order: the hashes of the idempotency key and the request
-//! (16 bytes each), the kind of answer (1) and the version (8, 4, 4). If [`HAS_TIME`] is set in the
-//! kind byte, the expiry time follows (8). If [`HAS_NUMBER`] is set, the answer's number comes last
-//! (8).
+//! (16 bytes each), the kind of answer (1) and the version (8, 4, 4). If [`FLAG_HAS_TIME`] is set
+//! in the kind byte, the expiry time follows (8). If [`FLAG_HAS_NUMBER`] is set, the answer's
+//! number comes last (8).
 //!
 //! Until a damaged row expires, any prepare that asks for it is rejected. A slot transfer skips
 //! such a row, because moving the slot matters more than one result.
@@ -18,27 +18,27 @@ use bytes::{Buf, BufMut};
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
 use xxhash_rust::xxh3::Xxh3Default;
 
-const HAS_TIME: u8 = 0x80;
-const HAS_NUMBER: u8 = 0x40;
+const FLAG_HAS_TIME: u8 = 0x80;
+const FLAG_HAS_NUMBER: u8 = 0x40;
 
-const SELECT: &str = "SELECT id, result, checksum FROM results WHERE slot = ?1 AND id = ?2";
+const SELECT_RESULT: &str = "SELECT id, result, checksum FROM results WHERE slot = ?1 AND id = ?2";
 const SELECT_PAGE: &str =
     "SELECT id, result, checksum FROM results WHERE slot = ?1 AND id > ?2 ORDER BY id";
-pub(crate) const INSERT: &str =
+pub(crate) const INSERT_RESULT: &str =
     "INSERT INTO results VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT DO NOTHING";
 /// An `Idempotency-Key` can be reused after it expires, in which case the later result wins.
-pub(crate) const UPDATE: &str = "UPDATE results SET until_ms = ?3, result = ?4, checksum = ?5 \
-     WHERE slot = ?1 AND id = ?2 AND until_ms < ?3";
-const ANY_DUE: &str = "SELECT EXISTS (SELECT 1 FROM results WHERE until_ms <= ?1)";
-pub(crate) const DELETE_DUE: &str = "DELETE FROM results WHERE (slot, id) IN \
+pub(crate) const UPDATE_RESULT: &str = "UPDATE results SET until_ms = ?3, result = ?4, \
+     checksum = ?5 WHERE slot = ?1 AND id = ?2 AND until_ms < ?3";
+const SELECT_ANY_EXPIRED: &str = "SELECT EXISTS (SELECT 1 FROM results WHERE until_ms <= ?1)";
+pub(crate) const DELETE_EXPIRED: &str = "DELETE FROM results WHERE (slot, id) IN \
      (SELECT slot, id FROM results WHERE until_ms <= ?1 ORDER BY until_ms LIMIT ?2)";
 
 pub(crate) fn count(conn: &Connection) -> rusqlite::Result<i64> {
     conn.query_row("SELECT count(*) FROM results", [], |row| row.get(0))
 }
 
-pub(crate) fn any_due(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
-    conn.prepare_cached(ANY_DUE)?.query_row([now.ms() as i64], |row| row.get(0))
+pub(crate) fn has_expired_results(conn: &Connection, now: Hlc) -> rusqlite::Result<bool> {
+    conn.prepare_cached(SELECT_ANY_EXPIRED)?.query_row([now.ms() as i64], |row| row.get(0))
 }
 
 /// Returns up to `limit` of the slot's intact results, sorted by ID.
@@ -60,7 +60,7 @@ pub(crate) fn find(
     slot: Slot,
     id: ResultId,
 ) -> rusqlite::Result<Option<Option<StoredResult>>> {
-    let mut select = conn.prepare_cached(SELECT)?;
+    let mut select = conn.prepare_cached(SELECT_RESULT)?;
     select
         .query_row(params![slot.0, id.0.to_be_bytes()], |row| Ok(read_verified(slot, row)))
         .optional()
@@ -92,7 +92,7 @@ pub(crate) fn encode(result: &IdempotencyRecord, bytes: &mut Vec<u8>) {
     bytes.put_u128_le(request.key);
     bytes.put_u128_le(request.request);
     let bit = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
-    bytes.put_u8(kind | bit(HAS_TIME, until_ms > 0) | bit(HAS_NUMBER, number != 0));
+    bytes.put_u8(kind | bit(FLAG_HAS_TIME, until_ms > 0) | bit(FLAG_HAS_NUMBER, number != 0));
     bytes.put_u64_le(version.hlc.0);
     bytes.put_u32_le(version.writer.0);
     bytes.put_u32_le(version.rmw);
@@ -118,9 +118,9 @@ pub(crate) fn decode(bytes: &mut &[u8]) -> Option<IdempotencyRecord> {
         rmw: bytes.try_get_u32_le().ok()?,
     };
 
-    let until_ms = if kind & HAS_TIME == 0 { 0 } else { bytes.try_get_u64_le().ok()? };
-    let number = if kind & HAS_NUMBER == 0 { 0 } else { bytes.try_get_i64_le().ok()? };
+    let until_ms = if kind & FLAG_HAS_TIME == 0 { 0 } else { bytes.try_get_u64_le().ok()? };
+    let number = if kind & FLAG_HAS_NUMBER == 0 { 0 } else { bytes.try_get_i64_le().ok()? };
 
-    let answer = IdempotentResult::from_parts(kind & !(HAS_TIME | HAS_NUMBER), number)?;
+    let answer = IdempotentResult::from_parts(kind & !(FLAG_HAS_TIME | FLAG_HAS_NUMBER), number)?;
     Some(IdempotencyRecord { request, answer, version, until_ms })
 }

@@ -33,7 +33,7 @@ const COLUMN_CHECKSUM: usize = 5;
 const COLUMN_CONTENT_TYPE: usize = 6;
 const COLUMN_VALUE: usize = 7;
 /// The ID of the row in `large_values`, or NULL if there is no large value.
-pub(crate) const COLUMN_LARGE: usize = 8;
+pub(crate) const COLUMN_LARGE_VALUE_ID: usize = 8;
 const COLUMN_LARGE_BYTES: usize = 9;
 const COLUMN_LARGE_VALUE: usize = 10;
 /// The index of the first column that a query selects in addition to the record.
@@ -81,7 +81,7 @@ pub(crate) const SELECT_UNLESS_LARGE: &str = select_unless_large!(
 const SELECT_METADATA: &str = select_metadata!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
 
 /// Selects the rows after a position, across slots, without their large values. A row holds the
-/// complete record if [`COLUMN_LARGE`] is NULL.
+/// complete record if [`COLUMN_LARGE_VALUE_ID`] is NULL.
 pub(crate) const SCAN_METADATA_AFTER: &str = select_metadata!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key"
 );
@@ -140,7 +140,7 @@ pub(crate) const SCAN_HINT_METADATA: &str = select_metadata!(
      ORDER BY r.key LIMIT ?4"
 );
 /// Selects each target's hint count, oldest timestamp and total size, measured as in [`row_size`].
-pub(crate) const HINT_TOTALS: &str = "SELECT target, count(*), min(kept_at_ms), \
+pub(crate) const SELECT_HINT_TOTALS: &str = "SELECT target, count(*), min(kept_at_ms), \
     sum(length(key) + ifnull(length(content_type), 0) \
         + ifnull(length(value), ifnull(large_bytes, 0))) \
     FROM hints GROUP BY target";
@@ -216,7 +216,7 @@ impl LoadedRow {
 pub(crate) fn row_size(row: &Row<'_>, key: &[u8]) -> rusqlite::Result<RowSize> {
     let content_type = row.get_ref(COLUMN_CONTENT_TYPE)?;
     let value = row.get_ref(COLUMN_VALUE)?;
-    let large = row.get_ref(COLUMN_LARGE)?;
+    let large = row.get_ref(COLUMN_LARGE_VALUE_ID)?;
 
     let length = |column| bytes_of(column).map_or(0, |bytes| bytes.len() as u64);
     let value_bytes = match value {
@@ -250,7 +250,7 @@ pub(crate) enum RowInfo {
 
 /// Reads a row whose large value was not selected.
 pub(crate) fn read_info(row: &Row<'_>, key: &Key) -> rusqlite::Result<RowInfo> {
-    let info = if row.get_ref(COLUMN_LARGE)? == ValueRef::Null {
+    let info = if row.get_ref(COLUMN_LARGE_VALUE_ID)? == ValueRef::Null {
         LoadedRow::from_row(row, key)?.intact.map(|intact| RowInfo::Whole(intact.record))
     } else {
         parse_metadata(row).map(RowInfo::Metadata)
@@ -277,7 +277,8 @@ fn parse_metadata(row: &Row<'_>) -> Option<RecordInfo> {
 
 /// Whether a row has neither an inline value nor a large one. The row is not verified.
 pub(crate) fn is_tombstone(row: &Row<'_>) -> rusqlite::Result<bool> {
-    Ok(row.get_ref(COLUMN_VALUE)? == ValueRef::Null && row.get_ref(COLUMN_LARGE)? == ValueRef::Null)
+    Ok(row.get_ref(COLUMN_VALUE)? == ValueRef::Null
+        && row.get_ref(COLUMN_LARGE_VALUE_ID)? == ValueRef::Null)
 }
 
 pub(crate) fn bytes_of(value: ValueRef<'_>) -> Option<&[u8]> {
@@ -298,7 +299,7 @@ fn parse_unverified(row: &Row<'_>) -> Option<IntactRow> {
     let (version, checksum) = version_and_checksum(row)?;
     let written = int(COLUMN_WRITTEN).map_or(version.hlc, |hlc| Hlc(hlc as u64));
 
-    let large = int(COLUMN_LARGE);
+    let large = int(COLUMN_LARGE_VALUE_ID);
     let value = if large.is_some() { Some(blob(COLUMN_LARGE_VALUE)?) } else { blob(COLUMN_VALUE) };
     let content = match value {
         None => Content::Tombstone,
@@ -327,7 +328,7 @@ pub(crate) fn unverified_version(
 }
 
 /// Returns the unverified length of a record's large value without reading it, or 0 if it has none.
-pub(crate) fn large_bytes(conn: &Connection, slot: Slot, key: &Key) -> usize {
+pub(crate) fn large_value_len(conn: &Connection, slot: Slot, key: &Key) -> usize {
     conn.prepare_cached("SELECT large_bytes FROM records WHERE slot = ?1 AND key = ?2")
         .and_then(|mut select| {
             select.query_row(params![slot.0, key.as_bytes()], |row| row.get::<_, u32>(0))

@@ -11,8 +11,8 @@ const TOPOLOGY_KEY: &str = "topology";
 const PROPOSAL_KEY: &str = "proposal";
 const CLOCK_KEY: &str = "clock";
 const VOTE_KEY: &str = "vote";
-const SUMS_KEY: &str = "sums";
-const MARK_KEY: &str = "mark";
+const COUNTERS_CHECKSUM_KEY: &str = "sums";
+const DISK_MARK_KEY: &str = "mark";
 const ACCESS_KEY: &str = "access";
 
 enum StoredValue {
@@ -91,14 +91,14 @@ pub(crate) fn release_clock(conn: &Connection, last: Hlc) -> rusqlite::Result<()
 
 /// Returns the counter that lets peers detect a disk rollback (`protocol::repair::rollback`).
 pub(crate) fn load_disk_mark(conn: &Connection) -> Result<u64, StoreError> {
-    let Some(body) = load(conn, MARK_KEY)? else { return Ok(0) };
+    let Some(body) = load(conn, DISK_MARK_KEY)? else { return Ok(0) };
     body.try_into()
         .map(u64::from_be_bytes)
         .map_err(|_| StoreError::Damaged("the stored rollback counter has the wrong length".into()))
 }
 
 pub(crate) fn save_disk_mark(conn: &Connection, mark: u64) -> rusqlite::Result<()> {
-    save(conn, MARK_KEY, &mark.to_be_bytes())
+    save(conn, DISK_MARK_KEY, &mark.to_be_bytes())
 }
 
 /// Deletes the values that are specific to one instance, so that another instance can take over the
@@ -110,16 +110,16 @@ pub(crate) fn forget_instance(conn: &Connection) -> rusqlite::Result<()> {
 
 /// Stores the checksum of the saved counters, which marks them as up to date.
 pub(crate) fn save_sums_checksum(conn: &Connection, checksum: u64) -> rusqlite::Result<()> {
-    save(conn, SUMS_KEY, &checksum.to_be_bytes())
+    save(conn, COUNTERS_CHECKSUM_KEY, &checksum.to_be_bytes())
 }
 
 /// Returns the checksum of the saved counters, or `Some(None)` if it is damaged.
-pub(crate) fn sums_checksum(conn: &Connection) -> rusqlite::Result<Option<Option<u64>>> {
-    Ok(read(conn, SUMS_KEY)?.map(StoredValue::into_u64))
+pub(crate) fn load_counters_checksum(conn: &Connection) -> rusqlite::Result<Option<Option<u64>>> {
+    Ok(read(conn, COUNTERS_CHECKSUM_KEY)?.map(StoredValue::into_u64))
 }
 
 pub(crate) fn delete_sums_checksum(conn: &Connection) -> rusqlite::Result<()> {
-    conn.execute("DELETE FROM facts WHERE name = ?1", [SUMS_KEY])?;
+    conn.execute("DELETE FROM facts WHERE name = ?1", [COUNTERS_CHECKSUM_KEY])?;
     Ok(())
 }
 
@@ -133,7 +133,15 @@ pub(crate) fn check_names(conn: &Connection) -> Result<(), StoreError> {
         |reason: String| StoreError::Damaged(format!("cannot read the facts table: {reason}"));
     let names = read_names(conn).map_err(|e| damaged(e.to_string()))?;
 
-    let known = [TOPOLOGY_KEY, PROPOSAL_KEY, CLOCK_KEY, VOTE_KEY, SUMS_KEY, MARK_KEY, ACCESS_KEY];
+    let known = [
+        TOPOLOGY_KEY,
+        PROPOSAL_KEY,
+        CLOCK_KEY,
+        VOTE_KEY,
+        COUNTERS_CHECKSUM_KEY,
+        DISK_MARK_KEY,
+        ACCESS_KEY,
+    ];
     match names.iter().find(|name| !known.contains(&name.as_str())) {
         Some(name) => Err(damaged(format!("unknown entry {name:?}"))),
         None => Ok(()),

@@ -14,7 +14,7 @@
 use a3_types::{Key, Slot, Token, TokenSeed};
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 
-use crate::tables::row::{self, COLUMN_LARGE, LoadedRow, RECORD_COLUMN_COUNT};
+use crate::tables::row::{self, COLUMN_LARGE_VALUE_ID, LoadedRow, RECORD_COLUMN_COUNT};
 
 /// Where a row belongs, relative to the slot that is being walked.
 pub(crate) enum RowPlacement {
@@ -129,6 +129,6 @@ pub(crate) fn is_intact(row: &Row<'_>, seed: TokenSeed) -> rusqlite::Result<bool
         return Ok(false);
     }
 
-    let has_large_value = row.get_ref(COLUMN_LARGE)? != rusqlite::types::ValueRef::Null;
+    let has_large_value = row.get_ref(COLUMN_LARGE_VALUE_ID)? != rusqlite::types::ValueRef::Null;
     Ok(has_large_value || LoadedRow::from_row(row, &key)?.intact.is_some())
 }

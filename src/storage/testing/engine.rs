@@ -42,7 +42,7 @@ impl Engine {
     /// Recounts the slots whose sums are unknown, either because they were not saved at shutdown or
     /// because a damaged row was overwritten. A slot that cannot be read stays unknown.
     pub fn recount_due(&self, seed: TokenSeed) {
-        recount::run_due(&self.conn, &self.counters, Some(seed));
+        recount::recount_due_slots(&self.conn, &self.counters, Some(seed));
     }
 
     /// Returns each slot's hash sum in order, or `None` where it is unknown. Does no I/O.

@@ -6,7 +6,7 @@ pub(crate) mod engine;
 use a3_ports::{
     Hint, HintTotals, LeafContents, ReadPart, RecordPage, ReplicaReply, ReplicaRequest, SlotEntry,
 };
-use a3_protocol::repair::purge::RegisterAge;
+use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
     ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
@@ -17,7 +17,7 @@ use crate::engine::{expiry, slot_transfer};
 use crate::index::result_log;
 use crate::query::scan;
 use crate::query::tombstones::{
-    GreatestTombstoneScan, HintedSlotsScan, PurgeCandidateScan, SurveyScan, UnsettledScan,
+    HintedSlotsScan, MaxTombstoneVersionScan, PurgeCandidateScan, SurveyScan, UnsettledRegisterScan,
 };
 use crate::{BatchTime, Engine, Mutation, MutationOutcome, reader, to_mutation};
 use a3_ports::testing::Rows;
@@ -126,7 +126,7 @@ impl Rows for SqlRows {
     }
 
     fn any_due(&self, _: TokenSeed, now: Hlc) -> bool {
-        expiry::any_due(&self.0.conn, &self.0.metrics, now).expect(INTACT)
+        expiry::has_expired_values(&self.0.conn, &self.0.metrics, now).expect(INTACT)
     }
 
     fn expire_due(&mut self, _: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
@@ -154,7 +154,7 @@ impl Rows for SqlRows {
     }
 
     fn any_result_due(&self, now: Hlc) -> bool {
-        result_log::any_due(&self.0.conn, now).expect(INTACT)
+        result_log::has_expired_results(&self.0.conn, now).expect(INTACT)
     }
 
     fn expire_results(&mut self, now: Hlc) -> u64 {
@@ -177,7 +177,7 @@ impl Rows for SqlRows {
     }
 
     fn greatest_tombstone(&self, _: TokenSeed, slot: Slot, up_to: Hlc) -> Version {
-        self.0.run_scan(GreatestTombstoneScan::new(slot, up_to)).expect(INTACT).greatest
+        self.0.run_scan(MaxTombstoneVersionScan::new(slot, up_to)).expect(INTACT).max_version
     }
 
     fn slots_with_hints(&self, up_to: Hlc) -> SlotSet {
@@ -185,10 +185,13 @@ impl Rows for SqlRows {
     }
 
     fn unsettled(&self, _: TokenSeed, slot: Slot) -> SealResult {
-        self.0.run_scan(UnsettledScan::new(slot, self.slot_floor(slot))).expect(INTACT).result
+        self.0
+            .run_scan(UnsettledRegisterScan::new(slot, self.slot_floor(slot)))
+            .expect(INTACT)
+            .result
     }
 
-    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterAge) -> DropResult {
+    fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterRetention) -> DropResult {
         let keys = self.0.run_scan(PurgeCandidateScan::new(*drop)).expect(INTACT).candidates;
         match self.change(0, &[Mutation::Purge { seed, drop: *drop, age, keys }]).as_slice() {
             [MutationOutcome::Purged(dropped)] => *dropped,

@@ -72,7 +72,7 @@ pub(super) fn slot(text: &str) -> a3_types::Slot {
 }
 
 pub(super) fn floor(hlc: u64) -> Floor {
-    Floor { written: Hlc(hlc), version: version(hlc), ballot: Ballot::sealing(Hlc(hlc)) }
+    Floor { written: Hlc(hlc), version: version(hlc), ballot: Ballot::highest_at(Hlc(hlc)) }
 }
 
 /// Reads the whole backup, and checks its length and checksum.

@@ -48,7 +48,7 @@ fn change_log_contains_exactly_the_stored_writes() {
     ];
     assert_eq!(changes_in(&log), expected);
 
-    assert_eq!(rare::wait(store.expire_due(Hlc::from_ms(expiry_ms), 10)).len(), 1);
+    assert_eq!(rare::wait(store.expire_values(Hlc::from_ms(expiry_ms), 10)).len(), 1);
     expected.push(("c".into(), 4, ChangeKind::Expire));
     assert_eq!(changes_in(&log), expected);
 

@@ -69,7 +69,7 @@ fn shutdown_saves_the_commits_of_a_deleted_or_replaced_log() {
         if is_replaced {
             std::fs::write(&log, stale_log).unwrap();
         }
-        damage::wait_for(store.failed());
+        damage::wait_for(store.wait_for_failure());
         assert_eq!(
             call(&*store, write("k", 3, "late")),
             ReplicaReply::Refused(Refusal::NotWriting)
@@ -90,7 +90,7 @@ fn shutdown_is_unclean_when_the_database_is_replaced_after_the_log_was_deleted()
     call(&*store, write("k", 1, "v"));
 
     std::fs::remove_file(dir.path().join("a3.db-wal")).unwrap();
-    damage::wait_for(store.failed());
+    damage::wait_for(store.wait_for_failure());
     std::fs::remove_file(&database).unwrap();
     std::fs::write(&database, stale_database).unwrap();
     store.close();

@@ -45,7 +45,7 @@ fn options(dir: &Path) -> Options {
         durability: SyncMode::Full,
         hint_bytes_max: 1 << 20,
         cache_bytes_max: 1 << 20,
-        memory: a3_types::memory::MemoryPlan::AMPLE,
+        memory: a3_types::memory::MemoryPlan::LARGEST,
         wal_bytes_max: 256 << 20,
         watermarks: a3_types::PrefixRules::default(),
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use a3_ports::SlotEntry;
 use a3_ports::testing::MapRows;
-use a3_protocol::repair::purge::RegisterAge;
+use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
     Accepted, Ballot, DropRequest, Floor, Leaf, Register, ScanRequest, Slot, SlotFloor, Span, Token,
 };
@@ -320,7 +320,8 @@ proptest! {
                     prop_assert_eq!(sql.change(wall_ms, &mutations), expected);
                 }
                 Step::Purge(drop) => {
-                    let age = RegisterAge { now: Hlc::from_ms(wall_ms), promised_up_to: Hlc(4) };
+                    let age =
+                        RegisterRetention { now: Hlc::from_ms(wall_ms), promised_up_to: Hlc(4) };
                     prop_assert_eq!(sql.purge(seed(), &drop, age), map.purge(seed(), &drop, age));
                 }
                 Step::Reopen => sql = open(),

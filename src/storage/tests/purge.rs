@@ -1,8 +1,8 @@
 //! Floors, seals and purging on disk.
 
 use a3_ports::{PurgeStore, RecordStore, TransferStore};
-use a3_protocol::repair::purge::RegisterAge;
-use a3_protocol::repair::purge::UNSETTLED_MAX;
+use a3_protocol::repair::purge::RegisterRetention;
+use a3_protocol::repair::purge::UNSETTLED_KEYS_PER_SLOT_MAX;
 use a3_types::{
     Accepted, Ballot, DropRequest, DropResult, Floor, IdempotencyHistory, OpId, SealResult, Slot,
     SlotSet, SlotSurvey,
@@ -13,7 +13,8 @@ use super::register::ballot;
 use super::*;
 use crate::query::tombstones::PURGE_BATCH_KEYS_MAX;
 
-const ANY_AGE: RegisterAge = RegisterAge { now: Hlc::ZERO, promised_up_to: Hlc(u64::MAX) };
+const ANY_AGE: RegisterRetention =
+    RegisterRetention { now: Hlc::ZERO, promised_up_to: Hlc(u64::MAX) };
 
 fn slot(text: &str) -> Slot {
     key(text).token(seed()).slot()
@@ -27,7 +28,7 @@ fn floor(written: u64, version_hlc: u64) -> Floor {
     Floor {
         written: Hlc(written),
         version: version(version_hlc),
-        ballot: Ballot::sealing(Hlc(written)),
+        ballot: Ballot::highest_at(Hlc(written)),
     }
 }
 
@@ -110,7 +111,7 @@ fn seal_preempts_lower_ballots_and_lists_unsettled_keys() {
     let sealed = wait(store.seal(only("k"), Hlc(7)));
     assert_eq!(sealed[0].unsettled, [key("k")]);
 
-    let preempted = ReplicaReply::Preempted { promised: Ballot::sealing(Hlc(7)) };
+    let preempted = ReplicaReply::Preempted { promised: Ballot::highest_at(Hlc(7)) };
     assert_eq!(call(&*store, prepare("k", 7)), preempted);
     assert_eq!(call(&*store, accept("k", 6, 4)), preempted);
 
@@ -201,8 +202,8 @@ fn hints_and_tombstones_are_selected_by_write_time() {
     assert_eq!(wait(store.slots_with_hints(Hlc(5))), only("a"));
 
     call(&*store, delete("k", 5));
-    assert_eq!(wait(store.greatest_tombstone(slot("k"), Hlc(4))), Version::default());
-    assert_eq!(wait(store.greatest_tombstone(slot("k"), Hlc(5))), version(5));
+    assert_eq!(wait(store.max_tombstone_version(slot("k"), Hlc(4))), Version::default());
+    assert_eq!(wait(store.max_tombstone_version(slot("k"), Hlc(5))), version(5));
     assert_eq!(wait(store.survey(only("k")))[0].oldest, Some(Hlc(5)));
 }
 
@@ -237,17 +238,17 @@ fn keys_in_one_slot(count: usize) -> Vec<String> {
 fn seal_lists_a_limited_number_of_keys_and_reports_more() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let keys = keys_in_one_slot(UNSETTLED_MAX + 1);
-    for key in &keys[..UNSETTLED_MAX] {
+    let keys = keys_in_one_slot(UNSETTLED_KEYS_PER_SLOT_MAX + 1);
+    for key in &keys[..UNSETTLED_KEYS_PER_SLOT_MAX] {
         call(&*store, accept(key, 5, 4));
     }
 
     let sealed = |at| wait(store.seal(only("k"), Hlc(at))).remove(0);
-    assert_eq!((sealed(7).unsettled.len(), sealed(7).more), (UNSETTLED_MAX, false));
+    assert_eq!((sealed(7).unsettled.len(), sealed(7).more), (UNSETTLED_KEYS_PER_SLOT_MAX, false));
 
     // From now on, a ballot below the seal is rejected.
-    call(&*store, accept(&keys[UNSETTLED_MAX], 8, 4));
-    assert_eq!((sealed(7).unsettled.len(), sealed(7).more), (UNSETTLED_MAX, true));
+    call(&*store, accept(&keys[UNSETTLED_KEYS_PER_SLOT_MAX], 8, 4));
+    assert_eq!((sealed(7).unsettled.len(), sealed(7).more), (UNSETTLED_KEYS_PER_SLOT_MAX, true));
 
     for key in &keys {
         let record = record(&super::key(key), 4, Content::value(vec![7; 2000]));

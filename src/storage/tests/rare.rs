@@ -56,12 +56,10 @@ fn hints_are_listed_merged_into_reads_and_deleted() {
     assert_eq!(page, all[1..]);
 
     let hint_id = |h: &a3_ports::Hint, v| (h.target, h.slot, h.key.clone(), v);
-    wait(
-        store.forget_hints(vec![
-            hint_id(&all[0], version(1)),
-            hint_id(&all[1], all[1].record.version),
-        ]),
-    );
+    wait(store.delete_delivered_hints(vec![
+        hint_id(&all[0], version(1)),
+        hint_id(&all[1], all[1].record.version),
+    ]));
     assert_eq!(wait(store.hints(NodeNum(2), None, 10)), all[..1], "a newer hint stays");
     assert_eq!(totals(&store, 2).count, 1);
 }
@@ -164,8 +162,8 @@ fn saved_topology_and_clock_never_go_back() {
     assert_eq!(wait(store.topology()), None);
     assert_eq!(wait(store.clock_reservation()), Hlc::ZERO);
 
-    wait(store.save_proposal(topology(1)));
-    assert_eq!(wait(store.proposal()).as_ref(), Some(&*topology(1)));
+    wait(store.save_bootstrap_proposal(topology(1)));
+    assert_eq!(wait(store.bootstrap_proposal()).as_ref(), Some(&*topology(1)));
     wait(store.save_topology(topology(2)));
     wait(store.save_topology(topology(1)));
     wait(store.reserve_clock(Hlc(10)));
@@ -178,7 +176,7 @@ fn saved_topology_and_clock_never_go_back() {
 
     let store = open(dir.path());
     assert_eq!(wait(store.topology()).as_ref(), Some(&*topology(2)));
-    assert_eq!(wait(store.proposal()), None, "the proposal was committed");
+    assert_eq!(wait(store.bootstrap_proposal()), None, "the proposal was committed");
     assert_eq!(wait(store.clock_reservation()), Hlc(10));
     assert_eq!(store.identity(), Identity { generation: 2, ..identity });
 

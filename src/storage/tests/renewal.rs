@@ -13,16 +13,16 @@ use crate::startup::renewal::forget_promises;
 fn unconfirmed_mark_stays_until_a_member_has_compared_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    assert_eq!((store.mark(), store.identity().unconfirmed_mark), (0, Some(0)));
+    assert_eq!((store.disk_mark(), store.identity().unconfirmed_mark), (0, Some(0)));
 
     call(&*store, write("k", 1, "v"));
     call(&*store, write("k", 2, "v"));
-    assert_eq!(store.mark(), 1, "at most one mark a second");
+    assert_eq!(store.disk_mark(), 1, "at most one mark a second");
 
     store.close();
     let store = open(dir.path());
     assert_eq!(
-        (store.mark(), store.identity().unconfirmed_mark),
+        (store.disk_mark(), store.identity().unconfirmed_mark),
         (1, Some(0)),
         "the last start may have failed"
     );
@@ -92,7 +92,7 @@ fn rolled_back_disk_becomes_a_new_instance_without_promises() {
         (new.succeeds.as_slice(), new.rebuilding, new.cluster),
         (&[old.instance][..], true, old.cluster)
     );
-    assert_eq!((wait_for(store.topology()), store.mark()), (Ok(None), 0));
+    assert_eq!((wait_for(store.topology()), store.disk_mark()), (Ok(None), 0));
     assert!(matches!(call(&*store, prepare(5)), ReplicaReply::Promised(_)));
 }
 
@@ -113,7 +113,7 @@ fn one_of_two_members_keeps_its_instance_after_a_rollback() {
         matches!(call(&*store, prepare(5)), ReplicaReply::Preempted { .. }),
         "no other node has its registers"
     );
-    assert_eq!(store.mark(), 71);
+    assert_eq!(store.disk_mark(), 71);
     assert!(store.identity().generation > 1_000, "gossip may know of starts that the disk lost");
 }
 

@@ -89,7 +89,7 @@ proptest! {
             }
             expected.retain(|_, result| result.until_ms > now.ms());
 
-            let ballot = Ballot::sealing(now);
+            let ballot = Ballot::highest_at(now);
             let results_of = (0..24).collect();
             let batch = [
                 Mutation::ExpireResults { now, limit: 3 },

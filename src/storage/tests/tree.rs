@@ -114,7 +114,7 @@ proptest! {
                     check(&engine, &records);
                 }
                 Step::CleanStop => {
-                    engine.save_sums().unwrap();
+                    engine.save_counters().unwrap();
                     engine = open();
                 }
                 Step::Kill => {
@@ -155,7 +155,7 @@ fn saved_sums_are_used_once_and_only_if_complete() {
     let (engine, records) = filled_engine(dir.path());
     let slots = known_slots(&engine);
 
-    engine.save_sums().unwrap();
+    engine.save_counters().unwrap();
     let engine = open();
     assert_eq!(known_slots(&engine), slots, "the saved sums are used");
 
@@ -164,7 +164,7 @@ fn saved_sums_are_used_once_and_only_if_complete() {
     assert_eq!(known_slots(&engine), 0, "the stop was not clean");
     engine.recount_due(seed());
     check(&engine, &records);
-    engine.save_sums().unwrap();
+    engine.save_counters().unwrap();
 
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     for damage in [
@@ -178,7 +178,7 @@ fn saved_sums_are_used_once_and_only_if_complete() {
         assert_eq!(known_slots(&engine), 0, "{damage}");
         engine.recount_due(seed());
         check(&engine, &records);
-        engine.save_sums().unwrap();
+        engine.save_counters().unwrap();
     }
 }
 
@@ -226,8 +226,8 @@ fn slot_stays_uncertain_if_damage_appears_during_a_recount() {
     let (mut engine, mut records) = filled_engine(dir.path());
     let damaged_key = key("k3");
     let slot = damaged_key.token(seed()).slot();
-    engine.counters.mark_uncertain(slot);
-    assert_eq!(engine.counters.take_due(), Some(slot));
+    engine.counters.invalidate_hashes(slot);
+    assert_eq!(engine.counters.take_slot_to_recount(), Some(slot));
     let snapshot = engine.counters.snapshot(slot);
 
     // The recount reads the intact row. Then the row is damaged and overwritten.

@@ -29,7 +29,7 @@ struct ClientKnowledge {
     newest_write: Option<AcknowledgedWrite>,
     newest_read: Option<Version>,
     /// How many reads have returned `newest_read`.
-    readers: usize,
+    newest_read_count: usize,
 }
 
 impl ClientKnowledge {
@@ -41,9 +41,9 @@ impl ClientKnowledge {
             self.newest_write = self.newest_write.max(Some(write));
         } else if self.newest_read < Some(version) {
             self.newest_read = Some(version);
-            self.readers = 1;
+            self.newest_read_count = 1;
         } else if self.newest_read == Some(version) {
-            self.readers += 1;
+            self.newest_read_count += 1;
         }
     }
 }
@@ -54,7 +54,7 @@ impl ClientKnowledge {
 struct Overwrites {
     count: usize,
     /// How many times the version had been read when the last of these puts began.
-    readers: usize,
+    read_count: usize,
     /// The index of the last response to one of these puts.
     last_response: usize,
 }
@@ -81,7 +81,7 @@ impl Narrator<'_> {
             }
 
             if let Some(write) = prior.newest_write
-                && let Some(remark) = self.anomaly(request, &response, write)
+                && let Some(remark) = self.detect_anomaly(request, &response, write)
             {
                 remarks.insert(index, remark);
             }
@@ -93,7 +93,7 @@ impl Narrator<'_> {
             {
                 let overwrites = overwrites_by_version.entry(version).or_default();
                 overwrites.count += 1;
-                overwrites.readers = overwrites.readers.max(prior.readers);
+                overwrites.read_count = overwrites.read_count.max(prior.newest_read_count);
                 overwrites.last_response = index;
             }
         }
@@ -109,7 +109,7 @@ impl Narrator<'_> {
     /// Flags a version that was read and then overwritten more than once. The recording cannot tell
     /// which client sent each request, so this is only a note rather than an anomaly.
     fn possible_lost_update(&self, version: Version, overwrites: &Overwrites) -> Option<Remark> {
-        let Overwrites { count, readers, .. } = *overwrites;
+        let Overwrites { count, read_count: readers, .. } = *overwrites;
         if count < 2 || readers < 2 {
             return None;
         }
@@ -117,7 +117,7 @@ impl Narrator<'_> {
         let record = if version == Version::default() {
             "no value".into()
         } else {
-            self.names.record(version)
+            self.names.describe_record(version)
         };
         let note = format!(
             "The same version, {record}, was read {readers} times and then overwritten {count} \
@@ -128,7 +128,7 @@ impl Narrator<'_> {
     }
 
     /// Compares a response with the newest write that was acknowledged before its request.
-    fn anomaly(
+    fn detect_anomaly(
         &self,
         request: &ClientRequest<'_>,
         response: &ClientResponse<'_>,
@@ -139,7 +139,7 @@ impl Narrator<'_> {
             return None;
         }
 
-        let newer = self.names.record(earlier.version);
+        let newer = self.names.describe_record(earlier.version);
         let (anomaly, note) = match request.action {
             // Finding no value is correct after a delete or a write with a TTL, even if the
             // response carries an older version.
@@ -154,7 +154,7 @@ impl Narrator<'_> {
             // A retry returns the version of its first attempt, which may well be older.
             _ if request.has_idempotency_key => return None,
             _ => {
-                let lost = self.names.record(version);
+                let lost = self.names.describe_record(version);
                 let note = format!(
                     "{lost} was written after {newer}, but has the lower version and loses to it"
                 );

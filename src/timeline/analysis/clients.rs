@@ -36,16 +36,16 @@ impl Narrator<'_> {
     ) -> TimelineEvent {
         let (method, value) = match request.action {
             RequestAction::Get => ("GET".to_owned(), None),
-            RequestAction::Put(value) => ("PUT".to_owned(), Some(names::value(value))),
+            RequestAction::Put(value) => ("PUT".to_owned(), Some(names::format_value(value))),
             RequestAction::Delete => ("DELETE".to_owned(), None),
             RequestAction::Add(amount) => (format!("PATCH {amount:+}"), None),
-            RequestAction::Merge(patch) => ("PATCH".to_owned(), Some(names::value(patch))),
+            RequestAction::Merge(patch) => ("PATCH".to_owned(), Some(names::format_value(patch))),
             RequestAction::Touch => ("PATCH".to_owned(), None),
         };
         let condition = request.condition.map(|condition| match condition {
             Precondition::Absent => "if absent".to_owned(),
             Precondition::Present => "if present".to_owned(),
-            Precondition::Version(version) => format!("if v{}", self.names.rank(version)),
+            Precondition::Version(version) => format!("if v{}", self.names.version_rank(version)),
             Precondition::Other => "with a condition".to_owned(),
         });
         let ttl =
@@ -76,7 +76,7 @@ impl Narrator<'_> {
         let Observation::Request(request) = observation else { return None };
 
         let base = self.names.event_for_version(response.version);
-        let record = response.version.map(|version| self.names.record(version));
+        let record = response.version.map(|version| self.names.describe_record(version));
         let status = response.status;
         let rank = base.rank.unwrap_or_default();
         let (label, result) = match (response.problem, record, response.value) {
@@ -85,7 +85,7 @@ impl Narrator<'_> {
             }
             (Some(code), None, _) => (status.to_string(), code.to_owned()),
             (None, Some(record), Some(value)) => {
-                (format!("{} (v{rank})", names::value(value)), record)
+                (format!("{} (v{rank})", names::format_value(value)), record)
             }
             (None, Some(record), None) if request.action != RequestAction::Get => {
                 (format!("{status} (v{rank})"), format!("{record} is written"))

@@ -57,7 +57,8 @@ impl CausalLinks {
         for (index, TimedObservation { node, observation, .. }) in observations.iter().enumerate() {
             match *observation {
                 Observation::Sent { to, subject, .. }
-                    if self.result(observations, index) != Some(Err(MessageLoss::NotSent)) =>
+                    if self.message_outcome(observations, index)
+                        != Some(Err(MessageLoss::NotSent)) =>
                 {
                     in_flight.entry((*node, to, subject.id)).or_default().push(index);
                 }
@@ -98,9 +99,11 @@ impl CausalLinks {
         reply: Reaction<'_>,
     ) -> Option<usize> {
         let got_this_reply = |sent: &usize| {
-            self.result(observations, *sent) == Some(Ok(reply)) && self.completion[sent] > index
+            self.message_outcome(observations, *sent) == Some(Ok(reply))
+                && self.completion[sent] > index
         };
-        let got_no_reply = |sent: &usize| !matches!(self.result(observations, *sent), Some(Ok(_)));
+        let got_no_reply =
+            |sent: &usize| !matches!(self.message_outcome(observations, *sent), Some(Ok(_)));
 
         candidates
             .iter()
@@ -109,7 +112,7 @@ impl CausalLinks {
     }
 
     /// Returns the outcome of a message as its sender saw it.
-    pub(super) fn result<'a>(
+    pub(super) fn message_outcome<'a>(
         &self,
         observations: &[TimedObservation<'a>],
         sent: usize,

@@ -15,7 +15,7 @@ use crate::{EventKind, MessageKind, Timeline, TimelineEvent};
 use links::CausalLinks;
 use names::ShortNames;
 
-pub(crate) fn explain(
+pub(crate) fn build_timeline(
     key: &[u8],
     nodes: &BTreeSet<NodeNum>,
     observations: &[TimedObservation<'_>],

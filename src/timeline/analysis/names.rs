@@ -31,17 +31,17 @@ impl<'a> ShortNames<'a> {
         }
     }
 
-    pub(super) fn rank(&self, version: Version) -> usize {
+    pub(super) fn version_rank(&self, version: Version) -> usize {
         self.versions.partition_point(|other| *other <= version)
     }
 
-    pub(super) fn ballot(&self, ballot: Ballot) -> usize {
+    pub(super) fn ballot_rank(&self, ballot: Ballot) -> usize {
         self.ballots.partition_point(|other| *other <= ballot)
     }
 
     /// Returns a phrase such as `green (v2)`.
-    pub(super) fn record(&self, version: Version) -> String {
-        let rank = self.rank(version);
+    pub(super) fn describe_record(&self, version: Version) -> String {
+        let rank = self.version_rank(version);
         match self.records.get(&version) {
             Some(record) => format!("{} (v{rank})", describe_content(record)),
             None if version.is_expiry() => format!("a tombstone (v{rank})"),
@@ -53,10 +53,10 @@ impl<'a> ShortNames<'a> {
     pub(super) fn event_for_version(&self, version: Option<Version>) -> TimelineEvent {
         let record = version.and_then(|version| self.records.get(&version));
         TimelineEvent {
-            value: record.and_then(|record| record.value).map(value),
+            value: record.and_then(|record| record.value).map(format_value),
             tombstone: record.is_some_and(|record| record.value.is_none()),
             version: version.map(|version| version.to_string()),
-            rank: version.map(|version| self.rank(version)),
+            rank: version.map(|version| self.version_rank(version)),
             ..TimelineEvent::default()
         }
     }
@@ -109,10 +109,10 @@ fn observed_ballot(observation: Observation<'_>) -> Option<Ballot> {
 }
 
 pub(super) fn describe_content(record: &RecordExcerpt<'_>) -> String {
-    record.value.map_or_else(|| "a tombstone".to_owned(), value)
+    record.value.map_or_else(|| "a tombstone".to_owned(), format_value)
 }
 
-pub(super) fn value(Excerpt { start, length }: Excerpt<'_>) -> String {
+pub(super) fn format_value(Excerpt { start, length }: Excerpt<'_>) -> String {
     if length == 0 {
         return "\"\"".to_owned();
     }

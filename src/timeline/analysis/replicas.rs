@@ -15,7 +15,7 @@ struct SentMessage<'a> {
 }
 
 impl<'a> Narrator<'a> {
-    fn message(&self, index: usize) -> Option<SentMessage<'a>> {
+    fn sent_message_at(&self, index: usize) -> Option<SentMessage<'a>> {
         let Observation::Sent { to, kind, subject } = self.observations[index].observation else {
             return None;
         };
@@ -24,11 +24,11 @@ impl<'a> Narrator<'a> {
 
     /// Returns the message that led to the observation at `index`.
     fn origin_message(&self, index: usize) -> Option<SentMessage<'a>> {
-        self.message(*self.links.origin.get(&index)?)
+        self.sent_message_at(*self.links.origin.get(&index)?)
     }
 
     /// Returns a message's label in the diagram, and a phrase that refers to it in a sentence.
-    fn name(&self, message: SentMessage<'_>) -> (String, String) {
+    fn label_and_phrase(&self, message: SentMessage<'_>) -> (String, String) {
         match message.subject.id {
             SubjectId::Read => (String::new(), "a read".into()),
             SubjectId::Write(version) => {
@@ -40,17 +40,18 @@ impl<'a> Narrator<'a> {
                     _ if is_conditional => ("commit", "the commit of "),
                     _ => ("", ""),
                 };
-                (label.into(), format!("{purpose}{}", self.names.record(version)))
+                (label.into(), format!("{purpose}{}", self.names.describe_record(version)))
             }
-            SubjectId::Hint(target, version) => {
-                (String::new(), format!("{}, as a hint for {target},", self.names.record(version)))
-            }
+            SubjectId::Hint(target, version) => (
+                String::new(),
+                format!("{}, as a hint for {target},", self.names.describe_record(version)),
+            ),
             SubjectId::Prepare(ballot) => {
-                let ballot = self.names.ballot(ballot);
+                let ballot = self.names.ballot_rank(ballot);
                 (format!("prepare {ballot}"), format!("prepare (ballot {ballot})"))
             }
             SubjectId::Accept(ballot) => {
-                let ballot = self.names.ballot(ballot);
+                let ballot = self.names.ballot_rank(ballot);
                 let value = message
                     .subject
                     .proposed
@@ -74,7 +75,7 @@ impl<'a> Narrator<'a> {
             _ => None,
         });
         if let Some(proposed) = message.subject.proposed {
-            base.value = proposed.value.map(names::value);
+            base.value = proposed.value.map(names::format_value);
         }
 
         let peer = if kind == EventKind::Received { message.from } else { message.to };
@@ -88,14 +89,15 @@ impl<'a> Narrator<'a> {
     }
 
     pub(super) fn sent_event(&self, index: usize) -> Option<TimelineEvent> {
-        let message @ SentMessage { from, to, .. } = self.message(index)?;
+        let message @ SentMessage { from, to, .. } = self.sent_message_at(index)?;
         if from == to
-            || self.links.result(self.observations, index) == Some(Err(MessageLoss::NotSent))
+            || self.links.message_outcome(self.observations, index)
+                == Some(Err(MessageLoss::NotSent))
         {
             return None;
         }
 
-        let (label, name) = self.name(message);
+        let (label, name) = self.label_and_phrase(message);
         let text = format!("{from} sends {name} to {to}");
         Some(TimelineEvent { label, ..self.message_event(message, EventKind::Sent, text) })
     }
@@ -122,20 +124,23 @@ impl<'a> Narrator<'a> {
         match (reply, message.subject.id) {
             (Reaction::Found(None), _) => unlabeled("finds no record".to_owned()),
             (Reaction::Found(Some(version)), _) => {
-                unlabeled(format!("finds {}", names.record(version)))
+                unlabeled(format!("finds {}", names.describe_record(version)))
             }
             (Reaction::Kept(kept), SubjectId::Write(version)) if kept != version => {
-                let older = names.record(version);
-                let action = format!("ignores {older}, because it has {}", names.record(kept));
-                (format!("ignores v{}", names.rank(version)), action)
+                let older = names.describe_record(version);
+                let action =
+                    format!("ignores {older}, because it has {}", names.describe_record(kept));
+                (format!("ignores v{}", names.version_rank(version)), action)
             }
-            (Reaction::Kept(kept), _) => unlabeled(format!("already has {}", names.record(kept))),
+            (Reaction::Kept(kept), _) => {
+                unlabeled(format!("already has {}", names.describe_record(kept)))
+            }
             (
                 Reaction::Preempted(promised),
                 SubjectId::Prepare(ballot) | SubjectId::Accept(ballot),
             ) => {
-                let ballot = names.ballot(ballot);
-                let promised = names.ballot(promised);
+                let ballot = names.ballot_rank(ballot);
+                let promised = names.ballot_rank(promised);
                 let action =
                     format!("rejects ballot {ballot}, because it promised ballot {promised}");
                 (format!("×{ballot}"), action)
@@ -144,17 +149,17 @@ impl<'a> Narrator<'a> {
                 ("rejects".to_owned(), format!("rejects the message from {from}: {reason}"))
             }
             (_, SubjectId::Prepare(ballot)) => {
-                let ballot = names.ballot(ballot);
+                let ballot = names.ballot_rank(ballot);
                 (format!("P{ballot}"), format!("promises ballot {ballot}"))
             }
             (_, SubjectId::Accept(ballot)) => {
-                let ballot = names.ballot(ballot);
+                let ballot = names.ballot_rank(ballot);
                 (format!("A{ballot}"), format!("accepts ballot {ballot}"))
             }
             (_, SubjectId::Hint(target, _)) => {
                 unlabeled(format!("already has a hint for {target}"))
             }
-            _ => unlabeled(format!("receives {} from {from}", self.name(message).1)),
+            _ => unlabeled(format!("receives {} from {from}", self.label_and_phrase(message).1)),
         }
     }
 
@@ -166,12 +171,12 @@ impl<'a> Narrator<'a> {
         let message @ SentMessage { from, to, kind, .. } = self.origin_message(index)?;
         let text = match result {
             Err(MessageLoss::NotSent) => {
-                format!("{from} cannot send {} to {to}", self.name(message).1)
+                format!("{from} cannot send {} to {to}", self.label_and_phrase(message).1)
             }
             Err(MessageLoss::NoReply) => format!("{from} gets no reply from {to}"),
             Ok(Reaction::Found(None)) => format!("{from} learns that {to} has no record"),
             Ok(Reaction::Found(Some(version)) | Reaction::Kept(version)) => {
-                format!("{from} learns that {to} has {}", self.names.record(version))
+                format!("{from} learns that {to} has {}", self.names.describe_record(version))
             }
             Ok(Reaction::Done) if kind == MessageKind::Prepare => {
                 format!("{from} gets a promise from {to}")
@@ -216,7 +221,9 @@ impl<'a> Narrator<'a> {
 
         let (label, reason) = describe_cause(cause, node, peer);
         let text = match version {
-            Some(version) => format!("{node} stores {}{reason}", self.names.record(version)),
+            Some(version) => {
+                format!("{node} stores {}{reason}", self.names.describe_record(version))
+            }
             None => format!("{node} removes its record{reason}"),
         };
         TimelineEvent {
@@ -225,7 +232,7 @@ impl<'a> Narrator<'a> {
             label: label.to_owned(),
             peer: peer.map(|peer| peer.to_string()),
             cause: Some(cause),
-            value: copy.and_then(|copy| copy.value).map(names::value),
+            value: copy.and_then(|copy| copy.value).map(names::format_value),
             ..self.names.event_for_version(version)
         }
     }
@@ -252,7 +259,10 @@ impl<'a> Narrator<'a> {
         let version = copy.map(|copy| copy.version);
         let text = match version {
             Some(version) => {
-                format!("{node} keeps {} as a hint for {target}", self.names.record(version))
+                format!(
+                    "{node} keeps {} as a hint for {target}",
+                    self.names.describe_record(version)
+                )
             }
             None if cause == Cause::Expiry => {
                 format!("{node} drops its hint for {target}, which is too old")

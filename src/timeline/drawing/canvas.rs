@@ -109,12 +109,12 @@ pub(super) struct Canvas {
 }
 
 impl Canvas {
-    pub(super) fn markup(&mut self, layer: Layer, markup: &str) {
+    pub(super) fn push_markup(&mut self, layer: Layer, markup: &str) {
         self.layers[layer as usize].extend([markup, "\n"]);
     }
 
     fn shape(&mut self, layer: Layer, Paint { color, class }: Paint, shape: &str) {
-        self.markup(layer, &format!(r#"<{shape} class="tl-{class}" color="{color}"/>"#));
+        self.push_markup(layer, &format!(r#"<{shape} class="tl-{class}" color="{color}"/>"#));
     }
 
     fn rect(&mut self, layer: Layer, area: Area, paint: Paint, style: &str) {
@@ -182,7 +182,7 @@ impl Canvas {
         let text = escape(text);
 
         let attributes = format!(r#"{position} {style} class="tl-{class}" color="{color}""#);
-        self.markup(layer, &format!("<text {attributes}>{text}</text>"));
+        self.push_markup(layer, &format!("<text {attributes}>{text}</text>"));
     }
 
     /// Draws text on a background patch, which hides any arrows behind it.

@@ -19,7 +19,7 @@ impl<'a> Figure<'a> {
     ) -> Vec<(&'a TimelineEvent, Area)> {
         let mut right = self.geometry.right;
         let mut segments = Vec::new();
-        for (event, &left) in self.events.iter().zip(&self.geometry.x).rev() {
+        for (event, &left) in self.events.iter().zip(&self.geometry.event_x).rev() {
             if left < right && is_change(event) {
                 segments.push((event, Area { left, right, y, height }));
                 right = left - 1.5;
@@ -103,7 +103,7 @@ impl<'a> Figure<'a> {
         let event = &self.events[index];
         let Some(&y) = self.geometry.lane_y.get(&index) else { return };
         let bar = Area {
-            left: self.geometry.x[index],
+            left: self.geometry.event_x[index],
             right: self.geometry.end_x(index, event),
             y,
             height: 18.0,
@@ -112,9 +112,9 @@ impl<'a> Figure<'a> {
 
         // Shade each stretch only once, so that overlapping faults do not darken it.
         let height = self.geometry.bottom - self.geometry.nodes_top;
-        let left = bar.left.max(self.shaded_to);
+        let left = bar.left.max(self.shading_right_edge);
         let column = Area { left, y: self.geometry.nodes_top + height / 2.0, height, ..bar };
-        self.shaded_to = self.shaded_to.max(bar.right);
+        self.shading_right_edge = self.shading_right_edge.max(bar.right);
 
         self.canvas.tint(Layer::Shading, column, Paint::ALERT, 0.06);
         self.canvas.tint(Layer::Shading, bar, Paint::ALERT, 0.08);

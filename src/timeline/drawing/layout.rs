@@ -41,12 +41,12 @@ struct DiagramLane {
 #[derive(Default)]
 pub(super) struct Geometry<'a> {
     /// The horizontal position of each event. A hidden event shares its predecessor's position.
-    pub(super) x: Vec<f32>,
+    pub(super) event_x: Vec<f32>,
     pub(super) is_drawn: Vec<bool>,
     /// Maps each request to its response, each fault to its end, and each message to its arrival.
     pub(super) end_by_start: BTreeMap<usize, usize>,
     /// The events whose label is drawn above their node's band.
-    pub(super) captions: BTreeSet<usize>,
+    pub(super) captioned_events: BTreeSet<usize>,
     /// The vertical center of each request and fault.
     pub(super) lane_y: BTreeMap<usize, f32>,
     pub(super) band_y: BTreeMap<&'a str, f32>,
@@ -85,7 +85,7 @@ impl<'a> Geometry<'a> {
 
         for (index, event) in events.iter().enumerate() {
             if !self.is_drawn[index] {
-                self.x.push(x);
+                self.event_x.push(x);
                 continue;
             }
             let node = event.node.as_deref();
@@ -104,7 +104,7 @@ impl<'a> Geometry<'a> {
                 x += step_width(event);
             }
             if let Some(cause) = event.follows.filter(|cause| *cause < index) {
-                x = x.max(self.x[cause] + min_width(&events[cause], Some(event)));
+                x = x.max(self.event_x[cause] + min_width(&events[cause], Some(event)));
             }
             for (track, _) in &widths {
                 x = x.max(free_from.get(&(node, *track)).copied().unwrap_or(x));
@@ -113,13 +113,13 @@ impl<'a> Geometry<'a> {
             for (track, width) in widths {
                 free_from.insert((node, track), x + width);
                 if track == Track::Caption {
-                    self.captions.insert(index);
+                    self.captioned_events.insert(index);
                 }
             }
             if !self.end_by_start.contains_key(&index) {
                 self.right = self.right.max(x + min_width(event, None) + 10.0);
             }
-            self.x.push(x);
+            self.event_x.push(x);
         }
 
         self.right =
@@ -129,9 +129,9 @@ impl<'a> Geometry<'a> {
     /// Returns the right end of a request or a fault.
     pub(super) fn end_x(&self, index: usize, event: &TimelineEvent) -> f32 {
         match self.end_by_start.get(&index) {
-            Some(end) => self.x[*end],
+            Some(end) => self.event_x[*end],
             None if event.kind == EventKind::Fault => self.right,
-            None => self.x[index] + min_width(event, None),
+            None => self.event_x[index] + min_width(event, None),
         }
     }
 
@@ -150,7 +150,7 @@ impl<'a> Geometry<'a> {
                 continue;
             }
 
-            match lanes.iter_mut().find(|lane| lane.right + margin <= self.x[index]) {
+            match lanes.iter_mut().find(|lane| lane.right + margin <= self.event_x[index]) {
                 Some(lane) => {
                     lane.right = right;
                     lane.events.push(index);

@@ -37,7 +37,7 @@ impl Figure<'_> {
 
     fn draw_lane_names(&mut self) {
         let height = self.geometry.bottom - TOP_MARGIN;
-        self.canvas.markup(Layer::Front, r#"<g class="names">"#);
+        self.canvas.push_markup(Layer::Front, r#"<g class="names">"#);
         let background =
             Area { left: 0.0, right: LEFT_MARGIN, y: TOP_MARGIN + height / 2.0, height };
         self.canvas.fill(Layer::Front, background, Paint::BACKGROUND);
@@ -48,7 +48,7 @@ impl Figure<'_> {
         for (node, y) in &self.geometry.band_y {
             self.canvas.text(Layer::Front, (12.0, *y), node, Font::TITLE, Paint::FOREGROUND);
         }
-        self.canvas.markup(Layer::Front, "</g>");
+        self.canvas.push_markup(Layer::Front, "</g>");
     }
 
     /// Writes wrapped text, and returns the position of the next line.
@@ -80,9 +80,9 @@ impl Figure<'_> {
                 Some(stroke) => self.canvas.arrow((x, y), (x + 22.0, y), stroke),
                 None => self.canvas.draw_line_with_cross((x, y), (x + 18.0, y)),
             }
-            x = self.legend_text(x + 27.0, y, name);
+            x = self.draw_legend_text(x + 27.0, y, name);
         }
-        self.legend_text(x, y, "A band is the value on a disk. The higher version wins.");
+        self.draw_legend_text(x, y, "A band is the value on a disk. The higher version wins.");
 
         if self.events.iter().any(labels::is_vote) {
             x = LEFT_MARGIN;
@@ -91,13 +91,13 @@ impl Figure<'_> {
                 [("P1", "promises ballot 1"), ("A1", "accepts it"), ("×1", "rejects it")]
             {
                 self.draw_badge((x + 11.0, y), badge, badge == "A1", badge == "×1");
-                x = self.legend_text(x + 27.0, y, name);
+                x = self.draw_legend_text(x + 27.0, y, name);
             }
         }
         y
     }
 
-    fn legend_text(&mut self, x: f32, y: f32, text: &str) -> f32 {
+    fn draw_legend_text(&mut self, x: f32, y: f32, text: &str) -> f32 {
         self.canvas.text(Layer::Labels, (x, y), text, Font::SMALL, Paint::MUTED);
         x + Font::SMALL.width(text) + 16.0
     }

@@ -16,7 +16,7 @@ impl Figure<'_> {
         let Some(&y) = self.geometry.lane_y.get(&index) else { return };
         let request = &self.events[index];
         let response = self.geometry.end_by_start.get(&index).map(|end| &self.events[*end]);
-        let start = self.geometry.x[index];
+        let start = self.geometry.event_x[index];
         let end = self.geometry.end_x(index, request);
 
         let box_bottom = y + OPERATION_HEIGHT / 2.0;
@@ -92,7 +92,7 @@ impl Figure<'_> {
 
         let offset =
             if has_band || labels::is_vote(&self.events[index]) { BAND_HEIGHT / 2.0 } else { 2.0 };
-        (self.geometry.x[index], y + offset.copysign(toward_y - y))
+        (self.geometry.event_x[index], y + offset.copysign(toward_y - y))
     }
 
     /// Draws the arrow that ends at an event, and the event's label.
@@ -103,7 +103,7 @@ impl Figure<'_> {
 
     fn draw_incoming_arrow(&mut self, index: usize) {
         let event = &self.events[index];
-        let x = self.geometry.x[index];
+        let x = self.geometry.event_x[index];
         let y = self.band_y(&event.node);
 
         match (event.kind, event.follows) {
@@ -132,13 +132,13 @@ impl Figure<'_> {
 
     fn draw_event_label(&mut self, index: usize) {
         let event = &self.events[index];
-        let x = self.geometry.x[index];
+        let x = self.geometry.event_x[index];
         let y = self.band_y(&event.node);
 
         if labels::is_vote(event) {
             let is_accepted = event.message == Some(MessageKind::Accept) && !event.failed;
             self.draw_badge((x, y), &event.label, is_accepted, event.failed);
-        } else if self.geometry.captions.contains(&index) {
+        } else if self.geometry.captioned_events.contains(&index) {
             let (font, paint) = match event.kind {
                 EventKind::Stored => (Font::TAG, Paint::REPAIR),
                 EventKind::Received => (Font::TAG, Paint::ALERT),

@@ -22,7 +22,7 @@ pub fn draw(timeline: &Timeline) -> String {
         geometry,
         palette: Palette::from_events(events),
         canvas: Canvas::default(),
-        shaded_to: 0.0,
+        shading_right_edge: 0.0,
         notes: Vec::new(),
     };
 
@@ -36,7 +36,7 @@ pub fn draw(timeline: &Timeline) -> String {
             _ => {}
         }
         if geometry.is_drawn[index] {
-            figure.tooltip(index);
+            figure.add_tooltip(index);
         }
     }
 
@@ -52,7 +52,7 @@ struct Figure<'a> {
     palette: Palette<'a>,
     canvas: Canvas,
     /// The right edge of the area that has been shaded for faults so far.
-    shaded_to: f32,
+    shading_right_edge: f32,
     /// The footnotes, which are numbered from 1.
     notes: Vec<(String, Paint)>,
 }
@@ -64,9 +64,9 @@ impl Figure<'_> {
     }
 
     /// Adds an event's description as a tooltip. The console also uses it to locate the event.
-    fn tooltip(&mut self, index: usize) {
+    fn add_tooltip(&mut self, index: usize) {
         let event = &self.events[index];
-        let x = self.geometry.x[index];
+        let x = self.geometry.event_x[index];
         let y = self.band_y(&event.node);
 
         let hover_target = format!(r#"<circle cx="{x:.1}" cy="{y}" r="9" fill-opacity="0"/>"#);
@@ -74,6 +74,6 @@ impl Figure<'_> {
         let group = format!(
             r#"<g data-event="{index}" data-x="{x:.1}"><title>{text}</title>{hover_target}</g>"#
         );
-        self.canvas.markup(Layer::Front, &group);
+        self.canvas.push_markup(Layer::Front, &group);
     }
 }

@@ -27,7 +27,7 @@ const COLORS: [(&str, &str); 18] = [
     ("white", "#f3f3ee"),
     ("black", "#949aa3"),
 ];
-const NEUTRAL: Paint = Paint::fixed("#dfe3e9");
+const NEUTRAL_PAINT: Paint = Paint::fixed("#dfe3e9");
 
 pub(super) struct Palette<'a>(BTreeMap<&'a str, Paint>);
 
@@ -43,13 +43,13 @@ impl<'a> Palette<'a> {
             defaults.filter(|paint| paints.values().all(|used| used != paint)).collect();
         let mut rotation = unused.into_iter().cycle();
         for value in values() {
-            paints.entry(value).or_insert_with(|| rotation.next().unwrap_or(NEUTRAL));
+            paints.entry(value).or_insert_with(|| rotation.next().unwrap_or(NEUTRAL_PAINT));
         }
         Self(paints)
     }
 
     pub(super) fn paint(&self, event: &TimelineEvent) -> Paint {
-        color_key(event).and_then(|value| self.0.get(value)).copied().unwrap_or(NEUTRAL)
+        color_key(event).and_then(|value| self.0.get(value)).copied().unwrap_or(NEUTRAL_PAINT)
     }
 }
 

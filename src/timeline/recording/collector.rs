@@ -116,7 +116,8 @@ impl Collector {
         let mut end = until;
         let mut gaps = Vec::new();
         for stream in state.streams.values() {
-            let Some((_, change)) = stream.changes().find(|(changed_key, _)| *changed_key == key)
+            let Some((_, change)) =
+                stream.uncommitted_changes().find(|(changed_key, _)| *changed_key == key)
             else {
                 continue;
             };
@@ -133,15 +134,20 @@ impl Collector {
         let mut observations = state.history.observations(key, since, end)?;
         observations.extend(gaps);
         observations.sort_by_key(|entry| entry.at);
-        Some(analysis::explain(key, &state.nodes, &observations, |at| boot_ms + at / NANOS_PER_MS))
+        Some(analysis::build_timeline(key, &state.nodes, &observations, |at| {
+            boot_ms + at / NANOS_PER_MS
+        }))
     }
 
     /// Returns the keys that clients have used most recently, newest first.
     pub fn recent_keys(&self, now_ms: u64) -> Vec<RecentKey> {
         let boot_ms = now_ms.saturating_sub(now() / NANOS_PER_MS);
         let state = self.0.lock();
-        let mut keys: Vec<_> =
-            state.history.keys().filter(|(_, requests, _)| *requests > 0).collect();
+        let mut keys: Vec<_> = state
+            .history
+            .keys_with_request_stats()
+            .filter(|(_, requests, _)| *requests > 0)
+            .collect();
         keys.sort_unstable_by_key(|(at, ..)| Reverse(*at));
 
         let describe = |(at, requests, key): (Moment, u64, &[u8])| RecentKey {
@@ -200,7 +206,7 @@ impl CollectorState {
                 }
                 Ok((FrameHead::Committing, _)) => stream.abandon_commit(history),
                 Ok((FrameHead::Committed, _)) => {
-                    for (key, change) in stream.changes() {
+                    for (key, change) in stream.uncommitted_changes() {
                         history.add(key, change);
                     }
                     stream.uncommitted.clear();
@@ -219,7 +225,7 @@ impl CollectorState {
 
 impl NodeStream {
     /// Returns the uncommitted changes with their keys.
-    fn changes(&self) -> impl Iterator<Item = (&[u8], LogEntry<'_>)> {
+    fn uncommitted_changes(&self) -> impl Iterator<Item = (&[u8], LogEntry<'_>)> {
         self.uncommitted.iter().filter_map(|frame| match postcard::take_from_bytes(frame) {
             Ok((FrameHead::Observation { at, key, topic }, encoded)) => {
                 Some((key, LogEntry { at, node: self.node, topic, encoded }))
@@ -230,7 +236,7 @@ impl NodeStream {
 
     /// Replaces each uncommitted change with a gap, because it may or may not be on disk.
     fn abandon_commit(&mut self, history: &mut KeyHistories) {
-        for (key, change) in self.changes() {
+        for (key, change) in self.uncommitted_changes() {
             let gap = postcard::to_stdvec(&Observation::Gap(GapReason::UnfinishedCommit));
             history.add(key, LogEntry { encoded: &gap.unwrap_or_default(), ..change });
         }

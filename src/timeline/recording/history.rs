@@ -19,7 +19,7 @@ pub(crate) const HISTORY_BYTES_MAX: usize = 24 << 20;
 /// The limit for one key's log, which is enough for about 200 plain writes.
 const LOG_BYTES_MAX: usize = 128 << 10;
 /// Logs up to this size are never trimmed to free memory for other keys.
-const QUIET_LOG_BYTES: usize = 8 << 10;
+const LOG_TRIM_THRESHOLD_BYTES: usize = 8 << 10;
 /// The estimated overhead per key in the hash map, including the map's spare capacity.
 const KEY_OVERHEAD_BYTES: usize = 200;
 /// The maximum length of the fault list and of the gap list, which all keys share.
@@ -101,7 +101,7 @@ impl KeyLog {
         let from = middle.max(self.complete_from);
 
         let mut bytes = Vec::with_capacity(self.bytes.len() * 5 / 8);
-        for entry in starting_at(&entries, from) {
+        for entry in snapshot_and_entries_from(&entries, from) {
             frame::append(&mut bytes, &entry);
         }
         self.bytes = bytes;
@@ -114,7 +114,10 @@ impl KeyLog {
 }
 
 /// Returns the entries that describe the state of the disks at `from`, followed by all later ones.
-fn starting_at<'a>(entries: &[LogEntry<'a>], from: Moment) -> impl Iterator<Item = LogEntry<'a>> {
+fn snapshot_and_entries_from<'a>(
+    entries: &[LogEntry<'a>],
+    from: Moment,
+) -> impl Iterator<Item = LogEntry<'a>> {
     let (before, after) = entries.split_at(entries.partition_point(|entry| entry.at < from));
     let on_disk = before.iter().filter(|entry| entry.topic.is_on_disk());
     let state: BTreeMap<_, _> = on_disk.map(|entry| ((entry.node, entry.topic), entry)).collect();
@@ -125,7 +128,7 @@ fn starting_at<'a>(entries: &[LogEntry<'a>], from: Moment) -> impl Iterator<Item
 pub(crate) struct KeyHistories {
     #[expect(clippy::disallowed_types, reason = "lookups must be fast; order does not matter")]
     logs: std::collections::HashMap<Box<[u8]>, KeyLog, Xxh3DefaultBuilder>,
-    pub(crate) memory: usize,
+    pub(crate) used_bytes: usize,
     /// A Bloom filter of evicted keys. A false positive merely shows an unnecessary gap.
     evicted_keys: Vec<u64>,
     faults: VecDeque<FaultSpan>,
@@ -137,20 +140,20 @@ impl KeyHistories {
         let log = match self.logs.get_mut(key) {
             Some(log) => log,
             None => {
-                let (word, bits) = filter_bits(key);
+                let (word, bits) = bloom_filter_bits(key);
                 let was_evicted =
                     self.evicted_keys.get(word).is_some_and(|word| word & bits == bits);
                 let log = KeyLog { complete_from: was_evicted.into(), ..KeyLog::default() };
-                self.memory += log.memory_bytes(key);
+                self.used_bytes += log.memory_bytes(key);
                 self.logs.entry(key.into()).or_insert(log)
             }
         };
 
-        self.memory -= log.memory_bytes(key);
+        self.used_bytes -= log.memory_bytes(key);
         log.append(entry);
-        self.memory += log.memory_bytes(key);
+        self.used_bytes += log.memory_bytes(key);
 
-        if self.memory > HISTORY_BYTES_MAX {
+        if self.used_bytes > HISTORY_BYTES_MAX {
             self.free_memory();
         }
     }
@@ -160,15 +163,18 @@ impl KeyHistories {
     fn free_memory(&mut self) {
         let goal = HISTORY_BYTES_MAX / 8 * 7;
         self.trim_busy_logs(goal);
-        if self.memory > goal {
+        if self.used_bytes > goal {
             self.evict_oldest_keys(goal);
         }
     }
 
     /// Trims the longest logs first, until memory use drops to `goal`.
     fn trim_busy_logs(&mut self, goal: usize) {
-        let mut busy: Vec<_> =
-            self.logs.values_mut().filter(|log| log.bytes.len() > QUIET_LOG_BYTES).collect();
+        let mut busy: Vec<_> = self
+            .logs
+            .values_mut()
+            .filter(|log| log.bytes.len() > LOG_TRIM_THRESHOLD_BYTES)
+            .collect();
         busy.sort_unstable_by_key(|log| Reverse(log.bytes.len()));
 
         let mut busy_bytes: usize = busy.iter().map(|log| log.bytes.capacity()).sum();
@@ -180,10 +186,10 @@ impl KeyHistories {
             }
 
             busy_bytes -= log.bytes.capacity();
-            self.memory -= log.bytes.capacity();
+            self.used_bytes -= log.bytes.capacity();
             log.trim();
-            self.memory += log.bytes.capacity();
-            if self.memory <= goal {
+            self.used_bytes += log.bytes.capacity();
+            if self.used_bytes <= goal {
                 return;
             }
         }
@@ -204,9 +210,9 @@ impl KeyHistories {
 
         self.evicted_keys.resize(BLOOM_FILTER_WORDS, 0);
         for (key, log) in self.logs.extract_if(|_, log| log.last_entry_at <= cutoff) {
-            let (word, bits) = filter_bits(&key);
+            let (word, bits) = bloom_filter_bits(&key);
             self.evicted_keys[word] |= bits;
-            self.memory -= log.memory_bytes(&key);
+            self.used_bytes -= log.memory_bytes(&key);
         }
     }
 
@@ -243,7 +249,7 @@ impl KeyHistories {
     }
 
     /// Returns every key, along with the time of its last request and its request count.
-    pub(super) fn keys(&self) -> impl Iterator<Item = (Moment, u64, &[u8])> {
+    pub(super) fn keys_with_request_stats(&self) -> impl Iterator<Item = (Moment, u64, &[u8])> {
         self.logs.iter().map(|(key, log)| (log.last_request_at, log.requests, &**key))
     }
 
@@ -259,7 +265,7 @@ impl KeyHistories {
         let from = since.max(log.complete_from);
 
         let mut observations = Vec::new();
-        for LogEntry { at, node, encoded, .. } in starting_at(&log.entries(), from) {
+        for LogEntry { at, node, encoded, .. } in snapshot_and_entries_from(&log.entries(), from) {
             match postcard::from_bytes(encoded) {
                 // A hint that was already removed is not part of the initial state.
                 Ok(Observation::Hint { copy: None, .. }) if at < from => {}
@@ -335,7 +341,7 @@ fn is_superseded(
 }
 
 /// Returns a key's word in the Bloom filter, and its two bits in that word.
-fn filter_bits(key: &[u8]) -> (usize, u64) {
+fn bloom_filter_bits(key: &[u8]) -> (usize, u64) {
     let hash = xxh3_64(key);
     ((hash >> 12) as usize % BLOOM_FILTER_WORDS, 1 << (hash & 63) | 1 << (hash >> 6 & 63))
 }

@@ -29,7 +29,7 @@ pub struct RecordingPeers {
 impl Peers for RecordingPeers {
     fn send(&self, to: NodeNum, call: ReplicaCall, mut reply_to: ReplyTo) {
         let is_local = to == self.me;
-        if let Some((kind, subject)) = describe(&call, is_local) {
+        if let Some((kind, subject)) = classify_call(&call, is_local) {
             let sent =
                 self.recorder.record(call.request.key(), &Observation::Sent { to, kind, subject });
             if !is_local {
@@ -48,7 +48,7 @@ impl Peers for RecordingPeers {
         let Destination::Member(peer) = to else { return self.inner.call(to, request, deadline) };
         let recorder = Arc::clone(&self.recorder);
 
-        let Some((key, op)) = proposal_of(&request) else {
+        let Some((key, op)) = forwarded_write_id(&request) else {
             let reply = self.inner.call(to, request, deadline);
             return Box::pin(reply.inspect(move |result| record_fetches(&recorder, peer, result)));
         };
@@ -96,7 +96,7 @@ impl PeerHandler for RecordingHandler {
     fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, batch: Deliveries) {
         let tap = |Delivery { call, mut reply_to }| {
             let is_local = instance.is_none();
-            if let Some((_, Subject { id: subject, .. })) = describe(&call, is_local) {
+            if let Some((_, Subject { id: subject, .. })) = classify_call(&call, is_local) {
                 let key = call.request.key().clone();
                 let recorder = Arc::clone(&self.recorder);
                 reply_to = tap_reply(reply_to, move |result| {
@@ -113,7 +113,9 @@ impl PeerHandler for RecordingHandler {
 
     fn handle(self: Arc<Self>, from: Header, request: PeerRequest) -> PeerFuture {
         let inner = Arc::clone(&self.inner);
-        let Some((key, op)) = proposal_of(&request) else { return inner.handle(from, request) };
+        let Some((key, op)) = forwarded_write_id(&request) else {
+            return inner.handle(from, request);
+        };
 
         self.recorder.record(&key, &received_observation(from.node, SubjectId::Forward(op)));
         Box::pin(inner.handle(from, request).inspect(move |result| {
@@ -133,14 +135,14 @@ impl PeerHandler for RecordingHandler {
         self.inner.admit(from, to)
     }
 
-    fn hear_clock(&self, from: &Header, sent_at: Instant) {
-        self.inner.hear_clock(from, sent_at);
+    fn record_peer_clock(&self, from: &Header, sent_at: Instant) {
+        self.inner.record_peer_clock(from, sent_at);
     }
 }
 
 /// Classifies a call for the timeline. Returns `None` for `Remember` calls, which do not affect the
 /// record, and for local reads, since the diagram already shows what is on the node's disk.
-fn describe(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Subject<'_>)> {
+fn classify_call(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Subject<'_>)> {
     let mut proposed = None;
     let (kind, id) = match &call.request {
         ReplicaRequest::Read { .. } if is_local => return None,
@@ -170,7 +172,7 @@ fn describe(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Subject<
 }
 
 /// Returns the key and operation ID, if `request` forwards a conditional write to its proposer.
-fn proposal_of(request: &PeerRequest) -> Option<(Key, u64)> {
+fn forwarded_write_id(request: &PeerRequest) -> Option<(Key, u64)> {
     let PeerRequest::Propose { proposal, .. } = request else { return None };
     Some((proposal.key.clone(), proposal.op.0.as_u64_pair().1))
 }

@@ -39,7 +39,7 @@ impl KeyChange {
         } else {
             ChangeKind::Delete
         };
-        Self { key: key.detached(), version: record.version, kind }
+        Self { key: key.deep_copy(), version: record.version, kind }
     }
 }
 

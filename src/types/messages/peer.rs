@@ -176,7 +176,7 @@ pub struct LeafComparison {
     /// The leaves to compare, sorted and without duplicates.
     pub leaves: Vec<Leaf>,
     /// The sender's records, sorted by token. There are at most
-    /// [`limits::EXCHANGE_ENTRIES_MAX`](crate::limits::EXCHANGE_ENTRIES_MAX), unless they all
+    /// [`limits::FETCH_RANGE_ENTRIES_MAX`](crate::limits::FETCH_RANGE_ENTRIES_MAX), unless they all
     /// belong to one leaf.
     pub held: Vec<LeafEntry>,
     /// Whether the reply should list only the differing keys, without their records.
@@ -323,14 +323,14 @@ pub struct InfoVersion {
     pub instance: InstanceId,
     /// Increases each time the instance starts.
     pub generation: u64,
-    /// Increases with each change within a generation. It jumps by [`InfoVersion::CHANGE`] if other
-    /// nodes should fetch the change immediately.
+    /// Increases with each change within a generation. It jumps by
+    /// [`InfoVersion::STATE_CHANGE_INCREMENT`] if other nodes should fetch the change immediately.
     pub info: u64,
 }
 
 impl InfoVersion {
     /// The increment for a new state, address or epoch. Updated statistics use smaller increments.
-    pub const CHANGE: u64 = 1 << 32;
+    pub const STATE_CHANGE_INCREMENT: u64 = 1 << 32;
 
     /// Whether this version is newer and belongs to the same instance.
     pub fn newer_than(&self, other: &InfoVersion) -> bool {
@@ -339,8 +339,9 @@ impl InfoVersion {
     }
 
     /// Whether anything other than statistics has changed since `other`.
-    pub fn changed_since(&self, other: &InfoVersion) -> bool {
-        let change = |stamp: &InfoVersion| (stamp.generation, stamp.info / Self::CHANGE);
+    pub fn state_changed_since(&self, other: &InfoVersion) -> bool {
+        let change =
+            |stamp: &InfoVersion| (stamp.generation, stamp.info / Self::STATE_CHANGE_INCREMENT);
         self.instance == other.instance && change(self) > change(other)
     }
 }

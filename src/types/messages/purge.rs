@@ -42,18 +42,18 @@ impl Floor {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SlotFloor {
     pub floor: Floor,
-    /// The replica rejects ballots with a timestamp up to this one (see [`Ballot::sealing`]).
+    /// The replica rejects ballots with a timestamp up to this one (see [`Ballot::highest_at`]).
     /// Writes that it has already accepted remain valid.
     pub sealed: Hlc,
 }
 
 impl SlotFloor {
     /// Returns the highest ballot that is rejected.
-    pub fn refused_up_to(&self) -> Ballot {
+    pub fn max_rejected_ballot(&self) -> Ballot {
         if self.sealed == Hlc::ZERO {
             self.floor.ballot
         } else {
-            self.floor.ballot.max(Ballot::sealing(self.sealed))
+            self.floor.ballot.max(Ballot::highest_at(self.sealed))
         }
     }
 
@@ -200,9 +200,12 @@ mod tests {
     #[test]
     fn merged_floor_has_the_greater_of_each_part() {
         let version = |n| Version::plain(Hlc(n), Writer(1));
-        let one = Floor { written: Hlc(5), version: version(2), ballot: Ballot::sealing(Hlc(5)) };
-        let other = Floor { written: Hlc(3), version: version(3), ballot: Ballot::sealing(Hlc(3)) };
-        let both = Floor { written: Hlc(5), version: version(3), ballot: Ballot::sealing(Hlc(5)) };
+        let one =
+            Floor { written: Hlc(5), version: version(2), ballot: Ballot::highest_at(Hlc(5)) };
+        let other =
+            Floor { written: Hlc(3), version: version(3), ballot: Ballot::highest_at(Hlc(3)) };
+        let both =
+            Floor { written: Hlc(5), version: version(3), ballot: Ballot::highest_at(Hlc(5)) };
         assert_eq!(one.merge(&other), both);
         assert_eq!(other.merge(&one), both);
     }
@@ -210,7 +213,7 @@ mod tests {
     #[test]
     fn seal_rejects_every_ballot_up_to_its_time() {
         let sealed = SlotFloor { sealed: Hlc(7), ..SlotFloor::default() };
-        assert_eq!(sealed.refused_up_to(), Ballot { hlc: Hlc(7), writer: Writer(u32::MAX) });
-        assert_eq!(SlotFloor::default().refused_up_to(), Ballot::default());
+        assert_eq!(sealed.max_rejected_ballot(), Ballot { hlc: Hlc(7), writer: Writer(u32::MAX) });
+        assert_eq!(SlotFloor::default().max_rejected_ballot(), Ballot::default());
     }
 }

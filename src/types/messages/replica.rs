@@ -108,7 +108,7 @@ impl RecordSummary {
         }
     }
 
-    pub fn order(&self) -> CopyOrder {
+    pub fn copy_order(&self) -> CopyOrder {
         let Self { version, tombstone, checksum, .. } = *self;
         CopyOrder { version, tombstone, checksum }
     }

@@ -67,14 +67,14 @@ impl RecordInfo {
         }
     }
 
-    fn order(&self) -> CopyOrder {
+    fn copy_order(&self) -> CopyOrder {
         let Self { version, tombstone, checksum, .. } = *self;
         CopyOrder { version, tombstone, checksum }
     }
 
     /// Whether this record replaces the other on a replica.
     pub fn supersedes(&self, other: &RecordInfo) -> bool {
-        self.order() > other.order()
+        self.copy_order() > other.copy_order()
     }
 
     /// Whether a read at `now` returns a value.

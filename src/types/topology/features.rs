@@ -19,19 +19,19 @@ pub struct Features(pub u32);
 
 impl Features {
     /// The results of requests with an `Idempotency-Key` are kept for a fixed time.
-    pub const RESULTS_BY_TIME: Self = Self(1);
+    pub const TIMED_RESULT_RETENTION: Self = Self(1);
     /// Members exchange reports that let them detect a rolled-back disk or a missed purge.
     pub const DISK_REPORTS: Self = Self(1);
     /// The topology lists the slots that may have lost writes.
     pub const DATA_LOSSES: Self = Self(1);
     /// Tombstones can be purged while the hybrid clock runs ahead. This is unsafe with older nodes,
     /// which date imported tombstones by the wall clock and would place them below the purge floor.
-    pub const PURGE_WHILE_AHEAD: Self = Self(1);
+    pub const PURGE_WITH_CLOCK_AHEAD: Self = Self(1);
     /// Atomic updates such as increments and merges are supported, and the stored result of an
     /// idempotent write may include the counter's value.
-    pub const UPDATES: Self = Self(1);
+    pub const ATOMIC_UPDATES: Self = Self(1);
     /// The highest level that this release supports.
-    pub const SUPPORTED: Self = Self::RESULTS_BY_TIME;
+    pub const SUPPORTED: Self = Self::TIMED_RESULT_RETENTION;
 
     /// Returns this level, or the limit if that is lower.
     #[must_use]

@@ -169,7 +169,7 @@ impl Topology {
     }
 
     /// Returns a human-readable description of the pending change.
-    pub fn change_text(&self) -> Option<String> {
+    pub fn describe_pending_change(&self) -> Option<String> {
         let moving = self.moving.as_ref()?;
         Some(if self.is_recovery() {
             "copies are made again after a recovery".into()
@@ -227,7 +227,7 @@ impl Topology {
     }
 
     /// Returns the version that the slot's conditional writes must exceed after a data loss.
-    pub fn base_after_loss(&self, slot: Slot) -> Version {
+    pub fn base_version_after_loss(&self, slot: Slot) -> Version {
         let loss = self.data_losses.iter().find(|loss| loss.slots.contains(&slot));
         loss.map(|loss| loss.base).unwrap_or_default()
     }

@@ -66,7 +66,7 @@ impl NewContent {
     }
 
     /// Converts the TTL to an absolute expiry time. Calls `now` only if there is a TTL.
-    pub fn written_at(self, now: impl FnOnce() -> Hlc) -> Content {
+    pub fn into_content_at(self, now: impl FnOnce() -> Hlc) -> Content {
         match self {
             NewContent::Value { bytes, content_type, ttl } => Content::Value {
                 bytes,
@@ -112,7 +112,7 @@ impl Edit {
             }
         };
 
-        Ok(content.written_at(|| now))
+        Ok(content.into_content_at(|| now))
     }
 
     /// Returns the value that an increment or merge computed, so that the receipt can include it.
@@ -158,7 +158,7 @@ mod tests {
         assert_eq!([0, TTL_MS_MAX + 1].map(Ttl::from_ms), [None, None]);
         let ttl = Ttl::from_ms(1_000);
         let content = NewContent::Value { bytes: "v".into(), content_type: None, ttl }
-            .written_at(|| Hlc::from_ms(5).next());
+            .into_content_at(|| Hlc::from_ms(5).next());
         assert_eq!(
             content,
             Content::Value { bytes: "v".into(), content_type: None, expires_at_ms: Some(1_005) }

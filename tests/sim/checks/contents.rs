@@ -31,7 +31,9 @@ fn responses_match_disks(world: &World, history: &[Operation], contents: &Conten
         accepted.iter().any(|(key, v, record)| (key, *v) == (op.key(), version) && content(record))
     };
     let is_built_upon = |op: &Operation, version: Version| {
-        accepted.iter().any(|(key, v, _)| key == op.key() && v.same_stamp(&version) && *v > version)
+        accepted
+            .iter()
+            .any(|(key, v, _)| key == op.key() && v.has_same_base_write(&version) && *v > version)
     };
 
     for op in history {
@@ -94,7 +96,9 @@ fn restamps_are_justified(history: &[Operation], contents: &Contents) -> Verdict
         let between = contents.range((op.key().clone(), *first)..(op.key().clone(), *second));
         // A replica with a purge floor rejects older writes, as if it had a newer record.
         let purged = op.floor >= *first;
-        if !purged && !between.into_iter().any(|((_, version), _)| !version.same_stamp(first)) {
+        if !purged
+            && !between.into_iter().any(|((_, version), _)| !version.has_same_base_write(first))
+        {
             return Err(format!(
                 "a write was restamped from {first:?} to {second:?} without a conflict: {op}"
             ));

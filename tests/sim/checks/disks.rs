@@ -27,7 +27,7 @@ pub(super) fn receipts_meet_level(world: &World, history: &[Operation]) -> Verdi
         let Some(receipt) = op.receipt() else { continue };
         // While the replication factor changes, its value at the time of the write is unknown here.
         let replicas = if world.changes_topology() { 1 } else { world.replicas(op.key()) };
-        let needed = op.request.level.required(replicas);
+        let needed = op.request.level.replies_needed(replicas);
         let holders = receipt.hinted.iter().map(|(_, holder)| holder);
         let listed: BTreeSet<&NodeNum> = receipt.acked.iter().chain(holders).collect();
 
@@ -59,7 +59,7 @@ pub(super) fn acknowledged_writes_are_durable(world: &World, history: &[Operatio
         let replicas = world.replicas(write.key());
         let (version, needed) = match (&write.response, write.outcome()) {
             (Response::Wrote(receipt), _) => {
-                (receipt.version, write.request.level.required(replicas))
+                (receipt.version, write.request.level.replies_needed(replicas))
             }
             (Response::Imported, _) | (_, Some(Outcome::Applied)) => {
                 match original_version(world, write) {

@@ -77,7 +77,9 @@ pub(super) fn expired_values_are_not_updated(events: &[Event<'_>]) -> Verdict {
             let update: Option<(&Key, Version)> =
                 op.receipt().filter(|r| !r.created).map(|r| (op.key(), r.version));
             op.request.conditional.is_some()
-                && tombstone.conditional().is_some_and(|next| update == Some((read.key(), next)))
+                && tombstone
+                    .next_conditional()
+                    .is_some_and(|next| update == Some((read.key(), next)))
         };
 
         let mut later_events = events.iter().filter(|e| e.started_at > read.finished_at);

@@ -97,7 +97,7 @@ fn lock_of(attempt: &Attempt) -> Option<(Version, Duration)> {
 fn saw_lock_held(attempt: &Attempt, version: Version) -> Option<bool> {
     match &attempt.response {
         Response::Wrote(receipt)
-            if receipt.created && Some(receipt.version) == version.conditional() =>
+            if receipt.created && Some(receipt.version) == version.next_conditional() =>
         {
             Some(false)
         }

@@ -138,7 +138,7 @@ fn writes_match_preconditions(events: &[Event<'_>]) -> Verdict {
         };
         let is_valid = match conditional.precondition {
             Precondition::Match(base) => {
-                base.conditional() == Some(receipt.version) && !receipt.created
+                base.next_conditional() == Some(receipt.version) && !receipt.created
             }
             Precondition::Exists => !receipt.created,
             Precondition::Absent => receipt.created,

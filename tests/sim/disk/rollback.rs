@@ -165,7 +165,7 @@ fn renew(content: &mut Content, renewal: Renewal, instance: InstanceId) {
     content.vote = None;
     content.mark = keeps_instance_above.unwrap_or_default();
     content.identity = if let Some(mark) = keeps_instance_above {
-        identity.renewed_above(mark)
+        identity.after_rollback(mark)
     } else {
         content.topology = None;
         identity.successor(instance)

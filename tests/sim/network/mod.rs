@@ -352,7 +352,7 @@ fn admit_reply(
     sent_at: Instant,
 ) -> Result<(), PeerError> {
     caller.admit(header, Some(to.instance))?;
-    caller.hear_clock(header, sent_at);
+    caller.record_peer_clock(header, sent_at);
     Ok(())
 }
 

@@ -166,7 +166,8 @@ impl Differences {
     /// Formats the counts, along with the effect that a restore would have on each kind of key.
     pub(super) fn summary(&self, missing_effect: &str, different_effect: &str) -> String {
         let line = |keys: &SomeKeys, noun, effect| {
-            let names = if keys.count > 0 { format!(": {}", keys.names()) } else { String::new() };
+            let names =
+                if keys.count > 0 { format!(": {}", keys.format_sample()) } else { String::new() };
             format!("{} {effect}{names}\n", pluralize(keys.count, noun))
         };
 

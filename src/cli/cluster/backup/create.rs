@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::directory::{ClusterBackup, Manifest, TOKENS_FILE, backups_to_prune, part_name};
 use super::verify::Damage;
 use super::{
-    FRAME_TIMEOUT, MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, members_to_start,
+    FRAME_TIMEOUT, MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, start_members_advice,
     with_retries,
 };
 use crate::cli::CliError;
@@ -82,7 +82,7 @@ pub(super) async fn run(
     let health = fetch(&client, host, "/cluster/health").await.unwrap_or_default();
     Err(CliError::Failed(format!(
         "the backup is incomplete: {gaps}; {}",
-        members_to_start(&health)
+        start_members_advice(&health)
     )))
 }
 
@@ -140,7 +140,7 @@ fn add_part(backup: &mut ClusterBackup, lines: &[u8], end: ExportEndBody) -> Res
     manifest.damaged += end.damaged;
 
     if !end.strict {
-        manifest.covered = Some(manifest.is_covered() && end.is_covered());
+        manifest.covered = Some(manifest.covers_acknowledged_writes() && end.is_covered());
         manifest.strict = false;
     }
     manifest.missing_slots.extend(end.unreachable_slots);
@@ -159,7 +159,7 @@ async fn next_part(manifest: &Manifest, host: &Host) -> Result<(Vec<u8>, ExportE
     let path = format!("/export?part=true&partial=true{cursor}");
 
     // There is no point in waiting for missing slots if an earlier part already has gaps.
-    let has_gaps = !manifest.is_covered() || !manifest.missing_slots.is_empty();
+    let has_gaps = !manifest.covers_acknowledged_writes() || !manifest.missing_slots.is_empty();
     let deadline = Instant::now() + if has_gaps { Duration::ZERO } else { MISSING_SLOTS_TIMEOUT };
 
     loop {
@@ -194,7 +194,7 @@ async fn download_part(host: &Host, path: &str) -> Result<(Vec<u8>, ExportEndBod
 }
 
 fn format_size(manifest: &Manifest) -> String {
-    format!("{}, {}", pluralize(manifest.keys, "key"), human_bytes(manifest.bytes()))
+    format!("{}, {}", pluralize(manifest.keys, "key"), human_bytes(manifest.total_bytes()))
 }
 
 fn print_report(
@@ -206,7 +206,7 @@ fn print_report(
         return output::print_json(&json!({
             "folder": dir,
             "keys": manifest.keys,
-            "bytes": manifest.bytes(),
+            "bytes": manifest.total_bytes(),
             "complete": manifest.complete,
             "missing_slots": manifest.missing_slots,
             "strict": manifest.strict,

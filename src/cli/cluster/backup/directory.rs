@@ -76,7 +76,7 @@ impl Manifest {
             let slots = self.missing_slots.len();
             gaps.push(format!("{slots} of {} slots had no quorum", Slot::COUNT));
         }
-        if !self.is_covered() {
+        if !self.covers_acknowledged_writes() {
             gaps.push("some writes may exist only on members that were down".to_owned());
         }
         if self.damaged > 0 {
@@ -87,25 +87,25 @@ impl Manifest {
     }
 
     /// Whether the replicas that responded hold every write that a majority acknowledged.
-    pub(super) fn is_covered(&self) -> bool {
+    pub(super) fn covers_acknowledged_writes(&self) -> bool {
         self.covered.unwrap_or(self.strict)
     }
 
     /// Returns a warning if members were unreachable during an otherwise complete backup. Those
     /// members may have kept accepting writes on the other side of a partition.
     pub(super) fn outage_warning(&self) -> Option<&'static str> {
-        (!self.strict && self.is_covered()).then_some(
+        (!self.strict && self.covers_acknowledged_writes()).then_some(
             "Some members were unreachable during the backup. Writes from that outage may be \
              missing.",
         )
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn total_bytes(&self) -> u64 {
         self.parts.iter().fold(0, |sum, part| sum.saturating_add(part.bytes))
     }
 
     /// Returns the name of the backup's directory, such as `20261129T141334000Z`.
-    pub(super) fn name(&self) -> String {
+    pub(super) fn directory_name(&self) -> String {
         let started_at = UtcDateTime::from_unix_timestamp((self.started_ms / 1000) as i64)
             .unwrap_or(UtcDateTime::MAX);
 
@@ -120,7 +120,7 @@ pub(super) fn part_name(number: usize) -> String {
     format!("keys-{number:06}.ndjson")
 }
 
-/// Returns a directory's name if it is a timestamp in the format of [`Manifest::name`].
+/// Returns a directory's name if it is a timestamp in the format of [`Manifest::directory_name`].
 pub(super) fn timestamp_name(path: &Path) -> Option<&str> {
     let name = path.file_name()?.to_str()?;
     let pattern = name.replace(|c: char| c.is_ascii_digit(), "0");
@@ -148,7 +148,7 @@ impl ClusterBackup {
             ..Manifest::default()
         };
 
-        let path = dir.join(manifest.name());
+        let path = dir.join(manifest.directory_name());
         DirBuilder::new().mode(0o700).create(&path).map_err(|e| write_error(&path, &e))?;
         sync_directory(dir).map_err(|e| write_error(&path, &e))?;
 
@@ -181,7 +181,7 @@ impl ClusterBackup {
                 "this backup was written by a newer a3; upgrade to read it".into(),
             ));
         }
-        if timestamp_name(path).is_some_and(|name| name != manifest.name()) {
+        if timestamp_name(path).is_some_and(|name| name != manifest.directory_name()) {
             return Err(manifest_error("the start time does not match the directory name".into()));
         }
 
@@ -271,7 +271,7 @@ pub(super) fn backups_to_prune<'a>(
         // Never delete a backup that the user has renamed, or one from another cluster. A new
         // cluster must not delete the backup that it is about to be restored from.
         let ClusterBackup { path, manifest } = backup;
-        if manifest.cluster_id != cluster_id || !path.ends_with(manifest.name()) {
+        if manifest.cluster_id != cluster_id || !path.ends_with(manifest.directory_name()) {
             continue;
         }
 
@@ -327,7 +327,7 @@ mod tests {
             let started_ms = 100 - age;
             let manifest =
                 Manifest { cluster_id, started_ms, complete, keys, ..Manifest::default() };
-            ClusterBackup { path: manifest.name().into(), manifest }
+            ClusterBackup { path: manifest.directory_name().into(), manifest }
         };
         specs.iter().zip(0..).map(backup).collect()
     }

@@ -28,7 +28,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::CliError;
 use crate::cli::client::{
-    Client, Host, HostArgs, block_on, empty_body, fetch, next_frame_with_timeout, open, root_cause,
+    Client, Host, HostArgs, block_on, empty_body, fetch, next_frame_with_timeout, root_cause,
+    send_streaming,
 };
 use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
@@ -107,7 +108,7 @@ impl Backup {
         // Create the file first, so that a bad path fails before the node spends minutes copying.
         let requested_file = self.file.as_deref().map(PartFile::create).transpose()?;
 
-        let request = open(Method::POST, host, "/backup", HeaderMap::new(), empty_body());
+        let request = send_streaming(Method::POST, host, "/backup", HeaderMap::new(), empty_body());
         let response = timeout(START_TIMEOUT, request)
             .await
             .map_err(|_| CliError::Unavailable(format!("{host}: no response within an hour")))??;
@@ -123,7 +124,7 @@ impl Backup {
             Some(part) => part,
             None => PartFile::create(Path::new(&headers.name))?,
         };
-        receive(response.into_body(), &headers, &mut part, host).await?;
+        receive_and_verify(response.into_body(), &headers, &mut part, host).await?;
 
         let file = part.finish()?;
         let sha256 = to_hex(&headers.sha256);
@@ -151,7 +152,7 @@ async fn with_retries<T>(
 }
 
 /// Returns advice for an error message, naming the members that are down and should be started.
-fn members_to_start(health: &HealthBody) -> String {
+fn start_members_advice(health: &HealthBody) -> String {
     match &health.members_down[..] {
         [] => "see a3 status".to_owned(),
         down => format!("start {} and try again, or see a3 status", down.join(", ")),
@@ -211,7 +212,7 @@ fn safe_file_name(name: &str) -> Option<String> {
 }
 
 /// Streams the response into `part`, and verifies its size and checksum.
-async fn receive(
+async fn receive_and_verify(
     mut body: Incoming,
     headers: &BackupHeaders,
     part: &mut PartFile,

@@ -24,11 +24,11 @@ use super::directory::{ClusterBackup, latest_complete, timestamp_name};
 use super::restore_report::RestoreReport;
 use super::verify::Damage;
 use super::{
-    MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, members_to_start, with_retries,
+    MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, start_members_advice, with_retries,
 };
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, display_key, key_parser};
-use crate::cli::client::{Client, Host, credentials, fetch, open, root_cause};
+use crate::cli::client::{Client, Host, credentials, fetch, root_cause, send_streaming};
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output, ask_yes_no};
 use crate::rest::cluster::HealthBody;
@@ -240,7 +240,7 @@ impl Restore<'_> {
             if Instant::now() >= deadline {
                 return Err(CliError::Unavailable(format!(
                     "{slots} of 256 slots have too few replicas, so nothing was written; {}",
-                    members_to_start(&health)
+                    start_members_advice(&health)
                 )));
             }
             sleep(RETRY_INTERVAL).await;
@@ -269,7 +269,7 @@ impl Restore<'_> {
     async fn compare_all_parts(&self) -> Result<Differences, CliError> {
         let lists_keys = self.args.dry_run && !self.output.is_json();
         let mut comparison = Comparison::new(&self.client, self.host, &self.prefixes);
-        let total = Some(self.backup.manifest.bytes());
+        let total = Some(self.backup.manifest.total_bytes());
         let mut progress = TransferProgressLine::new("compared").with_total(total);
         let mut bytes = 0;
 
@@ -326,7 +326,7 @@ impl Restore<'_> {
             self.print_note(&format!("restored part {number} of {} ({percent}%)", parts.len()));
         }
 
-        report.add_unsent(comparison.into_differences(), self.args.overwrite);
+        report.count_unsent_records(comparison.into_differences(), self.args.overwrite);
         Ok(())
     }
 
@@ -460,7 +460,7 @@ fn choose_backup(
     let chosen = latest_complete(&backups).or_else(|reason| interrupted.ok_or(reason));
 
     // Never silently fall back to an older backup because the latest one is unreadable.
-    let name = chosen.as_ref().map(|backup| backup.manifest.name()).unwrap_or_default();
+    let name = chosen.as_ref().map(|backup| backup.manifest.directory_name()).unwrap_or_default();
     let may_be_newer = |path: &Path| timestamp_name(path).is_none_or(|other| *other > *name);
     if let Some((_, error)) = unreadable.iter().find(|(path, _)| may_be_newer(path)) {
         let other =
@@ -488,7 +488,7 @@ async fn import(host: &Host, path: &str, lines: Bytes) -> Result<ImportBody, Cli
 
     let exchange = async {
         let (head, body) =
-            open(Method::POST, host, path, HeaderMap::new(), body).await?.into_parts();
+            send_streaming(Method::POST, host, path, HeaderMap::new(), body).await?.into_parts();
         let body = body.collect().await.map_err(|e| unanswered(root_cause(&e)))?.to_bytes();
 
         let result = match serde_json::from_slice::<ProblemBody>(&body) {

@@ -67,7 +67,7 @@ impl RestoreReport {
 
     /// Counts the records that were not sent because the comparison showed that they need no
     /// restoring.
-    pub(super) fn add_unsent(&mut self, differences: Differences, overwrites: bool) {
+    pub(super) fn count_unsent_records(&mut self, differences: Differences, overwrites: bool) {
         self.unchanged += differences.same;
         if !overwrites {
             self.older += differences.different.count;
@@ -124,8 +124,11 @@ impl RestoreReport {
             (&self.left_out.purged, "that may or may not have been deleted"),
         ];
         for (keys, reason) in reasons.iter().filter(|(keys, _)| keys.count > 0) {
-            text +=
-                &format!("\nLeft out {} {reason}: {}", pluralize(keys.count, "key"), keys.names());
+            text += &format!(
+                "\nLeft out {} {reason}: {}",
+                pluralize(keys.count, "key"),
+                keys.format_sample()
+            );
         }
         if reasons.iter().any(|(keys, _)| keys.count > 0) {
             text += "\n--dry-run lists all keys that differ from the backup. To roll some of them \

@@ -18,7 +18,8 @@ impl Damage {
     /// Reads every file in the backup and checks it against the manifest.
     pub(super) fn scan(backup: &ClusterBackup) -> Self {
         let ClusterBackup { path, manifest } = backup;
-        let mut progress = TransferProgressLine::new("checked").with_total(Some(manifest.bytes()));
+        let mut progress =
+            TransferProgressLine::new("checked").with_total(Some(manifest.total_bytes()));
 
         let mut damaged = Vec::new();
         let mut bytes = 0_u64;

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::health::{check_ready, is_dev_fault, summary};
-use super::node_report::{self, BEHIND_PROXY, NodeReport};
+use super::node_report::{self, BEHIND_PROXY_REASON, NodeReport};
 use super::{ring, topology, zones};
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
@@ -63,7 +63,7 @@ struct StatusReport {
 
 impl StatusReport {
     /// Pairs each member with its own report.
-    fn members(&self) -> impl Iterator<Item = (&MemberBody, &NodeReport)> {
+    fn members_with_reports(&self) -> impl Iterator<Item = (&MemberBody, &NodeReport)> {
         self.cluster.members.iter().zip(&self.node_reports)
     }
 }
@@ -84,7 +84,7 @@ impl Status {
 
         if self.output.is_json() {
             let members: Vec<Value> = report
-                .members()
+                .members_with_reports()
                 .map(|(member, node)| json!({ "id": member.id, "facts": node }))
                 .collect();
             output::print_json(&json!({
@@ -192,7 +192,7 @@ fn member_notes(report: &StatusReport, is_wide: bool) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut not_queried = Vec::new();
 
-    for (member, node) in report.members() {
+    for (member, node) in report.members_with_reports() {
         let failed_checks = format!("{}: {}", member.id, node.waits_for.join("; "));
         match node.ready {
             Some(false) => not_ready.push(failed_checks),
@@ -203,7 +203,7 @@ fn member_notes(report: &StatusReport, is_wide: bool) -> Vec<String> {
         // Members behind a proxy are never queried. Mention that only below the wide table, because
         // the narrow one is complete without their reports.
         if let Some(reason) = &node.not_asked
-            && (is_wide || reason != BEHIND_PROXY)
+            && (is_wide || reason != BEHIND_PROXY_REASON)
         {
             not_queried.push(format!("{}: {reason}", member.id));
         }
@@ -268,7 +268,7 @@ fn progress_lines(report: &StatusReport) -> Vec<String> {
 /// Returns a line for each member that has found damaged rows since it started.
 fn damage_lines(report: &StatusReport) -> Vec<String> {
     let mut lines = Vec::new();
-    for (member, node) in report.members() {
+    for (member, node) in report.members_with_reports() {
         if let Some(rows) = node.damaged_rows.filter(|rows| *rows > 0.0) {
             let rows = pluralize(rows, "damaged row");
             lines.push(format!("{} found {rows} since it started", member.id));
@@ -286,7 +286,7 @@ fn rejected_repairs_warning(report: &StatusReport) -> Option<String> {
         .collect();
 
     let mut names = Vec::new();
-    for (member, node) in report.members() {
+    for (member, node) in report.members_with_reports() {
         let has_rejected = node.rejected_repairs.is_some_and(|count| count > 0.0);
         if has_rejected && differing.contains(&&member.id) {
             names.push(member.id.to_string());
@@ -329,7 +329,7 @@ fn failures(report: &StatusReport) -> Vec<String> {
     let dead_zones = zones::dead_zones(&report.cluster.members);
     let mut problems: Vec<String> =
         dead_zones.iter().map(|zone| format!("zone {zone} is down or unreachable")).collect();
-    for (member, node) in report.members() {
+    for (member, node) in report.members_with_reports() {
         let is_in_dead_zone = member.zone.as_deref().is_some_and(|zone| dead_zones.contains(&zone));
         if !is_in_dead_zone {
             problems.extend(member_failure(member, node, &report.cluster));

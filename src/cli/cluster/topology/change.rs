@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::request::RequestedChange;
 use crate::cli::CliError;
-use crate::cli::arguments::{parse_duration_arg, wait_for};
+use crate::cli::arguments::{parse_duration_arg, with_wait_limit};
 use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
 use crate::cli::output::terminal::show_progress;
 use crate::cli::output::{self, Output, from_json};
@@ -61,7 +61,7 @@ impl Change {
                 change["ended"] = json!("taken back");
             } else if self.wait.is_some() {
                 let completion = wait_until_finished(&client, host, &change, None);
-                change = wait_for(self.wait, "the change", completion).await?;
+                change = with_wait_limit(self.wait, "the change", completion).await?;
             }
 
             show(&change, self.output)
@@ -88,7 +88,7 @@ pub(super) async fn wait_until_finished(
 
     loop {
         show_progress(&progress_line(&from_json(&change)?));
-        match nodes.query_any().await {
+        match nodes.fetch_change_from_any().await {
             Ok((Some(current), cluster)) if from_json::<ChangeBody>(&current)?.since == since => {
                 inferred = inferred.or(RequestedChange::infer(&from_json(&current)?, &cluster));
                 change = current;
@@ -139,10 +139,10 @@ struct NodeCandidates<'a> {
 impl NodeCandidates<'_> {
     /// Fetches the change in progress, if any, and the cluster state from the first node that
     /// responds.
-    async fn query_any(&mut self) -> Result<(Option<Value>, ClusterBody), CliError> {
+    async fn fetch_change_from_any(&mut self) -> Result<(Option<Value>, ClusterBody), CliError> {
         let mut last_error = CliError::Unavailable("there are no nodes to query".into());
         for (index, host) in self.hosts.clone().into_iter().enumerate() {
-            match with_timeout(POLL_TIMEOUT, &host, self.query(&host)).await {
+            match with_timeout(POLL_TIMEOUT, &host, self.fetch_change_from(&host)).await {
                 Ok((change, cluster)) => {
                     self.hosts.swap(0, index);
                     self.add_members(&host, &cluster);
@@ -163,7 +163,10 @@ impl NodeCandidates<'_> {
         self.hosts.extend(new_hosts);
     }
 
-    async fn query(&self, host: &Host) -> Result<(Option<Value>, ClusterBody), CliError> {
+    async fn fetch_change_from(
+        &self,
+        host: &Host,
+    ) -> Result<(Option<Value>, ClusterBody), CliError> {
         let response = self.client.get(host, CHANGE_PATH).await?;
         let change = match response.status {
             404 => None,

@@ -17,7 +17,7 @@ use a3_types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
 use clap::Args;
 
 use crate::cli::CliError;
-use crate::cli::arguments::{NodeArg, parse_duration_arg, wait_for};
+use crate::cli::arguments::{NodeArg, parse_duration_arg, with_wait_limit};
 use crate::cli::client::{Client, HostArgs, block_on};
 use crate::cli::output::{self, Output, ask_yes_no, from_json};
 use crate::rest::topology::PlanBody;
@@ -92,7 +92,11 @@ impl Leave {
         }
 
         let highest_kept = self.above.map_or(u16::MAX, |highest_kept| highest_kept.0);
-        block_on(wait_for(self.options.wait, "the change", self.options.shrink_to(highest_kept)))
+        block_on(with_wait_limit(
+            self.options.wait,
+            "the change",
+            self.options.shrink_to(highest_kept),
+        ))
     }
 }
 
@@ -138,7 +142,7 @@ impl StartChangeArgs {
             let client = Client::new();
             let host = &self.target.host;
 
-            let plan = requested.plan(&client, host).await?;
+            let plan = requested.fetch_plan(&client, host).await?;
             if !self.output.is_json() {
                 // The plan goes to stderr, because stdout is reserved for the command's result.
                 output::print_note(&format!("{}\n", plan::render(&from_json(&plan)?)));
@@ -151,7 +155,7 @@ impl StartChangeArgs {
             let result = if self.wait.is_some() {
                 let completion =
                     change::wait_until_finished(&client, host, &started, Some(requested));
-                wait_for(self.wait, "the change", completion).await?
+                with_wait_limit(self.wait, "the change", completion).await?
             } else {
                 started
             };

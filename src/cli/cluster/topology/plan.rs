@@ -84,7 +84,7 @@ impl Plan {
             PlanCommand::Rf { copies } => RequestedChange::ReplicationFactor { rf: copies },
         };
 
-        let plan = block_on(requested.plan(&Client::new(), &self.target.host))?;
+        let plan = block_on(requested.fetch_plan(&Client::new(), &self.target.host))?;
         self.output.show(&plan, render)
     }
 }

@@ -47,7 +47,7 @@ impl RequestedChange {
 
     /// Returns the request that starts the change. `None` for a join, because a node joins when it
     /// is started.
-    fn request(&self) -> Option<(Method, String, Option<Value>)> {
+    fn http_request(&self) -> Option<(Method, String, Option<Value>)> {
         let member = |node: &NodeArg| format!("/cluster/members/{node}");
 
         Some(match self {
@@ -67,13 +67,13 @@ impl RequestedChange {
         })
     }
 
-    pub(super) async fn plan(&self, client: &Client, host: &Host) -> Result<Value, CliError> {
+    pub(super) async fn fetch_plan(&self, client: &Client, host: &Host) -> Result<Value, CliError> {
         client.send_json(Method::POST, host, "/cluster/plan", Some(self.plan_body())).await?.json()
     }
 
     /// Starts the change and returns its state.
     pub(super) async fn begin(&self, client: &Client, host: &Host) -> Result<Value, CliError> {
-        let Some((method, path, body)) = self.request() else {
+        let Some((method, path, body)) = self.http_request() else {
             return Err(CliError::Usage("to add a node, start it with a3 join".into()));
         };
         client.send_json(method, host, &path, body).await?.json()
@@ -132,7 +132,7 @@ mod tests {
     fn requested_changes_become_api_requests() {
         let node = NodeArg(2);
         let zone = Some("b".to_owned());
-        let requests = |change: &RequestedChange| (change.plan_body(), change.request());
+        let requests = |change: &RequestedChange| (change.plan_body(), change.http_request());
         let put = |path: &str, body| Some((Method::PUT, path.to_owned(), Some(body)));
 
         let leave = RequestedChange::Leave { node: node.clone() };

@@ -45,7 +45,7 @@ impl StartChangeArgs {
             }
         }
 
-        self.remove_all(highest_kept).await?;
+        self.remove_members_above(highest_kept).await?;
 
         if self.output.is_json() {
             output::print_json(&json!({ "left": names }))
@@ -55,10 +55,10 @@ impl StartChangeArgs {
     }
 
     /// Removes members one at a time, retrying after transient failures.
-    async fn remove_all(&self, highest_kept: u16) -> Result<(), CliError> {
+    async fn remove_members_above(&self, highest_kept: u16) -> Result<(), CliError> {
         let mut failing_since = None;
         loop {
-            match self.remove_one(highest_kept).await {
+            match self.remove_highest_member(highest_kept).await {
                 Ok(true) => failing_since = None,
                 Ok(false) => return Ok(()),
                 Err(error) => {
@@ -75,7 +75,7 @@ impl StartChangeArgs {
 
     /// Removes the highest-numbered member, or waits for a change that is already in progress.
     /// Returns false if no members are left to remove.
-    async fn remove_one(&self, highest_kept: u16) -> Result<bool, CliError> {
+    async fn remove_highest_member(&self, highest_kept: u16) -> Result<bool, CliError> {
         let client = Client::new();
         let host = &self.target.host;
         let cluster: ClusterBody = fetch(&client, host, "/cluster").await?;

@@ -8,7 +8,7 @@ use crate::cli::dev::lessons::runner::{CommandResult, LessonRunner};
 use crate::cli::{CliError, output};
 
 /// How many times a lesson is tried. It is retried only if the cluster was unavailable.
-const ATTEMPTS_MAX: u32 = 3;
+const LESSON_ATTEMPTS_MAX: u32 = 3;
 
 struct FailedCheck {
     line_number: usize,
@@ -29,7 +29,7 @@ pub(super) async fn check(
             let Some(failure) = run(runner, lesson, &mut transcript).await? else { break };
 
             let reason = format!("{source}:{}: {}", failure.line_number, failure.reason);
-            if !runner.was_unavailable || attempt == ATTEMPTS_MAX {
+            if !runner.was_unavailable || attempt == LESSON_ATTEMPTS_MAX {
                 output::print_line(&format!("FAILED  {heading}\n{transcript}"))?;
                 return Err(CliError::Failed(reason));
             }

@@ -165,7 +165,7 @@ impl<'a> Dialog<'a> {
 
     /// Begins a lesson, first offering to reconfigure the cluster if necessary.
     async fn begin(&mut self) -> Result<(), LessonExit> {
-        let changes = self.runner.needed_changes().await?;
+        let changes = self.runner.heal_and_plan_setup().await?;
         if !changes.is_empty() {
             if !self.progress.has_begun.get() {
                 let reasons = join_phrases(&changes, SetupChange::reason);
@@ -271,7 +271,7 @@ impl<'a> Dialog<'a> {
             return Ok(String::new());
         };
 
-        if self.ask(options).await? == *answer {
+        if self.prompt_for_choice(options).await? == *answer {
             Ok("*You guessed right.*".to_owned())
         } else {
             Ok(format!("*The right answer is {})* {}", answer + 1, options[*answer]))
@@ -332,7 +332,7 @@ impl<'a> Dialog<'a> {
     }
 
     /// Returns the index of the option that the learner chooses.
-    async fn ask(&mut self, options: &[String]) -> Result<usize, LessonExit> {
+    async fn prompt_for_choice(&mut self, options: &[String]) -> Result<usize, LessonExit> {
         loop {
             let line = self.prompt(&format!("Your guess, 1 to {}", options.len())).await?;
             if let Some(guess) = chosen_option(options, &line) {
@@ -385,7 +385,7 @@ impl<'a> Dialog<'a> {
         let result = tokio::select! {
             biased;
             () = self.learner_command.interrupted.notified() => return Ok(()),
-            result = self.runner.shell.pass_through(line) => result,
+            result = self.runner.shell.run_uncaptured(line) => result,
         };
         self.learner_command.is_running.set(false);
 

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use a3_timeline::{EventKind, Timeline, TimelineEvent};
 
 /// How many recent changes to show per node, so that each line fits in a terminal.
-const CHANGES_MAX: usize = 3;
+const CHANGES_PER_NODE_MAX: usize = 3;
 
 /// Formats the changes since `since_ms`, which omits whatever earlier lessons left on the disks.
 pub(super) fn render(timeline: &Timeline, since_ms: u64) -> String {
@@ -38,8 +38,8 @@ fn node_line(timeline: &Timeline, node: &str, since_ms: u64) -> String {
 
     let changes = match changes.len() {
         0 => "unchanged".to_owned(),
-        1..=CHANGES_MAX => changes.join(" -> "),
-        count => format!("... {}", changes[count - CHANGES_MAX..].join(" -> ")),
+        1..=CHANGES_PER_NODE_MAX => changes.join(" -> "),
+        count => format!("... {}", changes[count - CHANGES_PER_NODE_MAX..].join(" -> ")),
     };
     let hints: String = hints.iter().map(|target| format!("; holds a hint for {target}")).collect();
     format!("  {node}  {changes}{hints}\n")

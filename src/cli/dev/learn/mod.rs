@@ -27,29 +27,28 @@ use dialog::{Dialog, LearnerCommand, LearnerProgress};
 
 /// Learn how a distributed store works, in short lessons and challenges.
 ///
-/// The lessons run on the `a3 dev` of this machine. If none runs, this command starts a cluster,
-/// and removes it at the end.
+/// The lessons use the `a3 dev` cluster running on this machine. If there is none, this command
+/// starts a temporary cluster and removes it on exit.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Learn {
-    /// Number of the lesson to begin with, or the file of your own lesson. If you name several, or
-    /// use --check, only these lessons run.
+    /// Lesson number to start from, or the path to your own lesson file. If you give more than
+    /// one, or use --check, only those lessons run.
     #[arg(value_name = "LESSON")]
     lessons: Vec<PathBuf>,
     /// List the lessons.
     #[arg(long, exclusive = true)]
     list: bool,
-    /// Run the lessons without questions, on a new cluster or on that of --dir. Exits with code 1
-    /// if an output differs from the lesson.
+    /// Run the lessons non-interactively, on a new cluster or the one in --dir. Exits with code 1
+    /// if any output differs from what the lesson expects.
     #[arg(long)]
     check: bool,
-    /// Directory of the running `a3 dev` to use.
+    /// Directory of the running `a3 dev` cluster to use.
     #[arg(long, conflicts_with_all = ["base_port", "mesh_base_port"])]
     dir: Option<PathBuf>,
-    /// Start a new cluster, whose first node has this REST port [default: 8001].
+    /// Start a new cluster with REST ports beginning at this port [default: 8001].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     base_port: Option<u16>,
-    /// Mesh port of the first node of the new cluster [default: --base-port + 42050, or any
-    /// free ports].
+    /// First mesh port for the new cluster [default: --base-port + 42050, or any free ports].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     mesh_base_port: Option<u16>,
 }
@@ -75,7 +74,7 @@ impl Learn {
     /// Finds or starts a cluster, runs the lessons on it, and cleans up.
     async fn run_session(&self, lessons: &[ChosenLesson]) -> Result<(), CliError> {
         let learner_command = LearnerCommand::default();
-        let mut stop = std::pin::pin!(stop_request(&learner_command)?);
+        let mut stop = std::pin::pin!(shutdown_signal(&learner_command)?);
         let session = tokio::select! {
             biased;
             () = &mut stop => return self.on_interrupt(),
@@ -184,7 +183,7 @@ impl Learn {
 }
 
 /// Installs the signal handlers, and returns a future that completes when the lessons should stop.
-fn stop_request(learner_command: &LearnerCommand) -> Result<impl Future<Output = ()>, CliError> {
+fn shutdown_signal(learner_command: &LearnerCommand) -> Result<impl Future<Output = ()>, CliError> {
     let signal_error = |e| CliError::Failed(format!("cannot install signal handlers: {e}"));
     let mut signals = StopSignals::install().map_err(signal_error)?;
     let mut interrupts = signal(SignalKind::interrupt()).map_err(signal_error)?;

@@ -24,7 +24,7 @@ use crate::system::SystemClock;
 
 /// How long to wait for the output that a `~` line in a lesson expects. This is enough for two
 /// rounds of anti-entropy.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const EXPECTED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long to wait for a topology change, which can take minutes on an overloaded machine.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait for the cluster to recover from earlier faults, such as by delivering hints.
@@ -32,7 +32,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How many times to try a command whose output is checked by a `>` line, if the cluster is
 /// unavailable.
-const ATTEMPTS_MAX: u32 = 5;
+const COMMAND_ATTEMPTS_MAX: u32 = 5;
 /// How many distinct outputs are kept from a command's earlier attempts.
 const EARLIER_OUTPUTS_MAX: usize = 8;
 /// The exit code of a command that got no response, or too few replies.
@@ -136,7 +136,7 @@ impl LessonRunner {
     /// Fails if the cluster is not set up for lessons. The message lists the commands that would
     /// fix it.
     pub(in crate::cli) async fn begin_lesson(&mut self) -> Result<(), CliError> {
-        let changes = self.needed_changes().await?;
+        let changes = self.heal_and_plan_setup().await?;
         if !changes.is_empty() {
             let commands: Vec<String> = changes.iter().map(SetupChange::command).collect();
             return Err(CliError::Failed(format!(
@@ -163,7 +163,7 @@ impl LessonRunner {
 
     /// Stops the workload, heals all faults, and reconfigures the cluster for the lessons.
     pub(in crate::cli) async fn set_up(&mut self) -> Result<(), CliError> {
-        for change in self.needed_changes().await? {
+        for change in self.heal_and_plan_setup().await? {
             self.run_until_available(&change.command()).await?;
             self.wait_for_stable_ring().await?;
         }
@@ -174,7 +174,9 @@ impl LessonRunner {
     ///
     /// # Errors
     /// Fails if the cluster cannot be made suitable for lessons.
-    pub(in crate::cli) async fn needed_changes(&mut self) -> Result<Vec<SetupChange>, CliError> {
+    pub(in crate::cli) async fn heal_and_plan_setup(
+        &mut self,
+    ) -> Result<Vec<SetupChange>, CliError> {
         self.shell.forget_variables();
         // The workload's writes would distort the hint counts that lessons check.
         self.run_until_available("a3 dev load off").await?;
@@ -221,7 +223,7 @@ impl LessonRunner {
     async fn run_until_available(&mut self, line: &str) -> Result<String, CliError> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            let ShellResult { output, exit_code } = self.shell.query(line).await?;
+            let ShellResult { output, exit_code } = self.shell.capture_for_parsing(line).await?;
             match exit_code {
                 Some(0) => return Ok(output),
                 Some(EXIT_UNAVAILABLE) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
@@ -287,9 +289,9 @@ impl LessonRunner {
             result.missing = missing.first().map(|check| check.text.clone());
             result.elapsed_ms = started_at.elapsed().as_millis() as u64;
 
-            let may_wait =
-                missing.iter().all(|check| check.waits) && started_at.elapsed() < WAIT_TIMEOUT;
-            let may_retry = is_unavailable && result.tries < ATTEMPTS_MAX;
+            let may_wait = missing.iter().all(|check| check.waits)
+                && started_at.elapsed() < EXPECTED_OUTPUT_TIMEOUT;
+            let may_retry = is_unavailable && result.tries < COMMAND_ATTEMPTS_MAX;
             if missing.is_empty() || !(may_wait || may_retry) {
                 return Ok(result);
             }

@@ -22,14 +22,14 @@ const LINE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The limit for output that is shown to the learner.
 const OUTPUT_BYTES_MAX: usize = 16 << 10;
 /// The limit for output that the lesson runner parses.
-const QUERY_BYTES_MAX: usize = 1 << 20;
+const PARSED_OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// The maximum combined size of the shell variables. It stays below 128 KiB, because Linux cannot
 /// start a program if an environment variable is that large.
 const VARIABLES_BYTES_MAX: usize = 120 << 10;
 
 /// Reads the variables from stdin, runs the line in `$1`, and writes the variables to stderr. All
 /// of the line's own output goes to stdout, so that results and errors stay in order.
-const SCRIPT: &str = r#"exec 3>&2 2>&1
+const LINE_RUNNER_SCRIPT: &str = r#"exec 3>&2 2>&1
 a3() { "$A3_PROGRAM" "$@"; }
 eval "$(cat)"
 set -a
@@ -86,12 +86,15 @@ impl LessonShell {
     }
 
     /// Like [`Self::capture`], but with a higher limit, for output that will be parsed.
-    pub(in crate::cli) async fn query(&mut self, line: &str) -> Result<ShellResult, CliError> {
-        self.run_limited(line, QUERY_BYTES_MAX).await
+    pub(in crate::cli) async fn capture_for_parsing(
+        &mut self,
+        line: &str,
+    ) -> Result<ShellResult, CliError> {
+        self.run_limited(line, PARSED_OUTPUT_BYTES_MAX).await
     }
 
     /// Runs a line without a timeout, and lets it write directly to our stdout.
-    pub(in crate::cli) async fn pass_through(
+    pub(in crate::cli) async fn run_uncaptured(
         &mut self,
         line: &str,
     ) -> Result<ShellResult, CliError> {
@@ -110,7 +113,7 @@ impl LessonShell {
 
     fn spawn(&self, line: &str, stdout: Stdio) -> io::Result<Child> {
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", SCRIPT, "sh", line]);
+        command.args(["-c", LINE_RUNNER_SCRIPT, "sh", line]);
         command.env("A3_PROGRAM", &self.binary).env("A3_DEV_DIR", &self.dir).env("A3_HOST", "n1");
         command.env("A3_TIMELINE_SINCE", self.since_ms.to_string());
         command.stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());

@@ -80,11 +80,11 @@ pub(super) struct CounterChecker {
     /// Every increment so far. An increment's ID is its index.
     increments: Vec<Increment>,
     /// The newest version that was read or acknowledged, and the increment that wrote it.
-    newest: Option<(Version, Option<usize>)>,
+    newest_observed: Option<(Version, Option<usize>)>,
     newest_acknowledged: Option<(Version, usize)>,
     /// The counter values that atomic increments have returned.
     returned_values: BTreeSet<u64>,
-    seconds: Vec<PerSecondCounts>,
+    counts_by_second: Vec<PerSecondCounts>,
 }
 
 impl CounterChecker {
@@ -93,10 +93,10 @@ impl CounterChecker {
             totals: CounterReport { way, keys: vec![key.clone()], key, ..CounterReport::default() },
             rejections_by_node: BTreeMap::new(),
             increments: Vec::new(),
-            newest: None,
+            newest_observed: None,
             newest_acknowledged: None,
             returned_values: BTreeSet::new(),
-            seconds: Vec::new(),
+            counts_by_second: Vec::new(),
         }
     }
 
@@ -127,15 +127,17 @@ impl CounterChecker {
             written_ms: None,
             acked_version: None,
         });
-        self.newest = self.newest.max(version.map(|version| (version, parent)));
+        self.newest_observed = self.newest_observed.max(version.map(|version| (version, parent)));
 
         if let Some((newer, missed)) = attempt.last_acked_at_start
             && version < Some(newer)
         {
             self.totals.old += 1;
-            self.totals_at(now_ms).stale_reads += 1;
-            self.totals.last_old =
-                vec![self.increments[missed].write(), self.increments[id].read()];
+            self.second_counts_at(now_ms).stale_reads += 1;
+            self.totals.last_old = vec![
+                self.increments[missed].write_operation(),
+                self.increments[id].read_operation(),
+            ];
         }
 
         (id, format!("{count} (addition {id})"))
@@ -154,15 +156,15 @@ impl CounterChecker {
         let (reason, consequence) = match outcome {
             IncrementOutcome::Acknowledged(version) => {
                 increment.acked_version = Some(version);
-                self.newest = self.newest.max(Some((version, Some(id))));
+                self.newest_observed = self.newest_observed.max(Some((version, Some(id))));
                 self.newest_acknowledged = self.newest_acknowledged.max(Some((version, id)));
                 self.totals.acknowledged += 1;
-                self.totals_at(now_ms).completed_requests += 1;
+                self.second_counts_at(now_ms).completed_requests += 1;
                 return;
             }
             IncrementOutcome::ConditionFailed => {
                 self.totals.conflicts += 1;
-                self.totals_at(now_ms).completed_requests += 1;
+                self.second_counts_at(now_ms).completed_requests += 1;
                 return;
             }
             IncrementOutcome::NotApplied(reason) => (reason, "nothing was written"),
@@ -174,7 +176,7 @@ impl CounterChecker {
 
         let Increment { node, count, .. } = *increment;
         let text = format!("n{node} cannot write {count}: {reason}; {consequence}");
-        let write = CounterOperation { text, ..increment.write() };
+        let write = CounterOperation { text, ..increment.write_operation() };
         self.record_refusal(write);
     }
 
@@ -197,27 +199,27 @@ impl CounterChecker {
 
         self.returned_values.extend(sum);
         self.totals.acknowledged += 1;
-        self.totals_at(now_ms).completed_requests += 1;
+        self.second_counts_at(now_ms).completed_requests += 1;
     }
 
     fn record_refusal(&mut self, operation: CounterOperation) {
         self.totals.refused += 1;
         *self.rejections_by_node.entry(operation.node).or_default() += 1;
-        self.totals_at(operation.end_ms).rejected_requests += 1;
+        self.second_counts_at(operation.end_ms).rejected_requests += 1;
         self.totals.last_refused = vec![operation];
     }
 
-    fn totals_at(&mut self, now_ms: u64) -> &mut PerSecondCounts {
+    fn second_counts_at(&mut self, now_ms: u64) -> &mut PerSecondCounts {
         let second = (now_ms / 1000) as usize;
-        if self.seconds.len() <= second {
-            self.seconds.resize(second + 1, PerSecondCounts::default());
+        if self.counts_by_second.len() <= second {
+            self.counts_by_second.resize(second + 1, PerSecondCounts::default());
         }
-        &mut self.seconds[second]
+        &mut self.counts_by_second[second]
     }
 
     /// Returns the totals, along with time series that cover `seconds`.
     pub(super) fn report(&self, seconds: Range<u64>) -> CounterReport {
-        let newest = self.newest.and_then(|(_, increment)| increment);
+        let newest = self.newest_observed.and_then(|(_, increment)| increment);
         let mut path: Vec<usize> =
             std::iter::successors(newest, |id| self.increments[*id].parent).collect();
         // After reversing, the increment that wrote the count n is at index n - 1.
@@ -228,7 +230,7 @@ impl CounterChecker {
             self.totals.acknowledged - (surviving.count() + self.returned_values.len()) as u64;
 
         let series = |field: fn(&PerSecondCounts) -> u32| -> Vec<u32> {
-            let totals = seconds.clone().map(|second| self.seconds.get(second as usize));
+            let totals = seconds.clone().map(|second| self.counts_by_second.get(second as usize));
             totals.map(|totals| totals.map_or(0, field)).collect()
         };
         CounterReport {
@@ -260,11 +262,11 @@ impl CounterChecker {
             return Vec::new();
         };
 
-        let mut write = lost.write();
+        let mut write = lost.write_operation();
         write.text.push_str(", which is lost");
-        let mut operations = vec![lost.read(), write];
+        let mut operations = vec![lost.read_operation(), write];
         if let Some(surviving) = survivor_of(lost).or(path.last()).map(|id| &self.increments[*id]) {
-            operations.extend([surviving.read(), surviving.write()]);
+            operations.extend([surviving.read_operation(), surviving.write_operation()]);
         }
 
         operations.sort_by_key(|operation| (operation.begin_ms, operation.end_ms));
@@ -273,7 +275,7 @@ impl CounterChecker {
 }
 
 impl Increment {
-    fn read(&self) -> CounterOperation {
+    fn read_operation(&self) -> CounterOperation {
         CounterOperation {
             node: self.node,
             kind: CounterOperationKind::Read,
@@ -285,7 +287,7 @@ impl Increment {
         }
     }
 
-    fn write(&self) -> CounterOperation {
+    fn write_operation(&self) -> CounterOperation {
         let suffix = if self.acked_version.is_some() { "" } else { ", without an acknowledgement" };
         CounterOperation {
             node: self.node,

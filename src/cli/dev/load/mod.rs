@@ -30,7 +30,7 @@ const NODES_MAX: usize = 9;
 /// How many recent seconds a report's time series cover.
 const REPORT_WINDOW_SECONDS: u64 = 60;
 /// How many injected or healed faults the report lists. Older ones are dropped.
-const MARKS_MAX: usize = 32;
+const FAULT_MARKS_MAX: usize = 32;
 
 /// One run of the workload. Dropping it stops the clients.
 pub(super) struct CounterWorkload {
@@ -38,7 +38,7 @@ pub(super) struct CounterWorkload {
     /// How long the workload ran, or `None` if it is still running.
     final_duration: Option<Duration>,
     /// The counters for each strategy. Set once the [`LoadPlan`] is ready.
-    strategies: Arc<OnceLock<Vec<Arc<StrategyCounters>>>>,
+    strategy_counters: Arc<OnceLock<Vec<Arc<StrategyCounters>>>>,
     /// One guard per node, which stops that node's clients when dropped.
     clients: BTreeMap<u16, DropGuard>,
     marks: VecDeque<FaultMark>,
@@ -61,7 +61,7 @@ impl CounterWorkload {
         Self {
             started_at,
             final_duration: None,
-            strategies,
+            strategy_counters: strategies,
             clients: BTreeMap::new(),
             marks: VecDeque::new(),
         }
@@ -72,7 +72,7 @@ impl CounterWorkload {
         if self.final_duration.is_some() || self.started_at.elapsed() >= DURATION_MAX {
             return self.stop();
         }
-        let Some(strategies) = self.strategies.get() else { return };
+        let Some(strategies) = self.strategy_counters.get() else { return };
 
         for row in nodes {
             if row.left {
@@ -94,12 +94,12 @@ impl CounterWorkload {
     }
 
     /// Records that a fault was injected or healed.
-    pub(super) fn mark(&mut self, text: String) {
+    pub(super) fn add_fault_mark(&mut self, text: String) {
         if self.final_duration.is_some() {
             return;
         }
 
-        if self.marks.len() == MARKS_MAX {
+        if self.marks.len() == FAULT_MARKS_MAX {
             self.marks.pop_front();
         }
         self.marks.push_back(FaultMark { second: self.started_at.elapsed().as_secs(), text });
@@ -108,7 +108,7 @@ impl CounterWorkload {
     pub(super) fn report(&self) -> LoadReport {
         let seconds = self.final_duration.unwrap_or_else(|| self.started_at.elapsed()).as_secs();
         let first_second = seconds.saturating_sub(REPORT_WINDOW_SECONDS);
-        let strategies = self.strategies.get().map(Vec::as_slice).unwrap_or_default();
+        let strategies = self.strategy_counters.get().map(Vec::as_slice).unwrap_or_default();
         let pace = strategies.first().map(|strategy| strategy.pace).unwrap_or_default();
 
         LoadReport {

@@ -114,7 +114,7 @@ impl LoadPlan {
 
             plan.seed = TokenSeed::for_cluster(cluster);
             plan.slots = pick_slots(&ring);
-            let key = plan.key(IncrementStrategy::One, plan.slots[0]);
+            let key = plan.find_key_in_slot(IncrementStrategy::One, plan.slots[0]);
             plan.pace =
                 overrides.resolve(measure_write(&client, host, &key).await.unwrap_or_default());
             break;
@@ -123,11 +123,11 @@ impl LoadPlan {
     }
 
     pub(super) fn keys(&self, strategy: IncrementStrategy) -> Vec<String> {
-        self.slots.iter().map(|slot| self.key(strategy, *slot)).collect()
+        self.slots.iter().map(|slot| self.find_key_in_slot(strategy, *slot)).collect()
     }
 
     /// Searches for a key that hashes to `slot`.
-    fn key(&self, strategy: IncrementStrategy, slot: Slot) -> String {
+    fn find_key_in_slot(&self, strategy: IncrementStrategy, slot: Slot) -> String {
         let mut keys =
             (0..u32::MAX).map(|n| format!("load/{:08x}/{}-{n}", self.run_id, strategy.name()));
         keys.find(|key| self.seed.token(key.as_bytes()).slot() == slot).unwrap_or_default()

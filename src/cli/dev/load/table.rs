@@ -20,13 +20,13 @@ pub(in crate::cli::dev) fn render(report: &LoadReport, show_cases: bool) -> Stri
         parts.push(format!("faults: {}", marks.collect::<Vec<_>>().join("; ")));
     }
     if show_cases {
-        parts.extend(report.ways.iter().flat_map(recent_cases));
+        parts.extend(report.ways.iter().flat_map(describe_recent_anomalies));
     }
     parts.join("\n\n")
 }
 
 /// Returns one paragraph for each kind of anomaly that has occurred.
-fn recent_cases(counter: &CounterReport) -> Vec<String> {
+fn describe_recent_anomalies(counter: &CounterReport) -> Vec<String> {
     let cases = [
         ("refusal", &counter.last_refused),
         ("stale read", &counter.last_old),

@@ -47,7 +47,7 @@ pub(in crate::cli::dev) fn nodes_to_await(
         ControlRequest::Kill { node } | ControlRequest::Pause { node } => node == number,
         _ => false,
     };
-    state.running().map(|row| row.node).filter(is_needed).map(NodeNum).collect()
+    state.running_nodes().map(|row| row.node).filter(is_needed).map(NodeNum).collect()
 }
 
 pub(in crate::cli::dev) fn timeline(
@@ -108,7 +108,7 @@ fn injected_fault(name: FaultName<NodeNum>) -> ActiveFault {
             (node, ControlRequest::Disk { node: node.0, fault: Some(fault) })
         }
     };
-    ActiveFault { node, label, text: request.effect() }
+    ActiveFault { node, label, text: request.describe_effect() }
 }
 
 /// Sends a client request to any node on behalf of the console, because the browser can reach only

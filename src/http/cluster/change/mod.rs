@@ -59,8 +59,8 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     responses((status = 200, description = "The plan.", body = PlanBody)),
 )]
 async fn plan(State(api): Api, _: NoParameters, body: Body) -> Result<Json<PlanBody>, Problem> {
-    let change = request::parse_plan(&api.bodies.read(body).await?.bytes)?;
-    api.node.plan(&change).await.map(|view| Json(view.into())).map_err(to_problem)
+    let change = request::parse_plan(&api.body_budget.read(body).await?.bytes)?;
+    api.node.plan_change(&change).await.map(|view| Json(view.into())).map_err(to_problem)
 }
 
 /// Remove a member
@@ -121,7 +121,7 @@ async fn change_member(
     body: Body,
 ) -> Result<AcceptedResponse, Problem> {
     let node = request::parse_node(&node).ok_or_else(|| no_such_member(&node))?;
-    let change = request::parse_member_change(node, &api.bodies.read(body).await?.bytes)?;
+    let change = request::parse_member_change(node, &api.body_budget.read(body).await?.bytes)?;
     start_change(&api, change).await
 }
 
@@ -150,7 +150,7 @@ async fn replication_factor(
     _: NoParameters,
     body: Body,
 ) -> Result<AcceptedResponse, Problem> {
-    let change = request::parse_replication_factor(&api.bodies.read(body).await?.bytes)?;
+    let change = request::parse_replication_factor(&api.body_budget.read(body).await?.bytes)?;
     start_change(&api, change).await
 }
 

@@ -39,7 +39,8 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     )),
 )]
 async fn recovery(State(api): Api, _: NoParameters) -> Result<Json<RecoveryBody>, Problem> {
-    let view = api.node.recovery().await.ok_or_else(|| to_problem(&RecoveryFailure::NotReady))?;
+    let view =
+        api.node.preview_recovery().await.ok_or_else(|| to_problem(&RecoveryFailure::NotReady))?;
     Ok(Json(view.into()))
 }
 
@@ -70,7 +71,7 @@ async fn recover(
     _: NoParameters,
     body: Body,
 ) -> Result<Json<RecoveredBody>, Problem> {
-    let (epoch, lost) = request::parse_recovery(&api.bodies.read(body).await?.bytes)?;
+    let (epoch, lost) = request::parse_recovery(&api.body_budget.read(body).await?.bytes)?;
     let topology = api.node.recover(epoch, &lost).await.map_err(|failure| to_problem(&failure))?;
 
     let members = topology.members.iter().map(|member| member.node.into()).collect();

@@ -24,20 +24,22 @@ pub(super) fn parse_node(name: &str) -> Option<NodeNum> {
 /// Parses the body of `POST /cluster/plan`.
 pub(super) fn parse_plan(body: &[u8]) -> Result<TopologyRequest, Problem> {
     let mut fields = JsonFields::from_body(body)?;
-    let change = match fields.text("change").as_deref() {
-        Some("join") => fields.join(),
-        Some("leave") => fields.node().map(TopologyRequest::Leave),
+    let change = match fields.take_string("change").as_deref() {
+        Some("join") => fields.take_join_request(),
+        Some("leave") => fields.take_node().map(TopologyRequest::Leave),
         Some("weight") => {
-            let node = fields.node();
-            let weight = fields.weight(None);
+            let node = fields.take_node();
+            let weight = fields.take_weight(None);
             node.zip(weight).map(|(node, weight)| TopologyRequest::Weight(node, weight))
         }
         Some("zone") => {
-            let node = fields.node();
-            let zone = fields.zone(None);
+            let node = fields.take_node();
+            let zone = fields.take_zone(None);
             node.zip(zone).map(|(node, zone)| TopologyRequest::Zone(node, zone))
         }
-        Some("replication-factor") => fields.rf().map(TopologyRequest::ReplicationFactor),
+        Some("replication-factor") => {
+            fields.take_replication_factor().map(TopologyRequest::ReplicationFactor)
+        }
         _ => {
             fields.add_error("change", "must be join, leave, weight, zone or replication-factor");
             return Err(fields.problem());
@@ -52,8 +54,8 @@ pub(super) fn parse_member_change(node: NodeNum, body: &[u8]) -> Result<Topology
     let mut fields = JsonFields::from_body(body)?;
     let has_weight = fields.has("weight");
     let has_zone = fields.has("zone");
-    let weight = fields.weight(Some(0));
-    let zone = fields.zone(Some(None));
+    let weight = fields.take_weight(Some(0));
+    let zone = fields.take_zone(Some(None));
 
     let change = match (has_weight, has_zone) {
         (true, false) => weight.map(|weight| TopologyRequest::Weight(node, weight)),
@@ -77,14 +79,14 @@ pub(super) fn parse_member_change(node: NodeNum, body: &[u8]) -> Result<Topology
 /// Parses a new replication factor.
 pub(super) fn parse_replication_factor(body: &[u8]) -> Result<TopologyRequest, Problem> {
     let mut fields = JsonFields::from_body(body)?;
-    let change = fields.rf().map(TopologyRequest::ReplicationFactor);
+    let change = fields.take_replication_factor().map(TopologyRequest::ReplicationFactor);
     fields.finish(change)
 }
 
 /// Parses a recovery request into the topology's epoch and the permanently lost instances.
 pub(super) fn parse_recovery(body: &[u8]) -> Result<(Epoch, BTreeSet<InstanceId>), Problem> {
     let mut fields = JsonFields::from_body(body)?;
-    let recovery = fields.epoch().zip(fields.instances());
+    let recovery = fields.epoch().zip(fields.take_instances());
     fields.finish(recovery)
 }
 
@@ -101,7 +103,7 @@ fn parse_epoch(value: &Value) -> Option<Epoch> {
 
 impl JsonFields {
     /// Reads an integer field. JSON does not distinguish `1.0` from `1`, so both are accepted.
-    fn number(
+    fn take_integer_in_range(
         &mut self,
         name: &'static str,
         default: Option<u32>,
@@ -119,27 +121,28 @@ impl JsonFields {
         self.take("epoch", None, "a topology epoch, 1 or greater", |value| parse_epoch(&value))
     }
 
-    fn instances(&mut self) -> Option<BTreeSet<InstanceId>> {
+    fn take_instances(&mut self) -> Option<BTreeSet<InstanceId>> {
         self.take("lost", None, &format!("a list of at most {MEMBERS_MAX} instances"), |value| {
             let list = value.as_array().filter(|list| list.len() <= MEMBERS_MAX)?;
             list.iter().map(|instance| instance.as_str()?.parse().ok()).collect()
         })
     }
 
-    fn node(&mut self) -> Option<NodeNum> {
+    fn take_node(&mut self) -> Option<NodeNum> {
         self.take("node", None, "a node name, such as n4", |value| parse_node(value.as_str()?))
     }
 
-    fn weight(&mut self, default: Option<u32>) -> Option<u32> {
-        self.number("weight", default, 0, WEIGHT_MAX)
+    fn take_weight(&mut self, default: Option<u32>) -> Option<u32> {
+        self.take_integer_in_range("weight", default, 0, WEIGHT_MAX)
     }
 
-    fn rf(&mut self) -> Option<u8> {
-        self.number("rf", None, 1, REPLICATION_FACTOR_MAX as u32).and_then(|rf| rf.try_into().ok())
+    fn take_replication_factor(&mut self) -> Option<u8> {
+        self.take_integer_in_range("rf", None, 1, REPLICATION_FACTOR_MAX as u32)
+            .and_then(|rf| rf.try_into().ok())
     }
 
     /// Reads the `zone` field, where `null` means that the member has no zone.
-    fn zone(&mut self, default: Option<Option<String>>) -> Option<Option<String>> {
+    fn take_zone(&mut self, default: Option<Option<String>>) -> Option<Option<String>> {
         let expected = format!("a name of 1 to {ZONE_BYTES_MAX} bytes, or null for no zone");
         self.take("zone", default, &expected, |value| match value {
             Value::Null => Some(None),
@@ -150,10 +153,10 @@ impl JsonFields {
 
     /// Builds the request that a joining node would send. The addresses are left empty, because
     /// they do not affect the plan.
-    fn join(&mut self) -> Option<TopologyRequest> {
-        let node = self.node();
-        let weight = self.weight(Some(1));
-        let zone = self.zone(Some(None));
+    fn take_join_request(&mut self) -> Option<TopologyRequest> {
+        let node = self.take_node();
+        let weight = self.take_weight(Some(1));
+        let zone = self.take_zone(Some(None));
 
         Some(TopologyRequest::Join(Announcement {
             node: node?,

@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use super::request_schema::NodeText;
 use super::{no_such_member, request};
-use crate::http::cluster::no_cluster;
+use crate::http::cluster::no_cluster_problem;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::parameter::TIMEOUT;
 use crate::http::request::query::parameters;
@@ -61,7 +61,7 @@ async fn ok_to_stop(
     let (params, query) = StopParameters::read(uri.query());
     query.finish()?;
     let node = request::parse_node(&name).ok_or_else(|| no_such_member(&name))?;
-    api.node.ring().ok_or_else(no_cluster)?;
+    api.node.ring().ok_or_else(no_cluster_problem)?;
 
     let deadline = Instant::now() + params.wait.unwrap_or_default();
     loop {

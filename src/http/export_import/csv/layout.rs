@@ -91,7 +91,7 @@ impl CsvLayout {
                 continue;
             };
 
-            check_titles(&titles, separator, header_lines)?;
+            check_title_lines(&titles, separator, header_lines)?;
             let columns =
                 parse_columns(&cells, header_lines, key_columns.is_some()).map_err(|problem| {
                     if line_length(start).is_some() {
@@ -133,7 +133,7 @@ fn parse_header(
         let cells = split_cells(line, separator);
         let is_header = match key_columns {
             Some(key_columns) => key_columns.missing_from(&cells).is_none(),
-            None => cells.iter().any(|cell| is_key(cell)),
+            None => cells.iter().any(|cell| is_key_column(cell)),
         };
         is_header.then_some((separator, cells))
     })
@@ -173,13 +173,13 @@ fn split_cells(line: &[u8], separator: u8) -> Vec<String> {
     cells.map(|(begin, end)| String::from_utf8_lossy(&text[begin..*end]).into_owned()).collect()
 }
 
-fn is_key(cell: &str) -> bool {
+fn is_key_column(cell: &str) -> bool {
     matches!(normalize_column_name(cell).as_str(), "key" | "key_base64")
 }
 
 /// Checks that the lines above the header are just titles. If they have several cells, they may be
 /// records, in which case the supposed header is probably a record too.
-fn check_titles(titles: &[(u64, &[u8])], separator: u8, header: u64) -> Result<(), Problem> {
+fn check_title_lines(titles: &[(u64, &[u8])], separator: u8, header: u64) -> Result<(), Problem> {
     let is_row = |line| {
         split_cells(line, separator).iter().filter(|cell| !cell.trim().is_empty()).count() > 1
     };

@@ -23,7 +23,7 @@ pub(super) use layout::CsvLayout;
 use layout::TWO_ROW_HEADER_ADVICE;
 
 use super::line::{LineError, LineFields, NumberedLine};
-use super::ndjson::too_long;
+use super::ndjson::line_too_long_error;
 use quotes::{QuoteState, SpaceFilter};
 
 /// The maximum number of cells per row. It is generous because spreadsheets add empty columns.
@@ -46,7 +46,7 @@ pub(super) struct CsvRows {
     /// The number of line breaks read so far, including those inside cells.
     line_breaks: u64,
     last_byte: Option<u8>,
-    quotes: QuoteState,
+    quote_state: QuoteState,
     /// Set if spaces follow the separators.
     space_filter: Option<SpaceFilter>,
     is_finished: bool,
@@ -85,7 +85,7 @@ impl CsvRows {
             row: CsvRow::default(),
             line_breaks: layout.header_lines,
             last_byte: None,
-            quotes: QuoteState::default(),
+            quote_state: QuoteState::default(),
             space_filter: layout
                 .has_spaces
                 .then(|| SpaceFilter::new(layout.separator, line_bytes_max)),
@@ -118,7 +118,7 @@ impl CsvRows {
         }
 
         loop {
-            let (number, row) = self.read(at_eof)?;
+            let (number, row) = self.read_row(at_eof)?;
             if let Some(fields) = self.parse_row(row).transpose() {
                 return Some((number, fields));
             }
@@ -126,7 +126,7 @@ impl CsvRows {
     }
 
     /// Reads the next row into `cells` and `cell_ends`, and returns the line on which it starts.
-    fn read(&mut self, at_eof: bool) -> Option<(u64, CsvRow)> {
+    fn read_row(&mut self, at_eof: bool) -> Option<(u64, CsvRow)> {
         while !self.is_finished && (at_eof || !self.input.is_empty()) {
             // `csv_core` interprets empty input as the end of the file.
             let is_final_read = self.input.is_empty();
@@ -143,7 +143,8 @@ impl CsvRows {
                 ReadRecordResult::Record => {
                     self.is_finished = is_final_read;
                     let mut row = std::mem::take(&mut self.row);
-                    row.has_unclosed_quote = is_final_read && self.quotes == QuoteState::Quoted;
+                    row.has_unclosed_quote =
+                        is_final_read && self.quote_state == QuoteState::Quoted;
                     let first_line = 1 + self.line_breaks - row.line_breaks - u64::from(ends_line);
                     return Some((first_line, row));
                 }
@@ -173,7 +174,7 @@ impl CsvRows {
         self.line_breaks += count_line_breaks(self.last_byte, bytes);
         self.last_byte = bytes.last().copied().or(self.last_byte);
         for &byte in bytes {
-            self.quotes = self.quotes.next(byte, self.layout.separator);
+            self.quote_state = self.quote_state.next(byte, self.layout.separator);
         }
 
         self.input.advance(length);
@@ -204,7 +205,7 @@ impl CsvRows {
             ));
         }
         if row.too_long {
-            return Err(too_long(self.line_bytes_max));
+            return Err(line_too_long_error(self.line_bytes_max));
         }
         if row.too_many_cells {
             return Err(self.cell_count_error(row));

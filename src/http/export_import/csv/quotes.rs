@@ -37,34 +37,40 @@ impl QuoteState {
 pub(super) struct SpaceFilter {
     separator: u8,
     cell_bytes_max: usize,
-    quotes: QuoteState,
+    quote_state: QuoteState,
     /// Whether the last byte other than a space was a separator.
     after_separator: bool,
     /// The number of spaces held back until we see how the next cell starts.
-    spaces: usize,
+    pending_spaces: usize,
 }
 
 impl SpaceFilter {
     pub(super) fn new(separator: u8, cell_bytes_max: usize) -> Self {
         let quotes = QuoteState::default();
-        Self { separator, cell_bytes_max, quotes, after_separator: false, spaces: 0 }
+        Self {
+            separator,
+            cell_bytes_max,
+            quote_state: quotes,
+            after_separator: false,
+            pending_spaces: 0,
+        }
     }
 
     pub(super) fn filter(&mut self, bytes: &[u8]) -> Bytes {
         let mut output = Vec::with_capacity(bytes.len());
         for &byte in bytes {
-            if self.quotes == QuoteState::CellStart && byte == b' ' {
-                self.spaces += 1;
+            if self.quote_state == QuoteState::CellStart && byte == b' ' {
+                self.pending_spaces += 1;
                 continue;
             }
 
             if byte == b'"' {
-                self.spaces = 0;
+                self.pending_spaces = 0;
             }
             self.flush_spaces(&mut output);
 
-            self.after_separator = self.quotes != QuoteState::Quoted && byte == self.separator;
-            self.quotes = self.quotes.next(byte, self.separator);
+            self.after_separator = self.quote_state != QuoteState::Quoted && byte == self.separator;
+            self.quote_state = self.quote_state.next(byte, self.separator);
             output.push(byte);
         }
         output.into()
@@ -78,7 +84,7 @@ impl SpaceFilter {
     }
 
     fn flush_spaces(&mut self, output: &mut Vec<u8>) {
-        let spaces = std::mem::take(&mut self.spaces);
+        let spaces = std::mem::take(&mut self.pending_spaces);
         let content_spaces = spaces.saturating_sub(usize::from(self.after_separator));
         // Cap the allocation. A cell with more spaces than this will be rejected anyway.
         output.resize(output.len() + content_spaces.min(self.cell_bytes_max), b' ');

@@ -95,7 +95,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     // The body keeps its memory reservation until we return, which accounts for the parsed
     // operations as well.
     let client = Requester::from_extensions(&parts.extensions);
-    let buffered = api.bodies.read_batch(&client, body).await?;
+    let buffered = api.body_budget.read_batch(&client, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
 
     let default_timeout = (api.request_timeout * TIMEOUT_MULTIPLIER).min(TIMEOUT_MAX);
@@ -108,7 +108,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let defaults = Defaults {
         level: params.consistency,
         deadline,
-        bodies: &api.bodies,
+        bodies: &api.body_budget,
         ttls: &api.default_ttls,
     };
     let holder = TokenHolder::from_extensions(&parts.extensions);
@@ -121,9 +121,10 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     // A standalone read can wait for response memory and then run again, but a batch cannot be
     // repeated. It therefore reserves memory for each value as that value is read.
     let memory = Mutex::new(ResponseMemory::default());
-    let reserve_memory =
-        |value: &[u8]| api.responses.try_grow(&client, &mut memory.lock(), json_bytes_max(value));
-    let recordings = RecordedOperation::batch(&api, &operations);
+    let reserve_memory = |value: &[u8]| {
+        api.response_budget.try_grow(&client, &mut memory.lock(), json_bytes_max(value))
+    };
+    let recordings = RecordedOperation::begin_batch(&api, &operations);
     let results = permit.run(api.node.batch(operations, deadline, reserve_memory)).await;
     for (recording, result) in recordings.into_iter().zip(&results) {
         recording.end_in_batch(result);
@@ -131,7 +132,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
 
     let estimated_bytes = memory.lock().bytes + items.len() * document_bytes(b"");
     let body = serialize_json(&BatchBody::from_results(&items, &results), estimated_bytes);
-    let body = api.responses.force_reserve(&client, body.len()).attach(body.into());
+    let body = api.response_budget.force_reserve(&client, body.len()).attach(body.into());
     Ok(batch_response(&api, &items, body))
 }
 
@@ -142,7 +143,7 @@ fn parse_and_authorize(
 ) -> Result<ParsedOperation, Problem> {
     let operation = ParsedOperation::parse(value, defaults)?;
     if let Some(holder) = holder {
-        holder.check(&operation.key, operation.verb.is_write())?;
+        holder.check_key_access(&operation.key, operation.verb.is_write())?;
     }
     Ok(operation)
 }

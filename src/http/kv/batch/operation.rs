@@ -65,7 +65,7 @@ impl ParsedOperation {
         };
 
         let mut fields = JsonFields::from(fields);
-        match fields.text("op").as_deref() {
+        match fields.take_string("op").as_deref() {
             Some("get") => get(fields, defaults),
             Some("put") => parse_put(fields, defaults),
             Some("delete") => parse_delete(fields, defaults),
@@ -81,9 +81,9 @@ impl ParsedOperation {
 }
 
 fn get(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let key = fields.key();
-    let level = fields.parameter("consistency", &LEVEL).or(defaults.level).unwrap_or_default();
-    let headers = fields.conditions();
+    let key = fields.take_key();
+    let level = fields.take_parameter("consistency", &LEVEL).or(defaults.level).unwrap_or_default();
+    let headers = fields.take_condition_headers();
     let key = fields.finish(key)??;
     let conditions = ReadConditions::from_headers(&headers)?;
 
@@ -97,10 +97,10 @@ fn get(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperatio
 }
 
 fn parse_put(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let key = fields.key();
-    let bytes = fields.bytes("value", "value_base64").unwrap_or_default();
-    let content_type = fields.parameter("content_type", &VALUE_TYPE).flatten();
-    let ttl = fields.parameter("ttl", &PUT_TTL);
+    let key = fields.take_key();
+    let bytes = fields.take_bytes("value", "value_base64").unwrap_or_default();
+    let content_type = fields.take_parameter("content_type", &VALUE_TYPE).flatten();
+    let ttl = fields.take_parameter("ttl", &PUT_TTL);
     let reads_value = ttl == Some(PutTtl::Keep);
 
     parse_write(fields, key, &Method::PUT, reads_value, defaults, |key| {
@@ -113,7 +113,7 @@ fn parse_delete(
     mut fields: JsonFields,
     defaults: &Defaults<'_>,
 ) -> Result<ParsedOperation, Problem> {
-    let key = fields.key();
+    let key = fields.take_key();
     let edit = Edit::Write(NewContent::Tombstone);
     parse_write(fields, key, &Method::DELETE, false, defaults, |_| Ok((edit, false)))
 }
@@ -122,8 +122,8 @@ fn parse_touch(
     mut fields: JsonFields,
     defaults: &Defaults<'_>,
 ) -> Result<ParsedOperation, Problem> {
-    let key = fields.key();
-    let ttl = fields.parameter("ttl", &NEW_TTL);
+    let key = fields.take_key();
+    let ttl = fields.take_parameter("ttl", &NEW_TTL);
     if ttl.is_none() {
         fields.add_error("ttl", "missing");
     }
@@ -133,8 +133,8 @@ fn parse_touch(
 }
 
 fn parse_add(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
-    let key = fields.key();
-    let [amount, min, max] = ["add", "min", "max"].map(|name| fields.integer(name));
+    let key = fields.take_key();
+    let [amount, min, max] = ["add", "min", "max"].map(|name| fields.take_integer(name));
     let addition = parse_addition(amount.or(Some(1)), min, max).unwrap_or_else(|(name, reason)| {
         fields.add_error(name, reason);
         None
@@ -147,8 +147,8 @@ fn parse_merge_patch(
     mut fields: JsonFields,
     defaults: &Defaults<'_>,
 ) -> Result<ParsedOperation, Problem> {
-    let key = fields.key();
-    let patch = fields.bytes("value", "value_base64").unwrap_or_default();
+    let key = fields.take_key();
+    let patch = fields.take_bytes("value", "value_base64").unwrap_or_default();
     parse_update(fields, key, defaults, |key| parse_merge(patch, key, defaults.bodies))
 }
 
@@ -158,7 +158,7 @@ fn parse_update(
     defaults: &Defaults<'_>,
     update: impl FnOnce(&Key) -> Result<Update, Problem>,
 ) -> Result<ParsedOperation, Problem> {
-    let ttl = fields.parameter("ttl", &NEW_TTL);
+    let ttl = fields.take_parameter("ttl", &NEW_TTL);
     parse_write(fields, key, &Method::PATCH, true, defaults, |key| {
         Ok((Edit::Update { update: update(key)?, ttl: ttl.flatten() }, ttl.is_some()))
     })
@@ -174,10 +174,10 @@ fn parse_write(
     defaults: &Defaults<'_>,
     edit: impl FnOnce(&Key) -> Result<(Edit, bool), Problem>,
 ) -> Result<ParsedOperation, Problem> {
-    let headers = fields.write_conditions();
+    let headers = fields.take_write_condition_headers();
     let uses_register = reads_value || !headers.is_empty();
     let requested_level =
-        fields.parameter("consistency", if uses_register { &REGISTER_LEVEL } else { &LEVEL });
+        fields.take_parameter("consistency", if uses_register { &REGISTER_LEVEL } else { &LEVEL });
     let key = fields.finish(key)??;
     let conditions = WriteConditions::from_headers(&headers)?;
 
@@ -195,8 +195,8 @@ fn parse_write(
 
 impl JsonFields {
     /// Reads bytes that may be given either in a text field or in a base64 field.
-    fn bytes(&mut self, text: &'static str, base64: &'static str) -> Option<Bytes> {
-        match (self.text(text), self.text(base64)) {
+    fn take_bytes(&mut self, text: &'static str, base64: &'static str) -> Option<Bytes> {
+        match (self.take_string(text), self.take_string(base64)) {
             (Some(text), None) => Some(text.into()),
             (None, Some(encoded)) => BASE64
                 .read(encoded.as_bytes())
@@ -213,22 +213,22 @@ impl JsonFields {
         }
     }
 
-    fn integer(&mut self, name: &'static str) -> Option<i64> {
+    fn take_integer(&mut self, name: &'static str) -> Option<i64> {
         let read =
             |value: Value| if value.is_null() { Some(None) } else { value.as_i64().map(Some) };
         self.take(name, Some(None), "a signed 64-bit integer", read).flatten()
     }
 
-    fn key(&mut self) -> Option<Result<Key, Problem>> {
-        self.bytes("key", "key_base64").map(parse_key)
+    fn take_key(&mut self) -> Option<Result<Key, Problem>> {
+        self.take_bytes("key", "key_base64").map(parse_key)
     }
 
     /// Converts the conditions to headers, so that they can be parsed like those of a standalone
     /// request. A single ETag may be unquoted, because that is how receipts show versions.
-    fn conditions(&mut self) -> HeaderMap {
+    fn take_condition_headers(&mut self) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for (name, header) in [("if_match", IF_MATCH), ("if_none_match", IF_NONE_MATCH)] {
-            let Some(text) = self.text(name) else { continue };
+            let Some(text) = self.take_string(name) else { continue };
             let is_bare_version = text.parse::<Version>().is_ok();
             let etags = if is_bare_version { format!("\"{text}\"") } else { text };
             self.insert_header(&mut headers, name, header, etags);
@@ -236,10 +236,10 @@ impl JsonFields {
         headers
     }
 
-    /// Like [`Self::conditions`], but also includes the `Idempotency-Key`.
-    fn write_conditions(&mut self) -> HeaderMap {
-        let mut headers = self.conditions();
-        if let Some(text) = self.text("idempotency_key") {
+    /// Like [`Self::take_condition_headers`], but also includes the `Idempotency-Key`.
+    fn take_write_condition_headers(&mut self) -> HeaderMap {
+        let mut headers = self.take_condition_headers();
+        if let Some(text) = self.take_string("idempotency_key") {
             let header = HeaderName::from_static("idempotency-key");
             self.insert_header(&mut headers, "idempotency_key", header, text);
         }

@@ -10,7 +10,7 @@ use super::operation::{ParsedOperation, Verb};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::conditions::{ReadConditions, ReadDecision};
 use crate::http::response::failure::{FailedOperation, condition_failed, failure_problem};
-use crate::http::response::no_value;
+use crate::http::response::no_value_problem;
 use crate::rest::records::{BatchBody, ReceiptBody, RecordBody, ResultBody};
 
 impl<'a> BatchBody<'a> {
@@ -57,9 +57,11 @@ impl<'a> ResultBody<'a> {
                 Problem::new(Code::Internal, "the result does not match the type of operation"),
                 None,
             ),
-            (Err(BatchError::Failed(failure)), Verb::Write(kind)) if kind.lacks_value(failure) => {
+            (Err(BatchError::Failed(failure)), Verb::Write(kind))
+                if kind.is_touch_of_missing_key(failure) =>
+            {
                 Self::from_problem(
-                    no_value(&item.key, None).with_outcome(Outcome::NotApplied),
+                    no_value_problem(&item.key, None).with_outcome(Outcome::NotApplied),
                     None,
                 )
             }
@@ -98,7 +100,7 @@ impl<'a> ResultBody<'a> {
             Some(record) if found.live => record,
             absent => {
                 return Self::from_problem(
-                    no_value(&item.key, absent.as_ref()),
+                    no_value_problem(&item.key, absent.as_ref()),
                     absent.as_ref().map(|record| record.version),
                 );
             }

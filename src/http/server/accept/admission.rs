@@ -21,7 +21,7 @@ const IDLE_TIME_MIN: Duration = Duration::from_secs(1);
 
 pub(super) struct Admission {
     limit: Arc<SharedLimit>,
-    open: Mutex<OpenConnections>,
+    open_connections: Mutex<OpenConnections>,
     gauge: Gauge,
 }
 
@@ -34,7 +34,11 @@ struct OpenConnections {
 
 impl Admission {
     pub(super) fn new(connections_max: usize, gauge: Gauge) -> Arc<Self> {
-        Arc::new(Self { limit: SharedLimit::new(connections_max), open: Mutex::default(), gauge })
+        Arc::new(Self {
+            limit: SharedLimit::new(connections_max),
+            open_connections: Mutex::default(),
+            gauge,
+        })
     }
 
     /// Returns a permit for a new connection, or `None` if it must be rejected. If the connection
@@ -45,7 +49,7 @@ impl Admission {
         close: CancellationToken,
     ) -> Option<ConnectionPermit> {
         let client = Requester::from_address(address);
-        let mut open = self.open.lock();
+        let mut open = self.open_connections.lock();
         let share = match self.limit.try_take(&client, 1) {
             Some(share) => share,
             None if self.limit.has_headroom() && open.evict_idle() => {
@@ -98,7 +102,7 @@ pub(super) struct ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.admission.open.lock().by_number.remove(&self.number);
+        self.admission.open_connections.lock().by_number.remove(&self.number);
         self.admission.gauge.decrement(1.0);
     }
 }

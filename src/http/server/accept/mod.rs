@@ -70,7 +70,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of connections to accept just before the listener closes. This covers the
 /// kernel's backlog, plus some that arrive in the meantime.
-const LAST_CONNECTIONS_MAX: usize = 2_048;
+const BACKLOG_CONNECTIONS_MAX: usize = 2_048;
 /// During shutdown, how long newly accepted connections have to send a request before they are
 /// closed as idle.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
@@ -222,7 +222,7 @@ impl<H: Handler> Server<H> {
     /// to report new connections on a busy node.
     fn accept_remaining(self: &Arc<Self>, listener: TcpListener) {
         let Ok(listener) = listener.into_std() else { return };
-        for (stream, peer) in (0..LAST_CONNECTIONS_MAX).map_while(|_| listener.accept().ok()) {
+        for (stream, peer) in (0..BACKLOG_CONNECTIONS_MAX).map_while(|_| listener.accept().ok()) {
             if let Ok(stream) =
                 stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream))
             {
@@ -363,7 +363,7 @@ async fn respond(
     mut request: Request<Body>,
     http2: Option<GuardedRequest>,
 ) -> Result<Response<Body>, LostResponse> {
-    let active_request = traffic.begin(http2.is_some());
+    let active_request = traffic.begin_request(http2.is_some());
     if request.headers().contains_key(TRANSFER_ENCODING) && traffic.has_content_length() {
         request.extensions_mut().insert(ConflictingLengths);
     }
@@ -420,7 +420,7 @@ fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
 fn connection_builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks> {
     // hyper also reads bodies through its header buffer, so the buffer can reach its full size on
     // every connection. Use a smaller one if memory is tight.
-    let has_ample_memory = options.memory.connections == MemoryPlan::AMPLE.connections;
+    let has_ample_memory = options.memory.connections == MemoryPlan::LARGEST.connections;
     let buffer_bytes = if has_ample_memory { HEAD_BUFFER_BYTES } else { HEAD_BUFFER_BYTES / 3 };
     let (stream_window, connection_window) = if has_ample_memory {
         (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)

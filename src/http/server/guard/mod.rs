@@ -100,7 +100,7 @@ impl Traffic {
         self.had_token.load(Ordering::Relaxed)
     }
 
-    pub(super) fn begin(self: &Arc<Self>, is_multiplexed: bool) -> ActiveRequest {
+    pub(super) fn begin_request(self: &Arc<Self>, is_multiplexed: bool) -> ActiveRequest {
         if is_multiplexed {
             self.is_multiplexed.store(true, Ordering::Relaxed);
         }
@@ -210,7 +210,7 @@ impl<S> GuardedStream<S> {
             || requests_started != self.seen_requests;
         if is_new_head {
             self.seen_requests = requests_started;
-            self.wait_for(ExpectedInput::Head, self.deadlines.header);
+            self.expect_input(ExpectedInput::Head, self.deadlines.header);
         }
 
         let mut head = self.traffic.head.lock();
@@ -222,7 +222,7 @@ impl<S> GuardedStream<S> {
         head.extend_from_slice(bytes.get(..space).unwrap_or(bytes));
     }
 
-    fn wait_for(&mut self, input: ExpectedInput, timeout: Duration) {
+    fn expect_input(&mut self, input: ExpectedInput, timeout: Duration) {
         self.expected_input = input;
         self.read_deadline = Instant::now() + timeout;
     }
@@ -247,7 +247,7 @@ impl<S> GuardedStream<S> {
         let requests_started = self.traffic.requests_started.load(Ordering::Relaxed);
         if requests_started != self.seen_requests {
             self.seen_requests = requests_started;
-            self.wait_for(ExpectedInput::NextRequest, self.deadlines.idle);
+            self.expect_input(ExpectedInput::NextRequest, self.deadlines.idle);
         }
 
         // Bring the timer in line with the deadline. If the deadline has moved earlier, reset the

@@ -80,7 +80,7 @@ async fn next_head_has_its_own_deadline_after_idle_time() {
     let (mut client, mut stream, traffic) = guarded();
     client.write_all(b"first").await.unwrap();
     stream.read_exact(&mut [0; 5]).await.unwrap();
-    drop(traffic.begin(false));
+    drop(traffic.begin_request(false));
 
     let second = async {
         tokio::time::sleep(Duration::from_secs(50)).await;
@@ -99,7 +99,7 @@ async fn idle_connection_is_closed_after_idle_timeout() {
     let (mut client, mut stream, traffic) = guarded();
     client.write_all(b"first").await.unwrap();
     stream.read_exact(&mut [0; 5]).await.unwrap();
-    drop(traffic.begin(false));
+    drop(traffic.begin_request(false));
 
     assert_eq!(seconds_until_timeout(&mut stream).await, 60);
 }
@@ -107,7 +107,7 @@ async fn idle_connection_is_closed_after_idle_timeout() {
 #[tokio::test(start_paused = true)]
 async fn connection_is_not_idle_between_parts_of_response() {
     let (mut client, mut stream, traffic) = guarded();
-    drop(traffic.begin(false));
+    drop(traffic.begin_request(false));
 
     for _ in 0..5 {
         stream.write_all(&[0; 8]).await.unwrap();
@@ -124,7 +124,7 @@ async fn connection_is_not_idle_between_parts_of_response() {
 async fn connection_is_not_idle_while_client_reads_slowly() {
     let (mut client, mut stream, traffic) =
         guarded_with(ConnectionDeadlines { write: Duration::from_secs(300), ..DEADLINES });
-    drop(traffic.begin(false));
+    drop(traffic.begin_request(false));
     stream.write_all(&[0; 64]).await.unwrap();
 
     let slow_client = async {
@@ -150,14 +150,14 @@ async fn connection_is_not_idle_while_client_reads_slowly() {
 #[tokio::test(start_paused = true)]
 async fn running_requests_and_http_2_have_no_read_deadline() {
     let (_client, mut stream, traffic) = guarded();
-    let active_request = traffic.begin(false);
+    let active_request = traffic.begin_request(false);
     let read = tokio::time::timeout(Duration::from_secs(1000), stream.read(&mut [0; 8])).await;
     assert!(read.is_err(), "{read:?}");
     drop(active_request);
     assert_eq!(seconds_until_timeout(&mut stream).await, 60);
 
     let (_client, mut stream, traffic) = guarded();
-    drop(traffic.begin(true));
+    drop(traffic.begin_request(true));
     assert!(
         tokio::time::timeout(Duration::from_secs(1000), stream.read(&mut [0; 8])).await.is_err()
     );
@@ -260,6 +260,6 @@ async fn content_length_is_read_from_newest_head_only() {
         client.write_all(head).await.unwrap();
         stream.read_exact(&mut vec![0; head.len()]).await.unwrap();
         assert_eq!(traffic.has_content_length(), expected, "{}", head.escape_ascii());
-        drop(traffic.begin(false));
+        drop(traffic.begin_request(false));
     }
 }

@@ -1,6 +1,6 @@
 //! Generators, validation tests and size checks for repair messages.
 
-use a3_types::limits::{CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_MAX, EXCHANGE_ENTRIES_MAX};
+use a3_types::limits::{CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_MAX, FETCH_RANGE_ENTRIES_MAX};
 use a3_types::{
     Agreement, ChunkHashes, ChunkState, CompareDepth, Digest, Leaf, LeafComparison, LeafDifference,
     LeafEntry, LeafSet, PairConvergence, Register, ResultId, SlotSet, Token,
@@ -233,11 +233,11 @@ fn malformed_leaf_comparisons_are_rejected() {
     assert_rejected(read(vec![one], vec![last]), "an entry is outside the requested leaves");
 
     assert!(
-        read(vec![one], vec![first; EXCHANGE_ENTRIES_MAX + 1]).is_ok(),
+        read(vec![one], vec![first; FETCH_RANGE_ENTRIES_MAX + 1]).is_ok(),
         "one leaf may hold any number"
     );
-    assert!(read(vec![one, two], vec![first; EXCHANGE_ENTRIES_MAX]).is_ok());
-    let long = read(vec![one, two], vec![first; EXCHANGE_ENTRIES_MAX + 1]);
+    assert!(read(vec![one, two], vec![first; FETCH_RANGE_ENTRIES_MAX]).is_ok());
+    let long = read(vec![one, two], vec![first; FETCH_RANGE_ENTRIES_MAX + 1]);
     assert_rejected(long, "the repair request lists too many records");
 
     let request = PeerRequest::FetchRange(list(vec![one], vec![first]));

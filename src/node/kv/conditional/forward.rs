@@ -46,7 +46,7 @@ pub(super) fn may_retry(ring: &Ring, proposal: &Proposal) -> bool {
     // With two replicas or fewer, a retry is pointless: a second proposer could not reach a
     // majority without the unresponsive first one.
     proposal.idempotency.is_some()
-        && ring.topology().features >= Features::RESULTS_BY_TIME
+        && ring.topology().features >= Features::TIMED_RESULT_RETENTION
         && ring.placement(ring.token(&proposal.key).slot()).home_replicas().len() > 2
 }
 
@@ -105,7 +105,7 @@ impl ConditionalWrites {
                 result?
             }
             _ => Verdict::Unknown {
-                required: Level::Linearizable.required(replicas.len()),
+                required: Level::Linearizable.replies_needed(replicas.len()),
                 acked: Vec::new(),
                 failed: Vec::from_iter(lost_attempt),
             },

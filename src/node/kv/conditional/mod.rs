@@ -78,7 +78,7 @@ impl ConditionalWrites {
     /// Makes this node forward its operations to another home replica during shutdown, so that it
     /// does not compete with the proposer that takes over. It still proposes if no other home
     /// replica can.
-    pub fn retire(&self) {
+    pub fn stop_proposing(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
@@ -96,7 +96,7 @@ impl ConditionalWrites {
         let result = loop {
             let result = Box::pin(self.submit(put.clone())).await;
             let is_overloaded = result.as_ref().is_err_and(|f| f.is_overloaded(put.edit.size()));
-            if !is_overloaded || !backpressure.wait(&mut permit, put.deadline).await {
+            if !is_overloaded || !backpressure.wait_to_retry(&mut permit, put.deadline).await {
                 break result;
             }
         };
@@ -123,7 +123,7 @@ impl ConditionalWrites {
     fn ring_for(&self, proposal: &Proposal) -> Result<Arc<Ring>, Failure> {
         let ring = self.parts.ring_for(Level::Linearizable).map_err(Failure::not_applied)?;
         let is_update = matches!(proposal.edit, Edit::Update { .. });
-        if is_update && ring.topology().features < Features::UPDATES {
+        if is_update && ring.topology().features < Features::ATOMIC_UPDATES {
             return Err(
                 Failure::unsent(FailureKind::NotUpgraded, Level::Linearizable).not_applied()
             );
@@ -157,7 +157,7 @@ impl ConditionalWrites {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err(PeerError::Refused("the node is stopping".into()));
         }
-        if self.parts.health.is_frozen() {
+        if self.parts.health.is_own_disk_frozen() {
             return Err(PeerError::Refused(Degradation::DiskFrozen.describe(self.parts.me)));
         }
 

@@ -42,7 +42,11 @@ impl ActiveBatch<'_> {
     /// Returns the priority of this batch's writes. Storing a record that the batch created counts
     /// as client traffic, while completing another proposer's write counts as repair.
     fn call_kind(&self) -> CallKind {
-        if self.machine.lock().has_made_record() { CallKind::Client } else { CallKind::ReadRepair }
+        if self.machine.lock().has_proposed_new_record() {
+            CallKind::Client
+        } else {
+            CallKind::ReadRepair
+        }
     }
 }
 
@@ -111,7 +115,9 @@ impl ConditionalWrites {
         ring: &Arc<Ring>,
         deadline: Instant,
     ) -> Result<QueueTicket<'_>, Box<Verdict>> {
-        proposal.condition.translate_date(|second| self.parts.clock.timestamp_at(second));
+        proposal
+            .condition
+            .resolve_date_to_timestamp(|second| self.parts.clock.timestamp_at(second));
         let ticket =
             self.queue.enqueue(proposal.clone(), deadline).ok_or_else(|| Verdict::Unavailable {
                 required: quorum_size(ring, &proposal.key),
@@ -186,7 +192,7 @@ impl ConditionalWrites {
         // Older releases store only a fixed number of results per key, so a batch must not contain
         // more operations than that.
         let topology = ring.topology();
-        let (limit, retention_ms) = if topology.features >= Features::RESULTS_BY_TIME {
+        let (limit, retention_ms) = if topology.features >= Features::TIMED_RESULT_RETENTION {
             (PROPOSALS_PER_BALLOT_MAX, Some(self.parts.options.results_kept.as_millis() as u64))
         } else {
             (RECENT_RESULTS_MAX, None)
@@ -207,8 +213,9 @@ impl ConditionalWrites {
         // Publish the key's latest record, so that delayed responses to failed conditions can
         // report the current version.
         let is_chosen = outcome.as_ref().is_ok_and(|verdicts| verdicts.iter().any(proves_chosen));
-        let current = if is_chosen { batch.machine.lock().current().cloned() } else { None };
-        self.queue.publish(batch.key, current);
+        let current =
+            if is_chosen { batch.machine.lock().evaluated_record().cloned() } else { None };
+        self.queue.publish_record(batch.key, current);
 
         let machine = batch.machine.lock();
         match outcome {
@@ -248,10 +255,12 @@ impl ConditionalWrites {
                 }
                 ProposerStep::Remember { to, request } => {
                     self.coordinator.broadcast(&to, epoch, &request, deadline);
-                    batch.machine.lock().write()
+                    batch.machine.lock().start_write_round()
                 }
                 ProposerStep::Wait => self.next_reply(batch).await?,
-                ProposerStep::Write { record, have } => self.write(batch, record, &have).await,
+                ProposerStep::Write { record, have } => {
+                    self.write_to_majority(batch, record, &have).await
+                }
                 ProposerStep::BackOff { above } => {
                     if self.back_off(batch).await {
                         self.start_ballot(batch, above).await?
@@ -274,7 +283,10 @@ impl ConditionalWrites {
         self.metrics.ballots.increment(1);
 
         let slot = batch.ring.token(batch.key).slot();
-        batch.machine.lock().start_versions_above(batch.ring.topology().base_after_loss(slot));
+        batch
+            .machine
+            .lock()
+            .start_versions_above(batch.ring.topology().base_version_after_loss(slot));
 
         if let Some(unused_ballot) = batch.unused_ballot {
             let reachability = self.coordinator.reachability();
@@ -301,7 +313,7 @@ impl ConditionalWrites {
             return Ok(ProposerStep::Done(batch.machine.lock().give_up()));
         };
         if let Some(round) = &batch.round {
-            round.trace_count(from, &reply, &batch.placement);
+            round.trace_whether_counted(from, &reply, &batch.placement);
         }
 
         match reply {
@@ -331,7 +343,7 @@ impl ConditionalWrites {
     }
 
     /// Stores a record on a majority. `have` lists the replicas that are already up to date.
-    async fn write(
+    async fn write_to_majority(
         &self,
         batch: &mut ActiveBatch<'_>,
         record: Record,
@@ -344,7 +356,12 @@ impl ConditionalWrites {
         let key = batch.key.clone();
         let epoch = batch.ring.epoch();
         if trace::is_logging_enabled() {
-            debug_log::write(self.parts.me, &key, &record, &batch.machine.lock().replicas());
+            debug_log::write_started(
+                self.parts.me,
+                &key,
+                &record,
+                &batch.machine.lock().replicas(),
+            );
         }
 
         let placement = Arc::clone(&batch.placement);

@@ -32,10 +32,10 @@ const OPERATIONS_MAX: usize = 4096;
 const BUSY_OPERATIONS_MIN: usize = OPERATIONS_MAX / 4;
 /// The interval between responses to failed conditions on one key. It is roughly the duration of a
 /// conditional write.
-const LOSER_INTERVAL: Duration = Duration::from_millis(3);
+const REJECTION_INTERVAL: Duration = Duration::from_millis(3);
 /// The longest that the response to a failed condition is delayed. It is below the 50 ms after
 /// which the forwarding node may suspect that the proposer is hung.
-const LOSER_PAUSE_MAX: Duration = Duration::from_millis(40);
+const REJECTION_DELAY_MAX: Duration = Duration::from_millis(40);
 
 /// The verdict of an operation, or why this node must not propose it.
 pub(super) type ProposalResult = Result<Verdict, Failure>;
@@ -165,7 +165,7 @@ impl ProposalQueue {
     }
 
     /// Publishes the key's record after a batch. Call this before sending the batch's results.
-    pub(super) fn publish(&self, key: &Key, current: Option<Option<Record>>) {
+    pub(super) fn publish_record(&self, key: &Key, current: Option<Option<Record>>) {
         if let Some(queue) = self.keys.lock().queues.get_mut(key) {
             queue.last_known = current;
         }
@@ -215,8 +215,8 @@ impl QueueTicket<'_> {
     fn schedule_rejection(&self, now: Instant) -> Instant {
         let mut keys = self.queue.keys.lock();
         let Some(queue) = keys.queues.get_mut(&self.key) else { return now };
-        let next = queue.last_rejection_due_at.map_or(now, |last| last + LOSER_INTERVAL);
-        *queue.last_rejection_due_at.insert(next.clamp(now, now + LOSER_PAUSE_MAX))
+        let next = queue.last_rejection_due_at.map_or(now, |last| last + REJECTION_INTERVAL);
+        *queue.last_rejection_due_at.insert(next.clamp(now, now + REJECTION_DELAY_MAX))
     }
 }
 
@@ -308,7 +308,7 @@ mod tests {
         let started_at = Instant::now();
         let losers = (0..16).map(|_| enqueue(&queue, 1).unwrap()).map(async |ticket| {
             let known = ticket.pause_as_loser().await;
-            queue.publish(&key(), Some(None));
+            queue.publish_record(&key(), Some(None));
             (started_at.elapsed().as_millis(), known)
         });
 

@@ -57,7 +57,7 @@ impl ConditionalWrites {
             }
             // The operation waited behind others, or was preempted by them, until the deadline.
             _ => {
-                let required = Level::Linearizable.required(found.replicas.len());
+                let required = Level::Linearizable.replies_needed(found.replicas.len());
                 Err(Failure { required, ..failure(FailureKind::TimedOut) })
             }
         }
@@ -67,7 +67,8 @@ impl ConditionalWrites {
     /// accept phase and storing the record. The caller has to inspect the replicas to see whether
     /// this succeeded.
     pub(crate) async fn settle(self: &Arc<Self>, proposer: NodeNum, key: Key, deadline: Instant) {
-        let proposal = Proposal { condition: Condition::settling(), ..self.read_proposal(key) };
+        let proposal =
+            Proposal { condition: Condition::for_settling_register(), ..self.read_proposal(key) };
         if proposer == self.parts.me {
             let _ = self.propose(proposal, deadline).await;
         } else {

@@ -60,7 +60,7 @@ pub(super) fn record_forward(recorder: &Recorder, to: NodeNum) -> u64 {
         "forward",
         &format!("{to} is the first reachable home replica, so it is the proposer"),
     );
-    recorder.add(TraceStepKind::Send, to, "propose", "");
+    recorder.record_peer_step(TraceStepKind::Send, to, "propose", "");
     recorder.elapsed_us()
 }
 
@@ -73,12 +73,12 @@ pub(super) fn record_proposer_reply(
 ) {
     let (kind, label, detail) = match reply {
         Ok(PeerReply::Proposed { steps, .. }) if !steps.is_empty() => {
-            recorder.include(sent_us, steps.clone());
+            recorder.add_remote_steps(sent_us, steps.clone());
             (TraceStepKind::Reply, "verdict", format!("end of the trace from {from}"))
         }
         Ok(_) => (TraceStepKind::Reply, "verdict", format!("{from} sent no trace")),
         Err(PeerError::Refused(reason)) => (TraceStepKind::Reply, "rejected", reason.clone()),
         Err(error) => (TraceStepKind::Silence, "no reply", error.to_string()),
     };
-    recorder.add(kind, from, label, &detail);
+    recorder.record_peer_step(kind, from, label, &detail);
 }

@@ -304,7 +304,7 @@ async fn retiring_node_forwards_proposals_while_others_accept_them() {
     let order = world.net.ring.placement(world.net.ring.token(&world.key).slot()).home_replicas();
     let [first, second, third] = order[..] else { panic!("not three replicas") };
 
-    world.nodes[usize::from(first.0) - 1].1.retire();
+    world.nodes[usize::from(first.0) - 1].1.stop_proposing();
     assert!(world.put(usize::from(first.0), absent(), "a").await.is_ok());
     assert_eq!(*world.net.forwarded.lock(), [second]);
 

@@ -62,7 +62,12 @@ impl Coordinator {
 
 impl Broadcast<'_> {
     /// Records whether a reply counts toward a majority, if the request is being traced.
-    pub(crate) fn trace_count(&self, from: NodeNum, reply: &ReplicaResult, placement: &Placement) {
+    pub(crate) fn trace_whether_counted(
+        &self,
+        from: NodeNum,
+        reply: &ReplicaResult,
+        placement: &Placement,
+    ) {
         let Some(round) = self.inbox.round() else { return };
         let tag = RequestTag::Query { from }.pack();
 

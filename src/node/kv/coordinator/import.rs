@@ -364,7 +364,7 @@ impl Coordinator {
                     ImportState::Decided(verdict) => return Ok(ImportOutcome::Done(verdict)),
                     ImportState::Refused(refusal) => return Ok(ImportOutcome::Refused(refusal)),
                     ImportState::Differs => return Ok(ImportOutcome::Differs),
-                    ImportState::Failed if machine.disks_full() => {
+                    ImportState::Failed if machine.failed_only_from_full_disks() => {
                         return Err(import_failure(&machine, FailureKind::DiskFull));
                     }
                     ImportState::Failed => {

@@ -144,7 +144,12 @@ impl RequestsInFlight {
                 }
                 if let Some(round) = inbox.round() {
                     for node in &silent {
-                        round.recorder().add(TraceStepKind::Silence, *node, "slow", "no reply yet");
+                        round.recorder().record_peer_step(
+                            TraceStepKind::Silence,
+                            *node,
+                            "slow",
+                            "no reply yet",
+                        );
                     }
                 }
                 RequestEvent::Silence(silent)

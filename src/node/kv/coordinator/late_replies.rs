@@ -21,7 +21,7 @@ use crate::parts::NodeParts;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Beyond this many tracked writes, the oldest is finished as if its deadline had passed.
-const WRITES_MAX: usize = 20_000;
+const TRACKED_WRITES_MAX: usize = 20_000;
 
 #[derive(Default)]
 struct LateReplyQueue {
@@ -39,7 +39,7 @@ impl LateReplyQueue {
     /// counted, so that a single write of any size fits.
     fn pop_if_over_limit(&mut self, bytes_max: usize) -> Option<ActiveWrite> {
         let oldest_bytes = self.writes.front()?.record.content_bytes();
-        if self.writes.len() <= WRITES_MAX && self.bytes <= bytes_max + oldest_bytes {
+        if self.writes.len() <= TRACKED_WRITES_MAX && self.bytes <= bytes_max + oldest_bytes {
             return None;
         }
 
@@ -99,7 +99,7 @@ impl LateReplies {
     /// Queues a write for polling, or finishes it immediately if all of its replies have arrived.
     fn take_over(&self, mut write: ActiveWrite) {
         self.drain(&mut write);
-        if !write.machine.is_open() {
+        if !write.machine.has_pending_replies() {
             return self.finish(&write);
         }
 
@@ -138,7 +138,7 @@ impl LateReplies {
         let mut unfinished = VecDeque::new();
         for mut write in writes {
             self.drain(&mut write);
-            if write.machine.is_open() && now < write.deadline {
+            if write.machine.has_pending_replies() && now < write.deadline {
                 unfinished.push_back(write);
             } else {
                 self.finish(&write);

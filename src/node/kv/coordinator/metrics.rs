@@ -64,7 +64,7 @@ pub(super) struct Metrics {
     operations: Vec<OperationMetrics>,
     /// How many operations have fallen into each [`latency::bucket_index`]. The counts are never
     /// reset.
-    latency_counts: [AtomicU64; latency::BUCKETS],
+    latency_counts: [AtomicU64; latency::BUCKET_COUNT],
     outcomes: [Counter; 3],
     pub(super) restamps: Counter,
     pub(super) non_strict_writes: Counter,
@@ -88,7 +88,7 @@ impl Metrics {
         let outcome = |o: Outcome| metrics::counter(WRITE_FAILURES, &[("outcome", o.as_str())]);
         Self {
             operations,
-            latency_counts: [const { AtomicU64::new(0) }; latency::BUCKETS],
+            latency_counts: [const { AtomicU64::new(0) }; latency::BUCKET_COUNT],
             outcomes: [Outcome::Applied, Outcome::NotApplied, Outcome::Unknown].map(outcome),
             restamps: metrics::counter(RESTAMPS, &[]),
             non_strict_writes: metrics::counter(NON_STRICT_WRITES, &[]),

@@ -46,7 +46,7 @@ impl Coordinator {
         loop {
             let end = self.read_versions_once(&ring, put).await;
             if end.as_ref().is_err_and(|failure| failure.is_overloaded(0))
-                && self.backpressure.wait(&mut permit, put.deadline).await
+                && self.backpressure.wait_to_retry(&mut permit, put.deadline).await
             {
                 continue;
             }
@@ -91,7 +91,7 @@ impl Coordinator {
             let Some((from, result)) = round.next().await else {
                 return Err(failure(&replies, FailureKind::TimedOut));
             };
-            round.trace_count(from, &result, placement);
+            round.trace_whether_counted(from, &result, placement);
             let reply = match result {
                 Ok(ReplicaReply::WrongEpoch { topology }) => {
                     return Ok(PriorReadOutcome::NewerTopology(topology));

@@ -68,12 +68,13 @@ impl Coordinator {
 
     async fn probe(&self, node: NodeNum) {
         let sent_at = Instant::now();
-        let has_replied = self.count_replies(&[node], 1, sent_at + PROBE_TIMEOUT).await == 1;
+        let has_replied =
+            self.count_responsive_peers(&[node], 1, sent_at + PROBE_TIMEOUT).await == 1;
         self.parts.health.on_probe(node, has_replied.then(|| sent_at.elapsed()));
     }
 
     /// Probes `peers` and returns how many replied, stopping as soon as `enough` have.
-    pub(crate) async fn count_replies(
+    pub(crate) async fn count_responsive_peers(
         &self,
         peers: &[NodeNum],
         enough: usize,

@@ -76,7 +76,7 @@ impl Coordinator {
                 Reachability::Reachable if to.is_empty() => "too few replicas are reachable",
                 Reachability::Reachable => "not needed",
             };
-            recorder.add(TraceStepKind::Skip, node, "not asked", reason);
+            recorder.record_peer_step(TraceStepKind::Skip, node, "not asked", reason);
         }
     }
 }
@@ -112,7 +112,7 @@ pub(super) fn record_write_quorum(
         let needed = machine.placement().replies_needed(machine.level());
         round.mark_counted(
             tag.pack(),
-            machine.copies(),
+            machine.copy_count(),
             needed,
             machine.state() == WriteState::Met,
         );
@@ -134,7 +134,7 @@ pub(super) fn record_write_back(inbox: &ReplyInbox, machine: &ReadMachine, recor
     let (newest, older): (Vec<_>, Vec<_>) = machine
         .copies()
         .into_iter()
-        .partition(|(_, copy)| copy.is_some_and(|copy| copy.order() == record.order()));
+        .partition(|(_, copy)| copy.is_some_and(|copy| copy.copy_order() == record.copy_order()));
     let newest = format_nodes(newest.iter().map(|(node, _)| *node));
     let older = format_nodes(older.iter().map(|(node, _)| *node));
 
@@ -156,7 +156,7 @@ pub(super) fn record_restamp(inbox: &ReplyInbox) {
 /// Describes how many replies a level requires, and from which nodes.
 fn describe_quorum(placement: &Placement, level: Level) -> String {
     let describe_set = |set: &[NodeNum]| {
-        format!("{} of {}", level.required(set.len()), format_nodes(set.iter().copied()))
+        format!("{} of {}", level.replies_needed(set.len()), format_nodes(set.iter().copied()))
     };
     let sets: Vec<String> = placement.write_sets.iter().map(|set| describe_set(set)).collect();
     let quorum = format!("level {level} needs {}", sets.join(" and "));

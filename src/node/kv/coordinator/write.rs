@@ -101,11 +101,11 @@ impl Coordinator {
 
         // 2. Find the replicas on the ring, and build the record.
         let placement = ring.placement(ring.token(&put.key).slot());
-        let content = put.content.written_at(|| self.parts.clock.median_time().later);
+        let content = put.content.into_content_at(|| self.parts.clock.median_time().later);
         let mut write = self.late_replies.track(ActiveWrite {
             machine: match put.level {
                 Level::Linearizable => {
-                    WriteMachine::ordered(Arc::clone(placement), version, prior.has_live_value)
+                    WriteMachine::linearizable(Arc::clone(placement), version, prior.has_live_value)
                 }
                 level => WriteMachine::plain(Arc::clone(placement), level, version),
             },
@@ -119,15 +119,20 @@ impl Coordinator {
             trace: trace::current(),
         });
         if trace::is_logging_enabled() {
-            debug_log::write(self.parts.me, &write.key, &write.record, &write.machine.replicas());
+            debug_log::write_started(
+                self.parts.me,
+                &write.key,
+                &write.record,
+                &write.machine.replicas(),
+            );
         }
 
         // 3. Send the record, and wait for W acknowledgements.
         let requests = write.machine.start(&self.reachability());
-        let end = self.drive(&mut write, requests).await;
+        let end = self.drive_write(&mut write, requests).await;
 
         // 4. Return a receipt, after another round if one is needed.
-        let result = self.finish(&mut write, ring, end).await;
+        let result = self.finish_write(&mut write, ring, end).await;
         *maybe_stored = match &result {
             Err(failure) if failure.outcome != Some(Outcome::NotApplied) => {
                 Some(write.record.clone())
@@ -138,7 +143,7 @@ impl Coordinator {
     }
 
     /// Drives a write until it reaches its consistency level or fails.
-    async fn finish(
+    async fn finish_write(
         &self,
         write: &mut ActiveWrite,
         mut ring: Arc<Ring>,
@@ -169,14 +174,14 @@ impl Coordinator {
                     write.record = write.record.with_version(&write.key, version);
                     write.round += 1;
                     let requests = write.machine.restart(version, &self.reachability());
-                    end = self.drive(write, requests).await;
+                    end = self.drive_write(write, requests).await;
                 }
                 WriteOutcome::Finished(_) if should_retry_after_overload(write) => {
-                    if !self.backpressure.wait(&mut permit, write.deadline).await {
+                    if !self.backpressure.wait_to_retry(&mut permit, write.deadline).await {
                         return Err(self.fail_write(write, false));
                     }
                     let requests = write.machine.retry_overloaded();
-                    end = self.drive(write, requests).await;
+                    end = self.drive_write(write, requests).await;
                 }
                 WriteOutcome::Finished(_) => return Err(self.fail_write(write, false)),
                 WriteOutcome::TimedOut => return Err(self.fail_write(write, true)),
@@ -196,11 +201,14 @@ impl Coordinator {
 
         let slot = ring.token(&write.key).slot();
         let placement = ring.placement(slot);
-        let discounted_acks =
-            consensus::discounted_acks(old_ring.topology(), ring.topology(), slot);
-        let requests =
-            write.machine.move_to(Arc::clone(placement), &discounted_acks, &self.reachability());
-        self.drive(write, requests).await
+        let members_with_invalidated_acks =
+            consensus::members_with_invalidated_acks(old_ring.topology(), ring.topology(), slot);
+        let requests = write.machine.move_to(
+            Arc::clone(placement),
+            &members_with_invalidated_acks,
+            &self.reachability(),
+        );
+        self.drive_write(write, requests).await
     }
 
     /// Writes a record to the home replicas that lack it, until a majority has it. Returns the home
@@ -231,7 +239,7 @@ impl Coordinator {
         let mut write = self.late_replies.track(write);
 
         let requests = write.machine.start(&self.reachability());
-        match self.drive(&mut write, requests).await {
+        match self.drive_write(&mut write, requests).await {
             WriteOutcome::Finished(WriteState::Met) => Ok(write.machine.acked().collect()),
             WriteOutcome::TimedOut => Err(self.write_failure(&write, FailureKind::TimedOut)),
             WriteOutcome::Finished(_) => Err(self.write_failure(&write, FailureKind::Unavailable)),
@@ -244,7 +252,7 @@ impl Coordinator {
     }
 
     /// Feeds replies and timeouts to the state machine until it stops waiting.
-    async fn drive(
+    async fn drive_write(
         &self,
         write: &mut ActiveWrite,
         requests: SmallVec<[WriteToSend; 4]>,
@@ -304,7 +312,7 @@ impl Coordinator {
         // applied.
         self.late_replies.drain(write);
 
-        let kind = if write.machine.disks_full() {
+        let kind = if write.machine.failed_only_from_full_disks() {
             FailureKind::DiskFull
         } else if timed_out {
             FailureKind::TimedOut
@@ -355,9 +363,9 @@ fn build_receipt(write: &ActiveWrite, level: Level) -> Receipt {
         version: machine.version(),
         level,
         replicas: machine.replicas(),
-        hinted: machine.hinted().collect(),
+        hinted: machine.stored_hints().collect(),
         strict: machine.is_strict(),
-        created: machine.is_new(),
+        created: machine.has_created_key(),
         expires_at_ms: write.record.expires_at_ms(),
         acked: machine.acked().collect(),
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use a3_ports::{Refusal, log};
 use a3_protocol::peers::median_clock::MedianTime;
 use a3_protocol::quorum::ImportVerdict;
-use a3_protocol::replica::is_too_far_ahead;
+use a3_protocol::replica::excessive_skew_ms;
 use a3_types::{ClusterId, Condition, Content, Edit, EntityTags, Hlc, Key, Level, Record, Ttl};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -25,7 +25,7 @@ const RETRY_BACKOFF: Backoff =
 /// How long after its bootstrap a cluster counts as new, in seconds.
 const NEW_CLUSTER_AGE_S: u64 = 24 * 60 * 60;
 /// How far an import may advance the hybrid clock of a new cluster.
-const AHEAD_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1000;
+const CLOCK_ADVANCE_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1000;
 /// How far in the future a timestamp may be if the client is not an administrator. This allows for
 /// normal clock skew.
 const CLOCK_TOLERANCE_MS: u64 = 1_000;
@@ -212,7 +212,7 @@ impl Node {
         let clock = &self.parts.clock;
         let timestamp = version.hlc.max(*written);
         let ahead_ms =
-            is_too_far_ahead(timestamp, clock.conservative_now_ms(), CLOCK_TOLERANCE_MS)?;
+            excessive_skew_ms(timestamp, clock.conservative_now_ms(), CLOCK_TOLERANCE_MS)?;
         (timestamp > clock.last()).then_some(LineRefusal::NeedsAdmin { ahead_ms })
     }
 
@@ -225,13 +225,13 @@ impl Node {
         }
 
         if let Some(ahead_ms) =
-            is_too_far_ahead(timestamp, reading.latest.ms(), self.parts.clock.skew_max_ms())
+            excessive_skew_ms(timestamp, reading.latest.ms(), self.parts.clock.skew_max_ms())
         {
             let founded_s = self.cluster_id().map_or(0, ClusterId::created_at_s);
-            if !may_follow(timestamp, founded_s, reading.middle.later) {
+            if !may_exceed_clock_skew(timestamp, founded_s, reading.middle.later) {
                 return Err(LineResult::Refused(LineRefusal::Ahead { ahead_ms }));
             }
-            self.parts.clock.follow(timestamp, self.parts.clock.wall_ms());
+            self.parts.clock.follow_peer_clock(timestamp, self.parts.clock.wall_ms());
         }
 
         // If the reservation fails, the write will fail too and report the reason.
@@ -243,9 +243,9 @@ impl Node {
 /// Whether an import may advance the hybrid clock by more than `CLOCK_SKEW_MAX`, which is necessary
 /// if the exporting cluster's clock was ahead. This cannot be undone, so it is allowed only in a
 /// newly created cluster.
-fn may_follow(timestamp: Hlc, founded_s: u32, now: Hlc) -> bool {
+fn may_exceed_clock_skew(timestamp: Hlc, founded_s: u32, now: Hlc) -> bool {
     u64::from(founded_s) + NEW_CLUSTER_AGE_S > now.ms() / 1000
-        && timestamp.ms() <= now.ms() + AHEAD_MS_MAX
+        && timestamp.ms() <= now.ms() + CLOCK_ADVANCE_MS_MAX
 }
 
 /// Returns an upper bound on when the record was really written. Its timestamp may come from a
@@ -306,14 +306,21 @@ mod tests {
         let founded_s = 1_800_000_000 - 3600;
         let ahead = |ms| Hlc::from_ms(now.ms() + ms);
 
-        assert!(may_follow(ahead(3_600_000), founded_s, now));
-        assert!(may_follow(ahead(AHEAD_MS_MAX), founded_s, now));
+        assert!(may_exceed_clock_skew(ahead(3_600_000), founded_s, now));
+        assert!(may_exceed_clock_skew(ahead(CLOCK_ADVANCE_MS_MAX), founded_s, now));
         assert!(
-            !may_follow(ahead(AHEAD_MS_MAX + 1), founded_s, now),
+            !may_exceed_clock_skew(ahead(CLOCK_ADVANCE_MS_MAX + 1), founded_s, now),
             "no real clock is that far ahead"
         );
-        assert!(!may_follow(ahead(3_600_000), founded_s - NEW_CLUSTER_AGE_S as u32, now));
-        assert!(!may_follow(ahead(3_600_000), 0, now), "an older release bootstrapped the cluster");
+        assert!(!may_exceed_clock_skew(
+            ahead(3_600_000),
+            founded_s - NEW_CLUSTER_AGE_S as u32,
+            now
+        ));
+        assert!(
+            !may_exceed_clock_skew(ahead(3_600_000), 0, now),
+            "an older release bootstrapped the cluster"
+        );
     }
 
     #[test]

@@ -179,12 +179,12 @@ impl Node {
             on_result(line, result);
         };
 
-        drive(lines, write_line, count_and_report).await
+        write_lines(lines, write_line, count_and_report).await
     }
 }
 
 /// Writes the lines concurrently and reports their results. The first failure stops the import.
-async fn drive<'a, E>(
+async fn write_lines<'a, E>(
     lines: impl Stream<Item = Result<ImportLine, ImportError<E>>> + Unpin,
     write_line: impl Fn(ImportLine) -> BoxFuture<'a, FinishedLine>,
     mut on_result: impl FnMut(ImportLine, LineResult),

@@ -54,7 +54,7 @@ async fn run_import(
     };
 
     let mut finished = Vec::new();
-    let result = drive(lines, work, |line, _| finished.push(line.number)).await;
+    let result = write_lines(lines, work, |line, _| finished.push(line.number)).await;
     let activity = std::mem::take(&mut *activity.lock());
     (result, finished, activity)
 }
@@ -98,7 +98,7 @@ async fn import_stops_reading_at_its_memory_and_line_limits() {
 
     let work =
         |_: ImportLine| -> BoxFuture<'static, FinishedLine> { std::future::pending().boxed() };
-    let import = drive(endless, work, |_, _| ());
+    let import = write_lines(endless, work, |_, _| ());
     tokio::pin!(import);
     assert!(futures_util::poll!(&mut import).is_pending());
     assert_eq!(*lines_read.lock(), BUFFERED_LINES_MAX as u64);

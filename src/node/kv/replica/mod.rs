@@ -27,13 +27,13 @@ use a3_ports::metrics::{self, Counter};
 use a3_ports::{
     Deliveries, Delivery, Refusal, ReplicaReply, ReplicaRequest, Submission, Submissions,
 };
-use a3_protocol::replica::is_too_far_ahead;
+use a3_protocol::replica::excessive_skew_ms;
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::VALUE_BYTES_CEILING;
 use a3_types::{Content, Hlc, Key, NodeNum, Record, Token};
 use parking_lot::RwLock;
 
-use crate::kv::epoch_wait::EpochWait;
+use crate::kv::epoch_wait::EpochWaitQueue;
 use crate::parts::NodeParts;
 use crate::topology::consensus::TopologyConsensus;
 use crate::trace::{self, debug_log};
@@ -47,7 +47,7 @@ metrics::table! {
 pub struct Replica {
     parts: NodeParts,
     timestamps_rejected: Counter,
-    epoch_wait: EpochWait,
+    epoch_wait: EpochWaitQueue,
     /// Held for reading while a message is validated and queued. Taking the write lock therefore
     /// waits until all earlier messages have been queued.
     epoch_barrier: RwLock<()>,
@@ -58,7 +58,7 @@ impl Replica {
         Arc::new(Self {
             parts: parts.clone(),
             timestamps_rejected: metrics::counter(TIMESTAMPS_REJECTED, &[]),
-            epoch_wait: EpochWait::default(),
+            epoch_wait: EpochWaitQueue::default(),
             epoch_barrier: RwLock::new(()),
         })
     }
@@ -199,7 +199,7 @@ impl RequestValidator<'_> {
         if self.replica.parts.missed_slots(self.ring.topology()).contains(token.slot()) {
             return Err(Refusal::NotReady);
         }
-        if request.is_write() && self.replica.parts.health.is_frozen() {
+        if request.is_write() && self.replica.parts.health.is_own_disk_frozen() {
             // Fail fast, so that the coordinator does not wait for this node.
             return Err(Refusal::NotWriting);
         }
@@ -247,7 +247,7 @@ impl RequestValidator<'_> {
 
     /// Rejects a timestamp that is far in the future, because no later write could supersede it.
     fn check_timestamp(&self, timestamp: Hlc) -> Result<Hlc, Refusal> {
-        match is_too_far_ahead(timestamp, self.latest_ms, self.replica.parts.clock.skew_max_ms()) {
+        match excessive_skew_ms(timestamp, self.latest_ms, self.replica.parts.clock.skew_max_ms()) {
             None => Ok(timestamp),
             Some(ahead_ms) => {
                 self.replica.timestamps_rejected.increment(1);

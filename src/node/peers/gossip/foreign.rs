@@ -59,7 +59,7 @@ impl ForeignAddresses {
 
 impl Gossip {
     /// Describes the members to which there is no trusted connection, if there are any.
-    pub(crate) fn untrusted_members(&self) -> Option<String> {
+    pub(crate) fn describe_untrusted_members(&self) -> Option<String> {
         let reasons = self.foreign_addresses.0.lock().clone();
         let untrusted = self.other_members().into_iter().filter_map(|member| {
             let node = member.node;

@@ -16,9 +16,9 @@ use crate::shared::directory::Liveness;
 /// How often to compare status report versions with a random peer.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two status reports that differ only in their counters.
-const COUNTER_INTERVAL: Duration = Duration::from_secs(5);
-/// Replaces `COUNTER_INTERVAL` when a peer requests our status report. It is shorter because an
-/// operator may be watching the numbers.
+const COUNTER_PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
+/// Replaces `COUNTER_PUBLISH_INTERVAL` when a peer requests our status report. It is shorter
+/// because an operator may be watching the numbers.
 const ON_DEMAND_COUNTER_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to fetch every member's info while an operator is watching the member list.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,8 +34,8 @@ impl Gossip {
     /// Publishes this node's info under a new version if it has changed. Important changes go out
     /// immediately, and counters every few seconds. This runs once per gossip interval, but can
     /// also be called after a change that should not wait.
-    pub fn refresh(&self) {
-        self.publish_own_info(COUNTER_INTERVAL);
+    pub fn refresh_own_info(&self) {
+        self.publish_own_info(COUNTER_PUBLISH_INTERVAL);
     }
 
     /// Publishes the info if it has changed. If only its counters differ, it is published at most
@@ -54,9 +54,10 @@ impl Gossip {
         // For an important change, raise the version to the next multiple of `CHANGE`. That tells
         // peers to fetch the report immediately.
         stamp.info = match &*published {
-            None => InfoVersion::CHANGE,
+            None => InfoVersion::STATE_CHANGE_INCREMENT,
             Some(last) if info.differs_significantly(&last.info) => {
-                (last.info.stamp.info / InfoVersion::CHANGE + 1) * InfoVersion::CHANGE
+                (last.info.stamp.info / InfoVersion::STATE_CHANGE_INCREMENT + 1)
+                    * InfoVersion::STATE_CHANGE_INCREMENT
             }
             Some(last) => {
                 info.stamp = last.info.stamp;
@@ -77,7 +78,7 @@ impl Gossip {
         self.parts.directory.update_info(info);
         drop(published);
 
-        self.machine.lock().membership.set_info(stamp.info);
+        self.machine.lock().membership.set_info_version(stamp.info);
         if health_changed {
             // Gossip can take many seconds to reach everyone, so contact the peers directly. Our
             // request shows them the new version, which they then fetch.
@@ -89,7 +90,7 @@ impl Gossip {
     /// reports, we fetch those in turn.
     pub fn handle_node_info(&self, from: NodeNum, digest: &[InfoVersion]) -> PeerReply {
         self.publish_own_info(ON_DEMAND_COUNTER_INTERVAL);
-        let mut infos = self.parts.directory.newer_than(digest);
+        let mut infos = self.parts.directory.infos_newer_than(digest);
         if !infos.iter().any(|info| info.stamp.node == self.identity.node) {
             infos.extend(self.parts.directory.info(self.identity.node).map(|info| (*info).clone()));
         }
@@ -111,7 +112,10 @@ impl Gossip {
 
     /// Whether `stamp` announces a change that we have not seen, ignoring mere counter updates.
     pub(super) fn has_unseen_change(&self, stamp: &InfoVersion) -> bool {
-        self.parts.directory.info(stamp.node).is_none_or(|known| stamp.changed_since(&known.stamp))
+        self.parts
+            .directory
+            .info(stamp.node)
+            .is_none_or(|known| stamp.state_changed_since(&known.stamp))
     }
 
     fn is_from_member(&self, stamp: &InfoVersion) -> bool {
@@ -158,7 +162,7 @@ impl Gossip {
             let next = self.pull_queue.lock().pop_first();
             let Some((node, stamp)) = next else { return };
             if stamp.is_none_or(|stamp| self.has_unseen_change(&stamp)) {
-                self.pull(node).await;
+                self.pull_reports(node).await;
             }
         }
     }
@@ -197,13 +201,13 @@ impl Gossip {
         let peers = self.live_peers();
         let index = self.parts.entropy.below(peers.len() as u64) as usize;
         if let Some(node) = peers.get(index) {
-            self.pull(*node).await;
+            self.pull_reports(*node).await;
         }
     }
 
     /// Sends `node` the versions of our status reports, and stores the newer reports that it
     /// returns.
-    async fn pull(&self, node: NodeNum) {
+    async fn pull_reports(&self, node: NodeNum) {
         let Some(address) = self.parts.directory.get(node).and_then(|e| e.mesh_address) else {
             return;
         };

@@ -159,7 +159,7 @@ impl Gossip {
 
     /// Starts gossip. Requires an active topology, because there are no members without one.
     pub fn start(self: &Arc<Self>) {
-        self.refresh();
+        self.refresh_own_info();
 
         let gossip = self.clone();
         self.parts.spawn.spawn(Box::pin(async move { gossip.run().await }));
@@ -381,7 +381,8 @@ impl Gossip {
 
     fn update_member_gauges(&self) {
         for (liveness, gauge) in &self.gauges {
-            gauge.set(self.parts.directory.count(self.identity.node, *liveness) as f64);
+            let count = self.parts.directory.count_with_liveness(self.identity.node, *liveness);
+            gauge.set(count as f64);
         }
     }
 
@@ -397,7 +398,7 @@ impl Gossip {
             let now = Instant::now();
             if now >= next_tick {
                 next_tick = now + self.parts.options.gossip_interval;
-                self.refresh();
+                self.refresh_own_info();
                 self.mark_unseen_as_down();
                 if now >= next_announcement || self.is_isolated() {
                     self.announce();
@@ -430,7 +431,7 @@ impl Gossip {
     fn apply_topology(&self) {
         let mut machine = self.machine.lock();
         let other_members = self.other_members();
-        machine.membership.expect_members(other_members.len() + 1);
+        machine.membership.set_expected_member_count(other_members.len() + 1);
 
         let now = Instant::now();
         let previously_unseen = std::mem::take(&mut machine.unseen_members);
@@ -482,7 +483,8 @@ impl Gossip {
     }
 
     fn is_isolated(&self) -> bool {
-        let count = |liveness| self.parts.directory.count(self.identity.node, liveness);
+        let count =
+            |liveness| self.parts.directory.count_with_liveness(self.identity.node, liveness);
         count(Liveness::Alive) + count(Liveness::Suspect) == 0
     }
 }

@@ -26,7 +26,8 @@ impl AntiEntropy {
         self.check_ready(peer)?;
 
         let progress = OperationProgress::default();
-        let task = RoundTask { up_to: Some((up_to, slots)), ..RoundTask::new(peer, &progress) };
+        let task =
+            RoundTask { purge_scope: Some((up_to, slots)), ..RoundTask::new(peer, &progress) };
         self.purge_round(&task).await
     }
 }

@@ -149,7 +149,7 @@ impl AntiEntropy {
     /// Runs one round with each reachable peer that shares slots with us and matches `include`.
     async fn run_rounds(&self, include: impl Fn(NodeNum) -> bool) {
         let Some(ring) = self.parts.routing.ring() else { return };
-        for peer in self.repair_peers(&ring).into_iter().filter(|peer| include(*peer)) {
+        for peer in self.peers_sharing_slots(&ring).into_iter().filter(|peer| include(*peer)) {
             if self.check_ready(peer).is_ok() {
                 // `repair` already logs and counts failures, and the next round will try again.
                 let _ = self.repair(peer, &[], false, &OperationProgress::default()).await;
@@ -174,7 +174,7 @@ impl AntiEntropy {
     }
 
     /// Returns the members that share a slot with this node, in order.
-    pub(crate) fn repair_peers(&self, ring: &Ring) -> Vec<NodeNum> {
+    pub(crate) fn peers_sharing_slots(&self, ring: &Ring) -> Vec<NodeNum> {
         let others =
             ring.topology().members.iter().map(|m| m.node).filter(|node| *node != self.parts.me);
         others
@@ -412,10 +412,10 @@ metrics::table! {
 
 #[derive(Debug)]
 struct Metrics {
-    in_sync: Counter,
-    repaired: Counter,
-    failed: Counter,
-    sent: Counter,
+    rounds_in_sync: Counter,
+    rounds_repaired: Counter,
+    rounds_failed: Counter,
+    records_sent: Counter,
     received: Counter,
     last_success: Gauge,
     last_scrub: Gauge,
@@ -426,10 +426,10 @@ impl Metrics {
         let rounds = |result| metrics::counter(ROUNDS, &[("result", result)]);
         let keys = |direction| metrics::counter(ROUND_KEYS, &[("direction", direction)]);
         Self {
-            in_sync: rounds("in_step"),
-            repaired: rounds("repaired"),
-            failed: rounds("failed"),
-            sent: keys("sent"),
+            rounds_in_sync: rounds("in_step"),
+            rounds_repaired: rounds("repaired"),
+            rounds_failed: rounds("failed"),
+            records_sent: keys("sent"),
             received: keys("received"),
             last_success: metrics::gauge(ROUND_LAST_SUCCESS, &[]),
             last_scrub: metrics::gauge(SCRUB_LAST_SUCCESS, &[]),
@@ -444,11 +444,11 @@ impl Metrics {
     ) {
         match result {
             Ok(_) => {
-                let rounds = if copied == 0 { &self.in_sync } else { &self.repaired };
+                let rounds = if copied == 0 { &self.rounds_in_sync } else { &self.rounds_repaired };
                 rounds.increment(1);
                 self.last_success.set(wall_ms as f64 / 1000.0);
             }
-            Err(_) => self.failed.increment(1),
+            Err(_) => self.rounds_failed.increment(1),
         }
     }
 }

@@ -147,7 +147,7 @@ impl AntiEntropy {
         let before = self.parts.store.leaf_sums(slot);
         if before.is_none() {
             // The hashes are still being computed, or computing them failed and needs a retry.
-            self.parts.store.recount(slot);
+            self.parts.store.recompute_hashes(slot);
         }
         let contents = self.parts.store.leaf_contents(slot, leaves.clone()).await?;
         let after = self.parts.store.leaf_sums(slot);
@@ -178,7 +178,7 @@ impl AntiEntropy {
             self.overwrite_damaged_rows(ring, slot, newest).await;
             self.delete_damaged_rows(slot, damage).await;
         }
-        self.parts.store.recount(slot);
+        self.parts.store.recompute_hashes(slot);
     }
 
     async fn overwrite_damaged_rows(&self, ring: &Ring, slot: Slot, newest: NewestRecords) {
@@ -250,7 +250,7 @@ impl AntiEntropy {
             return;
         }
 
-        let partners = self.repair_peers(&ring);
+        let partners = self.peers_sharing_slots(&ring);
         for peer in &partners {
             if !self.parts.health.is_reachable(*peer)
                 || self.repair(*peer, &[], true, &OperationProgress::default()).await.is_err()
@@ -268,7 +268,9 @@ impl AntiEntropy {
             let text = "is moving its database aside because a register is damaged, and will \
                         rejoin as a new instance";
             self.parts.events.record(self.parts.me, EventKind::Damage, text);
-            self.parts.store.set_aside("the promised ballot in a damaged register was lost");
+            self.parts
+                .store
+                .quarantine_database("the promised ballot in a damaged register was lost");
         }
     }
 
@@ -302,7 +304,7 @@ impl DamagedRows {
             // of the slot's leaves.
             leaves.extend(Span::from_slot(slot).leaves());
         }
-        leaves.extend(contents.suspects().map(|key| Leaf::from_token(ring.token(&key))));
+        leaves.extend(contents.damaged_keys().map(|key| Leaf::from_token(ring.token(&key))));
 
         let damaged =
             contents.damaged.iter().map(|key| (i64::from(slot.0), key.as_bytes().to_vec()));

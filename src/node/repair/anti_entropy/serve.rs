@@ -35,10 +35,10 @@ impl AntiEntropy {
         let tree = HashTreeSnapshot::from_store(&*self.parts.store);
         let shared = hashtree::shared_slots(&ring, self.parts.me, from);
         let requested = || shared.iter().filter(|slot| !left_out.contains(*slot));
-        let hashed: SlotSet = requested().filter(|slot| tree.slot(*slot).is_some()).collect();
+        let hashed: SlotSet = requested().filter(|slot| tree.slot_hash(*slot).is_some()).collect();
         let unhashed = requested().filter(|slot| !hashed.contains(*slot)).collect();
 
-        let digests = hashtree::digests(&tree, &hashed, spans);
+        let digests = hashtree::child_digests(&tree, &hashed, spans);
         Ok(PeerReply::ChunkHashes(ChunkHashes { left_out: unhashed, digests }))
     }
 
@@ -75,9 +75,9 @@ impl AntiEntropy {
         if names_only {
             // Report damaged rows as missing, even if their versions match the peer's.
             let differing: Vec<Key> =
-                differences.ours.into_iter().chain(contents.suspects()).collect();
+                differences.ours.into_iter().chain(contents.damaged_keys()).collect();
             let total = differing.len();
-            let names = within_budget(differing);
+            let names = keys_within_budget(differing);
             let more = names.len() < total;
             return Ok(PeerReply::Differences(LeafDifference {
                 wanted: differences.theirs,
@@ -130,7 +130,7 @@ impl AntiEntropy {
 }
 
 /// Returns as many of the keys as one reply may contain.
-fn within_budget(keys: Vec<Key>) -> Vec<Key> {
+fn keys_within_budget(keys: Vec<Key>) -> Vec<Key> {
     let mut budget = KeyBudget::default();
     keys.into_iter().take_while(|key| budget.try_add(key)).collect()
 }

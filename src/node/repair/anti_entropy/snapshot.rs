@@ -17,11 +17,11 @@ impl<'a> HashTreeSnapshot<'a> {
 }
 
 impl SlotSums for HashTreeSnapshot<'_> {
-    fn slot(&self, slot: Slot) -> Option<HashSum> {
+    fn slot_hash(&self, slot: Slot) -> Option<HashSum> {
         self.slots.get(slot.index()).copied().flatten()
     }
 
-    fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>> {
+    fn leaf_hashes(&self, slot: Slot) -> Option<Vec<HashSum>> {
         self.store.leaf_sums(slot)
     }
 }

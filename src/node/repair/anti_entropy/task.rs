@@ -18,7 +18,7 @@ pub(super) struct RoundTask<'a> {
     /// The chunks to compare, or empty for all of them.
     pub(super) chunks: &'a [u8],
     /// The cutoff and the slots, if this round prepares a purge (see `equal_check`).
-    pub(super) up_to: Option<(Hlc, SlotSet)>,
+    pub(super) purge_scope: Option<(Hlc, SlotSet)>,
     /// Set if the round repairs damaged rows. It collects the peer's records that were rejected
     /// because a damaged row claims a newer version. Such a round also bypasses our purge floor.
     pub(super) replacements: Option<&'a NewestRecords>,
@@ -34,7 +34,7 @@ impl<'a> RoundTask<'a> {
             repair: true,
             include_unhashed: false,
             chunks: &[],
-            up_to: None,
+            purge_scope: None,
             replacements: None,
             progress,
         }

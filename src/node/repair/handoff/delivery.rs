@@ -254,7 +254,7 @@ impl<'a> HintDelivery<'a> {
 
         // 3. Delete by version, so that a newer hint for the same key survives.
         if !delivered.is_empty() {
-            self.parts.store.forget_hints(delivered).await?;
+            self.parts.store.delete_delivered_hints(delivered).await?;
             self.result.delivered += direct;
             self.result.rerouted += rerouted;
         }

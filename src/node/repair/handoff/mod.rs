@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::metrics::{self, AT_RUNTIME, Counter, Gauge};
+use a3_ports::metrics::{self, Counter, Gauge, RUNTIME_LABEL_VALUES};
 use a3_ports::{HintTotals, log};
 use a3_protocol::repair::handoff::{HandoffSchedule, HintRoute};
 use a3_protocol::topology::ring::Ring;
@@ -51,9 +51,9 @@ const DROP_INTERVAL: Duration = Duration::from_secs(60);
 
 metrics::table! {
     HINTS_PENDING: Gauge = "a3_hints_pending",
-        "Number of hints stored on this node, by target.", target: AT_RUNTIME;
+        "Number of hints stored on this node, by target.", target: RUNTIME_LABEL_VALUES;
     HINTS_BYTES: Gauge = "a3_hints_bytes",
-        "Size of the hints stored on this node, in bytes, by target.", target: AT_RUNTIME;
+        "Size of the hints stored on this node, in bytes, by target.", target: RUNTIME_LABEL_VALUES;
     HINTS_OLDEST: Gauge = "a3_hints_oldest_age_seconds",
         "Age of the oldest hint stored on this node, in seconds.";
     HINTS_DELIVERED: Counter = "a3_hints_delivered_total", "Hints delivered by this node.";
@@ -64,7 +64,7 @@ pub struct Handoff {
     parts: NodeParts,
     started_at: Instant,
     metrics: Mutex<Metrics>,
-    delivered: Counter,
+    hints_delivered: Counter,
 }
 
 /// For each target, the last time in this epoch that a delivery left no hints to reroute.
@@ -82,7 +82,7 @@ impl Handoff {
             parts: parts.clone(),
             started_at: Instant::now(),
             metrics: Mutex::new(Metrics::default()),
-            delivered: metrics::counter(HINTS_DELIVERED, &[]),
+            hints_delivered: metrics::counter(HINTS_DELIVERED, &[]),
         })
     }
 
@@ -119,7 +119,7 @@ impl Handoff {
 
     fn next_poll(&self, schedule: &HandoffSchedule) -> Instant {
         let regular_poll = Instant::now() + POLL_INTERVAL;
-        match schedule.next_ms() {
+        match schedule.next_delivery_at_ms() {
             // No delivery can start without a ring, so waking up early would only spin.
             Some(due_ms) if self.parts.routing.ring().is_some() => {
                 regular_poll.min(self.started_at + Duration::from_millis(due_ms))
@@ -142,7 +142,7 @@ impl Handoff {
         last_sweeps.targets.retain(|_, at| now < *at + REROUTE_INTERVAL);
         if last_sweeps.epoch != ring.epoch() {
             *last_sweeps = LastSweeps { epoch: ring.epoch(), targets: BTreeMap::new() };
-            schedule.reset();
+            schedule.reset_backoffs();
         }
 
         let routes: Vec<(NodeNum, HintRoute)> = totals
@@ -150,7 +150,7 @@ impl Handoff {
             .filter(|(_, hints)| hints.count > 0)
             .map(|(target, _)| (target, self.choose_route(&ring, target, last_sweeps)))
             .collect();
-        for target in schedule.start(&routes, self.now_ms()) {
+        for target in schedule.start_due_deliveries(&routes, self.now_ms()) {
             let route = routes
                 .iter()
                 .find(|(node, _)| *node == target)
@@ -185,7 +185,7 @@ impl Handoff {
         }
 
         let result = delivery.result;
-        self.delivered.increment(result.delivered + result.rerouted);
+        self.hints_delivered.increment(result.delivered + result.rerouted);
         if result.delivered > 0 {
             let hints = pluralize(result.delivered, "hint");
             tracing::debug!(target: "a3::events", "{hints} delivered to {target}");

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use a3_protocol::peers::timeline::Timeline;
-use a3_protocol::repair::purge::{RegisterAge, seal_age_ms};
+use a3_protocol::repair::purge::{RegisterRetention, seal_age_ms};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Features, Hlc, PurgeReply, PurgeStep, SlotSet};
 use futures_util::future::join_all;
@@ -21,12 +21,12 @@ use super::{Purge, STEP_TIMEOUT};
 
 /// The history of the members' lowest hybrid clock reading, by milliseconds since `started_at`.
 #[derive(Debug)]
-pub(super) struct PassedTimestamps {
+pub(super) struct LowestClockHistory {
     started_at: Instant,
     timeline: Timeline,
 }
 
-impl PassedTimestamps {
+impl LowestClockHistory {
     pub(super) fn new() -> Self {
         Self { started_at: Instant::now(), timeline: Timeline::default() }
     }
@@ -51,11 +51,11 @@ impl Purge {
 
     /// Returns the cutoff for purging registers. A register is kept for the retention period of
     /// idempotent results, plus the time that a request may spend in flight.
-    pub(super) fn register_age(&self) -> RegisterAge {
+    pub(super) fn register_age(&self) -> RegisterRetention {
         let retention_ms = self.parts.options.results_kept.as_millis() as u64;
         let in_flight_ms = seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());
         let promised_up_to = self.cutoff_for_age(retention_ms + in_flight_ms);
-        RegisterAge { now: self.parts.clock.median_time().earlier, promised_up_to }
+        RegisterRetention { now: self.parts.clock.median_time().earlier, promised_up_to }
     }
 
     /// Reads every member's hybrid clock and records the lowest reading, so that
@@ -67,7 +67,7 @@ impl Purge {
         let topology = ring.topology();
         let ahead_ms = clock.last().ms().saturating_sub(clock.median_time().earlier.ms());
         if Duration::from_millis(ahead_ms) <= self.attempt_interval()
-            || topology.features < Features::PURGE_WHILE_AHEAD
+            || topology.features < Features::PURGE_WITH_CLOCK_AHEAD
             || !topology.members.iter().all(|member| self.parts.health.is_reachable(member.node))
         {
             return;

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use super::{PendingDrops, Purge, STEP_TIMEOUT, UNEXPECTED_REPLY, UNREACHABLE};
+use super::{PendingDrops, Purge, STEP_TIMEOUT, UNEXPECTED_REPLY, UNREACHABLE_REASON};
 
 /// How many slots one request covers. A replica must be able to process them within
 /// [`STEP_TIMEOUT`].
@@ -113,7 +113,7 @@ impl<'a> Attempt<'a> {
         if survey.has_garbage {
             for member in &ring.topology().members {
                 if self.purge.is_unreachable_peer(member.node) {
-                    self.blockers.insert(member.node, UNREACHABLE.to_owned());
+                    self.blockers.insert(member.node, UNREACHABLE_REASON.to_owned());
                 }
             }
             self.blockers.extend(survey.failures);
@@ -366,8 +366,8 @@ impl<'a> Attempt<'a> {
 
         let mut drops = BTreeMap::new();
         for (&slot, old_floor) in &self.candidates {
-            let up_to = purge::drop_up_to(old_floor, grace_cutoff);
-            match parts.store.greatest_tombstone(slot, up_to).await {
+            let up_to = purge::tombstone_drop_cutoff(old_floor, grace_cutoff);
+            match parts.store.max_tombstone_version(slot, up_to).await {
                 Ok(greatest) => {
                     let floor = purge::next_floor(old_floor, seal_cutoff, greatest);
                     drops.insert(slot, DropRequest { slot, floor, up_to });

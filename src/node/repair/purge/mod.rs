@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter, Gauge};
 use a3_ports::{PeerError, PeerReply, PeerRequest};
-use a3_protocol::repair::purge::CompleteFloors;
+use a3_protocol::repair::purge::ReplicatedFloors;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{DropRequest, Epoch, Features, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot};
 use parking_lot::Mutex;
@@ -37,7 +37,7 @@ use crate::kv::conditional::ConditionalWrites;
 use crate::kv::replica::Replica;
 use crate::parts::NodeParts;
 use crate::shared::latest::Follower;
-use ages::PassedTimestamps;
+use ages::LowestClockHistory;
 
 /// Bounds for the interval between attempts, which is otherwise an eighth of `GC_GRACE`.
 const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -53,11 +53,11 @@ const PEER_RETURN_DELAY: Duration = Duration::from_secs(10);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 // Reasons for which a member blocks the purge.
-const UNREACHABLE: &str = "unreachable";
+const UNREACHABLE_REASON: &str = "unreachable";
 const UNEXPECTED_REPLY: &str = "it sent an unexpected reply";
 
 /// How many times each node has become reachable again.
-type ReturnCounts = Follower<BTreeMap<NodeNum, u64>>;
+type PeerRecoveryCounts = Follower<BTreeMap<NodeNum, u64>>;
 
 /// Raises purge floors and drops tombstones.
 pub struct Purge {
@@ -66,8 +66,8 @@ pub struct Purge {
     conditional: Arc<ConditionalWrites>,
     anti_entropy: Arc<AntiEntropy>,
     attempt_lock: AsyncMutex<()>,
-    complete_floors: Mutex<CompleteFloors>,
-    passed_timestamps: Mutex<PassedTimestamps>,
+    complete_floors: Mutex<ReplicatedFloors>,
+    passed_timestamps: Mutex<LowestClockHistory>,
     pending_drops: Mutex<PendingDrops>,
     status: Mutex<PurgeStatus>,
     metrics: Metrics,
@@ -95,7 +95,7 @@ impl Purge {
             anti_entropy: Arc::clone(anti_entropy),
             attempt_lock: AsyncMutex::new(()),
             complete_floors: Mutex::default(),
-            passed_timestamps: Mutex::new(PassedTimestamps::new()),
+            passed_timestamps: Mutex::new(LowestClockHistory::new()),
             pending_drops: Mutex::default(),
             status: Mutex::default(),
             metrics: Metrics::new(),
@@ -145,7 +145,7 @@ impl Purge {
     }
 
     /// Waits until a member that blocked the last attempt by being unreachable comes back.
-    async fn wait_for_blocker_to_return(&self, returns: &mut ReturnCounts) {
+    async fn wait_for_blocker_to_return(&self, returns: &mut PeerRecoveryCounts) {
         loop {
             returns.changed().await;
             let status = self.status.lock();
@@ -160,7 +160,7 @@ impl Purge {
     }
 
     fn has_blocker_recovered(&self, blocker: NodeNum, reason: &str) -> bool {
-        reason == UNREACHABLE && self.parts.health.is_reachable(blocker)
+        reason == UNREACHABLE_REASON && self.parts.health.is_reachable(blocker)
     }
 
     /// Runs one purge attempt, and records which members blocked it in the status and metrics.
@@ -190,7 +190,7 @@ impl Purge {
         }
 
         if let Some(ahead_ms) = self.parts.clock.hybrid_ahead_ms()
-            && self.parts.routing.topology()?.features < Features::PURGE_WHILE_AHEAD
+            && self.parts.routing.topology()?.features < Features::PURGE_WITH_CLOCK_AHEAD
         {
             let ahead_s = ahead_ms / 1000;
             return Some(format!(
@@ -240,7 +240,7 @@ impl Purge {
         let reply = if node == self.parts.me {
             self.handle_step(self.parts.me, epoch, step).await
         } else if !self.parts.health.is_reachable(node) {
-            return Err(UNREACHABLE.to_owned());
+            return Err(UNREACHABLE_REASON.to_owned());
         } else {
             self.parts.call_member(node, PeerRequest::Purge { epoch, step }, timeout).await
         };
@@ -251,7 +251,7 @@ impl Purge {
             }
             Ok(PeerReply::Purge(reply)) => Ok(reply),
             Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),
-            Err(PeerError::Unreachable) => Err(UNREACHABLE.to_owned()),
+            Err(PeerError::Unreachable) => Err(UNREACHABLE_REASON.to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -259,7 +259,7 @@ impl Purge {
 
 /// Describes the topology change in progress, if any. No floor can be raised during one.
 fn topology_change_reason(ring: &Ring) -> Option<String> {
-    Some(format!("the topology is changing: {}", ring.topology().change_text()?))
+    Some(format!("the topology is changing: {}", ring.topology().describe_pending_change()?))
 }
 
 metrics::table! {

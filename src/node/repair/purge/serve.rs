@@ -31,10 +31,10 @@ impl Purge {
         if step == PurgeStep::Status {
             return Ok(PeerReply::Purge(PurgeReply::Status(self.status())));
         }
-        self.execute(from, epoch, step).await.map(PeerReply::Purge)
+        self.execute_step(from, epoch, step).await.map(PeerReply::Purge)
     }
 
-    async fn execute(
+    async fn execute_step(
         &self,
         from: NodeNum,
         epoch: Epoch,
@@ -53,16 +53,16 @@ impl Purge {
                 return Err(PeerError::Refused("it is being rebuilt".into()));
             }
 
-            self.validate(from, &ring, &step)
+            self.validate_step(from, &ring, &step)
                 .map_err(|reason| PeerError::Refused(reason.into()))?;
-            self.enqueue(step)?
+            self.enqueue_step(step)?
         };
 
-        self.finish(queued).await.map_err(|error| PeerError::Refused(error.to_string()))
+        self.finish_step(queued).await.map_err(|error| PeerError::Refused(error.to_string()))
     }
 
     /// Queues the step in the store. This happens immediately, not when its future is polled.
-    fn enqueue(&self, step: PurgeStep) -> Result<QueuedStep, PeerError> {
+    fn enqueue_step(&self, step: PurgeStep) -> Result<QueuedStep, PeerError> {
         let store = &self.parts.store;
         Ok(match step {
             PurgeStep::Survey { slots } => QueuedStep::Survey(store.survey(slots)),
@@ -79,7 +79,7 @@ impl Purge {
     }
 
     /// Waits for the store to complete the step, and builds the reply.
-    async fn finish(&self, queued: QueuedStep) -> Result<PurgeReply, StoreError> {
+    async fn finish_step(&self, queued: QueuedStep) -> Result<PurgeReply, StoreError> {
         Ok(match queued {
             QueuedStep::Survey(survey) => {
                 let slots = survey.await?;
@@ -105,7 +105,12 @@ impl Purge {
     }
 
     /// Checks that the sender is responsible for these floors, and that the step is safe to apply.
-    fn validate(&self, from: NodeNum, ring: &Ring, step: &PurgeStep) -> Result<(), &'static str> {
+    fn validate_step(
+        &self,
+        from: NodeNum,
+        ring: &Ring,
+        step: &PurgeStep,
+    ) -> Result<(), &'static str> {
         let slots: SlotSet = match step {
             PurgeStep::Survey { slots } | PurgeStep::Seal { slots, .. } => *slots,
             PurgeStep::Raise { floors } => floors.iter().map(|(slot, _)| *slot).collect(),

@@ -22,7 +22,9 @@ use std::time::Duration;
 use a3_ports::{
     Header, IdentityUpdate, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, StoreError, log,
 };
-use a3_protocol::repair::rollback::{Marks, ReceivedMarks, RolledBack, can_be_renewed, renewal};
+use a3_protocol::repair::rollback::{
+    DiskMarkTracker, ReceivedMarks, RollbackEvidence, can_restore_from_peers, choose_renewal,
+};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Identity, InstanceId, Member, NodeNum, Renewal, Topology};
 use futures_util::future::join_all;
@@ -42,12 +44,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct RollbackDetector {
     parts: NodeParts,
     me: Identity,
-    marks: Mutex<Marks>,
+    marks: Mutex<DiskMarkTracker>,
     /// Set once a member has confirmed our disk mark, and the result is saved in the identity file.
     may_send_disk_marks: AtomicBool,
     /// Wakes the task that updates the identity file.
     disk_marks_compared: Notify,
-    rolled_back: Mutex<Option<RolledBack>>,
+    rolled_back: Mutex<Option<RollbackEvidence>>,
     /// Set once the startup check has finished without finding a rollback.
     startup_check_passed: AtomicBool,
     restart_needed: watch::Sender<bool>,
@@ -56,11 +58,11 @@ pub(crate) struct RollbackDetector {
 impl RollbackDetector {
     pub(crate) fn new(parts: &NodeParts) -> Arc<Self> {
         let me = parts.store.identity();
-        let initial_mark = me.unconfirmed_mark.unwrap_or_else(|| parts.store.mark());
+        let initial_mark = me.unconfirmed_mark.unwrap_or_else(|| parts.store.disk_mark());
         Arc::new(Self {
             me,
             parts: parts.clone(),
-            marks: Mutex::new(Marks::new(initial_mark)),
+            marks: Mutex::new(DiskMarkTracker::new(initial_mark)),
             may_send_disk_marks: AtomicBool::new(false),
             disk_marks_compared: Notify::new(),
             rolled_back: Mutex::default(),
@@ -73,8 +75,9 @@ impl RollbackDetector {
     pub(crate) fn disk_marks_for(&self, to: Option<InstanceId>) -> (Option<u64>, Option<u64>) {
         let Some(to) = to else { return (None, None) };
         let marks = self.marks.lock();
-        let may_send = self.may_send_disk_marks.load(Ordering::Acquire) && marks.is_compared(to);
-        (may_send.then(|| self.parts.store.mark()), Some(marks.remembered_disk_mark(to)))
+        let may_send =
+            self.may_send_disk_marks.load(Ordering::Acquire) && marks.is_checked_against(to);
+        (may_send.then(|| self.parts.store.disk_mark()), Some(marks.remembered_disk_mark(to)))
     }
 
     /// Checks an incoming header for evidence of a disk rollback. Call this before processing the
@@ -95,7 +98,7 @@ impl RollbackDetector {
         let remembered = to.and(from.known_mark);
         let reported =
             ReceivedMarks { from: (from.node, from.instance), mark: from.mark, remembered };
-        let result = self.marks.lock().receive(&reported, self.parts.store.mark());
+        let result = self.marks.lock().receive(&reported, self.parts.store.disk_mark());
         match result {
             Ok(()) if remembered.is_some() && !self.may_send_disk_marks.load(Ordering::Relaxed) => {
                 self.disk_marks_compared.notify_one()
@@ -117,7 +120,7 @@ impl RollbackDetector {
         }
     }
 
-    fn record_rollback(&self, rollback: RolledBack) {
+    fn record_rollback(&self, rollback: RollbackEvidence) {
         let is_first = {
             let mut known = self.rolled_back.lock();
             let before = *known;
@@ -149,7 +152,7 @@ impl RollbackDetector {
                  node will reject all requests until enough replicas are up to restore the data",
                 rollback.member
             )),
-            None if self.awaits_member() => Some(format!(
+            None if self.needs_rollback_recheck() => Some(format!(
                 "{node} lost acknowledged data, according to another member. This node will \
                  reject all requests until a member replies. If the members' addresses have \
                  changed, list them in SEEDS"
@@ -159,8 +162,8 @@ impl RollbackDetector {
     }
 
     /// Whether a previous run found a rollback, and we have yet to recheck it against a member.
-    fn awaits_member(&self) -> bool {
-        self.me.awaits_member && !self.marks.lock().is_any_compared()
+    fn needs_rollback_recheck(&self) -> bool {
+        self.me.awaits_member && !self.marks.lock().is_checked_against_any_peer()
     }
 
     /// Checks the disk at startup against the marks that the members remember, waiting up to a
@@ -182,7 +185,7 @@ impl RollbackDetector {
 
             let rollback = {
                 let rolled_back = self.rolled_back.lock();
-                let passed = rolled_back.is_none() && !self.awaits_member();
+                let passed = rolled_back.is_none() && !self.needs_rollback_recheck();
                 self.startup_check_passed.store(passed, Ordering::SeqCst);
                 *rolled_back
             };
@@ -226,7 +229,7 @@ impl RollbackDetector {
         loop {
             self.disk_marks_compared.notified().await;
             let rollback = *self.rolled_back.lock();
-            let is_due = rollback.is_some() || self.marks.lock().is_any_compared();
+            let is_due = rollback.is_some() || self.marks.lock().is_checked_against_any_peer();
             let is_done = rollback.is_none() && self.may_send_disk_marks.load(Ordering::Relaxed);
             if !self.startup_check_passed.load(Ordering::SeqCst) || !is_due || is_done {
                 continue;
@@ -257,17 +260,17 @@ impl RollbackDetector {
 
     /// Schedules a rebuild for the next startup, provided that enough members are up to restore the
     /// lost data. Returns whether it was scheduled.
-    async fn try_save_renewal(&self, rollback: RolledBack, topology: &Arc<Topology>) -> bool {
+    async fn try_save_renewal(&self, rollback: RollbackEvidence, topology: &Arc<Topology>) -> bool {
         let ring = Ring::new(Arc::clone(topology));
         let me = self.me.node;
-        if !can_be_renewed(&ring, me, &self.serving_members(topology).await) {
+        if !can_restore_from_peers(&ring, me, &self.serving_members(topology).await) {
             return false;
         }
 
         // The rolled-back identity file may not list any peers, but we need one to rejoin.
         let mut addresses: BTreeSet<String> =
             self.peers_in(topology).map(|member| member.mesh_address.clone()).collect();
-        let renewal = renewal(&ring, me, rollback);
+        let renewal = choose_renewal(&ring, me, rollback);
         let cluster = topology.cluster_id;
         let update = move |identity: &mut Identity| {
             addresses.extend(std::mem::take(&mut identity.known_addresses));

@@ -44,7 +44,7 @@ impl RollbackDetector {
         }
 
         let current_mark =
-            self.may_send_disk_marks.load(Ordering::Acquire).then(|| self.parts.store.mark());
+            self.may_send_disk_marks.load(Ordering::Acquire).then(|| self.parts.store.disk_mark());
         let result = self.marks.lock().receive_relayed(report, self.me.instance, current_mark);
         if let Err(rollback) = result {
             self.record_rollback(rollback);

@@ -39,7 +39,7 @@ impl Bootstrap {
                 log::info!("{} {status}", self.me.node);
                 last_logged = status;
             }
-            self.pause().await;
+            self.wait_for_next_round().await;
         }
         Ok(())
     }
@@ -50,7 +50,7 @@ impl Bootstrap {
         &self,
         mode: JoinMode,
     ) -> Result<Option<(Arc<Topology>, String)>, BootstrapConflict> {
-        self.state.lock().discovery.expire(self.started_at.elapsed());
+        self.state.lock().discovery.expire_silent_peers(self.started_at.elapsed());
         let trusted = self.trusted_addresses();
         let addresses = self.addresses();
         self.state.lock().discovery.retain_failures(&addresses);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
-use a3_protocol::topology::bootstrap::{BootstrapConflict, JoinMode, may_serve};
+use a3_protocol::topology::bootstrap::{BootstrapConflict, JoinMode, check_may_serve};
 use a3_types::{ClusterId, Epoch, Identity, Topology, majority};
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
@@ -126,7 +126,7 @@ impl Bootstrap {
             }
             self.state.lock().last_failure = Some(reason);
 
-            self.pause().await;
+            self.wait_for_next_round().await;
             if self.parts.routing.ring().is_some() {
                 return Ok(());
             }
@@ -165,7 +165,7 @@ impl Bootstrap {
                 JoinReply::Removed(_) => {}
                 JoinReply::Admitted(topology) => return self.start_as_member(topology).await,
             }
-            self.pause().await;
+            self.wait_for_next_round().await;
         }
     }
 
@@ -196,7 +196,7 @@ impl Bootstrap {
             }
             self.state.lock().join_status = Some(status);
 
-            self.pause().await;
+            self.wait_for_next_round().await;
             if self.parts.routing.ring().is_some() {
                 return Ok(());
             }
@@ -268,7 +268,7 @@ impl Bootstrap {
 
             match self.parts.call_address(&address, request, JOIN_TIMEOUT).await {
                 Ok(PeerReply::Replaced { topology: Some(topology) })
-                    if may_serve(&self.me, Some(cluster), &topology, &address).is_ok() =>
+                    if check_may_serve(&self.me, Some(cluster), &topology, &address).is_ok() =>
                 {
                     return Ok(JoinReply::Admitted(topology));
                 }

@@ -29,7 +29,7 @@ impl Bootstrap {
     ///
     /// # Errors
     /// Fails if only another cluster has replied within [`FOREIGN_CLUSTER_TIMEOUT`].
-    pub(super) async fn find_members(
+    pub(super) async fn find_newer_topology(
         &self,
         topology: &Topology,
     ) -> Result<Option<Arc<Topology>>, BootstrapConflict> {
@@ -49,7 +49,7 @@ impl Bootstrap {
                 SearchResult::OwnCluster(newer) => return Ok(newer),
                 SearchResult::NoReply => return Ok(None),
             }
-            self.pause().await;
+            self.wait_for_next_round().await;
         }
     }
 

@@ -41,9 +41,10 @@ const PROPOSAL_ATTEMPTS_MAX: usize = 3;
 /// be starting, while an unrelated node has taken over one of their ports.
 const FOREIGN_CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum pause between two rounds of announcements.
-const PAUSE_MS: u64 = 200;
-const PAUSE_JITTER_MS: u64 = 300;
-/// Larger clusters pause longer: [`PAUSE_MS`] more for every eight peers, up to this limit.
+const ANNOUNCE_DELAY_MS: u64 = 200;
+const ANNOUNCE_JITTER_MS: u64 = 300;
+/// Larger clusters pause longer: [`ANNOUNCE_DELAY_MS`] more for every eight peers, up to this
+/// limit.
 const EXTRA_PAUSE_MS_MAX: u64 = 1_400;
 
 /// Why the node could not start.
@@ -167,7 +168,7 @@ impl Bootstrap {
         let has_left = mode == JoinMode::Any && !identity.known_addresses.is_empty();
         let mode = if has_left { JoinMode::JoinOnly } else { mode };
 
-        let accepted = self.parts.store.proposal().await?.map(Arc::new);
+        let accepted = self.parts.store.bootstrap_proposal().await?.map(Arc::new);
         {
             let mut state = self.state.lock();
             state.accepted = accepted.clone();
@@ -190,7 +191,7 @@ impl Bootstrap {
             return Err(conflict.into());
         }
 
-        let Some(newer) = self.find_members(&stored).await? else {
+        let Some(newer) = self.find_newer_topology(&stored).await? else {
             stored_check?;
             return self.activate(Arc::new(stored)).await;
         };
@@ -255,17 +256,17 @@ impl Bootstrap {
     fn trusted_addresses(&self) -> BTreeSet<String> {
         let seeds = self.parts.seed_addresses();
         let known = self.parts.store.identity().known_addresses;
-        self.state.lock().discovery.addresses(seeds.iter().chain(&known))
+        self.state.lock().discovery.announcement_targets(seeds.iter().chain(&known))
     }
 
     /// Returns the trusted addresses, plus those of any cluster members that have contacted us.
     fn addresses(&self) -> BTreeSet<String> {
         let mut addresses = self.trusted_addresses();
-        addresses.extend(self.state.lock().discovery.members().cloned());
+        addresses.extend(self.state.lock().discovery.existing_cluster_addresses().cloned());
         addresses
     }
 
-    /// Asks the nodes at all [`Self::addresses`] for their topology.
+    /// Asks the nodes at all [`Self::announcement_targets`] for their topology.
     fn request_topologies(
         &self,
     ) -> FuturesUnordered<impl Future<Output = (Result<PeerReply, PeerError>, String)>> {
@@ -326,7 +327,7 @@ impl Bootstrap {
             if missing.is_empty() {
                 return true;
             }
-            self.pause().await;
+            self.wait_for_next_round().await;
         }
         false
     }
@@ -356,20 +357,22 @@ impl Bootstrap {
                 return Ok(Some(accepted));
             }
             let me = (self.me.node, self.me.instance);
-            if let Err(reason) = bootstrap::may_accept(&self.me, me, &proposal, Some(&accepted)) {
+            if let Err(reason) =
+                bootstrap::check_may_accept(&self.me, me, &proposal, Some(&accepted))
+            {
                 self.state.lock().last_failure = Some(reason);
                 return Ok(None);
             }
         }
 
         let proposal = Arc::new(proposal);
-        self.parts.store.save_proposal(proposal.clone()).await?;
+        self.parts.store.save_bootstrap_proposal(proposal.clone()).await?;
         self.state.lock().accepted = Some(proposal.clone());
         Ok(Some(proposal))
     }
 
     fn check_may_serve(&self, topology: &Topology, source: &str) -> Result<(), BootstrapConflict> {
-        bootstrap::may_serve(&self.me, self.parts.store.identity().cluster, topology, source)
+        bootstrap::check_may_serve(&self.me, self.parts.store.identity().cluster, topology, source)
     }
 
     /// Adopts a committed topology from another node.
@@ -407,7 +410,7 @@ impl Bootstrap {
     /// # Errors
     /// Fails if the instance was removed or replaced.
     pub(crate) fn check_listed(&self, topology: &Topology) -> Result<(), BootstrapConflict> {
-        bootstrap::may_serve(&self.me, Some(topology.cluster_id), topology, "the topology")
+        bootstrap::check_may_serve(&self.me, Some(topology.cluster_id), topology, "the topology")
     }
 
     async fn commit(&self, topology: Arc<Topology>) -> Result<(), BootstrapError> {
@@ -452,11 +455,12 @@ impl Bootstrap {
     }
 
     /// Waits until it is time for the next round, or until another node sends us a topology.
-    async fn pause(&self) {
+    async fn wait_for_next_round(&self) {
         let mut epoch = self.parts.routing.follow_epoch();
-        let extra_ms = (self.addresses().len() as u64 / 8 * PAUSE_MS).min(EXTRA_PAUSE_MS_MAX);
-        let jitter_ms = self.parts.entropy.below(PAUSE_JITTER_MS);
-        let pause = Duration::from_millis(PAUSE_MS + extra_ms + jitter_ms);
+        let extra_ms =
+            (self.addresses().len() as u64 / 8 * ANNOUNCE_DELAY_MS).min(EXTRA_PAUSE_MS_MAX);
+        let jitter_ms = self.parts.entropy.below(ANNOUNCE_JITTER_MS);
+        let pause = Duration::from_millis(ANNOUNCE_DELAY_MS + extra_ms + jitter_ms);
         if self.parts.routing.ring().is_some() {
             return;
         }

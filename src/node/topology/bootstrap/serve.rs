@@ -62,7 +62,7 @@ impl Bootstrap {
             }
 
             let now = self.started_at.elapsed();
-            discovery.expire(now);
+            discovery.expire_silent_peers(now);
             discovery.on_announcement(announcement, now);
         }
         Ok(PeerReply::Announced { topology, heard: discovery.reply_to(from.node) })
@@ -80,18 +80,27 @@ impl Bootstrap {
 
         let accepted = {
             let state = self.state.lock();
-            let knows_cluster =
-                state.target_cluster.is_some() || state.discovery.members().next().is_some();
+            let knows_cluster = state.target_cluster.is_some()
+                || state.discovery.existing_cluster_addresses().next().is_some();
             if knows_cluster || state.mode == JoinMode::JoinOnly {
                 return Err(PeerError::Refused("it is waiting to join an existing cluster".into()));
             }
             state.accepted.clone()
         };
-        bootstrap::may_accept(&self.me, (from.node, from.instance), &proposal, accepted.as_deref())
-            .map_err(PeerError::Refused)?;
+        bootstrap::check_may_accept(
+            &self.me,
+            (from.node, from.instance),
+            &proposal,
+            accepted.as_deref(),
+        )
+        .map_err(PeerError::Refused)?;
 
         if accepted.as_ref() != Some(&proposal) {
-            self.parts.store.save_proposal(proposal.clone()).await.map_err(refusal_error)?;
+            self.parts
+                .store
+                .save_bootstrap_proposal(proposal.clone())
+                .await
+                .map_err(refusal_error)?;
             self.state.lock().accepted = Some(proposal);
         }
         Ok(PeerReply::Done)

@@ -7,7 +7,7 @@
 use a3_ports::StoreTotals;
 use a3_protocol::topology::change::{InvalidChange, TopologyRequest};
 use a3_protocol::topology::slot_moves::SlotMoves;
-use a3_protocol::topology::spread::Spread;
+use a3_protocol::topology::spread::SlotDistribution;
 use a3_types::{NodeNum, Slot, Topology};
 
 use super::{ChangeDriver, ChangeFailure};
@@ -39,7 +39,7 @@ impl ChangeDriver {
             rf: (before.rf, after.rf),
             bytes: transfer.parts.iter().map(|part| bytes(&part.gained)).collect(),
             transfer,
-            spread: Spread::from_topology(&after),
+            spread: SlotDistribution::from_topology(&after),
             waits_for: self.change_cost(before, &after, &states).waits_for.into_iter().collect(),
             not_ready: states.not_ready,
         })

@@ -73,7 +73,7 @@ pub(super) fn change_view(
         since: moving.since,
         epoch: topology.epoch,
         change: moving.change.clone(),
-        text: topology.change_text().unwrap_or_default(),
+        text: topology.describe_pending_change().unwrap_or_default(),
         slots: topology.moving_slots().count() as u64,
         members,
         waiting_for,

@@ -63,7 +63,7 @@ impl DownMember {
 
 /// A proposal that this node has accepted, but has not seen decided.
 #[derive(Clone, Copy)]
-struct OpenVote {
+struct UndecidedProposal {
     epoch: Epoch,
     /// How many periodic checks have found the proposal still undecided since it was first seen.
     undecided_checks: u32,
@@ -75,7 +75,7 @@ pub struct TopologyConsensus {
     vote_lock: tokio::sync::Mutex<()>,
     proposal_lock: tokio::sync::Mutex<()>,
     /// Members that are down, by instance.
-    down: Mutex<BTreeMap<InstanceId, DownMember>>,
+    down_members: Mutex<BTreeMap<InstanceId, DownMember>>,
 }
 
 impl TopologyConsensus {
@@ -84,7 +84,7 @@ impl TopologyConsensus {
             parts: parts.clone(),
             vote_lock: tokio::sync::Mutex::default(),
             proposal_lock: tokio::sync::Mutex::default(),
-            down: Mutex::default(),
+            down_members: Mutex::default(),
         })
     }
 
@@ -144,7 +144,7 @@ impl TopologyConsensus {
     fn update_down_members(&self) {
         let Some(ring) = self.parts.routing.ring() else { return };
         let now = Instant::now();
-        let mut down = self.down.lock();
+        let mut down = self.down_members.lock();
         let previously_down = std::mem::take(&mut *down);
 
         for member in ring.topology().members.iter().filter(|m| m.node != self.parts.me) {
@@ -168,7 +168,7 @@ impl TopologyConsensus {
 
     /// Returns how long that instance has been down, as far as this node knows.
     fn downtime(&self, instance: InstanceId) -> Duration {
-        self.down
+        self.down_members
             .lock()
             .get(&instance)
             .filter(|down| down.was_checked_recently())
@@ -184,7 +184,10 @@ impl TopologyConsensus {
 
     /// Finishes a proposal that this node accepted but that has stayed undecided for too long,
     /// since its proposer may have died. Returns the state to pass to the next call.
-    async fn check_open_vote(&self, previous: Option<OpenVote>) -> Option<OpenVote> {
+    async fn check_open_vote(
+        &self,
+        previous: Option<UndecidedProposal>,
+    ) -> Option<UndecidedProposal> {
         let vote = self.parts.store.vote().await.ok().flatten()?;
         let is_open = vote.accepted.is_some() && vote.epoch.0 == self.parts.routing.epoch().0 + 1;
         if !is_open {
@@ -200,7 +203,7 @@ impl TopologyConsensus {
         if undecided_checks >= OPEN_VOTE_CHECKS_MAX && self.parts.entropy.below(2) == 0 {
             self.finish_stale_proposal().await;
         }
-        Some(OpenVote { epoch: vote.epoch, undecided_checks })
+        Some(UndecidedProposal { epoch: vote.epoch, undecided_checks })
     }
 
     /// Fetches the topology from a member that reports a higher epoch, preferring live members.

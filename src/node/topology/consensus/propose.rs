@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest};
 use a3_protocol::topology::change::{self, TopologyRequest};
-use a3_protocol::topology::consensus::{VoteRound, with_loss, with_replacement};
+use a3_protocol::topology::consensus::{VoteRound, with_data_loss, with_replacement};
 use a3_types::{Ballot, Epoch, Hlc, InstanceId, Member, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -115,7 +115,7 @@ impl TopologyConsensus {
                 replicas == [self.parts.me]
             };
             let lost_slots = Slot::all().filter(is_only_replica).collect();
-            with_loss(current, lost_slots, self.time_of_loss()).ok_or(())
+            with_data_loss(current, lost_slots, self.time_of_loss()).ok_or(())
         };
         !matches!(self.decide(step).await, Ok(None))
     }

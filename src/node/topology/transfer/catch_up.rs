@@ -74,7 +74,7 @@ impl SlotTransfer {
         let me = self.parts.me;
         let own_slots =
             topology.moving_slots().filter(|slot| topology.home_replicas(*slot).contains(&me));
-        let sources = |slot: Slot| SlotSources::to_catch_up(ring.placement(slot), me);
+        let sources = |slot: Slot| SlotSources::for_catch_up(ring.placement(slot), me);
         let pending: Vec<PendingSlot> =
             own_slots.map(|slot| PendingSlot::new(slot, sources(slot))).collect();
 

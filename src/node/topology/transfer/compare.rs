@@ -122,7 +122,7 @@ impl SlotTransfer {
     }
 
     /// Drops rows that may have been purged elsewhere. Leaves that match a source are left alone.
-    pub(super) async fn drop_covered(
+    pub(super) async fn drop_rows_below_floor(
         &self,
         ring: &Ring,
         slot: Slot,
@@ -137,9 +137,9 @@ impl SlotTransfer {
     }
 
     /// Drops the rows that are below the purge floor and that no source sent. This replaces
-    /// [`Self::drop_covered`] if the member serves the slot during the transfer, and runs after the
-    /// fetch.
-    pub(super) async fn drop_unsent(
+    /// [`Self::drop_rows_below_floor`] if the member serves the slot during the transfer, and runs
+    /// after the fetch.
+    pub(super) async fn drop_rows_no_source_sent(
         &self,
         ring: &Ring,
         slot: Slot,
@@ -171,7 +171,8 @@ impl SlotTransfer {
 
         let mut dropped = 0;
         for batch in keys.chunks(DROPS_PER_TRANSACTION) {
-            dropped += self.parts.store.drop_covered(existing.floor, batch.to_vec()).await?;
+            dropped +=
+                self.parts.store.drop_records_below_floor(existing.floor, batch.to_vec()).await?;
         }
 
         self.metrics.dropped.increment(dropped);

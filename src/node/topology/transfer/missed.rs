@@ -19,17 +19,17 @@ use super::{FetchError, RETRY_DELAY_MS, SlotTransfer};
 use crate::shared::event_log::EventKind;
 
 /// The slots in which this node missed a purge, each paired with a replica to fetch it from.
-type MissedSources = Vec<(Slot, NodeNum)>;
+type MissedSlotSources = Vec<(Slot, NodeNum)>;
 
 impl SlotTransfer {
     /// Refetches any slot in which this node turns out to have missed a purge. Runs from the time
     /// the node starts serving until it shuts down.
-    pub(crate) async fn follow_floors(self: Arc<Self>) {
+    pub(crate) async fn refetch_missed_slots_loop(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
-            if let Some((_, sources)) = self.missed_sources() {
+            if let Some((_, sources)) = self.missed_slot_sources() {
                 self.report_missed(&sources);
-                while let Some((ring, sources)) = self.missed_sources() {
+                while let Some((ring, sources)) = self.missed_slot_sources() {
                     self.fetch_missed_slots(&ring, sources).await;
                     sleep(Duration::from_millis(RETRY_DELAY_MS)).await;
                 }
@@ -45,9 +45,9 @@ impl SlotTransfer {
     }
 
     /// Returns the slots in which this node missed a purge, and the replicas to fetch them from.
-    fn missed_sources(&self) -> Option<(Arc<Ring>, MissedSources)> {
+    fn missed_slot_sources(&self) -> Option<(Arc<Ring>, MissedSlotSources)> {
         let ring = self.parts.routing.ring()?;
-        let sources = self.parts.missed.check(ring.topology(), &*self.parts.store).sources;
+        let sources = self.parts.missed.compare_floors(ring.topology(), &*self.parts.store).sources;
         (!sources.is_empty()).then_some((ring, sources))
     }
 
@@ -97,7 +97,7 @@ impl SlotTransfer {
         let existing = self.inspect_existing_rows(ring, slot, Floor::default()).await;
         let mut existing = ExistingRows { owns_rows: false, ..existing };
         let floor = self.fetch_rows(ring, slot, source, &mut existing).await?;
-        self.drop_unsent(ring, slot, &existing).await.map_err(FetchError::Store)?;
+        self.drop_rows_no_source_sent(ring, slot, &existing).await.map_err(FetchError::Store)?;
 
         if self.parts.routing.epoch() != ring.epoch() {
             // The new topology may have dropped the slot, along with the rows we just fetched.

@@ -306,11 +306,11 @@ impl SlotTransfer {
             pending.finished_sources.clear();
             match pending.step {
                 FetchStep::Compare => {
-                    self.drop_covered(ring, slot, &mut existing).await?;
+                    self.drop_rows_below_floor(ring, slot, &mut existing).await?;
                     pending.step = FetchStep::Fetch;
                 }
                 FetchStep::Fetch if existing.is_floor_current() => {
-                    self.drop_unsent(ring, slot, &existing).await?;
+                    self.drop_rows_no_source_sent(ring, slot, &existing).await?;
                     return Ok(true);
                 }
                 // A purge ran during the transfer, so more of the existing rows may be obsolete.

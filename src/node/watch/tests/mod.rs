@@ -336,7 +336,7 @@ async fn long_poll_reads_again_only_if_its_key_changes() {
     let node = cluster.at(TWO);
 
     let mut wait =
-        Box::pin(node.wait(&mine, within(20), SECOND, |found| found.live, stopping, read));
+        Box::pin(node.long_poll(&mine, within(20), SECOND, |found| found.live, stopping, read));
     for n in 0..300 {
         cluster.put(&format!("other{n}"), 2);
         assert!(wait.as_mut().now_or_never().is_none());
@@ -356,18 +356,18 @@ async fn long_poll_reads_again_only_if_its_key_changes() {
 
     // Without a change, the wait returns the last read at its deadline or when the node stops.
     let started_at = Instant::now();
-    let found = node.wait(&mine, within(7), SECOND, |_| false, stopping, read).await.unwrap();
+    let found = node.long_poll(&mine, within(7), SECOND, |_| false, stopping, read).await.unwrap();
     assert!(found.live);
     assert_eq!(started_at.elapsed(), 7 * SECOND);
 
     is_stopping.store(true, Ordering::SeqCst);
-    let found = node.wait(&mine, within(7), SECOND, |_| false, stopping, read).await.unwrap();
+    let found = node.long_poll(&mine, within(7), SECOND, |_| false, stopping, read).await.unwrap();
     assert!(found.live);
     assert_eq!(started_at.elapsed(), 7 * SECOND, "a stopping node returns immediately");
 
     // A new result is returned immediately, even if all peers are unreachable.
     cluster.down.lock().extend([ONE, TWO, THREE]);
-    assert!(node.wait(&mine, within(7), SECOND, |_| true, || false, read).await.unwrap().live);
+    assert!(node.long_poll(&mine, within(7), SECOND, |_| true, || false, read).await.unwrap().live);
     assert_eq!(started_at.elapsed(), 7 * SECOND);
     cluster.tasks.crash();
 }
@@ -385,8 +385,14 @@ async fn long_poll_reads_until_it_finds_the_reported_version() {
     };
 
     let deadline = Instant::now() + 60 * SECOND;
-    let mut wait =
-        Box::pin(cluster.at(TWO).wait(&mine, deadline, SECOND, |found| found.live, || false, read));
+    let mut wait = Box::pin(cluster.at(TWO).long_poll(
+        &mine,
+        deadline,
+        SECOND,
+        |found| found.live,
+        || false,
+        read,
+    ));
     assert!(timeout_at(Instant::now() + SECOND, &mut wait).await.is_err());
 
     cluster.put("mine", 3);

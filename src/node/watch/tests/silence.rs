@@ -61,7 +61,7 @@ async fn long_poll_reads_again_when_its_node_is_cut_off() {
         let started_at = Instant::now();
         let deadline = started_at + 60 * SECOND;
         let mut wait =
-            Box::pin(node.wait(&mine, deadline, SECOND, |found| found.live, || false, read));
+            Box::pin(node.long_poll(&mine, deadline, SECOND, |found| found.live, || false, read));
         assert!(timeout_at(soon(), &mut wait).await.is_err());
 
         cluster.down.lock().extend([ONE, TWO, THREE]);

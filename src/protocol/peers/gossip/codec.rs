@@ -25,16 +25,16 @@ use uuid::Uuid;
 
 use super::id::GossipId;
 
-const FORMAT: u8 = 1;
-const TURN_UNDEAD: u8 = 10;
+const FORMAT_VERSION: u8 = 1;
+const DECLARED_DOWN_TAG: u8 = 10;
 const ID_BYTES: usize = 2 + 16 + 8 + 4 + 8 + 1;
 /// The maximum number of instances whose [`InfoVersion`] is remembered. It exceeds the member limit
 /// because instances that have left or been replaced stay in the table.
-const INFOS_MAX: usize = 4 * MEMBERS_MAX;
+const INFO_VERSIONS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// Whether the packet tells its recipient that it has been declared down.
-pub(super) fn is_turn_undead(packet: &[u8]) -> bool {
-    packet.get(1) == Some(&TURN_UNDEAD)
+pub(super) fn is_declared_down_notice(packet: &[u8]) -> bool {
+    packet.get(1) == Some(&DECLARED_DOWN_TAG)
 }
 
 /// Why a packet could not be encoded or decoded.
@@ -42,7 +42,9 @@ pub(super) fn is_turn_undead(packet: &[u8]) -> bool {
 pub(super) enum WireError {
     #[error("the gossip packet is truncated")]
     Truncated,
-    #[error("the gossip packet uses format {0}, but this node supports only format {FORMAT}")]
+    #[error(
+        "the gossip packet uses format {0}, but this node supports only format {FORMAT_VERSION}"
+    )]
     UnsupportedFormat(u8),
     #[error("the gossip packet contains unknown code {0}")]
     UnknownCode(u8),
@@ -54,7 +56,7 @@ pub(super) enum WireError {
 
 struct InfoTable {
     me: GossipId,
-    own_info: u64,
+    own_info_version: u64,
     infos: BTreeMap<InstanceId, InfoVersion>,
     /// The address that the last packet came from.
     sender: Option<Arc<str>>,
@@ -77,7 +79,7 @@ impl GossipCodec {
     pub(super) fn new(me: GossipId) -> Self {
         Self(Arc::new(Mutex::new(InfoTable {
             me,
-            own_info: 0,
+            own_info_version: 0,
             infos: BTreeMap::new(),
             sender: None,
             received: ReceivedInfo::default(),
@@ -95,8 +97,8 @@ impl GossipCodec {
         self.0.lock().sender.clone()
     }
 
-    pub(super) fn set_own_info(&self, info: u64) {
-        self.0.lock().own_info = info;
+    pub(super) fn set_own_info_version(&self, info: u64) {
+        self.0.lock().own_info_version = info;
     }
 
     pub(super) fn take_received(&self) -> ReceivedInfo {
@@ -105,16 +107,16 @@ impl GossipCodec {
 }
 
 impl InfoTable {
-    fn info_of(&self, id: &GossipId) -> u64 {
+    fn info_version_of(&self, id: &GossipId) -> u64 {
         if id.instance == self.me.instance {
-            return self.own_info;
+            return self.own_info_version;
         }
         self.infos.get(&id.instance).filter(|s| s.generation == id.generation).map_or(0, |s| s.info)
     }
 
     fn record_version(&mut self, version: InfoVersion) {
         let known = self.infos.get(&version.instance);
-        let has_capacity = known.is_some() || self.infos.len() < INFOS_MAX;
+        let has_capacity = known.is_some() || self.infos.len() < INFO_VERSIONS_MAX;
         if version.instance != self.me.instance
             && has_capacity
             && known.is_none_or(|k| version.newer_than(k))
@@ -134,7 +136,7 @@ impl InfoTable {
         buf.put_slice(id.instance.0.as_bytes());
         buf.put_u64(id.generation);
         buf.put_u32(id.renewal);
-        buf.put_u64(self.info_of(id));
+        buf.put_u64(self.info_version_of(id));
         buf.put_u8(length);
         buf.put_slice(address);
         Ok(())
@@ -185,7 +187,7 @@ fn message_fields(message: &Message<GossipId>) -> (u8, u8, Option<&GossipId>) {
         Message::Feed => (7, 0, None),
         Message::Gossip => (8, 0, None),
         Message::Broadcast => (9, 0, None),
-        Message::TurnUndead => (TURN_UNDEAD, 0, None),
+        Message::TurnUndead => (DECLARED_DOWN_TAG, 0, None),
     }
 }
 
@@ -200,7 +202,7 @@ impl Codec<GossipId> for GossipCodec {
         let table = self.0.lock();
         let (code, probe, other) = message_fields(&header.message);
         check_capacity(&buf, 3)?;
-        buf.put_slice(&[FORMAT, code, probe]);
+        buf.put_slice(&[FORMAT_VERSION, code, probe]);
 
         table.put_id(&header.src, &mut buf)?;
         check_capacity(&buf, 2)?;
@@ -214,7 +216,7 @@ impl Codec<GossipId> for GossipCodec {
         let format = buf.get_u8();
         let code = buf.get_u8();
         let probe_number = buf.get_u8();
-        if format != FORMAT {
+        if format != FORMAT_VERSION {
             return Err(WireError::UnsupportedFormat(format));
         }
 
@@ -235,7 +237,7 @@ impl Codec<GossipId> for GossipCodec {
             7 => Message::Feed,
             8 => Message::Gossip,
             9 => Message::Broadcast,
-            TURN_UNDEAD => Message::TurnUndead,
+            DECLARED_DOWN_TAG => Message::TurnUndead,
             unknown => return Err(WireError::UnknownCode(unknown)),
         };
 

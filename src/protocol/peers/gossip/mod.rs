@@ -125,14 +125,14 @@ impl Membership {
     }
 
     /// Sets the expected number of members. News is repeated more often if there are more members.
-    pub fn expect_members(&mut self, members: usize) {
+    pub fn set_expected_member_count(&mut self, members: usize) {
         // This cannot fail, because `foca` allows the affected settings to change at runtime.
         self.foca.set_config(foca_config(self.interval, members)).ok();
     }
 
     /// Sets the version of this node's info, which all subsequent packets carry.
-    pub fn set_info(&mut self, info: u64) {
-        self.codec.set_own_info(info);
+    pub fn set_info_version(&mut self, info: u64) {
+        self.codec.set_own_info_version(info);
     }
 
     /// Handles a packet from a peer, such as a ping, and the news that it carries.
@@ -223,7 +223,7 @@ impl Membership {
 
         // Never send "you are down" to a member that we consider alive.
         for (to, packet) in out.packets {
-            if !(codec::is_turn_undead(&packet) && self.is_alive(&to)) {
+            if !(codec::is_declared_down_notice(&packet) && self.is_alive(&to)) {
                 effects.packets.push((to.address, packet));
             }
         }

@@ -45,7 +45,7 @@ fn deliver_all(machines: &mut [&mut Membership], mut packets: Vec<(Arc<str>, Byt
 fn announcement_needs_only_an_address() {
     let mut a = machine(1);
     let mut b = machine(2);
-    b.set_info(17);
+    b.set_info_version(17);
 
     let packets = a.announce("n2:50050").packets;
     let effects = deliver_all(&mut [&mut a, &mut b], packets);
@@ -213,12 +213,12 @@ fn info_versions_separate_changes_from_counters() {
         generation,
         info,
     };
-    let base = stamp(1, InfoVersion::CHANGE + 5);
+    let base = stamp(1, InfoVersion::STATE_CHANGE_INCREMENT + 5);
 
-    assert!(stamp(1, InfoVersion::CHANGE + 6).newer_than(&base));
-    assert!(!stamp(1, InfoVersion::CHANGE + 6).changed_since(&base));
-    assert!(stamp(1, 2 * InfoVersion::CHANGE).changed_since(&base));
-    assert!(stamp(2, 0).changed_since(&base));
+    assert!(stamp(1, InfoVersion::STATE_CHANGE_INCREMENT + 6).newer_than(&base));
+    assert!(!stamp(1, InfoVersion::STATE_CHANGE_INCREMENT + 6).state_changed_since(&base));
+    assert!(stamp(1, 2 * InfoVersion::STATE_CHANGE_INCREMENT).state_changed_since(&base));
+    assert!(stamp(2, 0).state_changed_since(&base));
     assert!(!base.newer_than(&base));
 }
 

@@ -64,7 +64,7 @@ use crate::topology::ring::{Placement, WriteSet};
 /// The maximum age of a record for which hints are sent. It is roughly as long as an import keeps
 /// retrying, and far too short for a purge to have reached the record
 /// ([`crate::repair::purge::seal_age_ms`]).
-pub(super) const HINTED_AGE_MS_MAX: u64 = 10_000;
+pub(super) const HINTED_RECORD_AGE_MS_MAX: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImportVerdict {
@@ -90,7 +90,7 @@ pub struct ImportOptions {
 impl ImportOptions {
     /// Creates the options for a record written at `written`, allowing hints only if it is recent.
     pub fn at(written: Hlc, now_ms: u64, planted: bool) -> Self {
-        Self { hints: written.ms().saturating_add(HINTED_AGE_MS_MAX) >= now_ms, planted }
+        Self { hints: written.ms().saturating_add(HINTED_RECORD_AGE_MS_MAX) >= now_ms, planted }
     }
 }
 
@@ -260,7 +260,7 @@ impl ImportMachine {
         if self.may_send_hints() && self.homes.meets_with(Level::Quorum, has_record, hints) {
             return ImportState::Decided(self.stored_or_unchanged());
         }
-        if self.homes.any(Reply::is_open) || self.hints.is_open() {
+        if self.homes.any(Reply::may_still_arrive) || self.hints.has_pending_replies() {
             return ImportState::Waiting;
         }
 
@@ -332,8 +332,8 @@ impl ImportMachine {
     }
 
     /// Whether all failures so far were caused by full disks.
-    pub fn disks_full(&self) -> bool {
-        self.homes.disks_full(has_record)
+    pub fn failed_only_from_full_disks(&self) -> bool {
+        self.homes.failed_only_from_full_disks(has_record)
     }
 
     /// Whether hints are safe: the record is recent, a home replica has it, and none has objected.

@@ -3,7 +3,7 @@
 use a3_types::{Floor, PeerError, Record, Refusal, ReplicaReply, ReplicaResult};
 use proptest::prelude::*;
 
-use super::{HINTED_AGE_MS_MAX, ImportMachine, ImportOptions, ImportState, ImportVerdict};
+use super::{HINTED_RECORD_AGE_MS_MAX, ImportMachine, ImportOptions, ImportState, ImportVerdict};
 use crate::quorum::WriteToSend;
 use crate::quorum::testing::*;
 
@@ -194,8 +194,8 @@ fn old_record_needs_a_majority_of_its_home_replicas() {
     assert_eq!(machine.state(), ImportState::Failed);
 
     let written = a3_types::Hlc::from_ms(500);
-    assert!(ImportOptions::at(written, 500 + HINTED_AGE_MS_MAX, false).hints);
-    assert!(!ImportOptions::at(written, 501 + HINTED_AGE_MS_MAX, false).hints);
+    assert!(ImportOptions::at(written, 500 + HINTED_RECORD_AGE_MS_MAX, false).hints);
+    assert!(!ImportOptions::at(written, 501 + HINTED_RECORD_AGE_MS_MAX, false).hints);
 }
 
 #[test]
@@ -215,11 +215,11 @@ fn permanent_rejection_by_a_majority_ends_the_import() {
     let full = refused(Refusal::DiskFull);
     let mut machine = ImportMachine::new(placement(&[&[1, 2]], &[]), &imported_record(), RECENT);
     machine.start(&all_up);
-    assert!(!machine.disks_full());
+    assert!(!machine.failed_only_from_full_disks());
 
     machine.on_write(n(1), &full, &all_up);
     machine.on_write(n(2), &fresh(), &all_up);
-    assert!(machine.disks_full());
+    assert!(machine.failed_only_from_full_disks());
     assert!(machine.has_stored());
     assert_eq!(
         (machine.state(), machine.acked(), machine.failures().len()),

@@ -153,9 +153,9 @@ impl ReadMachine {
                 Reply::Given(seen)
             }
             Ok(ReplicaReply::Version { seen, .. }) => {
-                let order = seen.as_ref().map(RecordSummary::order);
+                let order = seen.as_ref().map(RecordSummary::copy_order);
                 let confirmed =
-                    self.cached_record.as_deref().filter(|known| Some(known.order()) == order);
+                    self.cached_record.as_deref().filter(|known| Some(known.copy_order()) == order);
                 self.keep_if_newest(confirmed.cloned());
                 Reply::Given(seen)
             }
@@ -205,11 +205,13 @@ impl ReadMachine {
         let may_be_met = if waits_for_copy || !self.has_enough_replies(is_given, 0) {
             // There are too few replies so far. A pending one from either write set may still help,
             // because it may bring a newer topology.
-            let pending = self.replies.iter().filter(|(_, reply)| reply.is_open()).count();
+            let pending = self.replies.iter().filter(|(_, reply)| reply.may_still_arrive()).count();
             self.has_enough_replies(is_given, pending)
         } else if !self.has_result() {
             // No record was found, and only a home replica can confirm that there is none.
-            self.replies.iter().any(|(n, reply)| reply.is_open() && self.placement().is_home(n))
+            self.replies
+                .iter()
+                .any(|(n, reply)| reply.may_still_arrive() && self.placement().is_home(n))
         } else if !self.has_newest_record() {
             // The newest version is known, but its record has yet to arrive.
             self.fetching_from.is_some()
@@ -235,11 +237,11 @@ impl ReadMachine {
     /// Whether a copy differs from the newest record. The record must then be written back before
     /// the read returns it.
     pub fn needs_repair(&self) -> bool {
-        let Some(newest) = self.record.as_ref().map(Record::order) else { return false };
+        let Some(newest) = self.record.as_ref().map(Record::copy_order) else { return false };
         let differs = |(node, reply): (NodeNum, &Reply<Option<RecordSummary>>)| match reply {
             // A missing copy needs repair only on a home replica.
             Reply::Given(None) => self.placement().is_home(node),
-            Reply::Given(Some(seen)) => seen.order() < newest,
+            Reply::Given(Some(seen)) => seen.copy_order() < newest,
             reply => *reply == Reply::Failed(ReplyError::Refused(Refusal::Damaged)),
         };
         // If only fallbacks have the newest record, the home replicas need it, too.
@@ -248,7 +250,9 @@ impl ReadMachine {
 
     /// Returns the home replicas that have the newest record.
     pub fn up_to_date_nodes(&self) -> SmallVec<[NodeNum; 4]> {
-        let Some(newest) = self.record.as_ref().map(Record::order) else { return SmallVec::new() };
+        let Some(newest) = self.record.as_ref().map(Record::copy_order) else {
+            return SmallVec::new();
+        };
         self.holders_of(newest).filter(|node| self.placement().is_home(*node)).collect()
     }
 
@@ -276,7 +280,7 @@ impl ReadMachine {
         };
 
         let unreachable = self
-            .uncontacted(&self.unreachable)
+            .uncontacted_nodes(&self.unreachable)
             .map(|node| (node, ReplyError::Peer(PeerError::Unreachable)));
         self.replies.failures(no_hint).into_iter().chain(unreachable).collect()
     }
@@ -284,7 +288,7 @@ impl ReadMachine {
     // ----------------------------------------------------------------------------------- internals
 
     fn keep_if_newest(&mut self, record: Option<Record>) {
-        if record.as_ref().map(Record::order) > self.record.as_ref().map(Record::order) {
+        if record.as_ref().map(Record::copy_order) > self.record.as_ref().map(Record::copy_order) {
             self.record = record;
         }
     }
@@ -292,7 +296,7 @@ impl ReadMachine {
     /// Whether some node has a record, or a home replica in every write set has confirmed that
     /// there is none.
     fn has_result(&self) -> bool {
-        self.newest().is_some()
+        self.newest_copy_order().is_some()
             || self.replies.meets(Level::One, |reply| matches!(reply, Reply::Given(_)))
     }
 
@@ -337,25 +341,25 @@ impl ReadMachine {
     /// Returns the next node to ask, and whether it is a home replica. Reachable home replicas come
     /// first, then reachable fallbacks. Nodes that timed out recently come last, in the same order.
     fn next_node(&self, reachability: ReachabilityOf<'_>) -> Option<(NodeNum, bool)> {
-        if let Some(home) = self.uncontacted(&self.candidates).next() {
+        if let Some(home) = self.uncontacted_nodes(&self.candidates).next() {
             return Some((home, true));
         }
 
         let fallbacks =
             if self.level.counts_fallbacks() { &self.placement().fallbacks[..] } else { &[] };
         let is_reachable = |node: &NodeNum| reachability(*node) == Reachability::Reachable;
-        if let Some(fallback) = self.uncontacted(fallbacks).find(is_reachable) {
+        if let Some(fallback) = self.uncontacted_nodes(fallbacks).find(is_reachable) {
             return Some((fallback, false));
         }
 
         let is_connected = |node: &NodeNum| reachability(*node) != Reachability::Disconnected;
-        if let Some(home) = self.uncontacted(&self.unreachable).find(is_connected) {
+        if let Some(home) = self.uncontacted_nodes(&self.unreachable).find(is_connected) {
             return Some((home, true));
         }
-        self.uncontacted(fallbacks).find(is_connected).map(|fallback| (fallback, false))
+        self.uncontacted_nodes(fallbacks).find(is_connected).map(|fallback| (fallback, false))
     }
 
-    fn uncontacted(&self, nodes: &[NodeNum]) -> impl Iterator<Item = NodeNum> {
+    fn uncontacted_nodes(&self, nodes: &[NodeNum]) -> impl Iterator<Item = NodeNum> {
         nodes.iter().copied().filter(|node| self.replies.get(*node).is_none())
     }
 
@@ -366,7 +370,8 @@ impl ReadMachine {
     ) -> SmallVec<[ReadToSend; 4]> {
         let mut requests = self.query_more_replicas(reachability);
         if self.fetching_from.is_none() && !self.has_newest_record() {
-            self.fetching_from = self.newest().and_then(|newest| self.holders_of(newest).next());
+            self.fetching_from =
+                self.newest_copy_order().and_then(|newest| self.holders_of(newest).next());
             if let Some(to) = self.fetching_from {
                 let hints = !self.placement().is_home(to);
                 requests.push(ReadToSend { to, part: ReadPart::Record, hints });
@@ -403,23 +408,23 @@ impl ReadMachine {
     }
 
     /// Returns the sort key of the newest copy that any node has reported.
-    fn newest(&self) -> Option<CopyOrder> {
+    fn newest_copy_order(&self) -> Option<CopyOrder> {
         self.replies
             .received()
-            .filter_map(|(_, seen)| seen.as_ref().map(RecordSummary::order))
+            .filter_map(|(_, seen)| seen.as_ref().map(RecordSummary::copy_order))
             .max()
     }
 
     /// Whether we hold the full record for the newest reported copy, or no copy was reported.
     fn has_newest_record(&self) -> bool {
-        self.record.as_ref().map(Record::order) >= self.newest()
+        self.record.as_ref().map(Record::copy_order) >= self.newest_copy_order()
     }
 
     /// Returns the nodes whose copy is at least as new as `copy`.
     fn holders_of(&self, copy: CopyOrder) -> impl Iterator<Item = NodeNum> {
         self.replies
             .received()
-            .filter(move |(_, seen)| seen.is_some_and(|seen| seen.order() >= copy))
+            .filter(move |(_, seen)| seen.is_some_and(|seen| seen.copy_order() >= copy))
             .map(|(n, _)| n)
     }
 }

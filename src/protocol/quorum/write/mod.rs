@@ -143,7 +143,7 @@ impl WriteMachine {
     /// Creates a linearizable write, whose timestamp exceeds every version that was just read from
     /// a majority. Any newer write must be concurrent, so this one is never restamped.
     /// `live_before` says whether that read found a live value.
-    pub fn ordered(placement: Arc<Placement>, version: Version, live_before: bool) -> Self {
+    pub fn linearizable(placement: Arc<Placement>, version: Version, live_before: bool) -> Self {
         Self {
             round: WriteRound::Ordered,
             had_live_value: live_before,
@@ -232,7 +232,7 @@ impl WriteMachine {
             // may only mean that our clock lags.
             Ok(ReplicaReply::Superseded { by }) => {
                 self.record_replaced(Some(by));
-                let own = by.version.same_stamp(&self.version);
+                let own = by.version.has_same_base_write(&self.version);
                 if own || self.round != WriteRound::First {
                     ACKED
                 } else {
@@ -257,7 +257,8 @@ impl WriteMachine {
 
     fn record_replaced(&mut self, seen: Option<&RecordSummary>) {
         let own = |s: &RecordSummary| {
-            s.version.same_stamp(&self.version) || s.version.same_stamp(&self.first_version)
+            s.version.has_same_base_write(&self.version)
+                || s.version.has_same_base_write(&self.first_version)
         };
         self.had_live_value |= seen.is_some_and(|s| s.live && !own(s));
     }
@@ -289,7 +290,7 @@ impl WriteMachine {
     /// Returns the outcome so far. The driver calls this after every event.
     pub fn state(&self) -> WriteState {
         // Succeed as soon as W disks have the record.
-        if self.has_copies(|reply| *reply == ACKED, |hint| hint.is_stored) {
+        if self.has_enough_copies(|reply| *reply == ACKED, |hint| hint.is_stored) {
             return WriteState::Met;
         }
 
@@ -311,7 +312,7 @@ impl WriteMachine {
         };
         let is_other_copy =
             |hint: &WriteHint| !self.homes.get(hint.target).is_some_and(may_have_copy);
-        if self.has_copies(may_have_copy, is_other_copy) || self.awaits_last_rejections() {
+        if self.has_enough_copies(may_have_copy, is_other_copy) || self.awaits_last_rejections() {
             WriteState::Waiting
         } else {
             WriteState::Failed
@@ -360,15 +361,15 @@ impl WriteMachine {
     /// Whether a write that has run into full disks should wait for the remaining replicas. If they
     /// reject it too, the client can be told that nothing was written.
     fn awaits_last_rejections(&self) -> bool {
-        self.disks_full()
-            && self.is_open()
+        self.failed_only_from_full_disks()
+            && self.has_pending_replies()
             && self.homes.is_rejected_by_all() != Some(false)
             && !self.hints.possibly_stored().any(|hint| hint.is_stored)
     }
 
     /// Whether there are enough copies for the consistency level. `counts` selects the replies to
     /// include, and `hint_counts` selects the hints.
-    fn has_copies(
+    fn has_enough_copies(
         &self,
         counts: impl Fn(&Reply<WriteReply>) -> bool,
         hint_counts: impl Fn(&WriteHint) -> bool,
@@ -396,8 +397,8 @@ impl WriteMachine {
     }
 
     /// Whether some reply is still missing.
-    pub fn is_open(&self) -> bool {
-        self.homes.any(Reply::is_open) || self.hints.is_open()
+    pub fn has_pending_replies(&self) -> bool {
+        self.homes.any(Reply::may_still_arrive) || self.hints.has_pending_replies()
     }
 
     /// Returns best-effort hints for the home replicas that have neither a copy nor a hint. Call it
@@ -438,7 +439,7 @@ impl WriteMachine {
 
     /// Returns how many copies count toward the quorum. With two write sets, this is the smaller
     /// count.
-    pub fn copies(&self) -> usize {
+    pub fn copy_count(&self) -> usize {
         let copies_in = |set: &WriteSet| {
             let hints =
                 self.hints.count_holders(set, |h| h.counted && h.is_stored, |n| self.has_acked(n));
@@ -449,7 +450,7 @@ impl WriteMachine {
 
     /// Returns pairs of a home replica and the node that stores its hint. Home replicas that
     /// acknowledged later are left out.
-    pub fn hinted(&self) -> impl Iterator<Item = (NodeNum, NodeNum)> + '_ {
+    pub fn stored_hints(&self) -> impl Iterator<Item = (NodeNum, NodeNum)> + '_ {
         self.hints
             .sent
             .iter()
@@ -464,7 +465,7 @@ impl WriteMachine {
     }
 
     /// Whether the write created the key, because no replica held a live value from another write.
-    pub fn is_new(&self) -> bool {
+    pub fn has_created_key(&self) -> bool {
         !self.had_live_value
     }
 
@@ -478,7 +479,7 @@ impl WriteMachine {
         let may_have_copy = |reply: &Reply<WriteReply>| match reply {
             Reply::Failed(ReplyError::Peer(error)) => error.may_have_executed(),
             // A replica with a newer version may have stored this one earlier.
-            reply => reply.is_open() || matches!(reply, Reply::Given(_)),
+            reply => reply.may_still_arrive() || matches!(reply, Reply::Given(_)),
         };
         self.maybe_stored
             || self.homes.any(may_have_copy)
@@ -493,8 +494,8 @@ impl WriteMachine {
     }
 
     /// Whether every home replica without a copy reported a full disk.
-    pub fn disks_full(&self) -> bool {
-        self.homes.disks_full(|reply| *reply == ACKED)
+    pub fn failed_only_from_full_disks(&self) -> bool {
+        self.homes.failed_only_from_full_disks(|reply| *reply == ACKED)
     }
 
     // ----------------------------------------------------------------------------------- fallbacks

@@ -34,8 +34,8 @@ fn two_of_two_acks_meet_quorum_strictly() {
     machine.on_write(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(machine.is_strict());
-    assert!(machine.is_new());
-    assert!(!machine.is_open());
+    assert!(machine.has_created_key());
+    assert!(!machine.has_pending_replies());
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn unreachable_replica_gets_a_counted_hint_immediately() {
     machine.on_hint(n(3), n(2), true, &HINTED, &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(!machine.is_strict());
-    assert_eq!(machine.hinted().collect::<Vec<_>>(), [(n(2), n(3))]);
+    assert_eq!(machine.stored_hints().collect::<Vec<_>>(), [(n(2), n(3))]);
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn replica_that_already_has_the_write_counts_as_an_ack() {
     let built_on_it = a3_types::Version { rmw: 2, ..version(10, 1) };
     machine.on_write(n(2), &superseded(built_on_it), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
-    assert!(machine.is_new());
+    assert!(machine.has_created_key());
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn silent_replica_and_its_hint_count_once() {
 
     machine.on_hint(n(4), n(1), true, &HINTED, &all_up);
     assert_eq!(machine.state(), WriteState::Met);
-    assert_eq!(machine.hinted().collect::<Vec<_>>(), [(n(1), n(4))]);
+    assert_eq!(machine.stored_hints().collect::<Vec<_>>(), [(n(1), n(4))]);
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn write_rejected_by_all_replicas_is_stored_nowhere() {
     machine.on_write(n(2), &refused, &all_up);
     assert_eq!(machine.state(), WriteState::Failed);
     assert!(!machine.maybe_stored());
-    assert!(machine.disks_full());
+    assert!(machine.failed_only_from_full_disks());
 
     let mut machine = self::machine(&[1, 2], &[], Level::Quorum);
     machine.start(&all_up);
@@ -270,7 +270,7 @@ fn replica_whose_prefix_is_full_gets_no_hint() {
     assert!(machine.on_write(n(2), &refused, &all_up).is_empty());
     assert_eq!(machine.state(), WriteState::Failed);
     assert!(!machine.maybe_stored());
-    assert!(machine.disks_full());
+    assert!(machine.failed_only_from_full_disks());
     assert!(machine.uncounted_hints(n(1), &all_up).is_empty());
 }
 
@@ -358,7 +358,7 @@ fn write_is_new_unless_it_replaced_a_live_value() {
         let mut machine = machine(&[1], &[], Level::Quorum);
         machine.start(&all_up);
         machine.on_write(n(1), &stored(replaced), &all_up);
-        assert_eq!(machine.is_new(), new);
+        assert_eq!(machine.has_created_key(), new);
     }
 }
 
@@ -455,7 +455,7 @@ proptest! {
             .filter(|(t, h)| !acked.contains(t) && !acked.contains(h))
             .map(|(_, h)| *h)
             .collect();
-        let needed = level.required(usize::from(rf));
+        let needed = level.replies_needed(usize::from(rf));
         prop_assert_eq!(machine.state() == WriteState::Met, acked.len() + holders.len() >= needed);
         for request in &sent {
             let (WriteToSend::Write { to } | WriteToSend::Hint { to, .. }) = request;

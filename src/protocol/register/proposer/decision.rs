@@ -11,7 +11,7 @@ use a3_types::{
 use super::ProposerMachine;
 use crate::peers::median_clock::MedianTime;
 use crate::register::promised_state::PromisedState;
-use crate::register::results::NextResults;
+use crate::register::results::ResultHistoryBuilder;
 
 /// The combined effect of a ballot's operations, which is tentative until it has been chosen.
 pub(super) struct Decision {
@@ -32,7 +32,7 @@ impl ProposerMachine {
         let ttl_from = *self.ttl_from.get_or_insert(now.later);
         let until_ms =
             self.result_retention_ms.map_or(0, |retention_ms| now.later.ms() + retention_ms);
-        let mut results = NextResults::new(state, now.earlier);
+        let mut results = ResultHistoryBuilder::new(state, now.earlier);
         let mut capacity_left = results.capacity_left();
 
         let mut verdicts = Vec::with_capacity(self.proposals.len());
@@ -59,7 +59,7 @@ impl ProposerMachine {
         &self,
         index: usize,
         state: &PromisedState<'_>,
-        results: &NextResults<'_, '_>,
+        results: &ResultHistoryBuilder<'_, '_>,
         capacity_left: usize,
     ) -> Option<Verdict> {
         if self.expired_operations.contains(&index) {
@@ -74,12 +74,12 @@ impl ProposerMachine {
             return Some(replay_verdict(result));
         }
 
-        if self.is_in_doubt(index, state) {
+        if self.is_outcome_unknown(index, state) {
             Some(self.unknown_verdict())
         } else if earlier_result.is_some() {
             Some(Verdict::KeyReused)
         } else if request.is_some() && capacity_left == 0 {
-            Some(self.too_many_results(state))
+            Some(self.too_many_results_verdict(state))
         } else {
             None
         }
@@ -110,7 +110,7 @@ impl ProposerMachine {
         let previous =
             current.as_ref().map_or(state.floor_version.max(self.base_version), |r| r.version);
         let previous = previous.max(self.base_after_loss);
-        let Some(version) = previous.conditional() else { return Verdict::Exhausted };
+        let Some(version) = previous.next_conditional() else { return Verdict::Exhausted };
 
         // Keep write times monotonic, even if our clock is behind the previous writer's.
         let written = current.as_ref().map_or(self.written, |r| r.written.max(self.written));
@@ -123,7 +123,7 @@ impl ProposerMachine {
         Verdict::Applied { version, created, expires_at_ms, value, acked: Vec::new() }
     }
 
-    fn too_many_results(&self, state: &PromisedState<'_>) -> Verdict {
+    fn too_many_results_verdict(&self, state: &PromisedState<'_>) -> Verdict {
         let failed = state.promises.iter().map(|(node, _)| (*node, ReplyError::TooManyResults));
         Verdict::Unavailable {
             required: self.quorum_size(),

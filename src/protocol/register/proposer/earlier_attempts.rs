@@ -28,7 +28,7 @@ impl ProposerMachine {
             | Verdict::Unfit { .. } => has_key,
             _ => false,
         };
-        self.sent.iter().find(decides).map(|sent| sent.ballot)
+        self.sent_accepts.iter().find(decides).map(|sent| sent.ballot)
     }
 
     /// Whether the operation may still take effect through an accept that was already sent.
@@ -42,8 +42,8 @@ impl ProposerMachine {
 
     /// Whether this proposer has proposed a new record, rather than just passing on an existing
     /// one.
-    pub fn has_made_record(&self) -> bool {
-        self.sent.iter().any(|sent| sent.new_record.is_some())
+    pub fn has_proposed_new_record(&self) -> bool {
+        self.sent_accepts.iter().any(|sent| sent.new_record.is_some())
     }
 
     /// Checks whether the accepted state is one that we proposed earlier, and if so returns its
@@ -54,15 +54,18 @@ impl ProposerMachine {
             return None;
         }
 
-        let by_ballot = self.sent.iter().find(|sent| sent.ballot == found.ballot);
-        let by_id =
-            || self.sent.iter().find(|sent| sent.new_record == Some((found.op, found.version())));
+        let by_ballot = self.sent_accepts.iter().find(|sent| sent.ballot == found.ballot);
+        let by_id = || {
+            self.sent_accepts
+                .iter()
+                .find(|sent| sent.new_record == Some((found.op, found.version())))
+        };
         by_ballot.or_else(by_id).map(|sent| sent.verdicts.clone())
     }
 
     /// Whether it is impossible to tell if this operation took effect. That happens if a later
     /// state may have built on it and no result was recorded.
-    pub(super) fn is_in_doubt(&self, index: usize, state: &PromisedState<'_>) -> bool {
+    pub(super) fn is_outcome_unknown(&self, index: usize, state: &PromisedState<'_>) -> bool {
         let Some(first) = self.first_proposed_in(index) else { return false };
         let result_is_retained =
             self.proposals[index].idempotency.is_some() && self.result_retention_ms.is_some();
@@ -73,14 +76,14 @@ impl ProposerMachine {
     /// Whether a replica stores a version that we proposed (or its expiry tombstone), although no
     /// promise reports it as accepted. A higher ballot must have chosen it, so we need to retry.
     pub(super) fn is_preempted(&self, state: &PromisedState<'_>) -> bool {
-        let Some(first) = self.sent.iter().find(|sent| sent.new_record.is_some()) else {
+        let Some(first) = self.sent_accepts.iter().find(|sent| sent.new_record.is_some()) else {
             return false;
         };
         let latest = state.accepted.map_or(state.floor_ballot, |accepted| accepted.ballot);
 
         let mut rows = state.promises.iter().filter_map(|(_, p)| p.record.as_ref());
         let is_ours = |row: Version| {
-            self.sent
+            self.sent_accepts
                 .iter()
                 .filter_map(|sent| sent.new_record)
                 .any(|(_, v)| row == v || row == v.expiry())

@@ -15,7 +15,7 @@ impl ProposerMachine {
     /// [`Self::prepare_reusing`]. The replicas may have promised it already. Returns `None` if
     /// another proposer has a higher ballot.
     pub fn unused_ballot(&self) -> Option<Ballot> {
-        let is_used = self.sent.last().is_some_and(|sent| sent.ballot == self.ballot);
+        let is_used = self.sent_accepts.last().is_some_and(|sent| sent.ballot == self.ballot);
         let unused = if is_used { self.spare_ballot } else { self.ballot };
         Some(unused).filter(|unused| self.preempted_by < Some(*unused))
     }
@@ -36,7 +36,7 @@ impl ProposerMachine {
     ///
     /// A purge synchronizes only the records that are older than its floor. It therefore relies on
     /// ballots below the floor never proposing a record that is newer than the floor.
-    pub(super) fn is_outdated(&self, state: &PromisedState<'_>) -> bool {
+    pub(super) fn is_reused_ballot_stale(&self, state: &PromisedState<'_>) -> bool {
         self.is_ballot_reused && state.base().is_some_and(|base| base.version.hlc > self.ballot.hlc)
     }
 }

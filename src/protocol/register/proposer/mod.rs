@@ -57,7 +57,7 @@ use decision::Decision;
 use earlier_attempts::SentAccept;
 
 /// An operation gives up after this many ballots, unless one of them may still take effect.
-const BALLOTS_MAX: u32 = 12;
+const BALLOTS_PER_OPERATION_MAX: u32 = 12;
 
 /// The placeholder operation ID for a proposal that leaves the current record unchanged.
 const NO_OPERATION: OpId = OpId(Uuid::nil());
@@ -69,8 +69,8 @@ pub enum ProposerStep {
     Wait,
     /// Send this request to each of these nodes.
     Send { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
-    /// Send this request to each of these nodes, and call [`ProposerMachine::write`] without
-    /// waiting.
+    /// Send this request to each of these nodes, and call [`ProposerMachine::start_write_round`]
+    /// without waiting.
     Remember { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
     /// Write this record to a majority of the home replicas, then call
     /// [`ProposerMachine::on_written`]. The nodes in `have` already store it. A replica with a
@@ -118,7 +118,7 @@ pub struct ProposerMachine {
     ttl_from: Option<Hlc>,
     ballot_count: u32,
     round: ProposerPhase,
-    sent: Vec<SentAccept>,
+    sent_accepts: Vec<SentAccept>,
     /// The key's record after this ballot's operations, or `None` if they have not been evaluated.
     /// A ballot that only finishes an earlier proposal does not evaluate them.
     current_record: Option<Option<Record>>,
@@ -156,7 +156,7 @@ impl ProposerMachine {
             ttl_from: None,
             ballot_count: 0,
             round: ProposerPhase::Idle,
-            sent: Vec::new(),
+            sent_accepts: Vec::new(),
             current_record: None,
             preempted_by: None,
             acked: Vec::new(),
@@ -169,7 +169,8 @@ impl ProposerMachine {
     /// always form a majority first, and the write would never be found.
     #[must_use]
     pub fn proposed_by(self, node: NodeNum) -> Self {
-        let settles = self.proposals.iter().any(|p| p.condition == Condition::settling());
+        let settles =
+            self.proposals.iter().any(|p| p.condition == Condition::for_settling_register());
         Self { required_replica: settles.then_some(node), ..self }
     }
 
@@ -184,7 +185,7 @@ impl ProposerMachine {
 
     /// Returns the key's record or tombstone as of some instant during the last ballot, or `None`
     /// if that ballot did not evaluate its operations.
-    pub fn current(&self) -> Option<&Option<Record>> {
+    pub fn evaluated_record(&self) -> Option<&Option<Record>> {
         self.current_record.as_ref()
     }
 
@@ -249,7 +250,7 @@ impl ProposerMachine {
                     other => Reply::from_failure(&other),
                 };
                 replies.on_reply(from, promise);
-                if self.required_replica.is_some_and(|node| replies.awaits(node)) {
+                if self.required_replica.is_some_and(|node| replies.is_waiting_for(node)) {
                     return ProposerStep::Wait;
                 }
                 (replies.state(), replies.needs_slow_replica())
@@ -263,7 +264,7 @@ impl ProposerMachine {
                 // An accept that every replica rejects can never take effect, so it is forgotten.
                 match replies.is_rejected_by_all() {
                     None => return ProposerStep::Wait,
-                    Some(true) => drop(self.sent.pop_if(|sent| sent.ballot == self.ballot)),
+                    Some(true) => drop(self.sent_accepts.pop_if(|sent| sent.ballot == self.ballot)),
                     Some(false) => {}
                 }
                 // Always wait for a slow replica here, or the outcome could be left unknown.
@@ -366,7 +367,7 @@ impl ProposerMachine {
 
         // 1. Work out the current state of the key from the promises.
         let state = PromisedState::from_replies(&replies, now.earlier);
-        if self.is_outdated(&state) {
+        if self.is_reused_ballot_stale(&state) {
             return self.back_off();
         }
 
@@ -395,7 +396,7 @@ impl ProposerMachine {
         let origin = state.base_state().filter(|a| a.record == current);
         let op = if has_written { self.new_op_id() } else { origin.map_or(NO_OPERATION, |a| a.op) };
         let accepted = Accepted { ballot: self.ballot, op, record: current, recent };
-        self.accept(accepted, has_written, verdicts, reachability)
+        self.start_accept_round(accepted, has_written, verdicts, reachability)
     }
 
     /// Whether an accept round is needed before the results can be reported. If not, it is enough
@@ -413,7 +414,7 @@ impl ProposerMachine {
     /// requests may propose the same version with different results.
     fn new_op_id(&self) -> OpId {
         let first = self.proposals.first().map_or(0, |proposal| proposal.op.0.as_u128());
-        OpId(Uuid::from_u128(first.wrapping_add((self.sent.len() as u128) << 64)))
+        OpId(Uuid::from_u128(first.wrapping_add((self.sent_accepts.len() as u128) << 64)))
     }
 
     /// Finishes without an accept round. If the replicas disagree, the current record is first
@@ -449,11 +450,11 @@ impl ProposerMachine {
         let record = state.base().cloned();
         let recent = state.recent_results().clone();
         let accepted = Accepted { ballot: self.ballot, op, record, recent };
-        self.accept(accepted, false, verdicts, reachability)
+        self.start_accept_round(accepted, false, verdicts, reachability)
     }
 
     /// Starts the accept round. `is_new` says whether this ballot created the record.
-    fn accept(
+    fn start_accept_round(
         &mut self,
         accepted: Accepted,
         is_new: bool,
@@ -464,7 +465,7 @@ impl ProposerMachine {
         let to = replies.start(reachability);
         if !to.is_empty() {
             let new_record = is_new.then(|| (accepted.op, accepted.version()));
-            self.sent.push(SentAccept {
+            self.sent_accepts.push(SentAccept {
                 ballot: self.ballot,
                 new_record,
                 verdicts: verdicts.clone(),
@@ -489,12 +490,12 @@ impl ProposerMachine {
                 let to = Replies::<()>::new(Arc::clone(&self.placement)).start(reachability);
                 ProposerStep::Remember { to, request: ReplicaRequest::Remember { key, results } }
             }
-            _ => self.write(),
+            _ => self.start_write_round(),
         }
     }
 
     /// Starts writing the chosen state to the replicas' rows.
-    pub fn write(&mut self) -> ProposerStep {
+    pub fn start_write_round(&mut self) -> ProposerStep {
         let ProposerPhase::Accept { accepted, verdicts, .. } =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)
         else {
@@ -532,7 +533,7 @@ impl ProposerMachine {
     /// Backs off before a retry, so that competing proposers do not keep preempting each other.
     fn back_off(&mut self) -> ProposerStep {
         self.round = ProposerPhase::Idle;
-        if self.ballot_count >= BALLOTS_MAX && !self.may_have_written_any() {
+        if self.ballot_count >= BALLOTS_PER_OPERATION_MAX && !self.may_have_written_any() {
             return ProposerStep::Done(self.give_up());
         }
 

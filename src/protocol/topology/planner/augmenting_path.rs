@@ -23,7 +23,7 @@ enum PathStep {
 }
 
 /// The state of a shortest-path search: the cheapest paths found so far, and the steps to expand.
-struct Paths {
+struct PathSearch {
     /// For each step, the cost of the cheapest path to it, and the step before it.
     cheapest: Vec<Option<(i32, Option<PathStep>)>>,
     /// For each zone, an upper bound on the cost of reaching any of its members. The search prunes
@@ -34,10 +34,10 @@ struct Paths {
     queue: VecDeque<PathStep>,
 }
 
-impl Paths {
+impl PathSearch {
     fn new(layout: &Layout) -> Self {
         let slots = layout.homes.len();
-        let zones = layout.zone_max.len();
+        let zones = layout.copies_per_zone_max.len();
         let steps = slots + slots * zones + layout.quota.len();
         Self {
             cheapest: vec![None; steps],
@@ -73,24 +73,24 @@ impl Paths {
 impl Layout {
     /// Tries to assign one missing copy of any slot to a member that already has the slot's data.
     /// Other slots may be reassigned too, as long as no data moves. Returns whether it succeeded.
-    pub(super) fn keep_one_more(&mut self) -> bool {
+    pub(super) fn assign_copy_to_previous_owner(&mut self) -> bool {
         let incomplete_slots: Vec<usize> =
             (0..self.homes.len()).filter(|slot| self.homes[*slot].len() < self.copies).collect();
-        self.augment(&incomplete_slots, 0)
+        self.apply_cheapest_path(&incomplete_slots, 0)
     }
 
     /// Gives a slot one more copy, and moves copies of other slots to make that possible. Returns
     /// whether it was possible.
-    pub(super) fn place_by_moves(&mut self, slot: usize) -> bool {
-        self.augment(&[slot], 1)
+    pub(super) fn place_by_moving_others(&mut self, slot: usize) -> bool {
+        self.apply_cheapest_path(&[slot], 1)
     }
 
     /// Finds and applies the cheapest path from any of `slots`. Returns whether there was one.
     ///
     /// `min_cost` is a lower bound at which the search can stop early. If it is 0, only paths that
     /// create no new copy are considered.
-    fn augment(&mut self, slots: &[usize], min_cost: i32) -> bool {
-        let mut paths = Paths::new(self);
+    fn apply_cheapest_path(&mut self, slots: &[usize], min_cost: i32) -> bool {
+        let mut paths = PathSearch::new(self);
         for &slot in slots {
             paths.relax(PathStep::Slot(slot), 0, None);
         }
@@ -122,16 +122,23 @@ impl Layout {
     }
 
     /// Extends a path to every zone that can take another copy of the slot.
-    fn expand_slot(&self, paths: &mut Paths, slot: usize, cost: i32) {
-        for zone in 0..self.zone_max.len() {
-            if self.copies_in_zone(slot, zone) < self.zone_max[zone] {
+    fn expand_slot(&self, paths: &mut PathSearch, slot: usize, cost: i32) {
+        for zone in 0..self.copies_per_zone_max.len() {
+            if self.copies_in_zone(slot, zone) < self.copies_per_zone_max[zone] {
                 paths.relax(PathStep::Zone(slot, zone), cost, Some(PathStep::Slot(slot)));
             }
         }
     }
 
     /// Extends a path to the zone's members, and back to the slot so that it can try other zones.
-    fn expand_zone(&self, paths: &mut Paths, slot: usize, zone: usize, cost: i32, may_move: bool) {
+    fn expand_zone(
+        &self,
+        paths: &mut PathSearch,
+        slot: usize,
+        zone: usize,
+        cost: i32,
+        may_move: bool,
+    ) {
         let from = Some(PathStep::Zone(slot, zone));
         paths.relax(PathStep::Slot(slot), cost, from);
 
@@ -155,7 +162,7 @@ impl Layout {
     }
 
     /// Extends a path to every slot that the member could give up to stay within its quota.
-    fn expand_full_member(&self, paths: &mut Paths, member: usize, cost: i32) {
+    fn expand_full_member(&self, paths: &mut PathSearch, member: usize, cost: i32) {
         let from = Some(PathStep::Member(member));
         for (slot, homes) in self.homes.iter().enumerate() {
             if homes.contains(&member) {
@@ -165,7 +172,7 @@ impl Layout {
         }
     }
 
-    fn apply(&mut self, paths: &Paths, last: PathStep) {
+    fn apply(&mut self, paths: &PathSearch, last: PathStep) {
         let mut step = last;
         while let Some((_, Some(predecessor))) = paths.cheapest[paths.index(step)] {
             match (predecessor, step) {

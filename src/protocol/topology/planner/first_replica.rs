@@ -38,7 +38,7 @@ impl Layout {
         for donor in donors {
             let improves_balance =
                 |recipient: usize| surplus[donor] - surplus[recipient] > one_slot;
-            if self.shift_from(donor, &first_in, improves_balance) {
+            if self.shift_first_replica_from(donor, &first_in, improves_balance) {
                 return true;
             }
         }
@@ -49,7 +49,7 @@ impl Layout {
     /// of one more. The role is passed along a chain of shared slots, found by breadth-first
     /// search. `first_in` lists the slots in which each member is first. Returns whether a chain
     /// was found.
-    fn shift_from(
+    fn shift_first_replica_from(
         &mut self,
         donor: usize,
         first_in: &[Vec<usize>],

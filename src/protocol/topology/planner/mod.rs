@@ -52,8 +52,8 @@ pub fn plan(members: &[Member], rf: u8, current: Option<&[Vec<NodeNum>]>) -> Vec
         .collect();
 
     let mut layout = Layout::new(&eligible, copies, current_homes);
-    layout.trim();
-    layout.fill();
+    layout.remove_excess_copies();
+    layout.add_missing_copies();
     layout.balance_first_replicas();
 
     layout.homes.iter().map(|homes| homes.iter().map(|m| eligible[*m].node).collect()).collect()
@@ -76,7 +76,7 @@ fn weights(eligible: &[&Member]) -> Vec<u64> {
 
 /// Returns the number of slots that each member would own by weight alone, as if every member were
 /// a zone of its own. Slots that cannot be divided evenly go to members that own more already.
-pub fn shares(
+pub fn fair_slot_counts(
     members: &[Member],
     rf: u8,
     owned: impl Fn(NodeNum) -> usize,
@@ -98,7 +98,7 @@ struct Layout {
     salt: Vec<u16>,
     zone_by_member: Vec<usize>,
     /// How many copies of the same slot each zone may hold.
-    zone_max: Vec<usize>,
+    copies_per_zone_max: Vec<usize>,
     zone_members: Vec<Vec<usize>>,
     /// The owners of each slot in the current ring.
     previous_homes: Vec<Vec<usize>>,
@@ -137,7 +137,7 @@ impl Layout {
             quota,
             salt,
             zone_by_member,
-            zone_max,
+            copies_per_zone_max: zone_max,
             zone_members,
             previous_homes: homes.clone(),
             homes,
@@ -165,15 +165,15 @@ impl Layout {
     }
 
     /// Returns how far a member is over its quota, in slots.
-    fn excess(&self, member: usize) -> isize {
+    fn slots_over_quota(&self, member: usize) -> isize {
         self.load[member] as isize - self.quota[member] as isize
     }
 
     /// Removes copies that exceed a zone's limit, the replication factor or a member's quota.
-    fn trim(&mut self) {
+    fn remove_excess_copies(&mut self) {
         for slot in 0..self.homes.len() {
-            for zone in 0..self.zone_max.len() {
-                while self.copies_in_zone(slot, zone) > self.zone_max[zone] {
+            for zone in 0..self.copies_per_zone_max.len() {
+                while self.copies_in_zone(slot, zone) > self.copies_per_zone_max[zone] {
                     self.remove_one_replica(slot, |member, layout| {
                         layout.zone_by_member[member] == zone
                     });
@@ -201,19 +201,19 @@ impl Layout {
             .iter()
             .copied()
             .filter(|m| is_candidate(*m, self))
-            .max_by_key(|m| self.excess(*m));
+            .max_by_key(|m| self.slots_over_quota(*m));
         if let Some(member) = fullest {
             self.remove(slot, member);
         }
     }
 
     /// Adds the missing copies of every slot, while moving as few existing ones as possible.
-    fn fill(&mut self) {
-        while self.keep_one_more() {}
+    fn add_missing_copies(&mut self) {
+        while self.assign_copy_to_previous_owner() {}
 
         for slot in 0..self.homes.len() {
             while self.homes[slot].len() < self.copies
-                && (self.place(slot) || self.place_by_moves(slot))
+                && (self.place_copy(slot) || self.place_by_moving_others(slot))
             {}
         }
 
@@ -229,12 +229,12 @@ impl Layout {
     /// one. The choice is pseudo-random, and favors emptier members. Always choosing the emptiest
     /// would make the same members share many slots, so that only a few would absorb the load when
     /// one of them fails.
-    fn place(&mut self, slot: usize) -> bool {
+    fn place_copy(&mut self, slot: usize) -> bool {
         let fits = |m: &usize| {
             self.load[*m] < self.quota[*m]
                 && !self.homes[slot].contains(m)
                 && self.copies_in_zone(slot, self.zone_by_member[*m])
-                    < self.zone_max[self.zone_by_member[*m]]
+                    < self.copies_per_zone_max[self.zone_by_member[*m]]
         };
         let chosen = (0..self.quota.len()).filter(fits).max_by_key(|m| {
             (self.quota[*m] - self.load[*m]) as u64 * (self.tie_breaker(slot, *m) >> 32)
@@ -245,3 +245,7 @@ impl Layout {
         true
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use fair_slot_counts as shares;

@@ -18,33 +18,37 @@ pub(super) fn quotas(
     owned: &[usize],
 ) -> Vec<usize> {
     let mut quotas = vec![0; weights.len()];
-    for pool in pools(weights, zones, copies) {
+    for pool in group_zones_into_pools(weights, zones, copies) {
         pool.round(weights, owned, &mut quotas);
     }
     quotas
 }
 
-const SLOTS: u64 = Slot::COUNT as u64;
+const SLOT_COUNT: u64 = Slot::COUNT as u64;
 
 /// A group of zones whose members divide `copies` among themselves by weight.
-struct Pool<'a> {
+struct ZonePool<'a> {
     zones: Vec<&'a [usize]>,
     copies: u64,
 }
 
 /// Gives each zone that would exceed its limit a pool of its own. The other zones share one pool.
-fn pools<'a>(weights: &[u64], zones: &'a [Vec<usize>], copies: usize) -> Vec<Pool<'a>> {
+fn group_zones_into_pools<'a>(
+    weights: &[u64],
+    zones: &'a [Vec<usize>],
+    copies: usize,
+) -> Vec<ZonePool<'a>> {
     // Find the lowest per-zone limit that still fits all copies of a slot.
     let zone_limit = (1..=copies)
         .find(|k| zones.iter().map(|z| z.len().min(*k)).sum::<usize>() >= copies)
         .unwrap_or(1);
-    let capacity = |zone: &[usize]| zone.len().min(zone_limit) as u64 * SLOTS;
+    let capacity = |zone: &[usize]| zone.len().min(zone_limit) as u64 * SLOT_COUNT;
 
     let mut uncapped_zones: Vec<&[usize]> = zones.iter().map(Vec::as_slice).collect();
-    let mut copies_left = copies as u64 * SLOTS;
+    let mut copies_left = copies as u64 * SLOT_COUNT;
     let mut pools = Vec::new();
     loop {
-        let pool = Pool { zones: uncapped_zones.clone(), copies: copies_left };
+        let pool = ZonePool { zones: uncapped_zones.clone(), copies: copies_left };
         let shares = pool.shares(weights);
         let (over, within): (Vec<_>, Vec<_>) = uncapped_zones
             .iter()
@@ -56,7 +60,7 @@ fn pools<'a>(weights: &[u64], zones: &'a [Vec<usize>], copies: usize) -> Vec<Poo
 
         for zone in over {
             copies_left -= capacity(zone);
-            pools.push(Pool { zones: vec![zone], copies: capacity(zone) });
+            pools.push(ZonePool { zones: vec![zone], copies: capacity(zone) });
         }
         uncapped_zones = within;
     }
@@ -72,33 +76,34 @@ struct PoolShares {
 
 impl PoolShares {
     /// Returns a member's share of the slots, multiplied by `weight` to avoid fractions.
-    fn share(&self, member: usize, weights: &[u64]) -> u64 {
+    fn scaled_share(&self, member: usize, weights: &[u64]) -> u64 {
         if self.capped_members.contains(&member) {
-            SLOTS * self.weight.max(1)
+            SLOT_COUNT * self.weight.max(1)
         } else {
             weights[member] * self.copies
         }
     }
 
     fn sum(&self, members: &[usize], weights: &[u64]) -> u64 {
-        members.iter().map(|m| self.share(*m, weights)).sum()
+        members.iter().map(|m| self.scaled_share(*m, weights)).sum()
     }
 }
 
-impl Pool<'_> {
+impl ZonePool<'_> {
     fn shares(&self, weights: &[u64]) -> PoolShares {
         let mut rest: Vec<usize> = self.zones.iter().flat_map(|z| z.iter().copied()).collect();
         let mut shares = PoolShares { capped_members: Vec::new(), copies: self.copies, weight: 0 };
 
         loop {
             shares.weight = rest.iter().map(|m| weights[*m]).sum();
-            let (over, within): (Vec<usize>, Vec<usize>) =
-                rest.iter().partition(|m| weights[**m] * shares.copies > SLOTS * shares.weight);
+            let (over, within): (Vec<usize>, Vec<usize>) = rest
+                .iter()
+                .partition(|m| weights[**m] * shares.copies > SLOT_COUNT * shares.weight);
             if over.is_empty() {
                 return shares;
             }
 
-            shares.copies -= over.len() as u64 * SLOTS;
+            shares.copies -= over.len() as u64 * SLOT_COUNT;
             shares.capped_members.extend(over);
             rest = within;
         }
@@ -114,7 +119,8 @@ impl Pool<'_> {
 
         // Round every share down, and remember the members that lost a fraction.
         for (zone, &members) in self.zones.iter().enumerate() {
-            let rounded_down: u64 = members.iter().map(|m| shares.share(*m, weights) / unit).sum();
+            let rounded_down: u64 =
+                members.iter().map(|m| shares.scaled_share(*m, weights) / unit).sum();
             let zone_share = shares.sum(members, weights);
             copies_left -= rounded_down;
             extra_slots.push(ExtraSlots {
@@ -123,7 +129,7 @@ impl Pool<'_> {
             });
 
             for &member in members {
-                let share = shares.share(member, weights);
+                let share = shares.scaled_share(member, weights);
                 quotas[member] = (share / unit) as usize;
                 if !share.is_multiple_of(unit) {
                     candidates.push(RoundUpCandidate {

@@ -75,7 +75,10 @@ fn watch_has_caught_up_with_a_feed_once_it_has_read_the_busy_members_and_a_cover
     watch.on_page(two, page(1, 0, true, vec![]), (12, 13)).unwrap();
     assert!(watch.has_caught_up(10, &[one]));
     assert!(!watch.has_caught_up(10, &[three]));
-    assert_eq!([13, 12 + IN_FLIGHT_MS].map(|now| watch.busy_members(now)), [vec![one], vec![]]);
+    assert_eq!(
+        [13, 12 + WRITE_IN_FLIGHT_MS].map(|now| watch.members_with_recent_changes(now)),
+        [vec![one], vec![]]
+    );
 
     watch.on_page(three, page(2, 0, false, vec![]), (13, 14)).unwrap();
     assert!(watch.has_caught_up(10, &[]), "n3 has lost its log, but the others cover");
@@ -93,11 +96,11 @@ fn all_slots() -> SlotSet {
 fn active_watch() -> WatchMachine {
     let mut watch = WatchMachine::new(ring(1, 3, 2), all_slots(), None).unwrap();
     for node in 1..=3 {
-        assert_eq!(watch.position(NodeNum(node)), None);
+        assert_eq!(watch.log_position(NodeNum(node)), None);
         assert_eq!(watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)), Ok(vec![]));
         // With two copies, one log is enough.
         assert_eq!(
-            (watch.is_covered(), watch.has_pending_members()),
+            (watch.covers_all_slots(), watch.has_pending_members()),
             (node >= 2, node < 3),
             "{node}"
         );
@@ -115,7 +118,7 @@ fn lose_log(watch: &mut WatchMachine, node: u16, now_ms: u64) -> Result<Vec<KeyC
 }
 
 fn read_to_end(watch: &mut WatchMachine, node: u16, sent_ms: u64) {
-    let LogPosition { boot, seq } = watch.position(NodeNum(node)).unwrap();
+    let LogPosition { boot, seq } = watch.log_position(NodeNum(node)).unwrap();
     assert_eq!(
         watch.on_page(NodeNum(node), page(boot, seq + 1, true, vec![]), (sent_ms, sent_ms)),
         Ok(vec![])
@@ -136,7 +139,7 @@ fn change_on_two_replicas_is_reported_once() {
     );
     assert_eq!(reported, Ok(vec![change("a", 7)]));
 
-    assert_eq!(watch.position(NodeNum(2)), Some(LogPosition { boot: 1, seq: 13 }));
+    assert_eq!(watch.log_position(NodeNum(2)), Some(LogPosition { boot: 1, seq: 13 }));
     let places: Vec<u64> = watch.cursor().places.iter().map(|(_, at)| at.seq).collect();
     assert_eq!(places, [12, 13, 10]);
 }
@@ -147,9 +150,9 @@ fn restarted_member_covers_again_after_the_others_caught_up() {
     assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
     assert_eq!(watch.cursor().places.iter().map(|(node, _)| node.0).collect::<Vec<_>>(), [2, 3]);
 
-    read_to_end(&mut watch, 2, 1_000 + IN_FLIGHT_MS - 1);
-    read_to_end(&mut watch, 3, 1_000 + IN_FLIGHT_MS);
-    assert_eq!(watch.position(NodeNum(1)), Some(LogPosition { boot: 2, seq: 3 }));
+    read_to_end(&mut watch, 2, 1_000 + WRITE_IN_FLIGHT_MS - 1);
+    read_to_end(&mut watch, 3, 1_000 + WRITE_IN_FLIGHT_MS);
+    assert_eq!(watch.log_position(NodeNum(1)), Some(LogPosition { boot: 2, seq: 3 }));
 
     let mut too_soon = WatchMachine { members: watch.members.clone(), ..active_watch() };
     assert!(
@@ -157,7 +160,7 @@ fn restarted_member_covers_again_after_the_others_caught_up() {
         "no log covers the slots of nodes 1 and 2"
     );
 
-    read_to_end(&mut watch, 2, 1_000 + IN_FLIGHT_MS);
+    read_to_end(&mut watch, 2, 1_000 + WRITE_IN_FLIGHT_MS);
     assert_eq!(watch.cursor().places.len(), 3);
     assert_eq!(lose_log(&mut watch, 2, 6_500), Ok(vec![]));
 }
@@ -195,7 +198,7 @@ fn member_that_replies_after_activation_does_not_cover_yet() {
 fn watch_ends_if_the_only_replica_restarts() {
     let mut watch = WatchMachine::new(ring(1, 1, 1), all_slots(), None).unwrap();
     assert_eq!(watch.on_page(NodeNum(1), page(1, 1, false, vec![]), (0, 1)), Ok(vec![]));
-    assert!(watch.is_covered());
+    assert!(watch.covers_all_slots());
 
     watch.activate();
     assert_eq!(
@@ -208,14 +211,14 @@ fn watch_ends_if_the_only_replica_restarts() {
 fn cursor_is_valid_while_every_slot_is_covered() {
     let cursor = active_watch().cursor();
     let mut watch = resumed(&cursor).unwrap();
-    assert_eq!(watch.position(NodeNum(3)), Some(LogPosition { boot: 1, seq: 10 }));
+    assert_eq!(watch.log_position(NodeNum(3)), Some(LogPosition { boot: 1, seq: 10 }));
 
     assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
-    assert!(!watch.is_covered());
+    assert!(!watch.covers_all_slots());
     read_to_end(&mut watch, 2, 1_000);
-    assert!(!watch.is_covered(), "no replica of the slots on nodes 1 and 3 has replied");
+    assert!(!watch.covers_all_slots(), "no replica of the slots on nodes 1 and 3 has replied");
     read_to_end(&mut watch, 3, 1_000);
-    assert!(watch.is_covered());
+    assert!(watch.covers_all_slots());
 
     let mut watch = resumed(&cursor).unwrap();
     assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
@@ -256,7 +259,7 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
     let cursor = watch.cursor();
     assert_eq!(watch.move_to(moving.clone()), Ok(()));
     assert_eq!(
-        (watch.epoch(), watch.position(NodeNum(1))),
+        (watch.epoch(), watch.log_position(NodeNum(1))),
         (Epoch(2), Some(LogPosition { boot: 1, seq: 10 }))
     );
     assert_eq!(

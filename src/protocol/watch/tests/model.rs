@@ -121,7 +121,7 @@ impl Model {
 
     fn activate_watch(&mut self) -> Result<(), WatchGone> {
         self.poll_all()?;
-        assert!(self.watch.is_covered());
+        assert!(self.watch.covers_all_slots());
         self.watch.activate();
         Ok(())
     }
@@ -159,7 +159,7 @@ impl Model {
             self.watch.move_to(newer)?;
         }
 
-        let page = self.replicas[&node].page(self.watch.position(node));
+        let page = self.replicas[&node].page(self.watch.log_position(node));
         for change in self.watch.on_page(node, page, (self.now_ms, self.now_ms))? {
             let reported =
                 self.reported.entry(change.key.to_string().parse().unwrap()).or_default();
@@ -198,7 +198,7 @@ impl Model {
 
         let others: BTreeSet<NodeNum> =
             sets.into_iter().flatten().filter(|node| !acks.contains(node)).collect();
-        let deadline = self.now_ms + IN_FLIGHT_MS;
+        let deadline = self.now_ms + WRITE_IN_FLIGHT_MS;
         self.in_flight
             .extend(others.into_iter().map(|node| (deadline, node, key, self.version, epoch)));
         if met {

@@ -56,7 +56,7 @@ pub(crate) const RESTORING_FILE: &str = "restoring";
 const BACKUP_FILE: &str = "backup.tmp";
 
 /// Releases with at least this schema version always write [`LastRun::logged`].
-const SCHEMA_WITH_LOGGED: u32 = 7;
+const FIRST_SCHEMA_WITH_WAL_FLAG: u32 = 7;
 
 /// How the last process to use the directory exited, and what state it left behind.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ pub(super) struct LastRun {
     pub(super) running: bool,
     /// Whether the write-ahead log was non-empty when the database was last opened. Only a clean
     /// shutdown empties the log, so finding it empty after a crash means that data was lost.
-    /// Releases with a schema older than [`SCHEMA_WITH_LOGGED`] do not write this field.
+    /// Releases with a schema older than [`FIRST_SCHEMA_WITH_WAL_FLAG`] do not write this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) logged: Option<bool>,
     /// The schema version when the database was last opened. Any other version indicates damage.
@@ -120,7 +120,8 @@ pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, Ope
     let io_error = |source| OpenError::Io { path: path.to_owned(), source };
     // Move the database first. Otherwise, the new instance could inherit it after a power failure.
     let archive = dir.archive_database().map_err(io_error)?;
-    dir.save(&Identity { known_addresses, ..new_identity(node, entropy) }).map_err(io_error)?;
+    dir.save_identity(&Identity { known_addresses, ..new_identity(node, entropy) })
+        .map_err(io_error)?;
     Ok(archive)
 }
 
@@ -197,7 +198,7 @@ impl DataDir {
     /// A new instance is created if the directory is empty, or if its database is lost or damaged.
     /// Any old database files are first renamed, with `now_ms` as a suffix. The identity is on disk
     /// when this returns, and only then may the database be created.
-    pub(super) fn start(
+    pub(super) fn start_next_generation(
         &self,
         node: NodeNum,
         now_ms: u64,
@@ -237,11 +238,11 @@ impl DataDir {
         let damage = self.known_damage(&identity, &last_run, has_database).map_err(io_error)?;
         *self.last_run.lock() = last_run;
         if let Some(damage) = damage {
-            return self.set_aside(identity, &damage, now_ms, entropy);
+            return self.set_aside_damaged_database(identity, &damage, now_ms, entropy);
         }
 
         identity.generation += 1;
-        self.save(&identity).map_err(io_error)?;
+        self.save_identity(&identity).map_err(io_error)?;
         Ok(identity)
     }
 
@@ -266,7 +267,7 @@ impl DataDir {
             Some(true) => !is_non_empty(&self.wal_path())?,
             // `logged` is missing because an older release tried to open this database and rejected
             // its schema. SQLite checkpointed the log before deleting it, so nothing was lost.
-            None if last_run.schema >= Some(SCHEMA_WITH_LOGGED) => false,
+            None if last_run.schema >= Some(FIRST_SCHEMA_WITH_WAL_FLAG) => false,
             Some(false) | None => !self.wal_path().try_exists()?,
         };
         let log_lost = last_run.running && log_lost;
@@ -279,7 +280,7 @@ impl DataDir {
     /// Returns [`OpenError::DatabaseLost`] or [`OpenError::Damaged`] if no other member has the
     /// records, in which case nothing is moved. This does not apply to a node that never joined a
     /// cluster, since it has no records.
-    pub(super) fn set_aside(
+    pub(super) fn set_aside_damaged_database(
         &self,
         old: Identity,
         damage: &str,
@@ -319,7 +320,7 @@ impl DataDir {
         );
 
         *self.last_run.lock() = LastRun::default();
-        self.save(&identity).map_err(io_error)?;
+        self.save_identity(&identity).map_err(io_error)?;
         Ok(identity)
     }
 
@@ -354,7 +355,7 @@ impl DataDir {
         let logged = Some(is_non_empty(&self.wal_path())?);
         *self.last_run.lock() =
             LastRun { running: true, logged, schema: Some(schema), damage: None };
-        self.save(identity)
+        self.save_identity(identity)
     }
 
     /// Records in the identity file that the database is closed. Unless it was fully
@@ -370,11 +371,11 @@ impl DataDir {
             last_run.running = damage.is_some() || !checkpointed;
             last_run.damage = damage;
         }
-        self.save(identity)
+        self.save_identity(identity)
     }
 
     /// Replaces the identity on disk. After an error, the old one is still there.
-    pub(crate) fn save(&self, identity: &Identity) -> io::Result<()> {
+    pub(crate) fn save_identity(&self, identity: &Identity) -> io::Result<()> {
         let contents = IdentityFile { identity: identity.clone(), last_run: self.last_run() };
         let mut text = serde_json::to_vec_pretty(&contents)?;
         text.push(b'\n');

@@ -39,26 +39,35 @@ fn emptied_log_is_damage_only_if_it_had_bytes() {
     let data_dir = DataDir::open(dir.path()).unwrap();
     let killed = member(&data_dir);
     File::create(data_dir.wal_path()).unwrap();
-    let new = data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap();
+    let new = data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap();
     assert_ne!(new.instance, killed.instance, "the log had bytes");
 
     let stopped = member(&data_dir);
     data_dir.record_close(&stopped, true, None).unwrap();
-    assert_eq!(data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap().instance, stopped.instance);
+    assert_eq!(
+        data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap().instance,
+        stopped.instance
+    );
 
     // The first release does not record whether the log was empty, and an idle node's log is.
     let idle = member(&data_dir);
     *data_dir.last_run.lock() = LastRun { running: true, schema: Some(2), ..LastRun::default() };
-    data_dir.save(&idle).unwrap();
+    data_dir.save_identity(&idle).unwrap();
     File::create(data_dir.wal_path()).unwrap();
-    assert_eq!(data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap().instance, idle.instance);
+    assert_eq!(
+        data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap().instance,
+        idle.instance
+    );
 }
 
 #[test]
 fn node_that_leaves_twice_keeps_both_databases() {
     let dir = tempfile::tempdir().unwrap();
     let kept = ["first", "second"].map(|rows| {
-        DataDir::open(dir.path()).unwrap().start(NodeNum(3), 0, &TestEntropy).unwrap();
+        DataDir::open(dir.path())
+            .unwrap()
+            .start_next_generation(NodeNum(3), 0, &TestEntropy)
+            .unwrap();
         fs::write(dir.path().join(DATABASE_FILE), rows).unwrap();
         forget_cluster(dir.path(), &TestEntropy).unwrap()
     });
@@ -70,13 +79,13 @@ fn identity_survives_restarts_and_counts_them() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let entropy = TestEntropy;
-    let mut first = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
+    let mut first = data_dir.start_next_generation(NodeNum(3), 0, &entropy).unwrap();
     fs::write(data_dir.database_path(), "rows").unwrap();
     assert_eq!((first.node, first.cluster, first.generation), (NodeNum(3), None, 1));
 
     first.cluster = Some(ClusterId(Uuid::from_u128(7)));
-    data_dir.save(&first).unwrap();
-    let second = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
+    data_dir.save_identity(&first).unwrap();
+    let second = data_dir.start_next_generation(NodeNum(3), 0, &entropy).unwrap();
     assert_eq!(second, Identity { generation: 2, ..first });
 }
 
@@ -85,17 +94,23 @@ fn start_fails_with_another_node_number_or_without_identity() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let entropy = TestEntropy;
-    let identity = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
+    let identity = data_dir.start_next_generation(NodeNum(3), 0, &entropy).unwrap();
     fs::write(data_dir.database_path(), "rows").unwrap();
 
     assert!(matches!(
-        data_dir.start(NodeNum(4), 0, &entropy),
+        data_dir.start_next_generation(NodeNum(4), 0, &entropy),
         Err(OpenError::OtherNode { found: NodeNum(3), .. })
     ));
-    assert_eq!(data_dir.start(NodeNum(3), 0, &entropy).unwrap().instance, identity.instance);
+    assert_eq!(
+        data_dir.start_next_generation(NodeNum(3), 0, &entropy).unwrap().instance,
+        identity.instance
+    );
 
     fs::remove_file(data_dir.identity_path()).unwrap();
-    assert!(matches!(data_dir.start(NodeNum(3), 0, &entropy), Err(OpenError::Identity { .. })));
+    assert!(matches!(
+        data_dir.start_next_generation(NodeNum(3), 0, &entropy),
+        Err(OpenError::Identity { .. })
+    ));
 }
 
 #[test]
@@ -103,18 +118,18 @@ fn instance_never_starts_without_its_database() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let entropy = TestEntropy;
-    let first = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
+    let first = data_dir.start_next_generation(NodeNum(3), 0, &entropy).unwrap();
 
     // The first instance may have accepted a proposal, so the other members must see a new one.
-    let second = data_dir.start(NodeNum(3), 0, &entropy).unwrap();
+    let second = data_dir.start_next_generation(NodeNum(3), 0, &entropy).unwrap();
     assert_ne!(first.instance, second.instance);
     assert_eq!((second.generation, second.rebuilding), (1, false));
 
     let cluster = ClusterId(Uuid::from_u128(7));
     let alone = Identity { cluster: Some(cluster), ..second };
-    data_dir.save(&alone).unwrap();
+    data_dir.save_identity(&alone).unwrap();
     for _ in 0..2 {
-        let error = data_dir.start(NodeNum(3), 0, &entropy).unwrap_err();
+        let error = data_dir.start_next_generation(NodeNum(3), 0, &entropy).unwrap_err();
         assert!(
             matches!(&error, OpenError::DatabaseLost { cluster: c, .. } if *c == cluster),
             "{error}"
@@ -125,14 +140,14 @@ fn instance_never_starts_without_its_database() {
 
     fs::write(data_dir.database_path(), "rows").unwrap();
     assert_eq!(
-        data_dir.start(NodeNum(3), 0, &entropy).unwrap(),
+        data_dir.start_next_generation(NodeNum(3), 0, &entropy).unwrap(),
         Identity { generation: 2, ..alone }
     );
 }
 
 /// Sets the directory up as a member of a larger cluster, with its database marked as open.
 fn member(data_dir: &DataDir) -> Identity {
-    let identity = data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap();
+    let identity = data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap();
     let known_addresses = vec!["127.0.0.1:1".to_owned()];
     let member =
         Identity { cluster: Some(ClusterId(Uuid::from_u128(7))), known_addresses, ..identity };
@@ -147,8 +162,12 @@ fn log_deleted_by_an_older_release_is_not_damage() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let member = member(&data_dir);
-    let last_run =
-        |logged| LastRun { running: true, logged, schema: Some(SCHEMA_WITH_LOGGED), damage: None };
+    let last_run = |logged| LastRun {
+        running: true,
+        logged,
+        schema: Some(FIRST_SCHEMA_WITH_WAL_FLAG),
+        damage: None,
+    };
     fs::remove_file(data_dir.wal_path()).unwrap();
 
     let damage = |logged| data_dir.known_damage(&member, &last_run(logged), true).unwrap();
@@ -174,7 +193,7 @@ fn incomplete_database_is_set_aside_for_a_new_instance() {
         let member = member(&data_dir);
         fs::remove_file(dir.path().join(lost)).unwrap();
 
-        let new = data_dir.start(NodeNum(3), 5, &TestEntropy).unwrap();
+        let new = data_dir.start_next_generation(NodeNum(3), 5, &TestEntropy).unwrap();
         assert_ne!(new.instance, member.instance);
         assert_eq!(
             (new.succeeds.as_slice(), new.rebuilding, new.generation),
@@ -188,7 +207,7 @@ fn incomplete_database_is_set_aside_for_a_new_instance() {
         assert_eq!(names, kept, "{lost} was lost");
 
         // The new instance died before it had a database. The next one knows of both.
-        let newer = data_dir.start(NodeNum(3), 6, &TestEntropy).unwrap();
+        let newer = data_dir.start_next_generation(NodeNum(3), 6, &TestEntropy).unwrap();
         assert_eq!(newer.succeeds, [member.instance, new.instance]);
     }
 }
@@ -200,12 +219,15 @@ fn missing_log_is_not_damage_after_a_clean_shutdown() {
     let member = member(&data_dir);
     data_dir.record_close(&member, true, None).unwrap();
     fs::remove_file(data_dir.wal_path()).unwrap();
-    assert_eq!(data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap().instance, member.instance);
+    assert_eq!(
+        data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap().instance,
+        member.instance
+    );
 
     fs::write(data_dir.wal_path(), "log").unwrap();
     data_dir.record_close(&member, false, None).unwrap();
     fs::remove_file(data_dir.wal_path()).unwrap();
-    let new = data_dir.start(NodeNum(3), 0, &TestEntropy).unwrap();
+    let new = data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap();
     assert_ne!(new.instance, member.instance, "a log without a checkpoint belongs to the database");
 }
 
@@ -216,7 +238,7 @@ fn database_found_damaged_is_set_aside_at_the_next_start() {
     let member = member(&data_dir);
     data_dir.record_close(&member, true, Some("page 7".into())).unwrap();
 
-    let new = data_dir.start(NodeNum(3), 9, &TestEntropy).unwrap();
+    let new = data_dir.start_next_generation(NodeNum(3), 9, &TestEntropy).unwrap();
     assert_ne!(new.instance, member.instance);
     assert_eq!(data_dir.last_run(), LastRun::default());
     assert_eq!(fs::read_to_string(dir.path().join("a3.db.damaged-9")).unwrap(), "rows");

@@ -104,7 +104,7 @@ impl Node {
     }
 
     fn check(&self) -> Result<(), Stopped> {
-        match self.store.failed().now_or_never() {
+        match self.store.wait_for_failure().now_or_never() {
             Some(StoreError::Failed(reason)) => {
                 assert!(reason.contains("moved aside"), "{reason}");
                 Err(Stopped)
@@ -234,7 +234,7 @@ impl Node {
             let damaged =
                 contents.damaged.iter().map(|key| (i64::from(slot.0), key.as_bytes().to_vec()));
             if !contents.lost.is_empty() {
-                self.store.set_aside("a register");
+                self.store.quarantine_database("a register");
                 return self.check();
             }
 
@@ -242,11 +242,11 @@ impl Node {
             if sums_differ || !rows.is_empty() {
                 self.damaged += 1;
                 self.exchange(slot, truth)?;
-                for key in contents.suspects() {
+                for key in contents.damaged_keys() {
                     self.exchange(key.token(seed()).slot(), truth)?;
                 }
                 wait(self.store.delete_damaged(slot, rows));
-                self.store.recount(slot);
+                self.store.recompute_hashes(slot);
             }
         }
         self.check()

@@ -165,7 +165,7 @@ impl Placeable for Step<'_> {
                     let recreates =
                         || is_absent && version > base && may_recreate_key(version, floor);
                     holds
-                        && (base.conditional() == Some(version) || recreates())
+                        && (base.next_conditional() == Some(version) || recreates())
                         && matches_response
                 };
 
@@ -204,7 +204,7 @@ impl Step<'_> {
 /// Whether this version may have created a key without a record. Such a version is the next one
 /// above a purge floor or the cluster's base version. `floor` is the greatest of these.
 fn may_recreate_key(version: Version, floor: Version) -> bool {
-    floor != Version::default() && Some(version) <= floor.conditional()
+    floor != Version::default() && Some(version) <= floor.next_conditional()
 }
 
 pub(super) fn all(world: &World, events: &[Event<'_>]) -> Verdict {
@@ -224,7 +224,7 @@ pub(super) fn all(world: &World, events: &[Event<'_>]) -> Verdict {
 fn steps<'a>(world: &World, key: &Key, events: &[Event<'a>], contents: &Contents) -> Vec<Step<'a>> {
     let base = world.topology().map_or_else(Version::default, |topology| {
         let slot = key.token(TokenSeed::for_cluster(topology.cluster_id)).slot();
-        topology.base_after_loss(slot).max(Version::base_for_cluster(topology.cluster_id))
+        topology.base_version_after_loss(slot).max(Version::base_for_cluster(topology.cluster_id))
     });
 
     let for_key = || events.iter().filter(|e| e.operation.key() == key);

@@ -138,7 +138,7 @@ proptest! {
                 let read: usize = commands.map(|command| 1 + command.checks.len()).sum();
                 let is_indented = |line: &&str| line.starts_with("    ") && !line.trim().is_empty();
                 prop_assert_eq!(read, page.lines().filter(is_indented).count());
-                Screen::for_stdout().render_text(&lesson.texts().join("\n"));
+                Screen::for_stdout().render_text(&lesson.prose_texts().join("\n"));
             }
         }
     }

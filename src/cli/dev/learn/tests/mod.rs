@@ -8,7 +8,9 @@ use pulldown_cmark::{Event, Tag};
 
 use super::dialog::chosen_option;
 use super::*;
-use crate::cli::dev::lessons::lesson::{FILE_BYTES_MAX, PAGES, contains_words, parse};
+use crate::cli::dev::lessons::lesson::{
+    BUILT_IN_LESSON_SOURCES, FILE_BYTES_MAX, contains_words, parse,
+};
 
 #[derive(Parser)]
 struct CommandLine {
@@ -53,7 +55,7 @@ fn invalid_file_is_a_usage_error_with_its_line() {
 #[test]
 fn built_in_lessons_are_valid_listed_and_short() {
     let index = include_str!("../../../../../docs/learn/README.md");
-    for (number, page) in (1..).zip(PAGES) {
+    for (number, page) in (1..).zip(BUILT_IN_LESSON_SOURCES) {
         let lesson = parse(page).unwrap_or_else(|error| panic!("lesson {number}: {error:?}"));
         assert_eq!(lesson.number, Some(number));
         assert!(index.contains(&format!("| {number} | [{}]({number:02}-", lesson.title)));
@@ -66,7 +68,7 @@ fn built_in_lessons_are_valid_listed_and_short() {
         let mut commands = lesson.steps.iter().flat_map(|step| &step.commands);
         assert!(commands.all(|command| !command.line.contains(" #")), "{number} fails in zsh");
 
-        let words = lesson.texts().join(" ").split_whitespace().count();
+        let words = lesson.prose_texts().join(" ").split_whitespace().count();
         assert!(words <= 280, "lesson {number} has {words} words");
     }
 }
@@ -74,7 +76,7 @@ fn built_in_lessons_are_valid_listed_and_short() {
 #[test]
 fn rendered_pages_have_commands_as_code_a_figure_and_links_to_the_source() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/learn");
-    for (page, lesson) in PAGES.iter().zip(built_in()) {
+    for (page, lesson) in BUILT_IN_LESSON_SOURCES.iter().zip(built_in()) {
         let mut code = Vec::new();
         let mut targets = Vec::new();
         for (event, range) in pulldown_cmark::Parser::new(page).into_offset_iter() {

@@ -19,7 +19,7 @@ pub(in crate::cli) use parser::parse;
 pub(in crate::cli) const FILE_BYTES_MAX: usize = 256 << 10;
 
 /// The Markdown source of the built-in lessons and challenges, in order.
-pub(in crate::cli) const PAGES: [&str; 20] = [
+pub(in crate::cli) const BUILT_IN_LESSON_SOURCES: [&str; 20] = [
     include_str!("../../../../../docs/learn/01-copies.md"),
     include_str!("../../../../../docs/learn/02-quorum.md"),
     include_str!("../../../../../docs/learn/03-hints.md"),
@@ -45,7 +45,7 @@ pub(in crate::cli) const PAGES: [&str; 20] = [
 /// Returns the built-in lessons. A test ensures that each page is valid.
 pub(in crate::cli) fn built_in() -> &'static [Lesson] {
     static LESSONS: LazyLock<Vec<Lesson>> =
-        LazyLock::new(|| PAGES.into_iter().flat_map(parse).collect());
+        LazyLock::new(|| BUILT_IN_LESSON_SOURCES.into_iter().flat_map(parse).collect());
     &LESSONS
 }
 
@@ -149,7 +149,7 @@ impl Lesson {
     }
 
     /// Returns all the prose that the learner reads, which excludes the commands.
-    pub(in crate::cli) fn texts(&self) -> Vec<&str> {
+    pub(in crate::cli) fn prose_texts(&self) -> Vec<&str> {
         let mut texts = vec![self.title.as_str()];
         for LessonStep { text, question, why, .. } in &self.steps {
             texts.push(text);

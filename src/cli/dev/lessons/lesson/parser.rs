@@ -72,7 +72,7 @@ enum PageSection {
 struct LessonParser {
     section: PageSection,
     /// The number of the line that opened the current fenced block.
-    fence: Option<usize>,
+    open_fence_line: Option<usize>,
     lesson: Lesson,
     /// The paragraphs since the last step.
     paragraphs: Vec<String>,
@@ -110,10 +110,10 @@ impl LessonParser {
             if text.contains("$ ") {
                 return error(number, "a code fence must be on a line of its own");
             }
-            self.fence = self.fence.xor(Some(number));
+            self.open_fence_line = self.open_fence_line.xor(Some(number));
             return Ok(());
         }
-        if is_indented || self.fence.is_some() {
+        if is_indented || self.open_fence_line.is_some() {
             return self.read_transcript(number, text);
         }
 
@@ -264,7 +264,7 @@ impl LessonParser {
     }
 
     fn finish(mut self, title_line: usize) -> Result<Lesson, LessonError> {
-        if let Some(number) = self.fence {
+        if let Some(number) = self.open_fence_line {
             return error(number, "this code block is never closed");
         }
 
@@ -284,8 +284,11 @@ impl LessonParser {
             return error(*line_number, reason);
         }
 
-        let words =
-            self.lesson.texts().into_iter().flat_map(|text| spans_of_kind(text, Markup::Word));
+        let words = self
+            .lesson
+            .prose_texts()
+            .into_iter()
+            .flat_map(|text| spans_of_kind(text, Markup::Word));
         let words = words.filter_map(|w| Some((w.to_owned(), glossary::find(w)?.word.clone())));
         Ok(Lesson { words: words.collect(), ..self.lesson })
     }

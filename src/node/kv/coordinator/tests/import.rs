@@ -118,7 +118,7 @@ async fn version_below_a_purged_one_is_older_whenever_it_was_written() {
         world.raise_floor(node, &key, 10).await;
     }
 
-    let conditional = at(5).conditional().unwrap();
+    let conditional = at(5).next_conditional().unwrap();
     let written_later = Record::new(&key, conditional, Hlc::from_ms(20), Content::value("v"));
     for record in [tombstone(&key, at(5)), tombstone(&key, at(10)), written_later] {
         assert_eq!(world.import(&key, record).await.unwrap(), OLDER);
@@ -249,7 +249,7 @@ async fn retried_import_counts_its_first_attempt_as_stored() {
 
 #[tokio::test(start_paused = true)]
 async fn import_never_replaces_other_content_of_the_same_version() {
-    let conditional = at(5).conditional().unwrap();
+    let conditional = at(5).next_conditional().unwrap();
     for (mine, theirs) in [("a", "b"), ("b", "a"), ("c", "d"), ("d", "c")] {
         let world = world(3, 3);
         let key = world.key(1);

@@ -397,7 +397,7 @@ async fn changed_member_info_reaches_all_members() {
     .await;
 
     *nodes[4].state.lock() = (NodeState::Draining, 0);
-    nodes[4].gossip.refresh();
+    nodes[4].gossip.refresh_own_info();
     within(Duration::from_secs(8), "a change of state", || {
         nodes.iter().all(|n| info(n) == Some((NodeState::Draining, 0)))
     })

@@ -55,7 +55,7 @@ impl Round<'_> {
 
             let stored = self.write(self.task.peer, slot, records).await?;
             self.task.progress.add_sent(stored);
-            self.driver.metrics.sent.increment(stored);
+            self.driver.metrics.records_sent.increment(stored);
         }
         Ok(())
     }
@@ -175,7 +175,7 @@ impl Round<'_> {
     /// If this round prepares a purge, marks the slot as out of sync when a record up to the cutoff
     /// had to be copied.
     fn check_against_cutoff(&mut self, slot: Slot, record: &Record, result: RepairWriteResult) {
-        let Some((cutoff, _)) = self.task.up_to else { return };
+        let Some((cutoff, _)) = self.task.purge_scope else { return };
         let was_missing = matches!(
             result,
             RepairWriteResult::Stored | RepairWriteResult::Damaged | RepairWriteResult::Refused

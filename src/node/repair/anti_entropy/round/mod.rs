@@ -12,10 +12,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest};
-use a3_protocol::repair::hashtree::{self, IN_FLIGHT_MS, SlotSums};
+use a3_protocol::repair::hashtree::{self, SlotSums, WRITE_IN_FLIGHT_MS};
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::{
-    CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX, EXCHANGE_ENTRIES_MAX,
+    CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX, FETCH_RANGE_ENTRIES_MAX,
 };
 use a3_types::{
     Agreement, ChunkState, CompareDepth, Key, Leaf, LeafComparison, LeafDifference, LeafEntry,
@@ -37,7 +37,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// If the Merkle trees were compared longer ago than this, a slot's hashes are rechecked before the
 /// slot is synced.
 const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
-/// See [`Round::leaves_per_list`].
+/// See [`Round::leaves_per_batch`].
 const INITIAL_LEAVES_PER_LIST: usize = 32;
 
 struct Round<'a> {
@@ -56,7 +56,7 @@ struct Round<'a> {
     repaired_chunks: [bool; Span::FANOUT],
     /// How many leaves to compare at a time. The number shrinks when the peer has to truncate its
     /// reply, and doubles otherwise.
-    leaves_per_list: usize,
+    leaves_per_batch: usize,
     throttle: BackgroundThrottle<'a>,
     /// The keys that a dry run reports, truncated to fit into one reply.
     differing_keys: Vec<Key>,
@@ -101,7 +101,7 @@ impl AntiEntropy {
         let slots = shared
             .iter()
             .filter(|slot| task.chunks.is_empty() || task.chunks.contains(&chunk_of(*slot)))
-            .filter(|slot| task.up_to.as_ref().is_none_or(|(_, slots)| slots.contains(*slot)))
+            .filter(|slot| task.purge_scope.as_ref().is_none_or(|(_, slots)| slots.contains(*slot)))
             .collect();
 
         Ok(Round {
@@ -113,7 +113,7 @@ impl AntiEntropy {
             unequal_slots: SlotSet::NONE,
             differing_chunks: [false; Span::FANOUT],
             repaired_chunks: [false; Span::FANOUT],
-            leaves_per_list: INITIAL_LEAVES_PER_LIST,
+            leaves_per_batch: INITIAL_LEAVES_PER_LIST,
             throttle: BackgroundThrottle::new(&self.parts.served),
             differing_keys: Vec::new(),
             differing_key_bytes: 0,
@@ -124,7 +124,7 @@ impl AntiEntropy {
 
 impl Round<'_> {
     async fn run(mut self) -> Result<PairConvergence, RoundError> {
-        let up_to_ms = self.driver.parts.clock.wall_ms().saturating_sub(IN_FLIGHT_MS);
+        let up_to_ms = self.driver.parts.clock.wall_ms().saturating_sub(WRITE_IN_FLIGHT_MS);
 
         // 1. Find where the replicas differ. A deep comparison does not trust the hashes.
         let spans = match self.task.depth {
@@ -178,7 +178,7 @@ impl Round<'_> {
             // Request the peer's digests, leaving out the slots that we have no hashes for.
             let store = &*self.driver.parts.store;
             let tree = HashTreeSnapshot::from_store(store);
-            for slot in self.slots.iter().filter(|slot| tree.slot(*slot).is_none()) {
+            for slot in self.slots.iter().filter(|slot| tree.slot_hash(*slot).is_none()) {
                 self.unhashed_slots.insert(slot);
             }
             let left_out = Slot::all()
@@ -199,14 +199,16 @@ impl Round<'_> {
             }
             let hashed =
                 self.slots.iter().filter(|slot| !self.unhashed_slots.contains(*slot)).collect();
-            let ours = hashtree::digests(&HashTreeSnapshot::from_store(store), &hashed, spans);
+            let ours =
+                hashtree::child_digests(&HashTreeSnapshot::from_store(store), &hashed, spans);
             differing.extend(hashtree::differing_spans(spans, &ours, &theirs.digests));
         }
         Ok(differing)
     }
 
     fn is_excluded_by_task(&self, slot: Slot) -> bool {
-        !self.slots.contains(slot) && (!self.task.chunks.is_empty() || self.task.up_to.is_some())
+        !self.slots.contains(slot)
+            && (!self.task.chunks.is_empty() || self.task.purge_scope.is_some())
     }
 
     async fn sync_slots(&mut self, slots: &[(Slot, Vec<Leaf>)]) -> Result<(), RoundError> {
@@ -283,15 +285,15 @@ impl Round<'_> {
 
         while !leaves.is_empty() {
             self.throttle.start_step();
-            let part = &leaves[..self.leaves_per_list.min(leaves.len())];
+            let part = &leaves[..self.leaves_per_batch.min(leaves.len())];
             let contents = self.driver.parts.store.leaf_contents(slot, part.to_vec()).await?;
 
             // A dry run reports damaged rows as differences, along with the first batch.
             let mut suspects: Vec<Key> =
-                if self.task.repair { Vec::new() } else { contents.suspects().collect() };
+                if self.task.repair { Vec::new() } else { contents.damaged_keys().collect() };
             let mut synced_count = 0;
             for (batch, entries) in
-                hashtree::split_into_batches(part, &contents.intact, EXCHANGE_ENTRIES_MAX)
+                hashtree::split_into_batches(part, &contents.intact, FETCH_RANGE_ENTRIES_MAX)
             {
                 let done =
                     self.exchange(slot, batch, entries, std::mem::take(&mut suspects)).await?;
@@ -322,7 +324,7 @@ impl Round<'_> {
             leaves: leaves.to_vec(),
             held: held.iter().map(|(entry, _)| *entry).collect(),
             names_only: !self.task.repair,
-            up_to: self.task.up_to.as_ref().map(|(up_to, _)| *up_to),
+            up_to: self.task.purge_scope.as_ref().map(|(up_to, _)| *up_to),
         });
         let PeerReply::Differences(difference) = self.call_peer(request).await? else {
             return Err(unexpected_reply());
@@ -364,10 +366,10 @@ impl Round<'_> {
         };
 
         // There is no point in listing more leaves than one reply can cover.
-        self.leaves_per_list = if synced_count < leaves.len() {
+        self.leaves_per_batch = if synced_count < leaves.len() {
             synced_count.max(1)
         } else {
-            (self.leaves_per_list * 2).min(Leaf::PER_SLOT)
+            (self.leaves_per_batch * 2).min(Leaf::PER_SLOT)
         };
         Ok(synced_count)
     }

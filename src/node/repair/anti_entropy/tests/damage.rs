@@ -126,7 +126,7 @@ async fn lost_row_is_repaired_even_below_the_floor() {
         pair.wire.stores[&node].raise_floor(Floor {
             written,
             version,
-            ballot: Ballot::sealing(written),
+            ballot: Ballot::highest_at(written),
         });
     }
 

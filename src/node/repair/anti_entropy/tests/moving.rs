@@ -62,7 +62,7 @@ async fn nodes_that_share_only_moving_slots_are_not_compared() {
     all.moving = Some(PendingChange { since: Epoch(2), change, rf: 1, ring: before });
     pair.routing.install(Arc::new(all));
 
-    assert_eq!(pair.drivers[&ONE].repair_peers(&pair.routing.ring().unwrap()), []);
+    assert_eq!(pair.drivers[&ONE].peers_sharing_slots(&pair.routing.ring().unwrap()), []);
     let view = pair.drivers[&ONE].convergence(CompareDepth::Keys).await.unwrap();
     assert!(view.pairs.is_empty(), "{view:?}");
     assert_eq!(view.moving, 256);

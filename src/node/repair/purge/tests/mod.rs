@@ -294,7 +294,7 @@ async fn floor_is_not_raised_while_the_hybrid_clock_is_ahead_before_the_upgrade(
         cluster.driver(node).parts.routing.install(Arc::clone(&old));
     }
     cluster.delete(&[ONE, TWO, THREE], "k");
-    cluster.driver(ONE).parts.clock.follow(Hlc::from_ms(NOW_MS + 3 * HOUR_MS), NOW_MS);
+    cluster.driver(ONE).parts.clock.follow_peer_clock(Hlc::from_ms(NOW_MS + 3 * HOUR_MS), NOW_MS);
 
     let reason = "its timestamps are 7200 s in the future because a clock was wrong; the purge is \
                paused until all members are upgraded";
@@ -317,7 +317,7 @@ async fn future_tombstone_is_purged_a_grace_period_after_all_members_passed_it()
         // These drivers exchange no headers, so the test passes the hybrid clock on.
         let ahead = Hlc::from_ms(NOW_MS).max(cluster.driver(ONE).parts.clock.last()).next();
         for clock in followers.iter().map(|node| &cluster.driver(*node).parts.clock) {
-            clock.follow(ahead, clock.wall_ms());
+            clock.follow_peer_clock(ahead, clock.wall_ms());
         }
         sleep(Duration::from_millis(after_ms)).await;
         assert_eq!(cluster.attempt_after(after_ms).await, []);
@@ -401,7 +401,7 @@ async fn undelivered_hint_blocks_the_floor_of_its_slot_only() {
 
     let version = hint.record.version;
     cluster.wire.stores[&TWO]
-        .forget_hints(vec![(THREE, hint.slot, hint.key, version)])
+        .delete_delivered_hints(vec![(THREE, hint.slot, hint.key, version)])
         .await
         .unwrap();
     assert_eq!(cluster.attempt_after(0).await, []);

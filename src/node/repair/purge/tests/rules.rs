@@ -28,7 +28,7 @@ fn tombstone(name: &str, at_ms: u64) -> Record {
 fn conditional_write(version: Version, name: &str, written: Hlc) -> Record {
     Record::new(
         &key(name),
-        version.conditional().unwrap(),
+        version.next_conditional().unwrap(),
         written,
         Content::value(b"new".to_vec()),
     )
@@ -75,7 +75,7 @@ impl Cluster {
             for Hint { target, slot, key, record, .. } in store.hints(to, None, 16).await.unwrap() {
                 let delivered = (target, slot, key.clone(), record.version);
                 replies.push(self.send(to, ReplicaRequest::Write { key, record }));
-                store.forget_hints(vec![delivered]).await.unwrap();
+                store.delete_delivered_hints(vec![delivered]).await.unwrap();
             }
         }
         replies

@@ -1,7 +1,7 @@
 //! Recovers a cluster that has lost too many members, when an operator asks one of the survivors.
 //!
-//! The rules are in [`recovery`]. This driver probes each member, and then activates the next
-//! topology without a vote. The other survivors receive it like any decided topology.
+//! The rules are in [`preview_recovery`]. This driver probes each member, and then activates the
+//! next topology without a vote. The other survivors receive it like any decided topology.
 //!
 //! Invariants:
 //! - A member is declared lost only if a direct request fails and gossip has reported it down for
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, StoreError, log};
 use a3_protocol::topology::bootstrap;
-use a3_protocol::topology::recovery::{self, Conditions, MemberCondition};
+use a3_protocol::topology::recovery::{self, MemberCondition, MemberConditions};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Epoch, InstanceId, Member, NodeNum, Topology};
 use futures_util::future::join_all;
@@ -51,8 +51,8 @@ type ProbeResult = Result<(MemberCondition, Option<String>), String>;
 fn check_recovery_needed(
     topology: &Topology,
     probes: &[MemberProbe],
-) -> Result<Conditions, RecoveryFailure> {
-    let mut conditions = Conditions::new();
+) -> Result<MemberConditions, RecoveryFailure> {
+    let mut conditions = MemberConditions::new();
     for MemberProbe { member, condition, reason } in probes {
         let Some(condition) = condition else {
             return Err(RecoveryFailure::Unclear(member.node, reason.clone().unwrap_or_default()));
@@ -204,7 +204,7 @@ impl TopologyConsensus {
 
     /// Probes all members, which takes up to two seconds, and returns what a recovery would do.
     /// Returns `None` if this node has no topology yet.
-    pub(crate) async fn recovery(&self) -> Option<RecoveryView> {
+    pub(crate) async fn preview_recovery(&self) -> Option<RecoveryView> {
         let ring = self.parts.routing.ring()?;
         let topology = ring.topology();
         let members = self.probe_members(&ring).await;

@@ -98,7 +98,7 @@ impl RunningNode {
     async fn wait_for_plan(&self) -> RecoveryView {
         let deadline = Instant::now() + 2 * DEAD_MEMBER_TIMEOUT;
         loop {
-            let view = self.node.recovery().await;
+            let view = self.node.preview_recovery().await;
             if let Some(view) =
                 view.filter(|view| view.members.iter().all(|found| found.condition.is_some()))
             {
@@ -180,7 +180,7 @@ async fn survivor_recovers_cluster_and_new_instances_join() {
     .await;
     assert!(new.iter().all(|member| member.members() == [1, 2, 3]));
     assert_eq!(
-        one.node.recovery().await.unwrap().refused,
+        one.node.preview_recovery().await.unwrap().refused,
         Some(RecoveryFailure::NotNeeded.to_string())
     );
 }

@@ -77,7 +77,7 @@ fn record(key: &Key, hlc: u64, value: Option<&'static str>) -> Record {
 }
 
 fn floor(g: u64) -> Floor {
-    Floor { written: Hlc(g), version: version(g), ballot: Ballot::sealing(Hlc(g)) }
+    Floor { written: Hlc(g), version: version(g), ballot: Ballot::highest_at(Hlc(g)) }
 }
 
 impl Cluster {

@@ -247,7 +247,7 @@ async fn rebuilt_node_rejects_values_purged_at_its_sources() {
     let world = world();
     let version = |hlc| Version::plain(Hlc(hlc), Writer(1));
     let floor =
-        |g, v| Floor { written: Hlc(g), version: version(v), ballot: Ballot::sealing(Hlc(g)) };
+        |g, v| Floor { written: Hlc(g), version: version(v), ballot: Ballot::highest_at(Hlc(g)) };
     // Neither source's floor is higher in every component.
     for (node, floor) in [(2, floor(9, 5)), (3, floor(7, 8))] {
         let page =

@@ -93,7 +93,7 @@ fn base_is_the_newest_row_or_state_of_the_highest_ballot() {
         let Verdict::Applied { version, .. } = single_verdict(step.clone()) else {
             panic!("{step:?}")
         };
-        assert_eq!(Some(version), base.conditional());
+        assert_eq!(Some(version), base.next_conditional());
     }
 }
 
@@ -124,7 +124,7 @@ fn new_key_gets_a_version_above_the_clusters_base_version() {
         let Verdict::Applied { version, created: true, .. } = single_verdict(step.clone()) else {
             panic!("{step:?}")
         };
-        assert_eq!(Some(version), built_on.conditional());
+        assert_eq!(Some(version), built_on.next_conditional());
     }
 }
 
