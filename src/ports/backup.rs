@@ -9,13 +9,14 @@ use tokio::sync::mpsc;
 /// A verified database file that is being sent. Dropping this value ends the backup.
 pub struct Backup {
     pub about: BackupMetadata,
+    /// The size of the backup file.
     pub bytes: u64,
     pub sha256: Vec<u8>,
     /// The contents of the backup file, as a stream of consecutive chunks.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }
 
-/// Why a backup failed. It leaves no file behind, and the store is unchanged.
+/// Why a backup failed. A failed backup leaves no file behind, and does not change the store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
     #[error("another backup of this node is in progress")]

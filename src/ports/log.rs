@@ -1,7 +1,7 @@
 //! Wrappers around the `tracing` macros for the library crates.
 //!
 //! They log with a target such as `a3::node::clock` instead of `a3_node::clock`. Users filter by
-//! target with `LOG_FILTER`, so it must not depend on how the code is split into crates.
+//! target with `LOG_FILTER`, so targets must not depend on how the code is split into crates.
 
 /// Converts a module path such as `a3_node::clock` to its log target. `N` must be the path's length
 /// plus one.

@@ -50,9 +50,9 @@ const SNAPSHOT_ATTEMPTS: usize = 50;
 struct CheckpointSignal {
     is_due: bool,
     has_new_commits: bool,
-    /// The bytes of the log that the last checkpoint could not copy. They do not help to trigger
-    /// the next checkpoint, because retrying is pointless while a reader still holds an old
-    /// snapshot.
+    /// The bytes of the log that the last checkpoint could not copy. They do not count toward the
+    /// threshold for the next checkpoint, because retrying is pointless while a reader still holds
+    /// an old snapshot.
     uncopied_bytes: u64,
     /// How many times the log has restarted.
     restarts: u64,

@@ -87,8 +87,8 @@ struct WriteBacklog {
 /// The mutations that are waiting for the writer thread.
 pub(crate) struct WriteQueue {
     /// The maximum size of the queued content, excluding what the writer has already taken. Without
-    /// it, a stalled disk would exhaust memory, because clients time out after a second and send
-    /// more requests.
+    /// this limit, a stalled disk would exhaust memory, because clients time out after a second and
+    /// send more requests.
     bytes_max: usize,
     backlog: Mutex<WriteBacklog>,
     wake: Condvar,
@@ -237,8 +237,8 @@ impl WriteBacklog {
             return false;
         }
 
-        // An empty queue admits a job of any size. Do not count that job against small ones, or a
-        // single huge value would cause all of them to be rejected.
+        // An empty queue admits a job of any size. Ignore that job's size when admitting small
+        // jobs, or a single huge value would cause all of them to be rejected.
         let extra = if bytes <= SMALL_VALUE_BYTES_MAX { self.first_job_bytes } else { 0 };
         queued + bytes > bytes_max.saturating_add(extra)
     }
@@ -400,8 +400,8 @@ impl WriterThread {
         self.status.wait_while_frozen();
         let result = self.engine.apply(now, mutations);
         self.status.on_commit_end();
-        // Release the batch's memory reservations, because each reply makes its own when it is
-        // sent.
+        // Release the batch's memory reservations, because each reply reserves its own memory when
+        // it is sent.
         drop(memory);
 
         let outcomes = match result {

@@ -44,8 +44,10 @@ pub struct TimelineEvent {
     pub rank: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cause>,
+    /// The consistency level of the client's request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub level: Option<String>,
+    /// The HTTP status of the response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -120,6 +120,7 @@ impl<'a> RecordExcerpt<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ClientRequest<'a> {
     pub action: RequestAction<'a>,
+    /// The consistency level.
     pub level: &'a str,
     pub condition: Option<Precondition>,
     pub ttl_ms: Option<u64>,

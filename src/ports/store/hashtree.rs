@@ -50,8 +50,8 @@ pub trait HashTreeStore: Send + Sync {
     /// Returns the cached hashes of a slot's 256 leaves, or `None` while they are being recomputed.
     fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>>;
 
-    /// Recomputes a slot's hashes from its rows in the background. Call this if they turn out to be
-    /// wrong.
+    /// Recomputes a slot's hashes from its rows in the background. Call this if the cached hashes
+    /// turn out to be wrong.
     fn recompute_hashes(&self, slot: Slot);
 
     /// Reads and verifies the rows under the given Merkle leaves, and returns them sorted by token.

@@ -10,6 +10,7 @@ pub struct Hint {
     pub slot: Slot,
     pub key: Key,
     pub record: Record,
+    /// Whether the hint counted toward its write's quorum.
     pub counted: bool,
     /// When the hint was stored, in Unix milliseconds.
     pub kept_at_ms: u64,

@@ -18,7 +18,7 @@ pub struct Submission {
     pub token: Token,
     pub request: ReplicaRequest,
     pub reply_to: ReplyTo,
-    /// Sets the priority of a write. Reads are fast enough not to need one.
+    /// Determines the priority of a write. Reads are fast, so they are not prioritized.
     pub kind: CallKind,
 }
 
@@ -32,6 +32,7 @@ pub struct StoreTotals {
     pub tombstones: u64,
     /// The total size of all keys, values and content types.
     pub bytes: u64,
+    /// Whether the rows of every slot have been counted.
     pub counted: bool,
     /// The size of the database file, excluding the write-ahead log.
     pub file_bytes: u64,
@@ -39,7 +40,7 @@ pub struct StoreTotals {
     /// Whether the store accepts writes.
     pub writable: bool,
     /// Slots in which a damaged row has caused a write to fail. A slot is listed until the row is
-    /// replaced or its hashes are recomputed.
+    /// replaced or the slot's hashes are recomputed.
     pub rejecting: SlotSet,
 }
 
@@ -64,7 +65,7 @@ pub trait RecordStore: Send + Sync {
 
     fn changes(&self) -> Arc<ChangeLog>;
 
-    /// Deletes up to `limit` expired results of idempotent writes, and returns how many it deleted.
+    /// Deletes up to `limit` results whose idempotency keys have expired, and returns the count.
     fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64>;
 
     /// Replaces up to `limit` expired values with tombstones, and returns the tombstones. Fewer

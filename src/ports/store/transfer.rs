@@ -25,7 +25,7 @@ pub trait TransferStore: Send + Sync {
     /// accepted under the higher ballot. Always syncs to disk before returning.
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()>;
 
-    /// Returns up to `limit` stored results of idempotent writes to the slot, sorted by ID.
+    /// Returns up to `limit` of the slot's results stored under idempotency keys, sorted by ID.
     fn results(
         &self,
         slot: Slot,
@@ -33,8 +33,8 @@ pub trait TransferStore: Send + Sync {
         limit: usize,
     ) -> StoreFuture<Vec<StoredResult>>;
 
-    /// Stores results of idempotent writes received from another replica. Always syncs to disk
-    /// before returning.
+    /// Merges the results that another replica has stored under idempotency keys. Always syncs to
+    /// disk before returning.
     fn merge_results(&self, slot: Slot, results: Vec<StoredResult>) -> StoreFuture<()>;
 
     /// Deletes the given records if they are below the purge floor, and returns how many it

@@ -139,7 +139,7 @@ impl Backups {
     }
 }
 
-/// The permit for one backup. Dropping it allows the next one.
+/// The permit to run a backup. Dropping it allows the next backup to start.
 struct BackupPermit(Arc<Backups>);
 
 impl Drop for BackupPermit {
@@ -445,7 +445,7 @@ impl BackupJob {
 }
 
 /// Streams the backup in chunks, until all `bytes` are sent or the client disconnects. The file is
-/// closed before the permit is released, since the next backup needs its space.
+/// closed before the permit is released, since the next backup needs the disk space.
 fn send_chunks(permit: BackupPermit, contents: Contents, mut bytes: u64, chunks: &ChunkSender) {
     let needs_store = matches!(contents, Contents::InPlace(_));
     let mut file: Box<dyn Read> = match contents {

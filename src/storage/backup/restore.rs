@@ -63,8 +63,8 @@ use crate::startup::page_check;
 use crate::startup::renewal::{Retention, delete_promises};
 use crate::tables::singletons;
 
-/// A sole member picks its writer number from a range of this size, above all assigned numbers. It
-/// is small enough to keep versions short and to allow a few hundred successive restores.
+/// A sole member picks its writer number from a range of this size, above all assigned numbers. The
+/// range is small enough to keep versions short and to allow a few hundred successive restores.
 const RANDOM_WRITER_RANGE_SIZE: u32 = 1 << 24;
 
 /// The backup to restore, and the node that it is for.

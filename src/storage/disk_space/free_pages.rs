@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::DiskUsage;
 use crate::database::connection::PAGE_BYTES;
 
-/// Reclaiming starts once the unused space reaches `1 / UNUSED_DIVISOR` of the live data size.
+/// Reclaiming starts once the unused space reaches the live data size divided by this number.
 const RECLAIM_THRESHOLD_DIVISOR: u64 = 16;
 /// The minimum amount of unused space that is worth reclaiming.
 const UNUSED_BYTES_MIN: u64 = 4 * 1024 * 1024;
@@ -132,8 +132,8 @@ impl Reclaimer {
                 self.next_page = next_page;
             }
             Err(error) => {
-                // The log target keeps this module's former name, because users refer to it in
-                // `LOG_FILTER`.
+                // The log target keeps this module's former name, because users may have that name
+                // in their `LOG_FILTER`.
                 tracing::warn!(
                     target: "a3::storage::room::free_pages", %error,
                     "cannot return free space to the file system; the database will reuse it"

@@ -260,8 +260,8 @@ impl WriteBudget {
         };
 
         // Repair writes may exceed the prefix's watermark, because replicas reach it at different
-        // times. They may use only half of the space above it, so that data from a replica with a
-        // larger disk cannot fill this one.
+        // times. Such writes may use only half of the space above the watermark, so that data from
+        // a replica with a larger disk cannot fill this node's disk.
         let reserved = self.usage.capacity() / 100 * i64::from(100 - percent);
         let for_others = if kind == CallKind::Client { reserved } else { reserved / 2 };
 

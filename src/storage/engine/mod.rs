@@ -62,8 +62,8 @@ pub struct Engine {
     /// The number of rows in the `results` table.
     pub(crate) result_row_count: Cell<u64>,
     pub(crate) result_log: Arc<ResultLog>,
-    /// How many results of idempotent writes the result log may hold. Any more are stored in the
-    /// `results` table.
+    /// The capacity of the result log, which holds the results stored under idempotency keys. Once
+    /// the log is full, further results go to the `results` table.
     logged_results_max: usize,
     pub(crate) metrics: Metrics,
 }
@@ -114,8 +114,8 @@ impl Engine {
         Self { cache: Arc::new(RecordCache::new(bytes_max)), ..self }
     }
 
-    /// Sets how many results of idempotent writes the result log may hold. Any more are stored in
-    /// the slower `results` table.
+    /// Sets the capacity of the result log, which holds the results stored under idempotency keys.
+    /// Once the log is full, further results go to the slower `results` table.
     #[must_use]
     pub fn with_result_log(self, logged_results_max: usize) -> Self {
         Self { logged_results_max, ..self }
@@ -171,7 +171,7 @@ impl Engine {
     }
 
     /// Saves the counters and Merkle hashes, so that the next startup does not have to recount the
-    /// slots. Consumes the engine, because any later mutation would silently invalidate them.
+    /// slots. Consumes the engine, because any later mutation would make the saved values stale.
     ///
     /// # Errors
     /// Fails if the sums cannot be written, in which case the next startup recounts the slots.

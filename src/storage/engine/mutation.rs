@@ -24,18 +24,21 @@ pub enum Mutation {
         slot: Slot,
         key: Key,
         record: Record,
+        /// Whether the hint counts toward its write's quorum.
         counted: bool,
     },
     Prepare {
         slot: Slot,
         key: Key,
         ballot: Ballot,
+        /// The hashes of the idempotency keys whose stored results the reply should include.
         results_of: Vec<u128>,
     },
     Accept {
         slot: Slot,
         key: Key,
         accepted: Box<Accepted>,
+        /// The ballot to promise for the proposer's next write.
         next: Ballot,
     },
     /// Stores the results of writes with idempotency keys, so that retries can be answered.
@@ -43,7 +46,7 @@ pub enum Mutation {
         slot: Slot,
         results: Vec<StoredResult>,
     },
-    /// Deletes at most `limit` expired results of idempotent writes.
+    /// Deletes at most `limit` results whose idempotency keys have expired.
     ExpireResults {
         now: Hlc,
         limit: usize,
@@ -58,6 +61,7 @@ pub enum Mutation {
     },
     /// If this topology is newer than the stored one, saves it and deletes the bootstrap proposal.
     Topology(Arc<Topology>),
+    /// Saves the initial topology that this node accepted while bootstrapping the cluster.
     Proposal(Arc<Topology>),
     Vote(Box<Vote>),
     /// Replaces or deletes entries in the access token list.
@@ -65,6 +69,7 @@ pub enum Mutation {
     ReserveClock(Hlc),
     /// Saves the counter that lets peers detect a disk rollback.
     Mark(u64),
+    /// Shrinks the clock reservation to the last timestamp that this process issued.
     ReleaseClock(Hlc),
     /// Replaces at most `limit` expired values with their tombstones.
     ExpireDue {

@@ -69,8 +69,9 @@ impl Batch<'_> {
         Ok(is_intact.then_some(stub))
     }
 
-    /// Removes the copy of the value in the Paxos register if this row makes it redundant. If both
-    /// have the same large value, returns its ID in `large_values` so that the caller can reuse it.
+    /// Removes the Paxos register's copy of a value if the key's record makes that copy redundant.
+    /// If the register and the record have the same large value, returns the value's ID in
+    /// `large_values` so that the caller can reuse it.
     pub(super) fn drop_redundant_register_value(
         &self,
         slot: Slot,

@@ -130,8 +130,8 @@ fn approximate_size((key, record, register): &SlotEntry) -> usize {
     OVERHEAD_BYTES + key.as_bytes().len() + content_bytes
 }
 
-/// Checks that every row in and just after the page is stored in the slot that its key hashes to.
-/// If one is not, it is damaged, and the page may be missing a record.
+/// Checks that every row in and just after the page is stored in the slot that its key hashes to. A
+/// row in the wrong slot is damaged, which means that the page may be missing a record.
 fn check_complete(
     conn: &Connection,
     seed: Option<TokenSeed>,

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The cache always agrees with a fresh snapshot. The writer hides an entry before committing a
 //!   change to its row, and refills it before replying. In between, reads go to the database.
-//! - A reader adds a row only if no write to it has been in progress since its snapshot began.
+//! - A reader caches a row only if no write to that row has overlapped with the reader's snapshot.
 //! - Only reads add keys, so that writes and repairs do not evict what clients are reading.
 //! - Entries own their bytes: a slice of a message would keep the whole message in memory.
 

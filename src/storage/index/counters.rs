@@ -210,8 +210,9 @@ impl Counters {
         }
     }
 
-    /// Corrects a slot's counters by the difference between a recount and the counters as of its
-    /// snapshot. This preserves any changes committed during the recount.
+    /// Corrects a slot's counters after a recount. `found` holds the recounted values, and
+    /// `baseline` holds the counters from when the recount began. Adding only the difference
+    /// preserves any changes committed in the meantime.
     pub(crate) fn apply_recount(
         &self,
         slot: Slot,

@@ -1,9 +1,9 @@
-//! An append-only log of the results of recent idempotent writes, and its in-memory index.
+//! An append-only log of the results stored under idempotency keys, with an in-memory index.
 //!
-//! Result IDs are random, so in a sorted table each new result dirties a page of its own, and
-//! another one when it expires. In a log, all results of a commit share a page, and expiry deletes
-//! a range. The price is an index in memory, which is rebuilt at startup. Once that is full,
-//! further results go to the sorted table, so none is forgotten.
+//! Result IDs are random, so in a sorted table each result would dirty one page when it is inserted
+//! and another when it expires. In a log, all results of a commit share a page, and expiry deletes
+//! a range. The price is an index in memory, which is rebuilt at startup. Once the index is full,
+//! further results go to the sorted `results` table, so none is forgotten.
 //!
 //! Invariants:
 //! - The index changes only after a commit.

@@ -158,8 +158,8 @@ impl<'a> ScanMerge<'a> {
 
         let mut builder = ScanPageBuilder::new(self.scan);
         while let Some(MergedKey { key, copy, has_row }) = self.next()? {
-            // When tombstones are omitted, one only shows up here if its slot has already skipped
-            // the maximum number. End the page after it.
+            // A scan that omits tombstones yields one only after skipping the maximum number for
+            // that slot. End the page after this tombstone.
             let is_tombstone = copy.as_ref().is_some_and(|copy| copy.tombstone);
             let is_last = self.scan.omitted_max > 0 && has_row && is_tombstone;
             let resume_at = is_last.then(|| position_after(&key));
@@ -192,7 +192,7 @@ impl<'a> ScanMerge<'a> {
             newest = newer(newest, self.take(index)?);
         }
 
-        // The key may have a tombstone that the scan skipped, and that is newer than its hints.
+        // The scan may have skipped a tombstone for this key that is newer than the key's hints.
         if !has_row
             && self.scan.omitted_max > 0
             && let Some(row) = record::load(self.conn, slot, &key)?

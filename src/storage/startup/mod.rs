@@ -115,8 +115,8 @@ fn apply_rollback_recovery(
     }
 }
 
-/// Opens and checks the database. If no other member has its records, the page check is skipped,
-/// because the readable rows have to be served either way.
+/// Opens and checks the database. If no other member has copies of the records, the page check is
+/// skipped, because the readable rows have to be served either way.
 ///
 /// # Errors
 /// Returns [`OpenError::Damaged`] if the database is damaged, or another variant if it cannot be

@@ -14,8 +14,8 @@ use crate::OpenError;
 use crate::database::connection;
 use crate::tables::singletons;
 
-/// Deletes the node's promises, except for slots that no other node has. Hints stay: one may be the
-/// only copy of an acknowledged write, and an old hint does no harm when it is delivered. The
+/// Deletes the node's promises, except for slots that no other node has. Hints are kept, because a
+/// hint may be the only copy of an acknowledged write, and delivering an old hint does no harm. The
 /// changes are on disk when this returns.
 ///
 /// # Errors

@@ -27,8 +27,8 @@ impl HintStore for SqliteStore {
         async move {
             let (hints, damaged) = page.await?;
             if !damaged.is_empty() {
-                // Damaged hints can never be delivered. `ForgetHints` deletes them whatever version
-                // it is given.
+                // Damaged hints can never be delivered. `ForgetHints` deletes a damaged hint
+                // without comparing versions.
                 let undeliverable = damaged
                     .into_iter()
                     .map(|(slot, key)| (target, slot, key, Version::default()))

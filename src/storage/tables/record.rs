@@ -15,7 +15,7 @@ const PIECE_BYTES: usize = 64 * 1024;
 pub(crate) struct FoundRow {
     /// The row, which counts as damaged until its value has been read and verified.
     row: LoadedRow,
-    /// The record's metadata and the ID of its large value, if that has yet to be read.
+    /// The record's metadata and the ID of its large value, if the value has not been read yet.
     unread_value: Option<(RecordInfo, i64)>,
 }
 

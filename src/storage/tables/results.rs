@@ -7,8 +7,8 @@
 //! in the kind byte, the expiry time follows (8). If [`FLAG_HAS_NUMBER`] is set, the answer's
 //! number comes last (8).
 //!
-//! Until a damaged row expires, any prepare that asks for it is rejected. A slot transfer skips
-//! such a row, because moving the slot matters more than one result.
+//! A prepare that asks for a damaged result is rejected until that result expires. A slot transfer
+//! skips damaged results, because moving the slot matters more than one result.
 
 use a3_types::{
     Hlc, IdempotencyId, IdempotencyRecord, IdempotentResult, ResultId, Slot, StoredResult, Version,

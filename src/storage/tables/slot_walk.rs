@@ -90,7 +90,7 @@ fn corruption_error(reason: &str) -> rusqlite::Error {
 }
 
 /// Whether a key that a lookup did not find is definitely absent. A row with a damaged key stays at
-/// its old position, so it would be one of the two neighbors.
+/// its old position, so this checks the rows on both sides of where the key would be.
 pub(crate) fn is_absent(
     conn: &Connection,
     seed: TokenSeed,

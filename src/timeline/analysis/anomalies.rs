@@ -68,8 +68,8 @@ impl Narrator<'_> {
         let mut overwrites_by_version: BTreeMap<Version, Overwrites> = BTreeMap::new();
 
         for (index, entry) in self.observations.iter().enumerate() {
-            // Remember what clients knew when each request began, because its response is checked
-            // against that.
+            // Remember what clients knew when the request began, in order to check the response
+            // later.
             if let Observation::Request(request) = entry.observation {
                 requests.insert(index, (request, knowledge));
             }

@@ -63,7 +63,7 @@ impl Figure<'_> {
         y.copied().unwrap_or(self.geometry.nodes_top)
     }
 
-    /// Adds an event's description as a tooltip. The console also uses it to locate the event.
+    /// Adds an event's description as a tooltip. The console uses the tooltip to locate the event.
     fn add_tooltip(&mut self, index: usize) {
         let event = &self.events[index];
         let x = self.geometry.event_x[index];

@@ -53,8 +53,8 @@ impl<'a> Palette<'a> {
     }
 }
 
-/// Returns the string that determines an event's color. Different values can look the same once
-/// they are truncated, so those are colored by version.
+/// Returns the string that determines an event's color. A truncated value is colored by its
+/// version, because different values can look the same after truncation.
 fn color_key(event: &TimelineEvent) -> Option<&str> {
     let value = event.value.as_deref()?;
     if value.contains('…') { event.version.as_deref() } else { Some(value) }

@@ -43,12 +43,14 @@ pub struct ActiveFault {
     pub node: NodeNum,
     /// The command that injected the fault, such as `cut n1 n2`.
     pub label: String,
+    /// A description of the fault.
     pub text: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecentKey {
     pub key: Vec<u8>,
+    /// When a client last requested the key, in Unix milliseconds.
     pub at_ms: u64,
     pub requests: u64,
 }
@@ -158,8 +160,8 @@ impl KeyHistories {
         }
     }
 
-    /// Reduces memory use to seven eighths of the limit. This requires sorting the logs, so it
-    /// frees enough that it rarely has to run.
+    /// Reduces memory use to seven eighths of the limit. Freeing memory requires sorting the logs,
+    /// so the headroom keeps that from happening often.
     fn free_memory(&mut self) {
         let goal = HISTORY_BYTES_MAX / 8 * 7;
         self.trim_busy_logs(goal);

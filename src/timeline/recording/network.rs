@@ -18,8 +18,8 @@ use crate::observation::{MessageLoss, Observation, Reaction, RecordExcerpt, Subj
 
 type PeerFuture = BoxFuture<'static, Result<PeerReply, PeerError>>;
 
-/// Records outgoing messages. It wraps the fault injection layer, so it also records the messages
-/// that an injected fault drops.
+/// Records outgoing messages. This type wraps the fault injection layer, so even the messages that
+/// an injected fault drops are recorded.
 pub struct RecordingPeers {
     pub me: NodeNum,
     pub inner: Arc<dyn Peers>,

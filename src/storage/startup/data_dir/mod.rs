@@ -118,7 +118,7 @@ pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, Ope
     let Identity { node, known_addresses, .. } = read_identity(path)?.ok_or_else(missing)?;
 
     let io_error = |source| OpenError::Io { path: path.to_owned(), source };
-    // Move the database first. Otherwise, the new instance could inherit it after a power failure.
+    // Move the database first, or the new instance could inherit the old data after a power loss.
     let archive = dir.archive_database().map_err(io_error)?;
     dir.save_identity(&Identity { known_addresses, ..new_identity(node, entropy) })
         .map_err(io_error)?;
@@ -266,7 +266,7 @@ impl DataDir {
         let log_lost = match last_run.logged {
             Some(true) => !is_non_empty(&self.wal_path())?,
             // `logged` is missing because an older release tried to open this database and rejected
-            // its schema. SQLite checkpointed the log before deleting it, so nothing was lost.
+            // the schema. SQLite checkpointed the log before deleting it, so nothing was lost.
             None if last_run.schema >= Some(FIRST_SCHEMA_WITH_WAL_FLAG) => false,
             Some(false) | None => !self.wal_path().try_exists()?,
         };
@@ -374,7 +374,7 @@ impl DataDir {
         self.save_identity(identity)
     }
 
-    /// Replaces the identity on disk. After an error, the old one is still there.
+    /// Replaces the identity file atomically, so an error never leaves it partially written.
     pub(crate) fn save_identity(&self, identity: &Identity) -> io::Result<()> {
         let contents = IdentityFile { identity: identity.clone(), last_run: self.last_run() };
         let mut text = serde_json::to_vec_pretty(&contents)?;
