@@ -50,7 +50,7 @@ pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
     }
 }
 
-/// Deletes the stored results of idempotent writes once their retention period is over.
+/// Deletes the results stored under idempotency keys once their retention period is over.
 async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
     while clock.has_peer_sample() {

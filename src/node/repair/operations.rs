@@ -18,7 +18,6 @@ const OPERATIONS_MAX: usize = 100;
 /// counters never decrease.
 #[derive(Debug, Default)]
 pub struct OperationProgress {
-    /// The number of leaves that have been synced.
     leaves_synced: AtomicU64,
     /// The number of leaves to sync, counting only the peers that have been compared so far.
     leaves_total: AtomicU64,

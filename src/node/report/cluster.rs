@@ -213,8 +213,7 @@ impl Node {
         self.parts.clock.median_time().later.ms()
     }
 
-    /// Returns a conservative estimate of the current time that is never too late, in Unix
-    /// milliseconds.
+    /// Returns a lower bound on the current time, in Unix milliseconds.
     pub fn now_lower_bound_ms(&self) -> u64 {
         self.parts.clock.conservative_now_ms()
     }

@@ -28,6 +28,7 @@ pub struct MemberView {
     pub reachable: bool,
     /// The round-trip time from this node. `None` for this node itself or an unresponsive member.
     pub round_trip_ms: Option<u32>,
+    /// The ways in which the member is degraded, such as a full disk.
     pub sicknesses: Vec<Degradation>,
     /// The number of slots for which the member is a home replica.
     pub slots: usize,
@@ -45,12 +46,16 @@ pub struct MemberView {
 /// The cluster as this node sees it.
 #[derive(Clone, Debug)]
 pub struct ClusterView {
+    /// The node that produced this report.
     pub asked: NodeNum,
     pub cluster_id: ClusterId,
     pub epoch: Epoch,
     pub rf: u8,
+    /// The feature level that the cluster currently uses.
     pub features: Features,
+    /// The highest feature level that this node supports.
     pub features_supported: Features,
+    /// The limit on the feature level that is configured on this node, if any.
     pub features_max: Option<Features>,
     pub members: Vec<MemberView>,
 }
@@ -83,6 +88,7 @@ pub struct HealthView {
     pub hints_pending: u64,
     /// Slots that cannot accept unconditional writes, because members are down or degraded.
     pub slots_without_writes: usize,
+    /// Slots that cannot accept conditional writes.
     pub slots_without_conditions: usize,
     /// Slots with too few reachable replicas to be sure of seeing every strict quorum write.
     /// Watches and backups fail for these slots.
@@ -91,6 +97,7 @@ pub struct HealthView {
     pub needs_recovery: bool,
     /// Whether removing the members that are down would leave enough for the replication factor.
     pub can_shrink: bool,
+    /// The members' combined health reports, which show who is degraded.
     pub picture: Arc<ClusterHealthView>,
 }
 
@@ -125,6 +132,7 @@ pub struct Readiness {
 /// The hints on this node, by target.
 #[derive(Clone, Debug)]
 pub struct HintsView {
+    /// The node that holds these hints.
     pub asked: NodeNum,
     pub targets: Vec<(NodeNum, HintTotals)>,
 }
@@ -152,6 +160,7 @@ pub struct RepairRequest {
 
 #[derive(Clone, Debug)]
 pub struct TombstonesView {
+    /// The node that produced this report.
     pub asked: NodeNum,
     pub members: Vec<MemberTombstones>,
     /// The members that are blocking the purge, with the reasons, sorted by node number.
@@ -163,7 +172,10 @@ pub struct TombstonesView {
 pub struct MemberTombstones {
     pub node: NodeNum,
     pub tombstones: Option<u64>,
+    /// When the oldest tombstone seen by the last purge was written, in Unix milliseconds.
     pub oldest_ms: Option<u64>,
+    /// How many tombstones the member has purged since it started.
     pub purged: Option<u64>,
+    /// When the member last raised a purge floor, in Unix milliseconds.
     pub raised_ms: Option<u64>,
 }

@@ -8,12 +8,14 @@ use a3_types::{Epoch, Member, NodeNum, TopologyChange};
 /// What a topology change would do if it were started.
 #[derive(Clone, Debug)]
 pub struct PlanView {
+    /// The node that produced this plan.
     pub asked: NodeNum,
     /// The current epoch, to which the change would apply.
     pub epoch: Epoch,
     pub change: TopologyChange,
     /// The replication factor before and after.
     pub rf: (u8, u8),
+    /// The slots that each member would gain and give up.
     pub transfer: SlotMoves,
     /// The distribution of the copies after the change.
     pub spread: SlotDistribution,

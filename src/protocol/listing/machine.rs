@@ -49,6 +49,7 @@ pub struct ListRequest {
     pub from: Bytes,
     /// The maximum number of keys and common prefixes, at least 1.
     pub limit: usize,
+    /// Whether to return the values along with the keys.
     pub values: bool,
     /// Whether to skip unavailable slots instead of failing the listing.
     pub partial: bool,

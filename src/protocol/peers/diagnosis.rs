@@ -20,7 +20,9 @@ const REPORTED_ROUND_TRIP_MS_MIN: u32 = 10;
 #[derive(Clone, Copy, Debug)]
 pub struct PeerLatency {
     pub node: NodeNum,
+    /// The current estimate of the round-trip time.
     pub ms: u32,
+    /// The shortest round-trip time ever measured.
     pub best_ms: u32,
     pub is_in_other_zone: bool,
 }

@@ -14,6 +14,7 @@ pub enum Ability {
     Nothing,
     Reads,
     Writes,
+    /// The member can also store hints for other members.
     Hints,
 }
 

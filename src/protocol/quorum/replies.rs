@@ -18,6 +18,7 @@ pub enum Reply<T> {
     /// The request was sent, but the peer timed out or is slow. Another node may take its
     /// place. A late reply still counts.
     Overdue,
+    /// The replica has replied.
     Given(T),
     Failed(ReplyError),
 }

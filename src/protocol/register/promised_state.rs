@@ -40,8 +40,8 @@ impl<'a> PromisedState<'a> {
             // been chosen.
             Some(state) if is_written_everywhere(state, replies) => {
                 // If the key has been purged, this state may have been replaced by a later one that
-                // is now gone. Its unexpired results are still valid, because a purge keeps a
-                // register until the results that it may have overruled have expired.
+                // is now gone. Any unexpired results are still valid, because the purge would have
+                // kept the later state until every result that it overruled had expired.
                 let is_current_row = row.is_some() && state.record.as_ref() == row;
                 if state.version() > floor_version || is_current_row {
                     Cow::Borrowed(&state.recent)

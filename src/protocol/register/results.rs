@@ -68,7 +68,7 @@ impl<'s, 'a> ResultHistoryBuilder<'s, 'a> {
         all.filter(|result| result.request.key == key).max_by_key(|result| result.until_ms).copied()
     }
 
-    /// Returns how many more idempotency results fit into the register's state.
+    /// Returns how many more request results fit into the register's state.
     pub(super) fn capacity_left(&self) -> usize {
         let is_full = self.promises().any(|promise| promise.results.is_full);
         let limit =

@@ -40,7 +40,7 @@ pub struct RollbackEvidence {
     pub held: u64,
 }
 
-/// The rollback counters that arrived with a peer's message.
+/// The disk marks that arrived with a peer's message.
 #[derive(Clone, Copy, Debug)]
 pub struct ReceivedMarks {
     pub from: (NodeNum, InstanceId),

@@ -477,8 +477,8 @@ fn has_member(topology: &Topology, me: &Announcement) -> bool {
     topology.member(me.node).is_some_and(|m| m.instance == me.instance)
 }
 
-/// Checks whether this instance may serve under a committed topology. `there` is the address that
-/// it came from.
+/// Checks whether this instance may serve under a committed topology. `there` says where the
+/// topology came from, for use in error messages.
 ///
 /// # Errors
 /// Fails if the topology belongs to another cluster or does not list this instance.

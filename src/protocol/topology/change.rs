@@ -23,7 +23,9 @@ pub enum TopologyRequest {
     Join(Announcement),
     /// Moves a member's slots to other members, then removes the member. The member may be dead.
     Leave(NodeNum),
+    /// Changes a member's weight.
     Weight(NodeNum, u32),
+    /// Sets or clears a member's zone.
     Zone(NodeNum, Option<String>),
     /// Changes the number of copies of each key.
     ReplicationFactor(u8),

@@ -111,7 +111,7 @@ enum FollowState {
 #[derive(Clone, Debug, Default)]
 struct FollowedLog {
     state: FollowState,
-    /// The member has replied since the watch began.
+    /// Whether the member has replied since the watch began.
     has_replied: bool,
     /// When we sent the latest request whose reply reached the end of the log.
     read_to_end_ms: Option<u64>,
@@ -142,7 +142,7 @@ pub struct WatchMachine {
     reported: ReportedVersions,
     /// The changes for [`Self::take_duplicates`], or `None` if this watch is not a feed.
     duplicates: Option<Vec<(KeyChange, u64)>>,
-    /// The watch resumed from a cursor.
+    /// Whether the watch was resumed from a cursor.
     has_cursor: bool,
     active: bool,
 }
@@ -362,9 +362,10 @@ impl WatchMachine {
     }
 
     /// Whether this watch has seen everything that the shared feed had reported before `since_ms`.
-    /// Since then, it must have read to the end of enough logs to cover every slot. It must also
-    /// have read the logs of `busy`, the feed's [busy members](Self::members_with_recent_changes)
-    /// at that time, because their latest writes may not have reached any other replica yet.
+    /// Since then, the watch must have read to the end of enough logs to cover every slot. These
+    /// must include the logs of `busy`, the members that had [just sent
+    /// changes](Self::members_with_recent_changes) to the feed, because their latest writes may not
+    /// have reached any other replica yet.
     pub fn has_caught_up(&self, since_ms: u64, busy: &[NodeNum]) -> bool {
         let is_read = |log: &FollowedLog| log.read_to_end_ms.is_some_and(|at| at > since_ms);
         busy.iter().all(|node| self.members.get(node).is_some_and(is_read))

@@ -32,7 +32,7 @@ impl Gossip {
         addresses
     }
 
-    /// Picks just one of a seed's addresses, because its name may resolve to the whole cluster.
+    /// Picks just one of a seed's addresses, because a DNS name may resolve to every node.
     fn pick_seed_address(&self, seed: &str) -> Option<String> {
         let addresses = self.parts.peers.addresses_of(seed);
         let count = addresses.len() as u64;

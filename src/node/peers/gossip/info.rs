@@ -51,8 +51,8 @@ impl Gossip {
         let now = Instant::now();
         let mut info = (self.own_info)(stamp);
 
-        // For an important change, raise the version to the next multiple of `CHANGE`. That tells
-        // peers to fetch the report immediately.
+        // For an important change, raise the version to the next multiple of
+        // `STATE_CHANGE_INCREMENT`. That tells peers to fetch the report immediately.
         stamp.info = match &*published {
             None => InfoVersion::STATE_CHANGE_INCREMENT,
             Some(last) if info.differs_significantly(&last.info) => {

@@ -463,7 +463,7 @@ impl Gossip {
         members.filter(|m| m.node != self.identity.node).cloned().collect()
     }
 
-    /// Marks a member as down if gossip has still not seen it after [`UNSEEN_INTERVALS_MAX`].
+    /// Marks as down any member that gossip has not seen within [`UNSEEN_INTERVALS_MAX`] intervals.
     fn mark_unseen_as_down(&self) {
         let limit = self.parts.options.gossip_interval * UNSEEN_INTERVALS_MAX;
         let unseen_members = &mut self.machine.lock().unseen_members;

@@ -66,6 +66,7 @@ impl AgreementHistory {
 /// Whether the copies on each pair of members are in sync.
 #[derive(Clone, Debug)]
 pub struct ConvergenceView {
+    /// The node that produced this report.
     pub asked: NodeNum,
     /// The comparison result for each pair of members that share slots, sorted by node number.
     pub pairs: Vec<(NodeNum, NodeNum, Result<PairConvergence, String>)>,

@@ -302,7 +302,8 @@ impl AntiEntropy {
         let mut budget = KeyBudget::default();
         while let Some((one, other, mut result)) = results.next().await {
             if let Ok(result) = &mut result {
-                // Truncate the key list. Clients can detect this by comparing it with `differing`.
+                // Truncate the key list. Clients can tell, because `differing` keeps the full
+                // count.
                 result.keys.retain(|key| budget.try_add(key));
             }
             pairs.push((one, other, result));

@@ -39,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// The shorter interval after a scrub that ran into problems, since its repairs may have failed.
 const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(300);
-/// After scrubbing a slot, pause for this many times as long as it took, and at least
+/// The pause after each slot is this multiple of the time spent scrubbing the slot, but at least
 /// [`PAUSE_MIN`].
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(20);

@@ -73,7 +73,7 @@ impl AntiEntropy {
         let serving = self.last_request_count.swap(served, Ordering::Relaxed) != served;
 
         if names_only {
-            // Report damaged rows as missing, even if their versions match the peer's.
+            // Report damaged rows as differences, even if their versions match the peer's.
             let differing: Vec<Key> =
                 differences.ours.into_iter().chain(contents.damaged_keys()).collect();
             let total = differing.len();

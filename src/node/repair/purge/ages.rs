@@ -49,8 +49,8 @@ impl Purge {
         }
     }
 
-    /// Returns the cutoff for purging registers. A register is kept for the retention period of
-    /// idempotent results, plus the time that a request may spend in flight.
+    /// Returns the cutoff for purging registers. A register is kept as long as the results stored
+    /// under idempotency keys, plus the time that a request may spend in flight.
     pub(super) fn register_age(&self) -> RegisterRetention {
         let retention_ms = self.parts.options.results_kept.as_millis() as u64;
         let in_flight_ms = seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());

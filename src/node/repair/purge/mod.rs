@@ -136,7 +136,7 @@ impl Purge {
         }
     }
 
-    /// Whether a tombstone should have been purged by now, even though no member is blocking it.
+    /// Whether a tombstone is overdue for purging even though no member is blocking the purge.
     fn is_overdue(&self) -> bool {
         let expected_delay_ms = 2 * self.attempt_interval().as_millis() as u64;
         let due_ms = self.cutoff_for_age(self.grace_ms().saturating_add(expected_delay_ms)).ms();
@@ -211,7 +211,7 @@ impl Purge {
         status
     }
 
-    /// Returns the status of every member, or the reason why it is missing.
+    /// Returns each member's purge status, or the reason why the status could not be fetched.
     pub async fn statuses(&self) -> Option<Vec<(NodeNum, Result<PurgeStatus, String>)>> {
         let ring = self.parts.routing.ring()?;
         let members = ring.topology().members.iter().map(|m| m.node);

@@ -66,8 +66,7 @@ impl RollbackDetector {
         PeerReply::DiskReport(self.report(topology.as_deref()))
     }
 
-    /// Exchanges disk reports at startup. No topology is active yet, so it tries every known
-    /// address.
+    /// Exchanges disk reports with every known address at startup, when no topology is active yet.
     pub(super) async fn exchange_startup_reports(&self, stored: Option<&Topology>) {
         let request = PeerRequest::DiskReport(self.report(stored));
         for reply in self.broadcast(stored, request).await {
@@ -107,7 +106,7 @@ impl RollbackDetector {
         }
     }
 
-    /// Exchanges reports with `node`, and returns its number on success.
+    /// Exchanges disk reports with `node`. Returns `Some(node)` on success.
     async fn report_to(&self, topology: &Topology, node: NodeNum) -> Option<NodeNum> {
         let request = PeerRequest::DiskReport(self.report(Some(topology)));
         let reply = self.parts.call_member(node, request, REPLY_TIMEOUT).await;

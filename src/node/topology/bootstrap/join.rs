@@ -19,8 +19,8 @@ use super::{Bootstrap, BootstrapError};
 /// Timeout for a join request. It is long because admitting a node may take several Paxos ballots.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a majority must keep reporting that this node is not a member before it concludes that
-/// it was removed. A newer topology that lists the node may not have reached them yet.
+/// This node concludes that it was removed only after a majority has reported so for this long.
+/// Until then, those members may simply lack a newer topology that lists the node.
 const REMOVAL_CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 
 /// The members' combined reply to a join request.

@@ -266,7 +266,7 @@ impl Bootstrap {
         addresses
     }
 
-    /// Asks the nodes at all [`Self::announcement_targets`] for their topology.
+    /// Requests the topology from every address that this node knows.
     fn request_topologies(
         &self,
     ) -> FuturesUnordered<impl Future<Output = (Result<PeerReply, PeerError>, String)>> {

@@ -49,6 +49,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Why a change could not be started or aborted. Except for `Undecided`, nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeFailure {
+    /// The requested change is not valid for the cluster in its current state.
     #[error(transparent)]
     Unfit(#[from] InvalidChange),
     #[error("the node has not joined its cluster yet")]

@@ -69,7 +69,8 @@ impl TopologyConsensus {
         Ok(PeerReply::Replaced { topology })
     }
 
-    /// Proposes adding `newcomer` to the topology of `epoch`. Returns `None` if it should retry.
+    /// Proposes adding `newcomer` to the topology of `epoch`. Returns `None` if the newcomer should
+    /// ask again.
     async fn decide_join(
         &self,
         epoch: Epoch,
@@ -90,7 +91,8 @@ impl TopologyConsensus {
         }
     }
 
-    /// Proposes replacing a member of `epoch` with `newcomer`. Returns `None` if it should retry.
+    /// Proposes replacing a member of `epoch` with `newcomer`. Returns `None` if the newcomer
+    /// should ask again.
     async fn decide_replacement(
         &self,
         epoch: Epoch,
@@ -231,9 +233,9 @@ impl TopologyConsensus {
         }
     }
 
-    /// Activates a decided topology. If it removes this member, another member must have it on disk
-    /// first: this process then stops, and without its vote the others might never learn the
-    /// decision. Until then this member serves under the previous topology.
+    /// Activates a decided topology. A topology that removes this node must first be on another
+    /// member's disk, because this process then stops and the others might never learn of the
+    /// decision. In the meantime, this node keeps serving under the previous topology.
     async fn adopt_decided(&self, decided: Arc<Topology>, recipients: &BTreeSet<NodeNum>) {
         let stays = |node: &NodeNum| decided.member(*node).is_some();
         if stays(&self.parts.me)

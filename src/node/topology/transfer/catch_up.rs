@@ -62,7 +62,7 @@ impl SlotTransfer {
         }
     }
 
-    /// Returns the member that is leaving, if it has been down for too long to wait for it.
+    /// Returns the leaving member if it is presumed dead, so that transfers need not wait for it.
     pub(super) fn dead_leaving_member(&self, ring: &Ring) -> Option<NodeNum> {
         ring.topology()
             .leaving_member()

@@ -1,7 +1,7 @@
-//! Transfers the slots in which this replica has missed a purge floor
+//! Refetches the slots in which this replica has missed a purge floor
 //! ([`missed_floors`](a3_protocol::repair::missed_floors)).
 //!
-//! One source is enough: the replica that reported the floor has all records that it covers. The
+//! One source is enough: the replica that reported the floor has every record below that floor. The
 //! floor is stored last, so after a crash the slot still counts as missed.
 
 use std::collections::BTreeSet;

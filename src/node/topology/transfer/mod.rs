@@ -263,7 +263,7 @@ impl SlotTransfer {
         Ok(Some(remaining))
     }
 
-    /// Transfers one slot from as many sources as it needs. Returns whether it is complete.
+    /// Fetches one slot from as many sources as necessary. Returns whether the slot is complete.
     async fn fetch_slot(
         &self,
         ring: &Ring,
@@ -335,8 +335,8 @@ impl SlotTransfer {
         );
     }
 
-    /// Runs the slot's current step against one source after another. Returns whether enough
-    /// sources have now completed it.
+    /// Runs the slot's current step against one source after another. Returns whether the step has
+    /// now succeeded with enough sources.
     async fn fetch_from_sources(
         &self,
         ring: &Ring,
@@ -429,7 +429,7 @@ impl SlotTransfer {
         store.raise_floors(vec![(slot, floor)]).await
     }
 
-    /// Fetches all pages of a slot from one source, and returns its floor.
+    /// Fetches all pages of a slot from one source, and returns the source's purge floor.
     async fn fetch_rows(
         &self,
         ring: &Ring,
@@ -477,7 +477,7 @@ impl SlotTransfer {
         Ok(highest_floor)
     }
 
-    /// Fetches the slot's stored results of idempotent writes from one source.
+    /// Fetches from one source the results that are stored under idempotency keys in this slot.
     async fn fetch_results(
         &self,
         ring: &Ring,

@@ -94,7 +94,7 @@ impl SlotTransfer {
         Ok(PeerReply::SlotPage { entries, floor: page.floor, next: page.next, has_results })
     }
 
-    /// Returns a page of the slot's stored results.
+    /// Returns a page of the results that are stored under idempotency keys in this slot.
     ///
     /// # Errors
     /// See [`Self::handle_fetch_slot`].

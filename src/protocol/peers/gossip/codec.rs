@@ -66,7 +66,7 @@ struct InfoTable {
 /// What the decoder has learned since the last call to [`GossipCodec::take_received`].
 #[derive(Default)]
 pub(super) struct ReceivedInfo {
-    /// The versions of member information that are newer than any seen before.
+    /// The status report versions that are newer than any seen before.
     pub(super) new_versions: Vec<InfoVersion>,
     /// Whether a packet reported the state of any member, apart from its sender.
     pub(super) has_member_updates: bool,

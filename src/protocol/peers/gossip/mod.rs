@@ -86,7 +86,7 @@ pub struct Effects {
     pub timers: Vec<(Duration, Timer)>,
     /// Members with a new state or a new address.
     pub changes: Vec<(GossipId, State)>,
-    /// The versions of member information that are newer than any seen before.
+    /// The status report versions that are newer than any seen before.
     pub news: Vec<InfoVersion>,
     /// Whether this node renewed its identity, because others reported it as down.
     pub renewed: bool,
@@ -130,7 +130,7 @@ impl Membership {
         self.foca.set_config(foca_config(self.interval, members)).ok();
     }
 
-    /// Sets the version of this node's info, which all subsequent packets carry.
+    /// Sets the version of this node's status report. All subsequent packets carry that version.
     pub fn set_info_version(&mut self, info: u64) {
         self.codec.set_own_info_version(info);
     }

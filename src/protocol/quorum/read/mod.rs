@@ -64,7 +64,7 @@ pub struct ReadMachine {
     cached_record: Option<Box<Record>>,
     /// The node whose full record we have requested, because it reported a newer version.
     fetching_from: Option<NodeNum>,
-    /// Every home replica is asked, because the client wants to see all copies.
+    /// Whether to ask every home replica, because the client wants to see all copies.
     wants_all_copies: bool,
     /// The highest purged version that any home replica has reported for the key's slot.
     purged_up_to: Version,

@@ -481,7 +481,8 @@ impl ProposerMachine {
     }
 
     /// Starts the write round once a majority has accepted the state. If the state holds too many
-    /// idempotency results, the replicas are first asked to store the older ones separately.
+    /// results for idempotency keys, the replicas are first asked to store the older ones
+    /// separately.
     fn on_chosen(&mut self, reachability: ReachabilityOf<'_>) -> ProposerStep {
         match &self.round {
             ProposerPhase::Accept { accepted, .. } if !accepted.recent.overflow().is_empty() => {

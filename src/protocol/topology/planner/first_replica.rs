@@ -45,10 +45,9 @@ impl Layout {
         false
     }
 
-    /// Makes `donor` the first replica of one slot fewer, and a suitable member the first replica
-    /// of one more. The role is passed along a chain of shared slots, found by breadth-first
-    /// search. `first_in` lists the slots in which each member is first. Returns whether a chain
-    /// was found.
+    /// Moves one first-replica role from `donor` to a suitable member, and returns whether that was
+    /// possible. The role is passed along a chain of shared slots, found by breadth-first search.
+    /// `first_in` lists the slots in which each member is first.
     fn shift_first_replica_from(
         &mut self,
         donor: usize,

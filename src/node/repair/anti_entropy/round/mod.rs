@@ -280,7 +280,7 @@ impl Round<'_> {
 
     /// Exchanges the given leaves with the peer until nothing is left to copy.
     async fn sync_leaves(&mut self, slot: Slot, mut leaves: &[Leaf]) -> Result<(), RoundError> {
-        // Expired values are not worth sending. The peer expires its own before it replies.
+        // Expired values are not worth sending. The peer also runs expiry before it replies.
         expiry::expire_values(&self.driver.parts).await?;
 
         while !leaves.is_empty() {
