@@ -32,8 +32,8 @@ const ORIGIN_BYTES_MAX: usize = 300;
 /// Request logging is rate-limited so that a benchmark cannot fill the disk. On average, one
 /// request is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_millis(100);
-/// How far the rate limiter's clock may run ahead of real time. Each logged request advances it by
-/// [`LOG_INTERVAL`], so this allows a burst of 10,000 requests.
+/// How far `rate_limit_clock` may run ahead of real time. Each logged request advances that clock
+/// by [`LOG_INTERVAL`], so a burst of 10,000 requests can be logged.
 const LOG_BURST: Duration = Duration::from_secs(1000);
 
 /// A request that reads or writes keys, remembered until its response is ready.
@@ -101,8 +101,8 @@ impl DevClients {
             .then(|| KeyRequest { method: request.method().clone(), uri: request.uri().clone() })
     }
 
-    /// Logs the request. If it applied a write and an `a3 dev drop` is pending, this also marks the
-    /// response as lost.
+    /// Logs the request. If the request applied a write while an `a3 dev drop` is pending, also
+    /// marks the response to be discarded.
     pub(super) async fn on_response(&self, request: KeyRequest, response: &mut Response) {
         if self.may_log() {
             request.log(response);

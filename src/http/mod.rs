@@ -94,11 +94,11 @@ struct ApiState {
     watch_limit: Arc<SharedLimit>,
     long_poll_limit: Arc<SharedLimit>,
     import_limit: Arc<SharedLimit>,
-    /// Signs access tokens. `None` if clients need none.
+    /// Signs access tokens. `None` if the cluster does not use tokens.
     token_signer: Option<TokenSigner>,
     traces: Arc<traces::RecentTraces>,
     change_progress: cluster::change::ProgressEstimator,
-    /// The connection to `a3 dev`, if that is what started this node.
+    /// The connection to `a3 dev`. `None` unless `a3 dev` started this node.
     dev: Option<Arc<dyn DevPanel>>,
 }
 
@@ -190,7 +190,7 @@ impl Service {
     }
 }
 
-/// Returns the methods to append to the `Allow` header because the router does not know them.
+/// Returns the methods that `path` supports outside the router, to append to the `Allow` header.
 fn unrouted_methods(path: &str) -> &'static [u8] {
     match path {
         _ if path.starts_with("/kv/") => b",PROPFIND",

@@ -34,8 +34,8 @@ pub struct Options {
     pub batch_bytes_max: usize,
     /// The timeout of an operation, unless the request has its own (`?timeout=`).
     pub request_timeout: Duration,
-    /// How long a client may take to send its request headers, measured from their first byte or,
-    /// on a new connection, from connecting.
+    /// How long a client may take to send its request headers. The timer starts when a new
+    /// connection opens, or when the first byte of a later request arrives.
     pub header_timeout: Duration,
     /// How long a request body may stall, or lag behind the minimum upload rate.
     pub body_timeout: Duration,
@@ -44,8 +44,8 @@ pub struct Options {
     pub idle_timeout: Duration,
     /// How long a client may go without reading its response before it is disconnected.
     pub write_timeout: Duration,
-    /// Maximum number of open connections. This is a soft limit: a client with few connections may
-    /// still connect, so that a greedy one cannot lock it out.
+    /// Maximum number of open connections. Clients with few connections may exceed this limit, so
+    /// that a greedy client cannot lock the others out.
     pub connections_max: usize,
     pub memory: MemoryPlan,
     /// Origins whose pages may use the API from a browser, such as `https://app.example`. Empty if
@@ -66,8 +66,8 @@ pub struct Options {
     /// This gives clients time to switch to another node, and load balancers time to notice the
     /// shutdown, before the listener closes.
     pub farewell: Duration,
-    /// How long requests in progress may take to finish after `farewell`. The whole shutdown takes
-    /// less than 10 s.
+    /// How long requests in progress may take to finish once the `farewell` period is over. By
+    /// default, the whole shutdown takes less than 10 s.
     pub grace: Duration,
     /// The connection to the `a3 dev` process that started this node. If unset, `/dev` is not
     /// served.
@@ -136,6 +136,7 @@ pub trait DevPanel: fmt::Debug + Send + Sync {
 /// Why a request to `a3 dev` failed.
 #[derive(Debug)]
 pub enum DevPanelError {
+    /// The request was invalid, or `a3 dev` replied with an error.
     Refused(String),
     /// `a3 dev` did not reply, but may still have executed the request.
     NoReply(String),

@@ -61,8 +61,8 @@ async fn create(
     Ok((StatusCode::CREATED, Extension(TokenChange::Created(token.into())), Json(body)))
 }
 
-/// Returns the signer for the CA that issued the request's own token. Otherwise, a token from a CA
-/// that is being retired could create one that outlives that CA.
+/// Returns the signer for the CA that issued the request's own token. Otherwise, a client with a
+/// token from a CA that is being retired could create a new token that outlives that CA.
 fn signer_for(api: &ApiState, request: &Request) -> Option<TokenSigner> {
     let signers = api.token_signer.as_ref()?;
     let token = extract_token(request).ok()??;
@@ -225,8 +225,8 @@ fn listed_token(body: TokenBody, cluster: Option<ClusterId>) -> Option<(AccessId
         expires: body.expires_ms.map(|ms| ms / 1000),
         cluster,
         creator: body.created_by.as_deref().and_then(AccessId::parse),
-        // A revoked token has no permissions left, but `check` requires at least one, so grant
-        // `metrics` as a placeholder. It is removed again when the token is added to the list.
+        // A revoked token has no permissions left, but `check` requires at least one. Grant
+        // `metrics` as a placeholder, which is removed when the token is added to the list.
         grants: Grants { admin, metrics: metrics || revoked, read, write },
     };
 

@@ -31,8 +31,8 @@ use crate::security::{HandshakeError, MemberTls, begins_with_tls};
 
 /// How long to back off after `accept` fails.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The length of the HTTP/2 connection preface (RFC 9113, section 3.4). Keep-alive pings only start
-/// after the preface, so it needs its own timeout.
+/// The length of the HTTP/2 connection preface (RFC 9113, section 3.4). The preface needs its own
+/// timeout, because keep-alive pings only start afterward.
 const PREFACE_BYTES: usize = 24;
 /// Maximum number of unfinished handshakes per IP address, so that a single host cannot use up all
 /// connections and lock out the members. A legitimate member opens fewer than ten connections.
@@ -211,7 +211,7 @@ async fn reject_plaintext(mut stream: TcpStream) {
 #[derive(Debug, Default)]
 struct Handshakes(Mutex<BTreeMap<IpAddr, usize>>);
 
-/// A guard that counts one handshake toward its IP address's limit until it is dropped.
+/// A guard that counts one unfinished handshake toward the limit for the caller's IP address.
 struct CountedHandshake {
     handshakes: Arc<Handshakes>,
     address: IpAddr,

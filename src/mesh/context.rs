@@ -14,6 +14,7 @@ use super::wire::{self, proto};
 
 pub(super) struct MeshContext {
     pub(super) me: NodeNum,
+    /// The local node, which is set by `MeshPeers::bind`.
     pub(super) handler: SetOnce<Weak<dyn PeerHandler>>,
     pub(super) spawn: Arc<dyn Spawn>,
     pub(super) entropy: Arc<dyn Entropy>,

@@ -93,7 +93,7 @@ pub struct Options {
     /// but a lone request is accepted whatever its size. The same limit applies to the replies
     /// queued for a peer: once it is reached, this node stops reading that peer's requests.
     pub bytes_in_flight_max: usize,
-    /// Memory budget for reassembling huge values. It applies to requests and replies separately.
+    /// Memory budget for reassembling huge values. Requests and replies each get this many bytes.
     pub arriving_bytes_max: usize,
     /// Tracks the memory held by large values in replies.
     pub read_values: Arc<ValuePool>,

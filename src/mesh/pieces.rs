@@ -23,9 +23,8 @@ const PIECE_BYTES: usize = 256 * 1024;
 /// If a peer stalls in the middle of a value for this long, its share of the memory budget is
 /// released, so that it cannot block other peers.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of huge values per message. Normally there is only one, but a Paxos promise may
-/// carry both an accepted and a stored value. If the two are equal, an empty piece is sent in place
-/// of the second.
+/// Maximum number of huge values per message. A Paxos promise may carry two: the accepted value and
+/// the stored value. If they are equal, an empty piece is sent in place of the second.
 const SPLIT_VALUES_MAX: usize = 2;
 
 /// A stream message whose values can be split into pieces.

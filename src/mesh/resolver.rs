@@ -54,8 +54,8 @@ impl Resolver {
     }
 
     /// Expands `host:port` to its cached addresses, and starts a refresh. A name with at most one
-    /// address per IP version is assumed to be a single machine, and is returned unchanged because
-    /// it is easier to recognize than an IP address.
+    /// IPv4 and one IPv6 address is assumed to be a single machine. Such a name is returned
+    /// unchanged, because names are easier to recognize than IP addresses.
     pub(super) fn addresses_of(&self, address: &str) -> Vec<String> {
         let Some((name, port)) = name_and_port(address) else { return vec![address.to_owned()] };
         let found: BTreeSet<IpAddr> =

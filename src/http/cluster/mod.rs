@@ -132,8 +132,8 @@ async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementBody
     Ok(Json(placement))
 }
 
-/// Returns the key's copy on each home replica that replies. It reads at consistency level `one` to
-/// avoid triggering read repair.
+/// Reads the key's copy from each home replica that replies. Uses consistency level `one` to avoid
+/// triggering read repair.
 async fn read_copies(api: &ApiState, key: Key) -> Vec<CopyBody> {
     let deadline = Instant::now() + api.request_timeout;
     let get = Get { key, level: Level::One, deadline, purpose: ReadPurpose::Copies };

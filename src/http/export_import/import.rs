@@ -1,10 +1,10 @@
 //! `POST /import`: imports any number of lines.
 //!
 //! Invariants:
-//! - Memory holds only one partial line and the lines being written (see `a3_node::kv::import`), so
-//!   a fast client experiences backpressure. This memory is reserved from the request body budget,
-//!   and the reservation grows if a line exceeds the current value size limit. With `key_column`,
-//!   the import also keeps hashes of the first million keys.
+//! - Only one partial line and the lines being written are kept in memory (see
+//!   `a3_node::kv::import`), so a fast client has to wait. This memory is reserved from the request
+//!   body budget. The reservation grows if a line exceeds the current value size limit. With
+//!   `key_column`, the import also keeps hashes of the first million keys.
 //! - The body has no size limit and no overall deadline. Instead, the normal body timeout applies
 //!   to each pause in the upload.
 //! - If the node is stopping, it reports the progress so far without reading the rest of the body.

@@ -117,7 +117,8 @@ impl JsonScanner {
         let escaped = std::mem::take(&mut self.escaped);
         match byte {
             b'\\' => self.escaped = !escaped,
-            // JSON strings cannot span lines. Stopping here limits a missing quote to one record.
+            // JSON strings cannot span lines. End the string here, so that a missing quote
+            // invalidates only one record.
             b'\n' => self.in_string = false,
             b'"' if !escaped => self.in_string = false,
             _ => {}

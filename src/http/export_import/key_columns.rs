@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::line::{LineError, LineFields};
 use crate::http::request::parameter::{ParameterKind, pattern_schema};
 
-/// The size limit for a row, which is needed because all of its fields are parsed into memory.
+/// Maximum size of a row. The limit is needed because a row's fields are all parsed into memory.
 pub(super) const ROW_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of keys that an import remembers in order to detect duplicates. Their hashes take
 /// about 20 MiB.

@@ -29,6 +29,7 @@ pub(super) struct LineFields {
     pub(super) key: Option<String>,
     pub(super) key_base64: Option<String>,
     pub(super) version: Option<String>,
+    /// The time of the original write, as a hybrid logical clock timestamp in hexadecimal.
     pub(super) written: Option<String>,
     #[serde(alias = "Value", deserialize_with = "text_or_json")]
     pub(super) value: Option<String>,
@@ -37,6 +38,7 @@ pub(super) struct LineFields {
     pub(super) expires_at_ms: Option<u64>,
     pub(super) ttl: Option<String>,
     pub(super) deleted: bool,
+    /// Whether the record was damaged when it was exported, in which case the line has no value.
     pub(super) damaged: bool,
     /// The checksum of the record, from a CSV export. See [`checksum_text`].
     pub(super) checksum: Option<String>,
@@ -271,7 +273,8 @@ impl LineFields {
             }
         };
 
-        // An earlier import may have given a tombstone a later write time than its version.
+        // If a tombstone was imported before, its write time may be later than the timestamp in its
+        // version.
         let was_imported =
             is_tombstone && written > version.hlc && version.is_plausible_at(version.hlc);
         if !version.is_plausible_at(written) && !was_imported {

@@ -39,9 +39,9 @@ pub(super) use import::IMPORTS_MAX;
 
 const NDJSON: &str = "application/x-ndjson";
 const CSV: &str = "text/csv";
-/// An upper bound on the size of a line without its value: the key in both encodings and all
-/// metadata, even when escaped. It also allows for a text value being slightly longer than its
-/// base64 form (see `a3_types::text`).
+/// An upper bound on the size of a line, excluding the value. This covers the key as text and as
+/// base64, and all metadata after escaping. It also includes a margin for text values that are
+/// slightly longer than their base64 form (see `a3_types::text`).
 const LINE_OVERHEAD_BYTES: usize = 16 * 1024;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {

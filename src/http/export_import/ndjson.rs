@@ -45,7 +45,7 @@ impl NdjsonLines {
         self.buffer.len()
     }
 
-    /// Returns the next nonblank line. At the end of the body, it does not need a trailing newline.
+    /// Returns the next nonblank line. The body's last line does not need a trailing newline.
     pub(super) fn next(&mut self, at_eof: bool) -> Option<NumberedLine> {
         loop {
             let (line, is_complete) = self.split_line(at_eof)?;

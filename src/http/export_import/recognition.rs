@@ -15,8 +15,8 @@ use crate::http::problem::{Code, Problem};
 
 /// How much of the body to buffer, at most, before deciding on its format.
 const DETECTION_BYTES_MAX: usize = 64 * 1024;
-/// Until it has been tried this many times, format detection runs again whenever a new line
-/// arrives. Otherwise, a client that sends one line at a time could stall.
+/// For this many attempts, format detection is retried as soon as a new line arrives. Waiting for
+/// more input instead could stall a client that sends one line at a time.
 const EAGER_DETECTIONS_MAX: usize = 64;
 /// The fields of an etcd response. Any can come first, since tools such as `jq -S` reorder them.
 const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
@@ -259,7 +259,7 @@ impl BodyRecords {
         Ok(())
     }
 
-    /// Tries to detect the layout and, if that succeeds, hands the buffered input to its parser.
+    /// Tries to detect the layout. On success, passes the buffered input to the matching parser.
     fn select_parser(&mut self, at_eof: bool) -> Result<(), Problem> {
         let key_columns = self.key_columns.clone();
         let layout = BodyLayout::detect(

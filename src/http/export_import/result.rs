@@ -35,7 +35,6 @@ impl ImportTally {
         Self { body, ..Self::default() }
     }
 
-    /// Records a valid line.
     pub(super) fn record_valid_line(&mut self, expects_end_line: bool) {
         self.has_valid_line = true;
         self.expects_end_line |= expects_end_line;

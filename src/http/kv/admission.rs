@@ -37,7 +37,7 @@ pub(in crate::http) struct AdmissionControl {
 pub(super) struct Permit {
     pub(super) deadline: Instant,
     _operations: Option<Share>,
-    /// The capacity that a large write has reserved in `write_bytes`, and how long it may keep it.
+    /// A large write's share of `write_bytes`, and how long the write may hold that share.
     byte_reservation: Option<(Share, Duration)>,
 }
 
@@ -74,7 +74,7 @@ impl AdmissionControl {
         self.request_timeout + transfer_time(bytes.saturating_sub(DEFAULT_VALUE_BYTES_MAX))
     }
 
-    /// Waits for a read permit. If the request has its own `timeout`, the wait counts against it.
+    /// Waits for a read permit. Time spent waiting counts toward the request's `timeout`, if any.
     pub(super) async fn admit_read(
         &self,
         client: &Requester,
@@ -132,8 +132,8 @@ impl AdmissionControl {
             large_write = Some((share, self.extend_for_backlog(self.default_timeout(None))));
         }
 
-        // Estimate the number of operations, because a parsed batch would tie up more memory while
-        // it waits.
+        // Estimate the number of operations from the body's size. Parsing the batch now would tie
+        // up more memory during the wait for a permit.
         let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, CONCURRENT_KEYS);
         let share = self
             .batch_operations

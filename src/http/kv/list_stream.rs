@@ -118,8 +118,8 @@ pub(in crate::http) async fn stream_pages(
         Some((has_more.map(|_| memory.attach(lines.into())), next_state))
     });
 
-    // The compression layer keeps each chunk until the next one arrives, but the next one may be
-    // waiting for that chunk's memory. Sending an empty chunk in between avoids the deadlock.
+    // The compression layer holds each chunk until the next one arrives, while the next page may be
+    // waiting for the held chunk's memory. Sending an empty chunk in between avoids this deadlock.
     let chunks = chunks.flat_map(|chunk| stream::iter([chunk, Ok(Bytes::new())]));
 
     let headers = [(CONTENT_TYPE, content_type), (VARY, "accept")];

@@ -53,8 +53,8 @@ use write::WriteRequest;
 pub(super) const LONG_POLLS_MAX: usize = 512;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
-    // The wildcard does not match an empty key. Route it anyway, so that the handlers can reject it
-    // with a helpful error.
+    // The wildcard does not match an empty key. Add a separate route, so that the handlers can
+    // reject an empty key with a helpful error.
     let empty_key = routing::get(get).put(put).patch(patch::patch).delete(delete);
     OpenApiRouter::new()
         .routes(routes!(get, head, put, patch::patch, delete))

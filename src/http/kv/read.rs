@@ -163,8 +163,8 @@ pub(super) async fn look_up(
     Box::pin(read_with_permit(api, client, get, timeout)).await
 }
 
-/// Acquires a permit and reads the key before the permit's deadline. If the replicas are short of
-/// memory for the value, the read releases its permit and may wait until `get.deadline` instead.
+/// Acquires a permit and reads the key within the permit's deadline. If the read has to wait for
+/// memory, the permit is released and the deadline is extended to `get.deadline`.
 async fn read_with_permit(
     api: &ApiState,
     client: &Requester,

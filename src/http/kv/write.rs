@@ -25,7 +25,7 @@ use crate::http::request::shares::Requester;
 use crate::http::response::budget::ResponseMemory;
 use crate::http::{ApiState, response};
 
-/// A write as its client sent it, alone or in a batch.
+/// A parsed write, from either a standalone request or a batch.
 pub(super) struct WriteRequest<'a> {
     pub(super) key: Key,
     pub(super) conditions: WriteConditions<'a>,
@@ -123,8 +123,8 @@ pub(super) async fn execute_write(api: &ApiState, write: Write) -> Result<Receip
     result
 }
 
-/// Adds the key's current value to a failed conditional write, for a client that sent `Prefer:
-/// return=representation`. The value is left out if there is no memory for sending it.
+/// Adds the key's current value to the failure of a conditional write, for a client that sent
+/// `Prefer: return=representation`. The value is omitted if no response memory is available.
 async fn include_current_value(
     api: &ApiState,
     client: &Requester,

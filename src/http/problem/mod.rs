@@ -155,7 +155,7 @@ impl Problem {
         self
     }
 
-    /// Prefixes the detail with the part of the request that it refers to.
+    /// Prefixes the error detail with `part`, the part of the request that caused the error.
     pub(in crate::http) fn with_context(mut self, part: &str) -> Self {
         self.0.body.detail = format!("{part}: {}", self.0.body.detail);
         self
@@ -167,8 +167,9 @@ impl Problem {
         self
     }
 
-    /// Gives a response this problem's status but keeps its body. This is for errors that return
-    /// something more useful than a problem document, such as the current value or a lock's holder.
+    /// Sets the status of `response` from this problem, leaving the body unchanged. Used for errors
+    /// that return something more useful than a problem document, such as the current value or a
+    /// lock's holder.
     pub(in crate::http) fn attach_to(mut self, mut response: Response) -> Response {
         *response.status_mut() = self.0.code.kind().status;
         self.0.has_custom_body = true;

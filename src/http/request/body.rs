@@ -73,7 +73,7 @@ impl BodyBudget {
         self.read_up_to(&Requester::default(), self.value_bytes_max, too_large, body).await
     }
 
-    /// Reads a value for `key`. If Content-Length exceeds the limit, it fails without reading.
+    /// Reads a value for `key`. Fails without reading the body if Content-Length exceeds the limit.
     ///
     /// # Errors
     /// Fails with `value-too-large`, `body-timeout`, `overloaded` or `bad-request`, or
@@ -223,8 +223,8 @@ impl BodyBudget {
         Ok(BufferedBody { bytes: buffer.into(), ..buffered })
     }
 
-    /// Reserves more memory for a body. Waits until the memory is available, or until this body
-    /// becomes the one that may exceed the limit.
+    /// Reserves more memory for a body. Waits until the memory is available or this body acquires
+    /// the `overdraft` lock, which allows one body at a time to exceed the limit.
     async fn grow_reservation(
         &self,
         body: &mut BufferedBody,
@@ -258,8 +258,8 @@ impl BodyBudget {
 fn append_chunk(buffer: &mut Vec<u8>, chunk: &[u8], expected_bytes: usize) {
     let length = buffer.len() + chunk.len();
     if length > buffer.capacity() {
-        // Give a huge body its full capacity right away, because growing again would copy it. The
-        // OS does not commit physical memory until it is written to.
+        // Allocate a huge body's full capacity right away, because growing the buffer again would
+        // copy the data. The OS commits physical pages only when they are first written.
         let capacity = if length >= HUGE_VALUE_BYTES_MIN { expected_bytes } else { 8 * length };
         buffer.reserve_exact(capacity.min(expected_bytes).max(length) - buffer.len());
     }

@@ -16,8 +16,8 @@ use crate::http::problem::{Code, Problem};
 
 pub(in crate::http) static A3_DEADLINE: HeaderName = HeaderName::from_static("a3-deadline");
 pub(in crate::http) static A3_TIME: HeaderName = HeaderName::from_static("a3-time");
-/// The earliest time at which a write may arrive. It exposes a client whose clock is ahead, and
-/// whose deadlines would therefore be too late to have any effect.
+/// The header that gives the earliest time at which a write may arrive. The node uses it to detect
+/// a client whose clock is ahead, because such a client's deadlines would expire too late.
 static A3_NOT_BEFORE: HeaderName = HeaderName::from_static("a3-not-before");
 
 /// Returns the earlier of the node's deadline and the client's `A3-Deadline`.

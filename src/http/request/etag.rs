@@ -80,7 +80,8 @@ pub(super) fn parse_tags(
     if count == 0 { Err(malformed_header(name)) } else { Ok(Some(EntityTags::Of(versions))) }
 }
 
-/// Returns the schema of what [`parse_tags`] accepts, except for the maximum number of tags.
+/// Returns the OpenAPI schema for the headers that [`parse_tags`] accepts. The schema does not
+/// limit the number of tags.
 pub(super) fn tags_schema() -> ObjectBuilder {
     let tags = "^(\\*|[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\"\
         ([ \\t]*,[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\")*[ \\t,]*)$";

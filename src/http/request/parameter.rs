@@ -38,7 +38,7 @@ impl<T> ParameterKind<T> {
         Self { required: true, ..self }
     }
 
-    /// Parses a parameter's text, or returns a message that says what it must be.
+    /// Parses a parameter's text. On failure, returns a message that describes the valid values.
     pub(in crate::http) fn read(&self, text: &[u8]) -> Result<T, String> {
         (self.parse)(text).ok_or_else(|| format!("must be {}", self.expected))
     }
@@ -120,7 +120,9 @@ pub(in crate::http) const NEW_TTL: ParameterKind<Option<Ttl>> = ParameterKind::n
 /// The `ttl` parameter of a PUT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum PutTtl {
+    /// Replaces the key's TTL. `None` means that the value never expires.
     New(Option<Ttl>),
+    /// Keeps the key's current expiration time.
     Keep,
 }
 

@@ -127,8 +127,9 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Whether `name` is probably a misspelling of `reserved`. It must either differ by at most one
-/// edit per four characters, or contain a `reserved` name of eight or more characters.
+/// Whether `name` is probably a misspelling of `reserved`. One typo is allowed for every four
+/// characters of `reserved`. If `reserved` has at least eight characters, any name that contains it
+/// also matches.
 fn resembles(name: &str, reserved: &str) -> bool {
     let typos_max = reserved.len() / 4;
     strsim::osa_distance(name, reserved) <= typos_max

@@ -7,8 +7,8 @@ use axum::http::{HeaderMap, HeaderValue};
 
 use crate::http::problem::{Code, Problem};
 
-/// Maximum number of ranges in a request. If there is more than one, the whole value is returned,
-/// as the RFC allows.
+/// A request with more ranges than this is rejected. Any other request for multiple ranges receives
+/// the whole value, as the RFC allows.
 const RANGES_MAX: usize = 100;
 
 /// Returns the requested part of a value with this ETag and length, or `None` for all of it.

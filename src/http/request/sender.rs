@@ -32,7 +32,8 @@ impl TokenHolder {
         }
     }
 
-    /// Fails with `not-allowed` unless the token may read the key or, if `writes` is set, write it.
+    /// Fails with `not-allowed` unless the token grants access to the key: write access if `writes`
+    /// is set, and read access otherwise.
     pub(in crate::http) fn check_key_access(&self, key: &Key, writes: bool) -> Result<(), Problem> {
         let Self(token) = self;
         let grants = &token.grants;

@@ -95,8 +95,8 @@ struct Account {
     is_bulk: bool,
 }
 
-/// A resource limit that all clients share. The last reservation may overshoot it, so even one that
-/// is larger than the limit can be granted.
+/// A resource limit that all clients share. The reservation that reaches the limit may overshoot
+/// it, so even an amount larger than the whole limit can be granted.
 #[derive(Debug)]
 pub(in crate::http) struct SharedLimit {
     max: usize,
@@ -180,7 +180,7 @@ impl SharedLimit {
         (client.is_admin() || has_headroom) && client_usage < allowance
     }
 
-    /// Waits for a share. Returns `None` if there is none by the deadline.
+    /// Waits for a share. Returns `None` if the deadline passes or the queue is full.
     pub(in crate::http) async fn take(
         self: &Arc<Self>,
         client: &Requester,
@@ -269,7 +269,7 @@ pub(in crate::http) struct Share {
 }
 
 impl Share {
-    /// Ties the share to `bytes`, so that it is released when their last clone is dropped.
+    /// Holds the share until the last clone of the returned `Bytes` is dropped.
     pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
         struct Owner(
             Bytes,

@@ -64,9 +64,9 @@ impl ResponseBudget {
         true
     }
 
-    /// Reserves memory for sending `found`, the result of a read. If none is available, it drops
-    /// the result, waits, and reads again, because holding on to the values would use the very
-    /// memory that is scarce.
+    /// Reserves memory for sending `found`, the result of a read. If no memory is available, drops
+    /// the result, waits, and reads again. Keeping the result while waiting would make the shortage
+    /// worse.
     pub(in crate::http) async fn reserve_or_reread<T, F: Future<Output = Result<T, Problem>>>(
         &self,
         client: &Requester,
@@ -115,7 +115,7 @@ fn no_memory_problem() -> Problem {
 }
 
 impl ResponseMemory {
-    /// Ties the reservation to `bytes`, so that it is released when their last clone is dropped.
+    /// Holds the reservation until the last clone of the returned `Bytes` is dropped.
     pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
         match self.share {
             Some(share) => share.attach(bytes),
@@ -141,7 +141,7 @@ pub(in crate::http) fn document_bytes(value: &[u8]) -> usize {
     RECORD_OVERHEAD_BYTES + json_bytes_max(value)
 }
 
-/// Serializes a document into a preallocated buffer, because growing it would copy the values.
+/// Serializes a document. The buffer is preallocated to avoid copying large values as it grows.
 pub(in crate::http) fn serialize_json(document: &impl Serialize, bytes: usize) -> Vec<u8> {
     let mut json = Vec::with_capacity(bytes);
     // Serializing to memory cannot fail, because all map keys are strings.

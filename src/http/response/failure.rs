@@ -75,8 +75,8 @@ fn needs_third_copy(failure: &Failure) -> bool {
         && sets.any(|set| set.len() == 2 && set.iter().any(has_failed))
 }
 
-/// Returns the problem for a failed condition. `version` is the current one, if the key has a
-/// value.
+/// Returns the problem for a failed condition. `version` is the key's current version, or `None` if
+/// the key has no value.
 pub(in crate::http) fn condition_failed(version: Option<&Version>) -> Problem {
     let detail = match version {
         Some(version) => format!("the condition is false: the current version is {version}"),
@@ -150,8 +150,8 @@ struct Shortfall {
 
 /// Finds the first write set that fell short.
 ///
-/// An operation gives up as soon as it cannot succeed, without contacting or waiting for the other
-/// replicas. So unless it timed out, every replica that is not known to have failed is available.
+/// An operation gives up as soon as it cannot succeed, without waiting for the remaining replicas.
+/// Those replicas therefore count as available, unless the operation timed out.
 fn find_shortfall(failure: &Failure, placement: &Placement) -> Option<Shortfall> {
     let is_available = |node: &&NodeNum| match failure.kind {
         FailureKind::TimedOut => failure.acked.contains(node),

@@ -56,8 +56,8 @@ const HTTP_DATE_MS_MAX: u64 = 253_402_300_799_000;
 
 /// Sandboxes stored pages: they cannot run scripts, share this node's origin, or be framed.
 const VALUE_SANDBOX_POLICY: &str = "sandbox; frame-ancestors 'none'";
-/// The sandbox for stored audio and video. Chromium plays a video by generating a page that fetches
-/// it again, which only works if that page keeps the node's origin.
+/// The sandbox for stored audio and video. To play a video, Chromium generates a page that fetches
+/// the video again. That fetch works only if the page keeps the node's origin.
 const MEDIA_SANDBOX_POLICY: &str = "sandbox allow-same-origin; frame-ancestors 'none'";
 
 /// Returns the response to a successful write.
@@ -140,8 +140,8 @@ pub(super) fn apply_range(
         Ok(None) => return response,
         Ok(Some(part)) => {
             let range = format!("{}-{}", part.start, part.end - 1);
-            // Copy a small part, because a slice would keep the whole value in memory until the
-            // client has read it.
+            // If the range is small, copy it. A slice would keep the whole value in memory until
+            // the client has read the response.
             let is_most_of_value = part.len() > bytes.len() / 2;
             let part = if is_most_of_value {
                 bytes.slice(part)
@@ -165,8 +165,8 @@ pub(super) fn apply_range(
 }
 
 /// Returns the response to a failed write. If a condition failed, the headers contain the current
-/// version. The current value replaces the problem in the body if it is known and the client asked
-/// for it.
+/// version. If the client asked for the current value and that value is known, it is sent instead
+/// of the problem document.
 pub(super) fn failed_write_response(
     request_headers: &HeaderMap,
     failure: Failure,

@@ -265,8 +265,8 @@ impl AccessCheck {
     }
 }
 
-/// Streams `body` until `rejection` resolves. It then fails, so that the client cannot mistake the
-/// stream for a complete one.
+/// Streams `body` until `rejection` resolves. The stream then ends with an error, so that the
+/// client cannot mistake a truncated response for a complete one.
 fn abort_on_rejection(
     rejection: impl Future<Output = TokenRejection> + Send + 'static,
     body: Body,

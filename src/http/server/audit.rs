@@ -36,7 +36,7 @@ pub(in crate::http) enum TokenChange {
     Revoked(AccessId),
 }
 
-/// A request that is logged when it is dropped, so that it is recorded even if the client
+/// A guard that logs a request when dropped, so that the request is recorded even if the client
 /// disconnects before the response.
 #[derive(Debug)]
 pub(super) struct AuditedRequest<'a> {
@@ -198,14 +198,16 @@ fn redacted_path(path: &str) -> Cow<'_, str> {
     }
 }
 
-/// Truncates `text` at the start of any access token in it, and at the maximum URL length.
+/// Truncates `text` just before the first access token, if any, and limits the result to the
+/// maximum URL length.
 pub(in crate::http) fn redact_token(text: &str) -> Cow<'_, str> {
     let text = &text[..text.floor_char_boundary(URI_BYTES_MAX)];
     TokenSigner::find_in(text).map_or(text.into(), |at| format!("{}...", &text[..at]).into())
 }
 
-/// Whether a request is for a single key and is certainly not a long poll, which could still be
-/// refused later if its token expires. Any `%` might be hiding an encoded `wait` parameter.
+/// Whether a request is for a single key and is certainly not a long poll. Long polls are excluded
+/// because they can be refused later, when the token expires. A query that contains `%` is treated
+/// as a long poll, because the `wait` parameter may be percent-encoded.
 fn is_simple_key_request(uri: &Uri) -> bool {
     let may_wait = |query: &str| query.contains("wait") || query.contains('%');
     uri.path().starts_with("/kv/") && !uri.query().is_some_and(may_wait)

@@ -181,7 +181,7 @@ pub(super) fn is_health_check(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz")
 }
 
-/// Counts a request as in progress until it is dropped.
+/// A guard that counts one request as in progress.
 struct InFlight<'a>(&'a Middleware);
 
 impl<'a> InFlight<'a> {

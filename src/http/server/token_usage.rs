@@ -23,7 +23,9 @@ metrics::table! {
 
 pub(super) struct TokenCounters {
     pub(super) requests: Counter,
+    /// Bytes received in request bodies.
     pub(super) received: Counter,
+    /// Bytes sent in response bodies.
     pub(super) sent: Counter,
 }
 

@@ -195,7 +195,7 @@ fn setup_error(error: PeerError) -> PeerError {
     }
 }
 
-/// Passes replies to their callers until the link ends, and returns the reason.
+/// Passes replies to their callers until the link closes. Returns the reason why it closed.
 ///
 /// A peer that shuts down gracefully closes each stream after its last reply. When the first stream
 /// closes, this node stops sending and drains the other one.
@@ -259,8 +259,8 @@ fn complete_requests(
 ) {
     peer.match_requests(matched);
 
-    // Sample the peer's clock. The peer read it after receiving all of these requests, so the most
-    // recent request gives the tightest bound on when that happened.
+    // Record a sample of the peer's clock. The peer took its timestamp after receiving all of these
+    // requests, so the newest request gives the tightest bound on the timestamp's age.
     let requests = matched.iter().filter_map(|reply| reply.request.as_ref());
     let sent_at = requests.map(|request| request.queued_at).max();
     if let Some(sent_at) = sent_at

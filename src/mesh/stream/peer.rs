@@ -344,6 +344,7 @@ impl Peer {
 pub(super) struct MatchedReply {
     pub(super) id: u64,
     pub(super) result: ReplicaResult,
+    /// Set by `Peer::match_requests`. Stays `None` if the request is no longer pending.
     pub(super) request: Option<PendingRequest>,
 }
 

@@ -28,14 +28,15 @@ use crate::mesh::metrics::Metrics;
 use crate::mesh::wire::replica::{self, LastTopology};
 use crate::mesh::wire::{self, proto, status};
 
-/// The server side of one stream. HTTP/2 polls it for replies, and each poll also reads requests.
-/// It therefore needs only one task, and never reads faster than it can reply.
+/// The server side of one stream. Whenever HTTP/2 polls for replies, the stream also reads
+/// requests. As a result, it needs only one task, and never reads faster than it can reply.
 pub(in crate::mesh) struct ServedStream {
     pub(in crate::mesh) incoming: BoxStream<'static, Result<proto::Requests, Status>>,
     pub(in crate::mesh) guard: StreamGuard,
     pub(in crate::mesh) caller: CertifiedInstance,
     pub(in crate::mesh) handler: Arc<dyn PeerHandler>,
     pub(in crate::mesh) metrics: Arc<Metrics>,
+    /// Resolves when the server shuts down.
     pub(in crate::mesh) stop: Pin<Box<WaitForCancellationFutureOwned>>,
     pub(in crate::mesh) state: StreamState,
     pub(in crate::mesh) proposals: ServedProposals,
@@ -113,8 +114,8 @@ impl ServedStream {
         message
     }
 
-    /// Builds the stream's final message. It tells the peer that its unanswered proposals were
-    /// never read, and can safely be retried on another node. Returns `None` on later calls.
+    /// Builds the stream's final message, which tells the peer that any unanswered proposals were
+    /// never read and can safely be retried on another node. Returns `None` on later calls.
     fn last_message(&mut self) -> Option<proto::Replies> {
         let is_due = self.proposals.close() && self.state.peer_instance.is_some();
         is_due.then(|| proto::Replies { is_last: true, ..self.build_message(Vec::new()) })

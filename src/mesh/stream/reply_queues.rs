@@ -24,7 +24,7 @@ pub(super) struct ReplyQueues {
 pub(in crate::mesh) struct BufferLimits {
     /// Maximum number of requests that have been passed to the node but not yet answered.
     pub(in crate::mesh) in_flight_max: usize,
-    /// Maximum total size of the queued replies.
+    /// Maximum total size of the queued replies, in bytes.
     pub(in crate::mesh) bytes_max: usize,
 }
 

@@ -54,8 +54,8 @@ pub(in crate::mesh) fn to_status(error: PeerError) -> Status {
     }
 }
 
-/// Returns the status for a caller that the handler rejected. A `ForeignCluster` error is given our
-/// own cluster ID, since from the caller's point of view we are the foreign cluster.
+/// Returns the status for a caller that the handler rejected. A `ForeignCluster` status carries
+/// this node's cluster ID, because that is the foreign cluster from the caller's point of view.
 pub(in crate::mesh) fn admission_error_status(
     error: PeerError,
     handler: &dyn PeerHandler,

@@ -1,4 +1,4 @@
-//! Estimates the speed of a topology change. Measuring starts when a client first queries it.
+//! Estimates the speed of a topology change, measured from the first request for its progress.
 //!
 //! Each node makes its own estimate. It is only approximate, because slots vary in size and client
 //! load can change.
@@ -21,7 +21,7 @@ pub(super) struct ProgressEstimate {
 /// How far a change had progressed when we first looked at it.
 #[derive(Clone, Copy, Debug)]
 struct ProgressSample {
-    /// The epoch in which the change started, which identifies it.
+    /// Identifies the change by the epoch in which it started.
     epoch: Epoch,
     taken_at: Instant,
     slots_done: u64,

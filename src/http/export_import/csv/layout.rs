@@ -59,7 +59,7 @@ impl CsvLayout {
     /// Detects the layout, or returns `None` if more input is needed.
     ///
     /// # Errors
-    /// Fails if there is no header, or it contains an unknown column.
+    /// Fails if the header is missing or contains an unknown column.
     pub(in crate::http::export_import) fn detect(
         start: &[u8],
         at_eof: bool,

@@ -72,8 +72,8 @@ impl CsvRows {
         let mut cells = vec![0; INITIAL_ROW_BYTES.min(line_bytes_max)];
         let mut cell_ends = vec![0; CELLS_MAX];
 
-        // The reader strips a byte order mark from the start of its first input. We start after the
-        // header, where those bytes would be part of a key, so feed it a blank line first.
+        // The reader strips a byte order mark from the start of its first input. Our input starts
+        // after the header, where such bytes are data, so give the reader a blank line first.
         reader.read_record(b"\n", &mut cells, &mut cell_ends);
 
         let mut rows = Self {
@@ -153,7 +153,8 @@ impl CsvRows {
                     let size = (self.cells.len() * 2).min(self.line_bytes_max);
                     self.cells.resize(size, 0);
                 }
-                // The row will be rejected, so overwrite the buffers until we reach its end.
+                // The row is too long and will be rejected. Reuse the buffers to skip the rest of
+                // the row.
                 ReadRecordResult::OutputFull => {
                     self.row.too_long = true;
                     self.row.bytes = 0;
@@ -180,7 +181,7 @@ impl CsvRows {
         self.input.advance(length);
     }
 
-    /// Accounts for the output that the reader has appended to the current row.
+    /// Updates the current row's counters after the reader has appended output to the row.
     fn extend_row(&mut self, bytes: usize, cells: usize) {
         let (old, new) = self.cells.split_at(self.row.bytes);
         self.row.line_breaks += count_line_breaks(old.last().copied(), &new[..bytes]);

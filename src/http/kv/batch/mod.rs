@@ -92,8 +92,8 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let (params, query) = BatchParameters::read(parts.uri.query());
     query.finish()?;
 
-    // The body keeps its memory reservation until we return, which accounts for the parsed
-    // operations as well.
+    // Hold the body's memory reservation until this function returns, so that the reservation also
+    // covers the parsed operations.
     let client = Requester::from_extensions(&parts.extensions);
     let buffered = api.body_budget.read_batch(&client, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
@@ -182,8 +182,8 @@ fn parse_batch(body: &[u8]) -> Result<Vec<Value>, Problem> {
     Ok(operations)
 }
 
-/// Replaces each merge patch that was sent as an object with its original text, because parsing it
-/// into a `Value` may have rounded its numbers.
+/// Restores the original JSON text of each merge patch that was sent as an object. Parsing a patch
+/// into a `Value` may have rounded the numbers in it.
 fn keep_patches_exact(operations: &mut [Value], body: &[u8]) {
     let has_patch =
         |operation: &Value| operation["op"] == "merge" && operation["value"].is_object();

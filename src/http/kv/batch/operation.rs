@@ -29,7 +29,9 @@ use crate::http::request::parameter::{
 pub(super) struct Defaults<'a> {
     pub(super) level: Option<Level>,
     pub(super) deadline: Instant,
+    /// Provides the size limits for values.
     pub(super) bodies: &'a BodyBudget,
+    /// The default TTL for each key prefix.
     pub(super) ttls: &'a PrefixRules<Option<Ttl>>,
 }
 
@@ -164,8 +166,8 @@ fn parse_update(
     })
 }
 
-/// Parses the fields that all writes have in common. If every field is valid, it calls `edit`,
-/// which returns the edit and whether the operation specifies a TTL.
+/// Parses the fields that all writes have in common. If they are valid, calls `edit`, which returns
+/// the edit and whether the operation specifies a TTL.
 fn parse_write(
     mut fields: JsonFields,
     key: Option<Result<Key, Problem>>,
@@ -181,7 +183,8 @@ fn parse_write(
     let key = fields.finish(key)??;
     let conditions = WriteConditions::from_headers(&headers)?;
 
-    // If the batch's level is `one` or `all`, it applies only to the operations that support it.
+    // Writes that go through Paxos do not support the levels `one` and `all`, so they do not
+    // inherit those levels from the batch.
     let default =
         defaults.level.filter(|level| !uses_register || level.supports_conditional_writes());
     let level = requested_level.or(default).unwrap_or_default();

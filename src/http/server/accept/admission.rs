@@ -91,9 +91,10 @@ impl OpenConnections {
     }
 }
 
-/// Counts a connection against the limit until it is dropped.
+/// A guard that counts one connection toward the connection limit.
 pub(super) struct ConnectionPermit {
     pub(super) traffic: Arc<Traffic>,
+    /// Canceled to tell the connection to close, for example when it is evicted.
     pub(super) close: CancellationToken,
     admission: Arc<Admission>,
     number: u64,

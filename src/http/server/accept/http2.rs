@@ -37,6 +37,7 @@ type ResponsePiece = Option<Result<Bytes, axum::Error>>;
 pub(super) struct StreamRules {
     pub(super) tasks: ConnectionTasks,
     pub(super) write_timeout: Duration,
+    /// Counts the streams that exceeded the write timeout.
     pub(super) timed_out: Counter,
 }
 

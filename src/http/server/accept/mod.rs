@@ -55,8 +55,8 @@ const STREAMS_MAX: u32 = 256;
 /// HTTP/2 flow-control windows, large enough to send a typical value without a window update.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// The HTTP/2 stream and connection windows for a node with little memory. They must be small
-/// because, while a request waits for memory, hyper buffers up to a full window of its body.
+/// The HTTP/2 stream and connection windows for a node with little memory. They are small because
+/// hyper buffers up to a full window of body data for a request that is waiting for memory.
 const SMALL_WINDOWS_BYTES: (u32, u32) = (64 * 1024, 1024 * 1024);
 /// How much unsent data the kernel may buffer for a slow client. The default is several megabytes,
 /// all of which count against the cgroup's memory limit.
@@ -109,9 +109,9 @@ pub trait Handler: Clone + Send + Sync + 'static {
 
 /// Serves requests until `shutdown` resolves, and then shuts down gracefully.
 ///
-/// For [`Options::farewell`], it keeps serving but adds `Connection: close` to every response. It
-/// then stops accepting requests, and gives those in progress [`Options::grace`] to finish.
-/// Dropping the future aborts them immediately.
+/// During the [`Options::farewell`] period, the server still handles requests but adds `Connection:
+/// close` to every response. It then stops accepting requests, and waits up to [`Options::grace`]
+/// for those in progress. Dropping the future aborts all requests immediately.
 pub async fn serve(
     listener: TcpListener,
     handler: impl Handler,
@@ -294,8 +294,8 @@ impl<H: Handler> Server<H> {
         }
     }
 
-    /// Marks a plaintext request from another machine for rejection, or counts it if HTTP_INSECURE
-    /// allows it.
+    /// Handles a plaintext request from another machine. The request is marked for rejection,
+    /// unless HTTP_INSECURE allows plaintext, in which case it is only counted.
     fn on_missing_tls(&self, request: &mut Request<Incoming>) {
         if !self.allows_plaintext {
             request.extensions_mut().insert(MissingTls);

@@ -133,7 +133,7 @@ impl Traffic {
     }
 }
 
-/// Marks the connection as busy until it is dropped.
+/// A guard that marks the connection as busy while a request is in progress.
 #[derive(Debug)]
 pub(super) struct ActiveRequest(Arc<Traffic>);
 
@@ -161,7 +161,7 @@ pub(super) struct GuardedStream<S> {
     traffic: Arc<Traffic>,
     deadlines: ConnectionDeadlines,
     expected_input: ExpectedInput,
-    /// When the expected input must have arrived.
+    /// The deadline for the input that the connection is waiting for.
     read_deadline: Instant,
     /// Fires at `read_deadline` or earlier. When the deadline is extended, the timer is not reset
     /// until it fires, which saves a timer update per request.
