@@ -1,8 +1,8 @@
 //! The drivers: async code that sends requests and waits for replies, while the state machines in
 //! [`a3_protocol`] make the decisions.
 //!
-//! [`Node`] connects the drivers. Clients use it through `service` and the views of `report`. Peers
-//! use it through [`PeerHandler`].
+//! [`Node`] connects the drivers. Clients reach the node through `service` and the views in
+//! `report`, and peers reach it through [`PeerHandler`].
 //!
 //! Begin with the scripts in `scenarios/`, then [`kv::coordinator`] and [`kv::conditional`].
 //! [`parts`] and [`shared`] contain the state that all drivers use.

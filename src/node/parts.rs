@@ -77,7 +77,7 @@ impl NodeParts {
         }
     }
 
-    /// Returns the slots that this replica must not serve, because it has missed a purge.
+    /// Returns the slots in which this replica has missed a purge. They must not be served.
     pub fn missed_slots(&self, topology: &Topology) -> SlotSet {
         self.missed.slots(topology, &*self.store)
     }

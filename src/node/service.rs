@@ -39,8 +39,9 @@ impl Node {
         self.get_with_backpressure(get, || deadline).await
     }
 
-    /// Like [`Self::get`], but calls `begin_wait` for a new deadline if the replicas lack the
-    /// memory for the value. This gives the caller a chance to let other operations go first.
+    /// Like [`Self::get`], but calls `begin_wait` before waiting for replicas that are short of
+    /// memory. The callback returns a new deadline, and can let other operations run in the
+    /// meantime.
     ///
     /// # Errors
     /// See [`Self::get`].
@@ -224,7 +225,7 @@ impl Node {
         self.change_driver.abort().await
     }
 
-    /// Returns the pending topology change and its progress, within about two seconds.
+    /// Returns the pending topology change and its progress. Takes up to about two seconds.
     pub async fn change(&self) -> Option<ChangeView> {
         self.change_driver.view().await
     }
@@ -236,7 +237,7 @@ impl Node {
     }
 
     /// Removes permanently lost instances, so that the remaining members can continue. `epoch`
-    /// identifies the topology that lists them.
+    /// identifies the topology that lists the lost instances.
     ///
     /// # Errors
     /// Fails if the recovery is not possible. Nothing was changed.

@@ -48,9 +48,9 @@ pub struct AccessToken {
     /// When the token expires, in seconds since 1970.
     #[serde(rename = "exp", default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
-    /// The cluster in which the token is valid. Another cluster with the same CA must reject it,
-    /// because it would not learn of a revocation. `None` for the CLI's own tokens and those from
-    /// release 0.2.0.
+    /// The cluster in which the token is valid. Other clusters with the same CA must reject the
+    /// token, because they would not learn of its revocation. `None` for the CLI's own tokens and
+    /// those from release 0.2.0.
     #[serde(rename = "aud", default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
     /// The token that created this one, or `None` if the CLI created it using the CA.

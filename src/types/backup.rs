@@ -17,6 +17,7 @@ pub struct BackupMetadata {
     pub taken_ms: u64,
     /// The release that created the backup, such as `0.1.0`.
     pub program: String,
+    /// The version of the database schema.
     pub schema: u32,
     pub rows: BackupRows,
 }

@@ -29,8 +29,8 @@ pub struct Condition {
     /// Unix time in seconds. Ignored if `if_match` is set.
     pub if_unmodified_since: Option<u64>,
     /// The hybrid clock's value at `if_unmodified_since`, set by the node that evaluates the
-    /// condition. Records up to this timestamp count as unmodified, even if it is ahead of the wall
-    /// clock.
+    /// condition. Records written up to this timestamp count as unmodified, even if the hybrid
+    /// clock was ahead of the wall clock.
     pub timestamp_then: Hlc,
 }
 
@@ -46,7 +46,8 @@ impl Condition {
     }
 
     /// Returns a special always-false condition, which the purge uses to finish pending Paxos
-    /// writes. It makes the proposer wait for its own replica's promise, except in older releases.
+    /// writes. A proposer that sees this condition waits for the local replica's promise. Older
+    /// releases do not wait.
     pub fn for_settling_register() -> Self {
         Self { if_none_match: Some(EntityTags::Any), ..Self::never() }
     }

@@ -8,8 +8,8 @@ use super::key::Slot;
 /// An upper bound on how many times a node can restart without advancing its disk mark.
 const RESTARTS_PER_DISK_MARK_MAX: u64 = 1_000_000;
 
-/// The identity of a data directory. It is stored in its own file, so it survives if the database
-/// is set aside. Once it records a cluster, the directory never bootstraps another one.
+/// The identity of a data directory. It is stored in a separate file, so it survives if the
+/// database is set aside. Once `cluster` is set, the node never bootstraps another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub node: NodeNum,

@@ -1,6 +1,6 @@
 //! Keys, their tokens, and the slots that the tokens fall into.
 //!
-//! `token = xxh3_64(key)`, seeded by the cluster id. Its first byte is the slot.
+//! `token = xxh3_64(key)`, seeded by the cluster ID. The token's first byte is the slot.
 
 use std::fmt;
 

@@ -54,7 +54,7 @@ impl Level {
     }
 }
 
-/// Returns the smallest number that is more than half.
+/// Returns the smallest number that is more than half of `total`.
 pub fn majority(total: usize) -> usize {
     total / 2 + 1
 }

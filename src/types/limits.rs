@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// Estimates how long a busy network and disk need for a value, assuming 8 MB/s.
+/// Estimates how long it takes to send and store a value under load, assuming 8 MB/s.
 pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_micros(bytes as u64 / 8)
 }
@@ -14,7 +14,7 @@ pub const KEY_BYTES_MAX: usize = 1024;
 pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
 /// Maximum TTL of a value, in milliseconds (about 31 years). The minimum is 1 ms.
 pub const TTL_MS_MAX: u64 = 999_999_999_999;
-/// Upper limit of the setting `VALUE_BYTES_MAX`, in bytes. Its default is 1 MiB.
+/// The highest allowed value of the `VALUE_BYTES_MAX` setting, which defaults to 1 MiB.
 pub const VALUE_BYTES_CEILING: usize = 64 * 1024 * 1024;
 /// Maximum size of a value before and after a merge patch. The limit exists because a batch of
 /// patches parses the value many times.
@@ -42,14 +42,15 @@ pub const ADDRESS_BYTES_MAX: usize = 255;
 pub const WEIGHT_MAX: u32 = 1000;
 /// How long the result of a request with an `Idempotency-Key` is kept, in milliseconds.
 pub const RESULT_RETENTION_MS: u64 = 600_000;
-/// How many recent results of idempotent writes a key's register keeps, regardless of their age.
+/// A register keeps the results of this many recent requests with an `Idempotency-Key`, regardless
+/// of their age.
 pub const RECENT_RESULTS_MAX: usize = 8;
 /// Maximum number of results in a register, including those waiting to move to the results table.
 pub const REGISTER_RESULTS_MAX: usize = RECENT_RESULTS_MAX + 4 * PROPOSALS_PER_BALLOT_MAX;
-/// Maximum number of rows in a node's table of idempotent results. When it is full, new requests
+/// Maximum number of results that a node stores under idempotency keys. At this limit, new requests
 /// with an `Idempotency-Key` are rejected.
 pub const STORED_RESULTS_MAX: u64 = 10_000_000;
-/// Maximum number of results per page of a slot transfer.
+/// Maximum number of rows from the results table in one page of a slot transfer.
 pub const RESULTS_PAGE_MAX: usize = 4096;
 /// Maximum number of conditional writes that one ballot decides.
 pub const PROPOSALS_PER_BALLOT_MAX: usize = 64;

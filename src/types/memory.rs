@@ -45,7 +45,7 @@ pub struct MemoryPlan {
     pub watch_bytes: usize,
     /// Memory for the record cache, unless `CACHE_BYTES_MAX` is set.
     pub cache_bytes: usize,
-    /// Memory for the index of recent idempotent results.
+    /// Memory for the index of results that were recently stored under idempotency keys.
     pub result_index_bytes: usize,
 }
 

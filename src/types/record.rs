@@ -1,11 +1,11 @@
 //! A record: the stored value or tombstone of a key, with its version.
 //!
 //! Invariants:
-//! - The checksum covers the key and every field. A read thus finds a row that was damaged, or
-//!   swapped with the row of another key. A record gets its checksum when it is built, and never
-//!   changes.
-//! - A replica keeps the record with the greater version. Equal versions with different contents
-//!   (from a restored file) still converge, by [`Record::supersedes`].
+//! - The checksum covers the key and every field, so a read detects a row that was damaged or
+//!   swapped with another key's row. The checksum is computed when the record is built, and the
+//!   record never changes afterward.
+//! - A replica keeps the record with the greater version. If a restore leaves different contents
+//!   under the same version, [`Record::supersedes`] breaks the tie, so replicas still converge.
 
 use std::fmt;
 
@@ -157,8 +157,8 @@ impl Record {
         self.expires_at_ms().is_some_and(|at| at <= now.ms())
     }
 
-    /// Returns the tombstone that replaces the value when it expires. It is the same on every node
-    /// and at any time. `None` if the value never expires.
+    /// Returns the tombstone that replaces the value when it expires, or `None` if it never
+    /// expires. Every node computes the same tombstone, regardless of the current time.
     pub fn expiry_tombstone(&self, key: &Key) -> Option<Record> {
         // The tombstone must not predate the value, whose timestamp may come from a fast clock.
         let written = Hlc::from_ms(self.expires_at_ms()?).max(self.written);

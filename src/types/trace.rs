@@ -87,8 +87,8 @@ pub fn is_request_id(id: &[u8]) -> bool {
     !id.is_empty() && id.len() <= REQUEST_ID_BYTES_MAX && id.iter().all(u8::is_ascii_graphic)
 }
 
-/// Whether this is `00-<32 hex>-<16 hex>-<2 hex>` (W3C Trace Context), and neither id is zero.
-/// Nothing else is forwarded.
+/// Whether `value` has the form `00-<32 hex>-<16 hex>-<2 hex>` (W3C Trace Context), with nonzero
+/// trace and span IDs. Only such headers are forwarded to other nodes.
 pub fn is_traceparent(value: &[u8]) -> bool {
     let is_hex = |part: &[u8]| part.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     let is_id = |part: &[u8], length| {

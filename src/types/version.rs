@@ -108,9 +108,9 @@ impl Version {
     /// Returns the version for a conditional write that follows this one, by raising `rmw` to the
     /// next even number.
     ///
-    /// If the count overflows, it carries into the writer number. This can overtake only that
-    /// writer's plain write with the same timestamp, which is two billion writes old by then.
-    /// Returns `None` if the writer number overflows too, which only an import can cause.
+    /// If `rmw` overflows, it carries into the writer number. The result can then overtake a plain
+    /// write with the same timestamp from the next writer, but that write is two billion writes old
+    /// by then. Returns `None` if the writer number overflows too, which only an import can cause.
     pub fn next_conditional(&self) -> Option<Version> {
         match (self.rmw | 1).checked_add(1) {
             Some(rmw) => Some(Self { rmw, ..*self }),

@@ -1,8 +1,8 @@
 //! Keeps the list of access tokens in sync across all members.
 //!
 //! A changed entry is pushed to every member immediately. A member that misses the push catches up
-//! by syncing: with every member at startup and in each new epoch, and periodically with a random
-//! one.
+//! by syncing. Each node syncs with all members at startup and in each new epoch, and with one
+//! random member periodically.
 //!
 //! A new instance lacks the revocations that its predecessor had stored. Its identity file
 //! therefore has the `lacks_tokens` flag until it has saved a complete list. While the flag is set,
@@ -114,7 +114,7 @@ impl AccessTokens {
         }
     }
 
-    /// Saves the token list. If it is complete, also records that in the identity file.
+    /// Saves the token list. If the list is complete, also clears the `lacks_tokens` flag.
     async fn save_and_unmark(&self) -> Result<(), StoreError> {
         let is_complete = self.has_all_revocations();
         self.save().await?;

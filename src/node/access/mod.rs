@@ -2,10 +2,10 @@
 //! list in sync across members.
 //!
 //! Invariants:
-//! - After startup, the node accepts only tokens that the CLI signed for itself, until it has
-//!   fetched any missed revocations from the other members.
-//! - A revocation takes effect in memory immediately. The node acknowledges it only once it is on
-//!   disk, and keeps trying to save it until then.
+//! - Until a starting node has fetched any missed revocations from the other members, it accepts
+//!   only the tokens that the CLI signs for itself.
+//! - A revocation takes effect in memory immediately, but is acknowledged only once it is on disk.
+//!   A failed save is retried until it succeeds.
 
 mod exchange;
 

@@ -1,10 +1,10 @@
 //! Issues timestamps, and keeps the on-disk reservation ahead of them.
 //!
 //! The reservation is extended in advance only while timestamps are being issued. After ten idle
-//! seconds, the node updates it only every few minutes. The reservation reaches 2 s past the wall
-//! clock, and at least 1 s past the hybrid clock. The second margin is small so that repeated
-//! restarts do not push the node's clock far ahead of its peers' clocks. A clean shutdown releases
-//! the unused part ([`NodeClock::close`]).
+//! seconds, it is updated only every few minutes. The reservation reaches 2 s past the wall clock,
+//! and at least 1 s past the hybrid clock. The latter margin is small so that repeated restarts do
+//! not push the node's clock far ahead of its peers' clocks. A clean shutdown releases the unused
+//! part ([`NodeClock::close`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const EXTENSION_MS_MIN: u64 = 1_000;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the reservation task checks the clocks.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// If the reservation task wakes up this much too late, we assume that the process was suspended.
+/// If the reservation task oversleeps by this long, we assume that the process was suspended.
 const SUSPENSION_THRESHOLD: Duration = Duration::from_secs(5);
 
 impl NodeClock {
@@ -164,7 +164,7 @@ impl NodeClock {
     }
 
     /// Updates the skew metric, and logs when this node starts or stops rejecting writes because of
-    /// its wall clock. Returns whether it is rejecting them now.
+    /// its wall clock. Returns whether writes are now being rejected.
     fn report_skew(&self, was_rejecting: bool) -> bool {
         let off_ms = self.off_by_ms();
         self.skew_seconds.set(off_ms as f64 / 1000.0);

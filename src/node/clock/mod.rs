@@ -97,6 +97,7 @@ struct ClockState {
 /// A snapshot of the node's clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockReading {
+    /// The cluster's time, according to the median of the members' clocks.
     pub middle: MedianTime,
     /// The hybrid clock, or the median of the known wall clocks if that is later. It is the
     /// baseline for deciding whether another node's timestamp is too far ahead.
@@ -195,8 +196,9 @@ impl NodeClock {
         self.member_clocks(&mut self.state.lock()).time(wall_ms, now_ms).later.ms().min(wall_ms)
     }
 
-    /// Returns the hybrid time at the end of the given Unix second. If the hybrid clock was not
-    /// ahead then, or the node had not started yet, the result is an earlier timestamp.
+    /// Returns the hybrid time at the end of the given Unix second. The result is only a lower
+    /// bound if, at that time, the node was not running or its hybrid clock was not ahead of the
+    /// cluster's time.
     pub fn timestamp_at(&self, second: u64) -> Hlc {
         let mut state = self.state.lock();
         self.advance(&mut state, Hlc::ZERO, self.wall_ms());
@@ -275,7 +277,7 @@ impl NodeClock {
         }
     }
 
-    /// Catches up with another node's hybrid clock, provided that its wall clock is correct.
+    /// Catches up with a peer's hybrid clock, provided that the peer's wall clock is correct.
     pub fn follow_peer_clock(&self, hlc: Hlc, wall_ms: u64) {
         let mut state = self.state.lock();
         if hlc <= state.hybrid.now(0) || hlc.ms() > WALL_MS_CEILING {
@@ -316,8 +318,8 @@ impl NodeClock {
         );
     }
 
-    /// Returns the wall clock's offset from the median (positive if ahead), or `None` if it is
-    /// close enough to accept writes.
+    /// Returns the wall clock's offset from the median (positive if ahead), or `None` if the offset
+    /// is small enough for this node to accept writes.
     pub fn skewed_by_ms(&self) -> Option<i64> {
         let by_ms = self.off_by_ms();
         self.exceeds_skew(by_ms).then_some(by_ms)

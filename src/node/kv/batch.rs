@@ -100,8 +100,8 @@ impl Node {
         let mut results = Vec::with_capacity(operations.len());
         let mut operations = operations.into_iter();
         while let Some(operation) = operations.next() {
-            // Run one operation on its own first. The conditional writes after it are sent together
-            // only if it shows that the key is available.
+            // Run one operation on its own first. The following conditional writes are sent
+            // together only if its result shows that the key's replicas are available.
             let result =
                 self.execute_operation(operation, deadline, bytes_read, reserve_memory).await;
             let has_failed =

@@ -98,7 +98,7 @@ pub struct Receipt {
     pub acked: Vec<NodeNum>,
     /// Pairs of a home replica and the node that keeps a hint for it.
     pub hinted: Vec<(NodeNum, NodeNum)>,
-    /// Whether a majority of the home replicas has the write. If it was retried with a newer
+    /// Whether a majority of the home replicas has the write. If the write was retried with a newer
     /// timestamp, a majority must also have replied to the first attempt.
     pub strict: bool,
     /// Whether the key was new, meaning that no replica reported an existing live value.
@@ -198,11 +198,13 @@ pub struct Failure {
     pub required: usize,
     /// The replicas of the key. `None` if the operation failed before they were looked up.
     pub placement: Option<Arc<Placement>>,
+    /// The nodes that replied successfully.
     pub acked: Vec<NodeNum>,
+    /// The nodes that did not count toward the quorum, and why.
     pub failed: Vec<(NodeNum, ReplyError)>,
     /// The longest outage among the `failed` nodes that gossip reports as down.
     pub down_for: Option<Duration>,
-    /// For [`FailureKind::ConditionFailed`] only.
+    /// The key's state. Set only if `kind` is [`FailureKind::ConditionFailed`].
     pub failed_condition: Option<Box<FailedCondition>>,
 }
 

@@ -11,7 +11,7 @@ use super::request::{Failure, FailureKind};
 use crate::parts::NodeParts;
 
 impl NodeParts {
-    /// Returns the current ring. `level` is only used to describe the failure if there is none.
+    /// Returns the current ring, or fails if the node has none. `level` is used only in the error.
     pub(crate) fn ring_for(&self, level: Level) -> Result<Arc<Ring>, Failure> {
         self.routing.ring().ok_or_else(|| Failure::unsent(FailureKind::NotReady, level))
     }
@@ -38,8 +38,8 @@ impl NodeParts {
         }
     }
 
-    /// Issues a version whose timestamp is greater than `above`. If more timestamps have to be
-    /// reserved on disk first, it waits for that until the deadline.
+    /// Issues a version whose timestamp is greater than `above`. If the clock reservation is used
+    /// up, waits until it has been extended or the deadline passes.
     pub(crate) async fn new_version(
         &self,
         ring: &Ring,

@@ -1,4 +1,4 @@
-//! Tracks whether each peer is reachable, based on gossip, the mesh's connections and its replies.
+//! Tracks whether each peer is reachable, based on gossip, connection state and recent replies.
 //!
 //! A single lock covers all peers. It is held for only a few nanoseconds, so per-peer locks would
 //! cost more than they save.

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub struct MissedSlots {
     state: RwLock<State>,
-    /// Wakes the task that transfers the slots.
+    /// Wakes the task that fetches the missed slots from other members.
     pub(crate) changed: Notify,
     /// Wakes the task that asks the members for their purge floors.
     pub(crate) floors_needed: Notify,

@@ -4,12 +4,12 @@
 //! - A slot that a topology change assigns to this member starts empty. Rows left over from earlier
 //!   epochs are dropped before the new topology is activated. Otherwise, purged keys would come
 //!   back, and stale Paxos registers would be missing the promises made in the meantime.
-//! - Slots that this member no longer owns are dropped only while the topology that gives them to
-//!   others is current ([`Routing::drop_slots`]), so writes from a later epoch are never lost.
+//! - A slot that this member no longer owns is dropped only while the topology that reassigned it
+//!   is still current ([`Routing::drop_slots`]). Writes from a later epoch are thus never lost.
 //! - A fenced instance (the topology lists another instance under its number) has no ring.
-//! - Requests always go to the instances that their topology lists. A topology's addresses are
-//!   registered before it is activated, and replaced instances can no longer override them
-//!   ([`Routing::set_member_address`]).
+//! - Requests always go to the instances that their topology lists. The members' addresses are
+//!   registered before a topology is activated, and a replaced instance cannot override its
+//!   successor's address ([`Routing::set_member_address`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +32,7 @@ struct NewestTopology {
 #[derive(Debug, Default)]
 pub struct Routing {
     newest: RwLock<Option<NewestTopology>>,
-    /// Whether this node still has to transfer its slots: see `topology::transfer`.
+    /// Whether this node still has to fetch its slots from other members (`topology::transfer`).
     rebuilding: AtomicBool,
     epoch: Latest<Epoch>,
     /// Serializes topology updates, so that an update cannot drop rows that were written under a
@@ -56,8 +56,8 @@ impl Routing {
         self.newest.read().as_ref().map(|newest| Arc::clone(newest.ring.topology()))
     }
 
-    /// Whether this node is still copying its slots from other members, and must reject requests
-    /// for them. The flag is set before the node activates a topology that lists it.
+    /// Whether this node is still fetching its slots from other members, and so cannot serve them
+    /// yet. The flag is set before the node activates a topology in which it is a member.
     pub fn is_rebuilding(&self) -> bool {
         self.rebuilding.load(Ordering::Relaxed)
     }
@@ -106,8 +106,8 @@ impl Routing {
         Ok(())
     }
 
-    /// Activates a topology that lists this instance and is on disk. Does nothing unless its epoch
-    /// is higher than the current one.
+    /// Activates a topology, unless its epoch is no higher than the current one. The topology must
+    /// list this instance and already be saved on disk.
     pub fn install(&self, topology: Arc<Topology>) {
         self.activate(topology, false);
     }
@@ -248,8 +248,9 @@ fn register_new_instances(
     }
 }
 
-/// Returns the slots that must start empty on `node`, because a topology change assigns them to it
-/// or a recovery found no surviving copy. Any rows in them are left over from an earlier epoch.
+/// Returns the slots that must start empty on `node`: those newly assigned to the node, and those
+/// for which a recovery found no surviving copy. Any rows in these slots are left over from an
+/// earlier epoch.
 fn slots_to_drop(before: Option<&Topology>, current: &Topology, node: NodeNum) -> SlotSet {
     let since = |topology: &Topology| topology.moving.as_ref().map(|moving| moving.since);
     let is_new_change = since(current) != before.and_then(since);

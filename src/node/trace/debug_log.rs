@@ -1,5 +1,5 @@
-//! The lines that `DEBUG_LOG` shows for a write: its replicas, their replies, and its effect on
-//! each of them. Membership and handoff log their own lines.
+//! The lines that `DEBUG_LOG` shows for a write: which replicas were chosen, what each one stored,
+//! and how it replied. Membership and handoff log their own lines.
 //!
 //! When debug logging is off, each function costs only an atomic load.
 

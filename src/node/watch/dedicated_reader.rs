@@ -1,9 +1,9 @@
 //! A watch's dedicated reader, which validates the cursor and catches up. If the node has several
 //! watches, it then hands its watch over to the shared feed.
 //!
-//! Invariant: the reader runs in its own task, so a client that stops reading cannot pin its
-//! memory. If another watch needs that memory, the reader exits and the slow watch keeps only its
-//! cursor.
+//! Invariant: the reader runs in its own task, so a client that stops reading cannot pin the
+//! reader's memory. If another watch needs that memory, the reader exits and the slow watch keeps
+//! only its cursor.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -30,11 +30,11 @@ const HANDOVER_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long a reader waits for the shared feed to reach the watch's starting cursor. After that, it
 /// subscribes anyway.
 const SUBSCRIBE_DELAY_MS: u64 = 50;
-/// How long a reader tries to catch up with its subscription to the shared feed before it creates a
-/// new one. Catching up with the old one may require a reply from a member that has died.
+/// How long a reader tries to catch up with its subscription to the shared feed before it
+/// resubscribes. Reaching the old subscription's start may require a reply from a dead member.
 const RESUBSCRIBE_INTERVAL_MS: u64 = 2_000;
-/// A client counts as slow once the time spent waiting for it exceeds the time spent waiting for
-/// the members by this much.
+/// A client counts as slow once the reader has spent this much more time waiting for the client
+/// than for the members.
 const CLIENT_LAG_MAX: Duration = Duration::from_secs(3);
 /// A client also counts as slow if it reads nothing for this long.
 const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_millis(300);

@@ -73,8 +73,8 @@ impl WatchMemory {
         LOG_SHARE * self.unit_bytes
     }
 
-    /// Returns the shared feed's capacity, which is its part of the budget minus what its reader
-    /// uses.
+    /// Returns the shared feed's capacity: the feed's part of the budget, minus the memory that the
+    /// shared reader uses.
     pub(super) fn feed_bytes(&self, members: usize) -> usize {
         let reader = members * PAGE_BYTES + REPORTED_KEYS_BYTES_MAX;
         (FEED_SHARE * self.unit_bytes).saturating_sub(reader).max(self.unit_bytes)
@@ -145,8 +145,8 @@ impl WatchMemory {
 }
 
 impl ReaderMemory {
-    /// Grows the reservation to cover `reported`. If the pool is exhausted, evicts its oldest
-    /// versions.
+    /// Grows the reservation to cover `reported`. If the pool is exhausted, evicts the oldest
+    /// versions from `reported` instead.
     pub(super) fn resize_for(&mut self, reported: &mut ReportedVersions) {
         let reserved_bytes = REPORTED_VERSIONS_BYTES_MIN + self.reported.num_permits();
         let extra =

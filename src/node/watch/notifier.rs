@@ -50,8 +50,8 @@ impl WaiterTable {
         self.keys.is_empty() && self.prefixes.is_empty()
     }
 
-    /// Wakes the requests that match `change`. `unmatched_up_to` is a log position that precedes
-    /// it.
+    /// Wakes the requests that match `change`. `unmatched_up_to` is a log position before the
+    /// change.
     fn wake(&self, change: &KeyChange, unmatched_up_to: u64) {
         for signal in self.keys.get(&change.key).into_iter().flat_map(BTreeMap::values) {
             signal.wake(unmatched_up_to);

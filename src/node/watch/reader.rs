@@ -32,7 +32,7 @@ const REPLY_MARGIN: Duration = Duration::from_secs(5);
 /// The delay before a failed request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Once enough members have replied, a new watch waits this long for the rest. Slower members are
-/// added after it has started.
+/// added after the watch has started.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) struct LogReader {
@@ -229,8 +229,8 @@ impl LogReader {
         Ok(changes)
     }
 
-    /// Queues a request for a member's next changes, to be sent after `delay`. The member holds the
-    /// request for up to `wait` if it has none.
+    /// Queues a request for a member's next changes, to be sent after `delay`. If there are no
+    /// changes yet, the member holds the request for up to `wait`.
     fn request_changes(&self, node: NodeNum, delay: Duration, wait: Duration) {
         let watches = Arc::clone(&self.watches);
         let epoch = self.machine.epoch();

@@ -10,7 +10,7 @@ use super::Watches;
 
 impl Watches {
     /// Returns the changes that this node stored after the requested log position. If there are
-    /// none, it waits for one for as long as the request allows.
+    /// none yet, waits up to the request's `wait_ms` for a change.
     ///
     /// # Errors
     /// Returns `Refused` if this node cannot serve its log, or `Overloaded` if too many requests

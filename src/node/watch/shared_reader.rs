@@ -67,7 +67,7 @@ impl Watches {
     }
 }
 
-/// Publishes the reader's changes in batches, until it fails or no watch is left.
+/// Publishes changes in batches, until the reader fails or no watch is left.
 async fn publish_changes(mut reader: LogReader, feed: &Feed) -> Result<(), WatchEnd> {
     let mut changes = Vec::new();
     let mut repeats = Vec::new();

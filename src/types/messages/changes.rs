@@ -1,4 +1,4 @@
-//! Messages for reading a replica's change log, which lists its writes in the order it stored them.
+//! Messages for reading a replica's change log, which lists writes in the order they were stored.
 //!
 //! A replica numbers its changes from 1 after each start, so a [`LogPosition`] is valid only until
 //! the replica restarts.

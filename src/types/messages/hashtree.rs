@@ -1,13 +1,14 @@
 //! The Merkle tree (hash tree), by which replicas compare their records without sending them.
 //!
-//! A *span* is a node of the tree: all tokens that begin with certain hexadecimal digits. A span of
-//! no digits is everything, one digit is a chunk, two are a slot, and four are a leaf. Every node
-//! thus has sixteen children. A [`HashSum`] summarizes the records in a span. Sums of disjoint
-//! spans can be added, so the sum of any set of slots is cheap.
+//! A *span* is a node of the tree, and covers all tokens with a given hexadecimal prefix. The empty
+//! prefix is the root. A one-digit prefix selects a chunk, two digits select a slot, and four
+//! select a leaf. Every inner node thus has sixteen children. A [`HashSum`] summarizes the records
+//! in a span. Sums of disjoint spans can be added, so the sum of any set of slots is cheap to
+//! compute.
 //!
-//! Sources: Merkle (1987) for comparing by a tree of hashes; Bellare and Micciancio, "A New
-//! Paradigm for Collision-Free Hashing: Incrementality at Reduced Cost" (1997) for sums that move
-//! with each change.
+//! Sources: Merkle (1987) for hash trees; Bellare and Micciancio, "A New Paradigm for
+//! Collision-Free Hashing: Incrementality at Reduced Cost" (1997) for hashes that can be updated
+//! incrementally.
 //!
 //! Caveat: the hash of a record is xxh3-128, which is fast and not cryptographic. It detects
 //! accidents, but not an adversary who chooses the records.

@@ -91,6 +91,7 @@ pub struct Vitals {
     /// Whether hint storage is full. Set when a hint is rejected, and cleared once enough space is
     /// free.
     pub has_full_hints: bool,
+    /// Whether the process is running out of file descriptors.
     pub has_few_descriptors: bool,
     /// How much longer the current commit has taken than expected for its size.
     pub commit_delay: Duration,
@@ -100,6 +101,7 @@ pub struct Vitals {
 /// round trips are short.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthReport {
+    /// The problems that the node has detected in itself.
     pub sicknesses: Vec<Degradation>,
     /// The peers with a significant round-trip time, sorted by node number.
     pub distances: Vec<PeerDistance>,

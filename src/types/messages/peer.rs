@@ -25,7 +25,7 @@ pub enum PeerRequest {
     /// An opaque gossip packet.
     Gossip(Bytes),
     /// Requests any node information that is newer than this digest. The reply always includes the
-    /// receiver's own.
+    /// receiver's information about itself.
     NodeInfo { digest: Vec<InfoVersion> },
     /// Requests the receiver's topology.
     Topology,
@@ -33,19 +33,19 @@ pub enum PeerRequest {
     Announce(Announcement),
     /// Proposes a new cluster's first topology to one of its founding members.
     Found { topology: Arc<Topology> },
-    /// Tells the receiver to store a decided topology. Epoch 1 must come from its proposer, and any
-    /// later epoch must follow from the current one.
+    /// Tells the receiver to store a decided topology. The first topology must be sent by the node
+    /// that proposed it. Any later one must follow from the receiver's current topology.
     Founded { topology: Arc<Topology> },
-    /// A new instance asks to join. It becomes a new member if its number is free, and otherwise
-    /// replaces the member of that number. `succeeds` lists earlier instances of its data
-    /// directory, which cannot be alive. If the member's instance is not among them, the member
-    /// must have been down for a while.
+    /// A new instance asks to join. It becomes a new member if its node number is free, and
+    /// otherwise replaces the member with that number. `succeeds` lists the earlier instances that
+    /// used the same data directory, and so cannot be alive. Any other instance is replaced only
+    /// after it has been down for a while.
     ///
-    /// The request is valid only in `epoch`, which the receiver reported earlier. If it were
-    /// executed later, it could readmit a removed instance or replace the wrong one.
+    /// The request is valid only in `epoch`, which the receiver reported earlier. In a later epoch,
+    /// the request could readmit a removed instance or replace the wrong one.
     Replace { epoch: Epoch, newcomer: Announcement, succeeds: Vec<InstanceId> },
-    /// Requests a vote on the next epoch: a promise for `ballot` or, if there is a `proposal`, its
-    /// acceptance.
+    /// Requests a vote on the next epoch. The receiver is asked to accept `proposal` if there is
+    /// one, and otherwise to promise `ballot`.
     Vote { epoch: Epoch, ballot: Ballot, proposal: Option<Arc<Topology>> },
     /// Asks the receiver to propose a conditional write. The request is never retried or forwarded
     /// again. With `wants_steps`, the reply includes the proposer's trace.
@@ -151,15 +151,16 @@ pub struct PairConvergence {
 /// A member's progress with a topology change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CatchUpStatus {
-    /// The number of moving slots that the member will own. `done` counts those that it has fully
-    /// fetched.
+    /// The number of moving slots that the member will own.
     pub slots: u64,
+    /// How many of the moving slots the member has fully fetched.
     pub done: u64,
     /// Whether the member has fetched all of its slots, and no longer relies on their previous
     /// replicas.
     pub caught_up: bool,
-    /// The number of keys fetched since the change started. `bytes` is the size of their contents.
+    /// The number of keys fetched since the change started.
     pub keys: u64,
+    /// The total size of the fetched contents.
     pub bytes: u64,
     /// The number of undelivered hints stored on the member.
     pub hints: u64,
@@ -361,6 +362,7 @@ pub enum NodeState {
 /// The information that a node publishes about itself. Other nodes pull it; it is not gossiped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
+    /// Identifies the node and the version of this report.
     pub stamp: InfoVersion,
     pub mesh_address: String,
     pub http_address: String,

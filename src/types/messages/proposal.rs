@@ -52,9 +52,9 @@ pub enum Verdict {
     /// The condition is false for the current record, which may be a value, a tombstone (including
     /// that of an expired value) or absent. Nothing was written, and nothing will be.
     ConditionFailed { current: Option<Record> },
-    /// The first request with this `Idempotency-Key` failed its condition against `version`, which
-    /// is `None` if there was no record. Nothing was written. This also replaces `ConditionFailed`
-    /// when the record is too large to send to another node.
+    /// The condition failed when this `Idempotency-Key` was first used. `version` is the record's
+    /// version at that time, or `None` if there was no record. Nothing was written. This verdict
+    /// also replaces `ConditionFailed` when the record is too large to send to another node.
     FailedBefore { version: Option<Version> },
     /// The update cannot be applied to the current value. Nothing was written, and nothing will be.
     /// `expires_at_ms` refers to the current value, and is not reported to a retry.

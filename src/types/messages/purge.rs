@@ -1,7 +1,7 @@
 //! The messages of the purge: home replicas of a slot agree on the tombstones to delete.
 //!
-//! The rules are in `a3_protocol::repair::purge`. Every message carries an epoch, and a replica in
-//! a different epoch rejects it.
+//! The rules are in `a3_protocol::repair::purge`. Every message carries an epoch, and is rejected
+//! by replicas that are in a different epoch.
 
 use super::hashtree::SlotSet;
 use crate::id::{Epoch, NodeNum};
@@ -81,7 +81,7 @@ pub enum PurgeStep {
     Hints { up_to: Hlc },
     /// Merges these floors into the stored ones.
     Raise { floors: Vec<(Slot, Floor)> },
-    /// Drops the tombstones covered by these floors, which every home replica has stored.
+    /// Drops the tombstones covered by these floors. Every home replica has stored the floors.
     Drop { drops: Vec<DropRequest> },
     /// Requests the purge's status for display.
     Status,
@@ -126,6 +126,7 @@ impl SlotSurvey {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealResult {
     pub slot: Slot,
+    /// The keys with a Paxos write that was accepted but not yet stored as a record.
     pub unsettled: Vec<Key>,
     /// Whether `unsettled` was truncated.
     pub more: bool,

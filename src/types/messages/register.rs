@@ -1,8 +1,8 @@
 //! The messages of a key's register, and the state that a replica stores beside the record.
 //!
 //! Sources: Rystsov, "CASPaxos: Replicated State Machines without logs" (2018) for the register;
-//! Burke et al., "Gryff" (NSDI 2020) for its order with plain writes by carstamps. The rules are in
-//! `a3_protocol::register`.
+//! Burke et al., "Gryff" (NSDI 2020) for the carstamps that order conditional and plain writes. The
+//! rules are in `a3_protocol::register`.
 
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -32,6 +32,7 @@ pub struct Accepted {
     pub op: OpId,
     /// The proposed record, or `None` if the key has no record.
     pub record: Option<Record>,
+    /// The results of the key's recent requests with an `Idempotency-Key`.
     pub recent: IdempotencyHistory,
 }
 
@@ -42,7 +43,8 @@ impl Accepted {
     }
 }
 
-/// A replica's reply to `Prepare`: its current state. It rejects lower ballots from now on.
+/// The reply to `Prepare`. The replica reports its current state and promises to reject lower
+/// ballots.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Promise {
     pub accepted: Option<Accepted>,
@@ -79,7 +81,7 @@ impl ResultId {
 /// A row of the results table.
 pub type StoredResult = (ResultId, IdempotencyRecord);
 
-/// Identifies an idempotent request by hashes of its `Idempotency-Key` and its contents.
+/// Identifies a request by two hashes: one of its `Idempotency-Key` and one of its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct IdempotencyId {
     /// Hash of the `Idempotency-Key`, as the client sent it.
@@ -156,8 +158,9 @@ impl IdempotentResult {
     }
 }
 
-/// The results of a key's recent idempotent writes, oldest first. They are part of the register's
-/// state, so every `Accept` request includes them. See `a3_protocol::register::results`.
+/// The results of a key's recent writes with an `Idempotency-Key`, oldest first. They are part of
+/// the register's state, so every `Accept` request includes them. See
+/// `a3_protocol::register::results`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct IdempotencyHistory(Vec<IdempotencyRecord>);
 
@@ -184,7 +187,7 @@ impl IdempotencyHistory {
         Self(self.0.iter().filter(|result| result.until_ms > now.ms()).copied().collect())
     }
 
-    /// Whether any result has not expired by `now`.
+    /// Whether at least one result is still unexpired at `now`.
     pub fn is_needed(&self, now: Hlc) -> bool {
         self.0.iter().any(|result| result.until_ms > now.ms())
     }

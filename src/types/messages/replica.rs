@@ -61,7 +61,7 @@ pub enum ReplicaRequest {
         /// needs no disk write. The default ballot makes no extra promise.
         next: Ballot,
     },
-    /// Stores the results of idempotent writes in the results table, once Paxos has decided them.
+    /// Stores results under their idempotency keys, once Paxos has decided the writes.
     Remember {
         key: Key,
         results: Vec<IdempotencyRecord>,
@@ -124,8 +124,8 @@ pub enum ReplicaReply {
     Stored { replaced: Option<RecordSummary> },
     /// A record that is at least as new is stored already. Nothing changed.
     Superseded { by: RecordSummary },
-    /// The write was ignored, because the key has no record and may have been deleted and purged
-    /// since.
+    /// The write was ignored, because the key has no record and the write is below the purge floor.
+    /// It could otherwise bring back a deleted value.
     BelowFloor { floor: Floor },
     /// The hint, or a newer one, is on disk.
     Hinted,
@@ -240,7 +240,7 @@ pub enum ReplyError {
     Peer(PeerError),
     #[error("has reached its limit of stored results for requests with an Idempotency-Key")]
     TooManyResults,
-    /// A reason reported by another node that this release does not recognize.
+    /// Any other reason, such as one from a peer that this release cannot parse.
     #[error("{0}")]
     Other(String),
 }

@@ -16,8 +16,8 @@ pub struct ScanRequest {
     pub prefix: Bytes,
     /// The inclusive lower bound of the keys.
     pub from: Bytes,
-    /// Unless this is empty, keys that contain it after `prefix` are grouped under a *common
-    /// prefix*, which extends through the first delimiter.
+    /// Keys that contain this delimiter after `prefix` are grouped under a *common prefix*, which
+    /// extends through the first such delimiter. An empty delimiter disables grouping.
     pub delimiter: Bytes,
     /// How many live keys to return per common prefix before skipping the rest. At least 1.
     pub samples: u32,

@@ -27,8 +27,8 @@ impl Features {
     /// Tombstones can be purged while the hybrid clock runs ahead. This is unsafe with older nodes,
     /// which date imported tombstones by the wall clock and would place them below the purge floor.
     pub const PURGE_WITH_CLOCK_AHEAD: Self = Self(1);
-    /// Atomic updates such as increments and merges are supported, and the stored result of an
-    /// idempotent write may include the counter's value.
+    /// Atomic updates such as increments and merges are supported. A result stored under an
+    /// idempotency key may include a counter's value.
     pub const ATOMIC_UPDATES: Self = Self(1);
     /// The highest level that this release supports.
     pub const SUPPORTED: Self = Self::TIMED_RESULT_RETENTION;

@@ -213,7 +213,7 @@ impl Topology {
     }
 
     /// Returns the members that vote on the next topology. A joining member is excluded, so that
-    /// the others can still abort the change if it fails.
+    /// the others can still abort the join if that member fails.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         let joiner = self.joining_member();
         self.members.iter().filter(move |m| Some(m.node) != joiner)

@@ -163,8 +163,9 @@ impl ConditionalWrites {
         }
     }
 
-    /// Waits for a slow proposer, and probes it to find out whether it is busy or hung. If it is
-    /// hung, later requests go to another node, and so does this one if `may_retry` is set.
+    /// Waits for a slow proposer, and probes it to find out whether it is busy or hung. Later
+    /// requests avoid a hung proposer. If `may_retry` is set, the current request also moves on to
+    /// another node.
     pub(super) async fn await_slow_proposer(
         &self,
         to: NodeNum,

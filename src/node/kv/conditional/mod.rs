@@ -132,8 +132,8 @@ impl ConditionalWrites {
     }
 
     /// Rejects a proposal that was sent long ago, for example while this node was paused. Another
-    /// proposer may have applied it since, and if the stored result has expired, we would apply it
-    /// twice.
+    /// proposer may have applied the write since. If the result stored under its idempotency key
+    /// has expired, we would apply the write a second time.
     pub(crate) fn check_proposal_age(&self, sent_at: Hlc) -> Result<(), PeerError> {
         let age = Duration::from_millis(
             self.parts.clock.conservative_now_ms().saturating_sub(sent_at.ms()),

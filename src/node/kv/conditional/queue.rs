@@ -194,9 +194,11 @@ impl QueueTicket<'_> {
         Some(machine.lock().withdraw(index))
     }
 
-    /// Delays the response to a failed condition until the earlier ones have been sent, using at
-    /// most half of the remaining time. Returns the key's state after the last batch, if known.
-    /// That state was current at some point after this operation arrived, so it is safe to report.
+    /// Delays the response to a failed condition until the key's earlier rejections have been sent.
+    /// The delay uses at most half of the time left until the deadline.
+    ///
+    /// Returns the key's state after the last batch, if known. That state was current at some point
+    /// after this operation arrived, so it is safe to report.
     pub(super) async fn pause_as_loser(self) -> Option<Option<Record>> {
         let now = Instant::now();
         let pause = (self.schedule_rejection(now) - now).min(self.deadline.duration_since(now) / 2);

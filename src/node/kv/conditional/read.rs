@@ -55,7 +55,7 @@ impl ConditionalWrites {
             Verdict::Unknown { required, acked, failed } => {
                 Err(Failure { required, acked, failed, ..failure(FailureKind::TimedOut) })
             }
-            // The operation waited behind others, or was preempted by them, until the deadline.
+            // The read timed out while queued behind other operations or being preempted.
             _ => {
                 let required = Level::Linearizable.replies_needed(found.replicas.len());
                 Err(Failure { required, ..failure(FailureKind::TimedOut) })

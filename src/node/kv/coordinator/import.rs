@@ -262,8 +262,8 @@ impl Coordinator {
                     return Ok(ImportOutcome::Done(ImportVerdict::Stored));
                 }
                 ImportOutcome::Done(ImportVerdict::Older { .. }) if import.was_sent => {
-                    // The key was written or purged since we read it, so update the reason for
-                    // skipping it.
+                    // The key was written or purged since the first read, so read it again to
+                    // update `skip_reason`.
                     self.check_existing(import, deadline).await?;
                     return Ok(outcome);
                 }
@@ -295,8 +295,8 @@ impl Coordinator {
     }
 
     /// Reads the key from a majority, and returns the outcome if there is nothing to write.
-    /// Otherwise, it prepares `import` for writing: a tombstone's write time is reset to now, and
-    /// stays the same for all later attempts.
+    /// Otherwise, prepares `import` for writing. If the record is a tombstone, its write time is
+    /// set to the current time, which later attempts reuse.
     async fn check_existing(
         &self,
         import: &mut ActiveImport,

@@ -48,9 +48,9 @@ impl LateReplyQueue {
     }
 }
 
-/// A guard that hands a write over to [`LateReplies`] when it is dropped, whether the write
-/// succeeded, failed or was abandoned by its client. If it is certain that no replica stored the
-/// write, it is discarded instead.
+/// A guard that hands its write over to [`LateReplies`] on drop, whether the write succeeded,
+/// failed or was abandoned by the client. A write that definitely was not stored on any replica is
+/// discarded instead.
 pub(super) struct TrackedWrite<'a> {
     write: Option<ActiveWrite>,
     late_replies: &'a LateReplies,

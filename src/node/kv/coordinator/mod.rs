@@ -84,8 +84,8 @@ impl Coordinator {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Returns how many client operations have completed in each bucket of
-    /// [`a3_protocol::peers::latency`] since the node started.
+    /// Returns the latency histogram of all client operations since the node started, using the
+    /// buckets of [`a3_protocol::peers::latency`].
     pub(crate) fn latency_counts(&self) -> Vec<u64> {
         self.metrics.latency_counts()
     }

@@ -73,7 +73,7 @@ impl Coordinator {
         self.parts.health.on_probe(node, has_replied.then(|| sent_at.elapsed()));
     }
 
-    /// Probes `peers` and returns how many replied, stopping as soon as `enough` have.
+    /// Probes `peers` and returns the number of replies. Stops waiting once it has `enough`.
     pub(crate) async fn count_responsive_peers(
         &self,
         peers: &[NodeNum],

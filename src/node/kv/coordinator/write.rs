@@ -211,8 +211,8 @@ impl Coordinator {
         self.drive_write(write, requests).await
     }
 
-    /// Writes a record to the home replicas that lack it, until a majority has it. Returns the home
-    /// replicas that are known to have it.
+    /// Writes a record to the home replicas that lack it, and waits for a majority. Returns the
+    /// home replicas that are known to have the record.
     ///
     /// # Errors
     /// Fails if no majority acknowledged the record in time. Some replicas may have it.

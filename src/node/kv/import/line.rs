@@ -199,7 +199,7 @@ impl Node {
         }
     }
 
-    /// Returns a refusal if importing the line's version takes privileges that the client lacks.
+    /// Returns a refusal if the line's version requires admin privileges that the client lacks.
     pub fn needs_admin(&self, line: &ImportLine, options: Options) -> Option<LineRefusal> {
         let ImportEntry::Exact { version, written, .. } = &line.entry else { return None };
         if options.is_admin || options.restamp {

@@ -33,7 +33,7 @@ const CONCURRENT_KEYS: usize = 64;
 /// The maximum number of lines in memory, whether in progress or waiting for an earlier line with
 /// the same key.
 const BUFFERED_LINES_MAX: usize = 1024;
-/// An import stops reading lines while their values occupy this many bytes.
+/// An import pauses reading its input once the buffered values reach this many bytes.
 pub const BUFFERED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long a line is retried while too few replicas are reachable.
 pub const LINE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,7 +76,7 @@ pub enum WriteMode {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Whether every line is written as a new record.
+    /// Whether every line is given a new version, even if the line specifies one.
     pub restamp: bool,
     pub new_writes: WriteMode,
     /// Whether the client is an administrator. Only administrators may advance the hybrid clock.
@@ -273,7 +273,7 @@ impl<'a, W: Fn(ImportLine) -> BoxFuture<'a, FinishedLine>> LinesInFlight<'a, W> 
         }
     }
 
-    /// Removes a finished line. Starts the next line with its key if `start_next` is true.
+    /// Removes a finished line. If `start_next` is true, starts the next line for the same key.
     fn finish(&mut self, line: &ImportLine, start_next: bool) {
         self.line_count -= 1;
         self.bytes -= line.bytes();

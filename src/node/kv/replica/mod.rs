@@ -11,10 +11,10 @@
 //! - A message's requests stay together and in order, so that its writes share one transaction.
 //!
 //! A request from an older epoch is answered with the current topology. A request from the next
-//! epoch is served if this node's own ring also assigns it the key. Any other request from a newer
-//! epoch waits until that topology has been fetched (`epoch_wait`). This matters because a node
-//! that has missed two epochs may have to transfer the slot from scratch, which would discard
-//! writes that it had acknowledged.
+//! epoch is served if this node is also responsible for the key in its current ring. Any other
+//! request from a newer epoch waits until that topology has been fetched (`epoch_wait`). This
+//! matters because a node that has missed two epochs may have to fetch the slot from scratch, which
+//! would discard writes that the node had acknowledged.
 //!
 //! Caveat: checksums in this node's own requests are not verified, because it just computed them.
 
