@@ -1,6 +1,6 @@
 //! Recovers a cluster that has lost too many members, when an operator asks one of the survivors.
 //!
-//! The rules are in [`preview_recovery`]. This driver probes each member, and then activates the
+//! The rules are in [`recovery`]. This driver probes each member, and then activates the
 //! next topology without a vote. The other survivors receive it like any decided topology.
 //!
 //! Invariants:
