@@ -31,8 +31,8 @@ pub(super) struct TokenCounters {
 
 impl TokenCounters {
     fn new(name: &str) -> Arc<Self> {
-        // The exporter treats a backslash as an escape, so two names could produce duplicate
-        // series.
+        // The exporter can escape two different names to the same label, and would then print that
+        // series twice. Replacing those characters first makes such names share one counter.
         let label = name.replace(|c: char| c == '\\' || c.is_control(), "_");
         let token = ("token", label.as_str());
 

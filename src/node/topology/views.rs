@@ -1,4 +1,4 @@
-//! What operators see of topology changes and recoveries: their effects and their progress.
+//! Operator-facing reports on the effects and progress of topology changes and recoveries.
 
 use a3_protocol::topology::recovery::{Losses, MemberCondition};
 use a3_protocol::topology::slot_moves::SlotMoves;

@@ -330,8 +330,8 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Imports one part of the backup, with retries. On success, `comparison` has consumed any
-    /// records that were compared for this part.
+    /// Imports one part of the backup, with retries. `comparison` advances past this part's records
+    /// only if the import succeeds.
     async fn import_part(
         &self,
         part: &[u8],

@@ -94,7 +94,7 @@ pub enum LineResult {
     Unchanged,
     /// The key has a newer record, or was deleted and its tombstone purged.
     Older(Option<SkipReason>),
-    /// The value had expired. If the line had a version, its expiry tombstone was stored instead.
+    /// The value had already expired. If the line had a version, a tombstone was stored instead.
     Expired,
     Refused(LineRefusal),
 }
