@@ -48,7 +48,7 @@ fn rules_by_prefix_are_checked_and_compared_by_their_meaning() {
         );
     }
 
-    assert!(load_error(&flags(&[("PREFIX_BYTES_MAX", "a/=65MiB")])).contains("at most 64MiB"));
+    assert!(load_error(&flags(&[("PREFIX_BYTES_MAX", "a/=65MiB")])).contains("up to 64MiB"));
     for text in ["a/", "a/=80", "a/=0%", "a/=101%", "a/=1GiB"] {
         assert!(load_error(&flags(&[("PREFIX_DISK_MAX", text)])).contains("cache/=80%"), "{text}");
     }

@@ -66,7 +66,7 @@ fn render(cluster: &ClusterBody) -> String {
     } else if unknown.is_empty() {
         "no hints: every write has reached its replicas".to_owned()
     } else {
-        "no hints on the members that reported".to_owned()
+        "no hints are known".to_owned()
     };
 
     for (holder, hints) in pending_hints(cluster) {
