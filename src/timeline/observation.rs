@@ -8,8 +8,8 @@ use crate::{Cause, MessageKind};
 
 const EXCERPT_BYTES_MAX: usize = 64;
 
-/// Nanoseconds on the machine's monotonic clock. Each of a node's observations has a distinct
-/// moment, which doubles as the ID of a request or message.
+/// A timestamp in nanoseconds on the machine's monotonic clock. A node never gives two observations
+/// the same timestamp, so it also serves as the ID of a request or message.
 pub type Moment = u64;
 
 /// An observation, along with when and where it was made.
@@ -153,7 +153,7 @@ pub struct ClientResponse<'a> {
     /// The value that was read.
     pub value: Option<Excerpt<'a>>,
     pub strict: Option<bool>,
-    /// If a read found no record, a tombstone up to this version may have been purged.
+    /// For a read that found no record, the version up to which tombstones may have been purged.
     pub purged_up_to: Option<Version>,
     /// The error code, if the request failed.
     pub problem: Option<&'a str>,
@@ -190,7 +190,7 @@ pub(crate) enum Reaction<'a> {
     Done,
     /// A read found this version, or no record.
     Found(Option<Version>),
-    /// The receiver ignored a write, because it already had this equal or newer version.
+    /// The receiver ignored a write and kept its stored version, which is at least as new.
     Kept(Version),
     Preempted(Ballot),
     Refused(&'a str),

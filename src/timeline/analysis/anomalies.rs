@@ -48,8 +48,8 @@ impl ClientKnowledge {
     }
 }
 
-/// The unconditional puts that started while a given version was the latest one that any client had
-/// read.
+/// Counts the unconditional puts that may have been based on the same version. A put is attributed
+/// to the newest version that any client had read when the put began.
 #[derive(Default)]
 struct Overwrites {
     count: usize,
@@ -127,7 +127,8 @@ impl Narrator<'_> {
         Some(Remark { anomaly: None, note })
     }
 
-    /// Compares a response with the newest write that was acknowledged before its request.
+    /// Checks a response for a stale read or a lost write. `earlier` is the newest write that was
+    /// acknowledged before the request began.
     fn detect_anomaly(
         &self,
         request: &ClientRequest<'_>,

@@ -10,7 +10,7 @@ use crate::observation::{MessageLoss, Moment, Observation, Reaction, SubjectId, 
 
 #[derive(Default)]
 pub(super) struct CausalLinks {
-    /// The `Request`, `Sent` or `Fault` that an observation belongs to.
+    /// Maps an observation to the `Request`, `Sent` or `Fault` observation that led to it.
     pub(super) origin: BTreeMap<usize, usize>,
     /// Maps each sent message to the observation that marks its arrival: the disk change that it
     /// caused or, if there was none, the receiver's `Handled` observation.
@@ -89,8 +89,8 @@ impl CausalLinks {
     }
 
     /// Decides which of several identical messages was handled at `index`, and returns its position
-    /// in `candidates`. Prefers one that later received this exact reply, and otherwise takes the
-    /// latest one that received no reply at all.
+    /// in `candidates`. Prefers a message whose sender later received `reply`, and falls back to
+    /// the most recent message that was never answered.
     fn best_match(
         &self,
         observations: &[TimedObservation<'_>],

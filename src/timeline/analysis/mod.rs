@@ -32,7 +32,8 @@ pub(crate) fn build_timeline(
     let mut remarks = narrator.remarks();
 
     let mut events = Vec::new();
-    // Not every observation becomes an event, so `follows` has to be renumbered.
+    // Maps observation indexes to event indexes. They differ because not every observation becomes
+    // an event.
     let mut positions = BTreeMap::new();
     for (index, entry) in observations.iter().enumerate() {
         let Some(mut event) = narrator.event(index) else { continue };

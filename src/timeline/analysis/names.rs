@@ -9,7 +9,8 @@ use crate::observation::{
     Excerpt, Observation, Precondition, Reaction, RecordExcerpt, SubjectId, TimedObservation,
 };
 
-/// Numbers a timeline's versions and ballots from 1, preserving their order.
+/// Assigns small numbers to versions and ballots for display. For example, the oldest version in
+/// the timeline is shown as `v1`.
 pub(super) struct ShortNames<'a> {
     versions: Vec<Version>,
     ballots: Vec<Ballot>,
@@ -62,7 +63,7 @@ impl<'a> ShortNames<'a> {
     }
 }
 
-/// Returns the record whose contents an observation reveals.
+/// Returns the record contained in `observation`, if any.
 fn observed_record(observation: Observation<'_>) -> Option<RecordExcerpt<'_>> {
     match observation {
         Observation::Row { copy, .. } | Observation::Hint { copy, .. } => copy,

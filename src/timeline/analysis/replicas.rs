@@ -237,7 +237,8 @@ impl<'a> Narrator<'a> {
         }
     }
 
-    /// Returns the peer from which a node pulled the version that it stores at `index`.
+    /// Returns the peer from which anti-entropy fetched `stored_version`, by searching backward
+    /// from the observation at `index`.
     fn fetched_from(&self, index: usize, stored_version: Version) -> Option<NodeNum> {
         let mut earlier = self.observations[..index]
             .iter()

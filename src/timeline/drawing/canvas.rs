@@ -21,7 +21,8 @@ impl Paint {
     pub(super) const FAINT: Self = Self { color: "#d3d9e1", class: "faint" };
     pub(super) const REPAIR: Self = Self { color: "#6b35c4", class: "repair" };
     pub(super) const ALERT: Self = Self { color: "#b92619", class: "alert" };
-    /// Values have light colors in both themes, so their text is always dark.
+    /// The color of a value's text. It is always dark, because values are drawn on a light
+    /// background in both themes.
     pub(super) const VALUE_TEXT: Self = Self::fixed("#1c2430");
 
     /// Returns a color that is the same in both themes.

@@ -5,7 +5,8 @@ use super::layout::{BAND_HEIGHT, HINT_HEIGHT, LEFT_MARGIN};
 use super::{Figure, labels};
 use crate::{EventKind, TimelineEvent};
 
-/// A long band repeats its label at this distance, so that scrolling never hides it.
+/// The distance in pixels between repetitions of a stored value's label. Repeating the label keeps
+/// it in view when the user scrolls a wide diagram.
 const LABEL_INTERVAL: f32 = 640.0;
 
 impl<'a> Figure<'a> {
@@ -110,7 +111,8 @@ impl<'a> Figure<'a> {
         };
         let node = Area { y: self.band_y(&event.node), height: BAND_HEIGHT + 6.0, ..bar };
 
-        // Shade each stretch only once, so that overlapping faults do not darken it.
+        // Skip the area that earlier faults have already shaded, so that overlaps do not look
+        // darker.
         let height = self.geometry.bottom - self.geometry.nodes_top;
         let left = bar.left.max(self.shading_right_edge);
         let column = Area { left, y: self.geometry.nodes_top + height / 2.0, height, ..bar };

@@ -24,7 +24,7 @@ pub(super) fn label(event: &TimelineEvent) -> String {
     }
 }
 
-/// Returns the text to show inside a record's band or a hint's stripe.
+/// Returns the text to show inside the bar that represents a stored record or a hint.
 pub(super) fn contents_label(event: &TimelineEvent) -> String {
     let value =
         event.value.as_ref().map_or("tombstone".into(), |value| shorten(value, VALUE_CHARS_MAX));
@@ -64,7 +64,7 @@ pub(super) fn operation_width(request: &TimelineEvent, response: Option<&Timelin
     Font::STRONG.width(&label(request)).max(second_line).max(76.0)
 }
 
-/// Whether an event is an acceptor's vote, which is drawn as a badge on its band.
+/// Whether an event is an acceptor's vote on a Paxos prepare or accept. Votes are drawn as badges.
 pub(super) fn is_vote(event: &TimelineEvent) -> bool {
     event.kind == EventKind::Received
         && matches!(event.message, Some(MessageKind::Prepare | MessageKind::Accept))

@@ -1,8 +1,8 @@
 //! Computes the position of everything in the diagram.
 //!
-//! Time runs to the right, spaced by events rather than by seconds: a write takes a millisecond,
-//! but its hint may wait for minutes. Each event advances by a small step, or by more if the
-//! previous label on its track needs the space.
+//! Time runs from left to right but is not drawn to scale, because a write takes a millisecond
+//! while a hint may wait for minutes. Instead, each event is placed a small step after the previous
+//! one, or farther to the right if labels would otherwise overlap.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +17,11 @@ pub(super) const HINT_HEIGHT: f32 = 16.0;
 pub(super) const OPERATION_HEIGHT: f32 = 36.0;
 const FAULT_HEIGHT: f32 = 20.0;
 const WIDTH_MIN: f32 = 680.0;
-/// Messages between nodes are drawn only among this many most recent events, unless they are
-/// repairs or were rejected.
+/// The number of recent events that are drawn in full detail. Older messages between nodes are
+/// hidden, except for repairs and rejections.
 const DETAILED_EVENTS_MAX: usize = 160;
-/// At most this many events are drawn. Earlier ones only determine the state at the left edge.
+/// The maximum number of events to draw. Older events only determine the state in which the diagram
+/// starts.
 const DRAWN_EVENTS_MAX: usize = 500;
 
 /// One of a node's horizontal strips, within which labels must not overlap.
@@ -184,8 +185,8 @@ impl<'a> Geometry<'a> {
                 matches!(event.kind, EventKind::Stored | EventKind::Gap)
                     && (is_node(&event.node) || event.node.is_none())
             });
-            // A fallback node has no record band in the diagram, so draw its hints directly below
-            // its line.
+            // Hints normally go below the band that shows the node's record. A fallback stores no
+            // record and has no band, so move its hints up to close the gap.
             let offset = if has_band { 3.0 } else { 1.0 - BAND_HEIGHT / 2.0 };
             let hints = timeline
                 .events
@@ -205,8 +206,8 @@ impl<'a> Geometry<'a> {
 fn choose_events(events: &[TimelineEvent]) -> Vec<bool> {
     use EventKind::{Lost, Received, Reply, Request, Sent};
 
-    // Begin drawing all messages at a client request, so that no operation is shown with only some
-    // of its messages.
+    // Start the fully detailed part of the diagram at a client request, so that no operation is
+    // shown with only some of its messages.
     let recent = events.len().saturating_sub(DETAILED_EVENTS_MAX);
     let starts_detail = |index: &usize| *index == 0 || events[*index].kind == Request;
     let detailed_from = (recent..events.len()).find(starts_detail).unwrap_or(recent);
@@ -252,7 +253,8 @@ fn min_width(event: &TimelineEvent, end: Option<&TimelineEvent>) -> f32 {
     }
 }
 
-/// Returns the width that an event's labels occupy on each track.
+/// Returns the tracks (horizontal strips) in which an event has labels, and the width needed in
+/// each.
 fn label_widths(event: &TimelineEvent) -> Vec<(Track<'_>, f32)> {
     let contents = labels::contents_label(event);
     let label_width = Font::TAG.width(&event.label);

@@ -1,4 +1,4 @@
-//! Draws everything around the lanes: the title, the node names, the footnotes and the legend.
+//! Draws the margins of the diagram: the title, the node names, the footnotes and the legend.
 
 use super::canvas::{Area, Font, Layer, Paint};
 use super::layout::{LEFT_MARGIN, TOP_MARGIN};

@@ -1,5 +1,6 @@
-//! Draws a timeline as SVG: clients at the top, then one band per node, then faults and notes.
-//! Color is never the only signal, so the diagram also works in grayscale.
+//! Draws a timeline as SVG. Clients are at the top, and faults and notes at the bottom. In between,
+//! each node has a band: a horizontal bar that shows its stored record over time. No information is
+//! conveyed by color alone, so the diagram also works in grayscale.
 
 mod canvas;
 mod disks;

@@ -37,7 +37,7 @@ impl<'a> Palette<'a> {
         let mut paints: BTreeMap<_, _> =
             values().filter_map(|value| Some((value, color_by_name(value)?))).collect();
 
-        // The remaining values share the colors that were not claimed by name.
+        // Values that are not color names cycle through the colors that are still unused.
         let defaults = COLORS[..10].iter().map(|(_, color)| Paint::fixed(color));
         let unused: Vec<_> =
             defaults.filter(|paint| paints.values().all(|used| used != paint)).collect();

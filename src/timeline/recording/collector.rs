@@ -18,8 +18,8 @@ use super::{Moment, now, spawn};
 use crate::observation::{GapReason, Observation, TimedObservation};
 use crate::{Timeline, analysis};
 
-/// How long a query waits for the nodes to send their buffered observations. A node that the user
-/// has suspended never sends them.
+/// How long a query waits for the nodes to send their buffered observations. Without a timeout, a
+/// suspended node would block the query forever.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the reader thread sleeps after receiving only a little data. This lets frames
 /// accumulate, so that the thread does not wake up for every commit.
@@ -82,7 +82,8 @@ impl Collector {
         self.0.lock().history.set_faults(active, now());
     }
 
-    /// Waits until `nodes` have reported everything up to the present, and returns that moment.
+    /// Waits until `nodes` have reported everything that they observed before this call, or until
+    /// the wait times out. Returns the time at which the call began.
     pub async fn catch_up(&self, nodes: &[NodeNum]) -> Moment {
         let requested_at = now();
         let is_behind = |stream: &NodeStream| {

@@ -1,4 +1,5 @@
-//! The stream from a node to `a3 dev`. Both run the same binary, so the format has no version.
+//! The wire format in which a node sends observations to `a3 dev`. It needs no versioning, because
+//! both processes run the same binary.
 //!
 //! A frame consists of a two-byte length, a head, and an optional observation. The collector
 //! decodes only the head, and stores the rest as is until the key is queried.

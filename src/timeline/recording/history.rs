@@ -64,7 +64,8 @@ struct FaultSpan {
 #[derive(Default)]
 struct KeyLog {
     bytes: Vec<u8>,
-    /// Before this moment, only the last state of each disk is known. Zero if nothing is missing.
+    /// The time from which the log is complete, or zero if nothing was ever dropped. Of the earlier
+    /// entries, at most each node's latest record and hints remain.
     complete_from: Moment,
     last_entry_at: Moment,
     last_request_at: Moment,
@@ -181,8 +182,8 @@ impl KeyHistories {
 
         let mut busy_bytes: usize = busy.iter().map(|log| log.bytes.capacity()).sum();
         for log in busy {
-            // Leave busy logs a minimum share of the memory. Otherwise, a flood of new keys would
-            // erase the few logs that somebody is watching.
+            // Stop trimming once the long logs use only a small share of the memory. Otherwise, a
+            // flood of new keys would erase the history of the few keys that the user is watching.
             if busy_bytes < HISTORY_BYTES_MAX / 8 {
                 break;
             }

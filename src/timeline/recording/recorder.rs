@@ -1,8 +1,8 @@
 //! Buffers a node's observations and streams them to the collector.
 //!
-//! Observations are buffered, so `kill -9` can lose the last few. That must never hide a change on
-//! disk, so disk changes are sent *before* their commit and confirmed after it, as in a write-ahead
-//! log. If the confirmation never arrives, the timeline shows a gap.
+//! Because observations are buffered, `kill -9` can lose the last few. A change on disk must never
+//! go unnoticed, however, so each change is sent *before* it is committed and confirmed afterward,
+//! as in a write-ahead log. If the confirmation never arrives, the timeline shows a gap.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
