@@ -56,7 +56,8 @@ const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
 const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
 const JS_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 
-/// The first file is the page, served at `/`. The others are served under `/console/`.
+/// The console's files. The first is the HTML page, which is served at `/`. The others are served
+/// under `/console/`.
 const ASSETS: &[Asset] = assets! {
     "index.html": HTML_CONTENT_TYPE;
     "style.css": CSS_CONTENT_TYPE;

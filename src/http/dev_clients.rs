@@ -21,7 +21,8 @@ use super::server::sites::{is_from_other_site, is_safe};
 
 /// Log lines with this target are echoed in the `a3 dev` terminal.
 pub const DEV_LOG_TARGET: &str = "a3::dev::advice";
-/// The User-Agent that `a3 dev` sends with its own writes, whose responses are never discarded.
+/// The User-Agent of the writes that `a3 dev` makes itself. The `a3 dev drop` fault never discards
+/// the responses to these writes.
 pub const DEV_USER_AGENT: &str = "a3-dev";
 /// Minimum time between two warnings about the same blocked origin.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -32,8 +33,8 @@ const ORIGIN_BYTES_MAX: usize = 300;
 /// Request logging is rate-limited so that a benchmark cannot fill the disk. On average, one
 /// request is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_millis(100);
-/// How far `rate_limit_clock` may run ahead of real time. Each logged request advances that clock
-/// by [`LOG_INTERVAL`], so a burst of 10,000 requests can be logged.
+/// The burst allowance of the log rate limiter, expressed as time. Each logged request uses up one
+/// [`LOG_INTERVAL`] of the allowance, so a burst of 10,000 requests can be logged.
 const LOG_BURST: Duration = Duration::from_secs(1000);
 
 /// A request that reads or writes keys, remembered until its response is ready.
@@ -101,8 +102,8 @@ impl DevClients {
             .then(|| KeyRequest { method: request.method().clone(), uri: request.uri().clone() })
     }
 
-    /// Logs the request. If the request applied a write while an `a3 dev drop` is pending, also
-    /// marks the response to be discarded.
+    /// Logs the request. If it was a successful write and the user has injected the `a3 dev drop`
+    /// fault, also marks the response to be discarded.
     pub(super) async fn on_response(&self, request: KeyRequest, response: &mut Response) {
         if self.may_log() {
             request.log(response);

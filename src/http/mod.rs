@@ -149,7 +149,7 @@ impl Handler for Service {
 
 impl Service {
     async fn route(&self, request: Request) -> Response {
-        /// Runs a handler inside the middleware, and returns its response from this function.
+        /// Runs a handler inside the middleware, and returns early from `route` with the response.
         macro_rules! bypass_router {
             ($handler:path) => {{
                 let api = State(Arc::clone(&self.api));
@@ -190,7 +190,8 @@ impl Service {
     }
 }
 
-/// Returns the methods that `path` supports outside the router, to append to the `Allow` header.
+/// Returns the nonstandard methods that `path` supports, formatted as a suffix for the `Allow`
+/// header. The router does not know about these methods.
 fn unrouted_methods(path: &str) -> &'static [u8] {
     match path {
         _ if path.starts_with("/kv/") => b",PROPFIND",
@@ -199,7 +200,8 @@ fn unrouted_methods(path: &str) -> &'static [u8] {
     }
 }
 
-/// Sets the Content-Length, as the router does. hyper sets it only in some cases.
+/// Adds the Content-Length header if the body's size is known. The router normally does this, and
+/// hyper does not always add the header itself.
 fn with_content_length(mut response: Response) -> Response {
     if let Some(length) = response.body().size_hint().exact() {
         response.headers_mut().entry(CONTENT_LENGTH).or_insert_with(|| length.into());
@@ -286,8 +288,9 @@ fn routes() -> OpenApiRouter<Arc<ApiState>> {
         .merge(openapi::routes())
         .layer(CompressionLayer::new());
 
-    // The rest is never compressed: values are returned exactly as they were stored, watch events
-    // must not wait in the compressor's buffer, and backups need their Content-Length.
+    // The remaining routes are never compressed: values must be returned exactly as they were
+    // stored, watch events must not wait in the compressor's buffer, and backups need their
+    // Content-Length.
     OpenApiRouter::with_openapi(openapi::base_document())
         .merge(kv::routes())
         .merge(kv::tfstate::routes())

@@ -40,7 +40,8 @@ pub struct Options {
     /// How long a request body may stall, or lag behind the minimum upload rate.
     pub body_timeout: Duration,
     /// How long a connection may be idle between requests. This must exceed the clients' own idle
-    /// timeouts (up to 600 s for load balancers), or they may send a request just as we close.
+    /// timeouts (up to 600 s for load balancers). Otherwise, a client might send a request just as
+    /// we close the connection.
     pub idle_timeout: Duration,
     /// How long a client may go without reading its response before it is disconnected.
     pub write_timeout: Duration,
@@ -116,7 +117,8 @@ pub trait DevPanel: fmt::Debug + Send + Sync {
     /// Validates a request from the console and forwards it to `a3 dev`.
     fn forward_request(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>>;
 
-    /// Whether to discard the response to a write. Returns true once for each `a3 dev drop`.
+    /// Whether to discard the response to a write. Returns true once for each time that the user
+    /// runs `a3 dev drop`.
     fn take_pending_drop(&self) -> BoxFuture<'_, bool>;
 
     fn recorder(&self) -> Option<&Recorder>;

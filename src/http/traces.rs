@@ -111,13 +111,14 @@ impl RecentTraces {
 }
 
 fn wants_trace(request: &Request) -> bool {
-    // Skip parsing for most queries. Any `%` might be hiding an encoded `trace` parameter.
+    // Skip parsing unless the query might contain `trace`, either literally or percent-encoded.
     let Some(query) = request.uri().query() else { return false };
     if !query.contains("trace") && !query.contains('%') {
         return false;
     }
 
-    // Other methods do not operate on a key, and OPTIONS does not even require an access token.
+    // Trace only the methods that read or write a key. In particular, exclude OPTIONS, which does
+    // not require an access token.
     let uses_key = matches!(
         *request.method(),
         Method::GET | Method::HEAD | Method::PUT | Method::PATCH | Method::DELETE

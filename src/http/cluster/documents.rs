@@ -66,7 +66,8 @@ impl From<HealthView> for HealthBody {
             ClusterHealth::Unavailable => HealthStatus::Unavailable,
         };
 
-        // The command to run if the members that are down have lost their disks.
+        // Choose the command that the operator should run if the members that are down turn out to
+        // have lost their disks.
         let if_lost = match view.members_down.len() {
             0 => None,
             _ if view.needs_recovery => Some("recover"),

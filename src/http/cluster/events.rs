@@ -105,7 +105,8 @@ fn run_id(identity: &Identity) -> String {
     format!("{:08x}-{}", identity.instance.0.as_fields().0, identity.generation)
 }
 
-/// Parses an event ID of the form `run.number`. Returns `None` if it is from a different run.
+/// Extracts the number from an event ID of the form `run_id.number`. Returns `None` if the ID was
+/// issued by another node, or before this node last restarted.
 fn parse_event_number(id: &str, run_id: &str) -> Option<u64> {
     let (run, number) = id.split_once('.')?;
     if run == run_id { number.parse().ok() } else { None }
@@ -149,7 +150,8 @@ fn live_events(
         let mut live = live?;
         live.ticks.tick().await;
 
-        // Check this first, so that the final snapshot shows that the node is stopping.
+        // Check for shutdown before taking the snapshot, so that the final snapshot shows that the
+        // node is stopping.
         let is_stopping = live.node.is_stopping();
         let events = live.next_events().await;
         Some((stream::iter(events), (!is_stopping).then_some(live)))

@@ -9,8 +9,8 @@ const DETECTION_BYTES: usize = 4;
 
 #[derive(Clone, Copy, Debug)]
 enum TextEncoding {
-    /// Assumed for anything that is not UTF-16. The bytes are passed through unchecked, so invalid
-    /// UTF-8 only causes its own line to be rejected.
+    /// Assumed for anything that is not UTF-16. The bytes are not validated here, so that invalid
+    /// UTF-8 fails only the line that contains it, rather than the whole import.
     Utf8,
     Utf16(fn([u8; 2]) -> u16),
 }

@@ -31,7 +31,8 @@ use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBo
 const PAGE_TIMEOUTS: PageTimeouts =
     PageTimeouts { page: Duration::from_secs(10), retry: Duration::from_secs(10) };
 
-/// With `?part`, the export stops after the page that reaches one of these limits.
+/// With `?part`, the export finishes the current page and stops once it has sent this many keys or
+/// `BYTES_PER_PART` bytes.
 const KEYS_PER_PART: u64 = 50_000;
 const BYTES_PER_PART: usize = 64 * 1024 * 1024;
 
@@ -97,7 +98,8 @@ pub(super) async fn export(
     stream_pages(&api, &client, request, PAGE_TIMEOUTS, content_type, writer).await
 }
 
-/// Parses the request into a listing, an output format, and whether to stop after one part.
+/// Parses an export request. Returns the listing to run, the output format, and whether the client
+/// asked for a size-limited part of the export (`?part`).
 fn parse_export_request(
     uri: &Uri,
     headers: &HeaderMap,

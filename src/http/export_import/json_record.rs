@@ -94,7 +94,8 @@ fn lacks_key(text: &[u8]) -> bool {
     serde_json::from_slice(text).is_ok_and(|object: KeyField| object.key.is_none())
 }
 
-/// Whether `text` starts like a JSON object. serde alone would also accept an array for a struct.
+/// Whether `text` starts like a JSON object. This check is needed because serde would also
+/// deserialize a struct from an array.
 fn is_object(text: &[u8]) -> bool {
     text.trim_ascii_start().first() == Some(&b'{')
 }

@@ -45,7 +45,8 @@ impl EtcdWrapper {
         match byte {
             b' ' | b'\t' | b'\r' | b'\n' => return,
             b'{' => {
-                // A new page supersedes the previous page's flag.
+                // A new top-level object is a new page of results, so forget the previous page's
+                // `more` flag.
                 if self.depth == 0 {
                     self.has_more = false;
                 }

@@ -13,8 +13,8 @@ use crate::http::request::body::BodyBudget;
 use crate::http::request::key;
 use crate::http::request::parameter::{BASE64, ParameterKind, TTL, VALUE_TYPE};
 
-/// Marks a content type that a CSV export encoded in base64, so that a spreadsheet would not
-/// evaluate it as a formula.
+/// The prefix of a base64-encoded content type. A CSV export encodes a content type if a
+/// spreadsheet might otherwise evaluate it as a formula.
 pub(super) const BASE64_TYPE_PREFIX: &str = "base64:";
 const CHECKSUM_MISMATCH: &str = "checksum: the row was changed after it was exported. Spreadsheets \
     reformat numbers and dates when they save a file. To store the rows as they are now, import \
@@ -125,7 +125,7 @@ impl LineFields {
         let original_key = parse_key(self.key.as_deref(), self.key_base64.as_deref())?;
         let key = key::parse_key(Bytes::from([prefix, original_key.as_bytes()].concat()))?;
 
-        // Only a CSV export encodes content types in base64, and we recognize one by its checksum.
+        // Only CSV exports encode content types in base64, and only their rows have a checksum.
         let checksum = self.checksum.take();
         if checksum.is_some() {
             self.decode_content_type()?;
@@ -273,8 +273,8 @@ impl LineFields {
             }
         };
 
-        // If a tombstone was imported before, its write time may be later than the timestamp in its
-        // version.
+        // A tombstone that has been through an earlier import may have a write time that is later
+        // than the timestamp in its version.
         let was_imported =
             is_tombstone && written > version.hlc && version.is_plausible_at(version.hlc);
         if !version.is_plausible_at(written) && !was_imported {

@@ -15,8 +15,8 @@ use crate::http::problem::{Code, Problem};
 
 /// How much of the body to buffer, at most, before deciding on its format.
 const DETECTION_BYTES_MAX: usize = 64 * 1024;
-/// For this many attempts, format detection is retried as soon as a new line arrives. Waiting for
-/// more input instead could stall a client that sends one line at a time.
+/// How many times format detection may be retried as soon as a new line arrives. Without these
+/// early retries, a client that sends one line at a time could stall while we wait for more input.
 const EAGER_DETECTIONS_MAX: usize = 64;
 /// The fields of an etcd response. Any can come first, since tools such as `jq -S` reorder them.
 const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
@@ -95,7 +95,8 @@ impl BodyLayout {
 
         let first_field = start.get(1..).unwrap_or_default().trim_ascii_start();
         if ETCD_FIELDS.iter().any(|name| first_field.starts_with(name)) {
-            // These names are too generic to be conclusive, so look for one that only etcd uses.
+            // Other files may also have fields such as `header` or `count`, so look for a field
+            // that only etcd uses.
             if contains_any(start, &[b"\"cluster_id\"", b"\"mod_revision\""]) {
                 return Some(BodyLayout::EtcdJson);
             }
@@ -122,7 +123,8 @@ impl BodyLayout {
     fn detect_objects(line: &[u8], rest: &[u8], at_eof: bool) -> Option<Self> {
         let mut objects = Deserializer::from_slice(line).into_iter::<IgnoredAny>();
         match objects.next() {
-            // A JSON string cannot span lines, so this is just one malformed line.
+            // The line ends inside a string. JSON strings cannot span lines, so this is a malformed
+            // line rather than the start of a multiline object.
             Some(Err(error)) if error.to_string().starts_with("EOF while parsing a string") => {
                 Some(BodyLayout::JsonLines)
             }

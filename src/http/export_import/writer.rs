@@ -23,7 +23,8 @@ pub(super) const HEADER: &[u8] =
     b"key,key_base64,version,written,value,value_base64,content_type,expires_at_ms,checksum\r\n";
 /// Characters that start a formula. In some locales, Excel also accepts the full-width forms.
 const FORMULA_PREFIXES: [char; 2] = ['=', '\u{ff1d}'];
-/// Characters that can start a function call, but also harmless text such as `@user`.
+/// Characters that start a function call in a spreadsheet. They also appear at the start of
+/// harmless text such as `@user`.
 const FUNCTION_PREFIXES: [char; 2] = ['@', '\u{ff20}'];
 /// Characters that can start a formula, but also a number or a list item.
 const NUMBER_SIGNS: [char; 4] = ['+', '-', '\u{ff0b}', '\u{ff0d}'];
@@ -120,8 +121,8 @@ fn escape_content_type(kind: &str) -> Cow<'_, str> {
 fn has_formula(text: &str) -> bool {
     let has_call = text.contains(FORMULA_CALL_CHARS);
 
-    // A leading sign is harmless in a number, or in text that contains spaces and calls nothing,
-    // such as a list item, a phone number or a PEM certificate.
+    // A leading `+` or `-` is harmless in a number. It is also harmless in text that has whitespace
+    // and no function call, such as a list item, a phone number or a PEM certificate.
     if let Some(rest) = trim_cell_start(text).strip_prefix(NUMBER_SIGNS) {
         let is_number = rest.chars().all(|c| c.is_ascii_digit() || c == '.');
         let looks_harmless = is_number || rest.contains(char::is_whitespace);

@@ -37,7 +37,8 @@ pub(in crate::http) struct AdmissionControl {
 pub(super) struct Permit {
     pub(super) deadline: Instant,
     _operations: Option<Share>,
-    /// A large write's share of `write_bytes`, and how long the write may hold that share.
+    /// For a large write, the bytes reserved from the `write_bytes` limit, and how long they may
+    /// stay reserved.
     byte_reservation: Option<(Share, Duration)>,
 }
 

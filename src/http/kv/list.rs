@@ -217,7 +217,7 @@ fn next_page_link(request: &ListRequest, cursor: &str) -> Option<HeaderValue> {
     format!("</kv?{query}limit={limit}&cursor={cursor}>; rel=\"next\"").parse().ok()
 }
 
-/// Writes the keys of a listing, and counts them for its last line.
+/// Writes a streamed listing, and counts the keys for the summary on the last line.
 struct ListingWriter(ListingEndBody);
 
 impl PageWriter for ListingWriter {

@@ -118,12 +118,13 @@ pub(in crate::http) async fn stream_pages(
         Some((has_more.map(|_| memory.attach(lines.into())), next_state))
     });
 
-    // The compression layer holds each chunk until the next one arrives, while the next page may be
-    // waiting for the held chunk's memory. Sending an empty chunk in between avoids this deadlock.
+    // Send an empty chunk after each page to avoid a deadlock. The compression layer holds on to a
+    // chunk until the next one arrives, but reading the next page may require the memory that is
+    // still reserved for the previous page.
     let chunks = chunks.flat_map(|chunk| stream::iter([chunk, Ok(Bytes::new())]));
 
     let headers = [(CONTENT_TYPE, content_type), (VARY, "accept")];
-    // Fused, because the compression layer polls once more after the end.
+    // Fuse the stream, because the compression layer polls it once more after it has ended.
     let mut response = (headers, Body::from_stream(chunks.fuse())).into_response();
     response.extensions_mut().insert(request_id);
     Ok(response)

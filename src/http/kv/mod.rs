@@ -114,9 +114,9 @@ parameters! {
     }
 }
 
-/// A read ignores unknown parameters unless they resemble one of these. The names from `ttl` onward
-/// are not valid for a read, so a client that sends them has probably used the wrong method or
-/// path.
+/// A read ignores unknown query parameters, but rejects any that resemble a name in this list. The
+/// list includes names that are not valid for a read (`ttl` and those after it), because a client
+/// that sends them has probably used the wrong method or path.
 const RESERVED_PARAMETERS: &[&str] = &[
     "consistency",
     "timeout",

@@ -47,8 +47,8 @@ pub(super) async fn read_value(
         Some(wait) => long_poll(api, &client, get(), &conditions, wait, params.timeout).await?,
     };
 
-    // Reserve memory for the response before building it. If that means waiting, the key is read
-    // again afterward.
+    // Reserve memory for the response before building it. If we have to wait for memory, the key is
+    // read again afterward.
     let response_bytes = |found: &ReadResult| form.response_bytes(found);
     let (found, mut memory) = api
         .response_budget
@@ -123,8 +123,9 @@ impl ReadForm {
     }
 }
 
-/// Waits up to `wait` for the key to differ from what the client already has, and returns the last
-/// read. Each read is limited by `timeout` rather than by `get.deadline`.
+/// Waits up to `wait` for the key to differ from the version that the client already has, and
+/// returns the result of the last read. Each read is limited by `timeout`; `get.deadline` is
+/// ignored.
 async fn long_poll(
     api: &ApiState,
     client: &Requester,

@@ -36,8 +36,8 @@ impl RouteHintRequest {
         }
     }
 
-    /// Adds the hint, but only if the request reached the replicas. Any other response may be going
-    /// to an unauthenticated client.
+    /// Adds the routing hint headers, but only if the request reached the replicas. A request that
+    /// was rejected earlier may come from an unauthenticated client, which must not see the hint.
     pub(in crate::http) fn add_hint(&self, node: &Node, response: &mut Response) {
         if is_replica_result(response.status())
             && let Some((me, home)) = node.route(&self.key, self.is_read)

@@ -48,7 +48,8 @@ pub(in crate::http) const WATCHES_MAX: usize = 10_000;
 /// Waiting is better than failing: when a member dies, all of its clients reconnect at the same
 /// time, and a browser never retries after a 503.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often an idle stream sends its cursor. This is a client's only way to detect a paused node.
+/// How often an idle stream sends its cursor as a heartbeat. Without heartbeats, a client could not
+/// tell a paused node from one that has no changes to report.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a stream checks whether the node is stopping.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -241,7 +242,8 @@ struct WatchStream {
     watch: ActiveWatch,
     /// Included in the final event if the watch fails.
     request_id: RequestIdCell,
-    /// Whether to send a bare `id` in place of a `cursor` event.
+    /// Whether the client is version 0.1.0 of `a3 watch`. It does not understand `cursor` events,
+    /// so its heartbeats carry an event ID but no data.
     is_legacy_client: bool,
     is_first_update: bool,
     last_sent_at: Instant,
@@ -273,7 +275,8 @@ fn into_stream(watch: WatchStream) -> impl Stream<Item = Result<Bytes, Infallibl
 }
 
 impl WatchStream {
-    /// Returns the next events, and whether there will be more. Returns `None` at the end.
+    /// Returns the next encoded events, and whether more will follow. Returns `None` if the stream
+    /// should close without sending anything else.
     async fn next(&mut self) -> Option<(Bytes, bool)> {
         loop {
             if self.node.is_stopping() {
@@ -304,9 +307,9 @@ impl WatchStream {
     }
 }
 
-/// Encodes an update as events, the last of which carries the cursor. An update without changes
-/// becomes a `cursor` event. Its data looks like a change to the empty key, because some clients
-/// parse every event as a change.
+/// Encodes an update as Server-Sent Events, with the cursor as the ID of the last one. An update
+/// without changes becomes a `cursor` event. Because some clients parse every event as a change,
+/// that event contains a placeholder change with an empty key.
 fn encode_update(update: &WatchUpdate, is_legacy_client: bool) -> Bytes {
     let mut text = Vec::new();
     update.changes.write(&mut text, encode_change);
@@ -321,7 +324,8 @@ fn encode_update(update: &WatchUpdate, is_legacy_client: bool) -> Bytes {
         text.extend(format!("retry: {}\nid: {id}\n\n", RECONNECT_DELAY.as_millis()).as_bytes());
     }
 
-    // Copy to shed the spare capacity, because a slow client may keep this in memory for a while.
+    // Copy into a buffer of the exact size, because a slow client may keep the events in memory for
+    // a while.
     Bytes::copy_from_slice(&text)
 }
 

@@ -60,7 +60,8 @@ impl WriteRequest<'_> {
             put.deadline = deadline;
         }
 
-        // Pinned here, so that `run` does not hold a second copy of this large future.
+        // Pin the future here, so that `Permit::run` holds a reference to it instead of a large
+        // copy.
         let execution = pin!(execute_write(api, write));
         match permit.run(execution).await {
             Ok(receipt) => Ok(response::receipt_response(
@@ -90,7 +91,7 @@ impl WriteRequest<'_> {
         }
     }
 
-    /// Applies the default TTL, and decides whether the write has to go through the key's register.
+    /// Applies the default TTL, and decides whether the write has to go through Paxos.
     pub(super) fn into_write(
         self,
         default_ttls: &PrefixRules<Option<Ttl>>,
@@ -134,7 +135,8 @@ async fn include_current_value(
     let mut memory = ResponseMemory::default();
     let Some(current) = &mut failure.failed_condition else { return memory };
 
-    // A proposer on another node omits large values from its reply, so fetch the value separately.
+    // If another node ran Paxos for this write, its reply omits a large value, so we have to read
+    // the value separately.
     if current.record.is_none()
         && let Some(version) = current.version
     {

@@ -266,7 +266,8 @@ fn add_request_header(operation: &mut Operation, name: &str, schema: Object, hel
     operation.parameters.get_or_insert_default().push(RefOr::T(parameter.build()));
 }
 
-/// Describes the headers that keep an abandoned attempt from being applied late.
+/// Documents the `A3-Deadline` and `A3-Not-Before` headers, which prevent a delayed write from
+/// being applied after the client has given up on it.
 fn describe_deadline(operation: &mut Operation) {
     let headers = [
         (
@@ -312,7 +313,8 @@ fn problem_response(help: &str, has_body: bool) -> Response {
     if has_body { response.content("application/problem+json", problem) } else { response }.build()
 }
 
-/// Adds the headers and the alternative body of a 412 response.
+/// Documents the headers of a 412 response. For a write, also documents that the body may be the
+/// key's current value.
 fn describe_failed_condition(response: &mut Response, is_write: bool) {
     let mut describe = |name: &str, help: &str| {
         response.headers.insert(name.to_owned(), RefOr::T(header(help)));

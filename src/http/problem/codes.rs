@@ -8,7 +8,8 @@ pub struct ProblemKind {
     pub name: &'static str,
     pub status: StatusCode,
     pub title: &'static str,
-    /// Whether the same request may succeed later. Whether a retry is safe depends on the outcome.
+    /// Whether the same request may succeed later. This does not imply that a write is safe to
+    /// retry, which depends on the `outcome` field of the error.
     pub retryable: bool,
     pub help: &'static str,
 }

@@ -40,7 +40,7 @@ struct Inner {
     code: Code,
     /// The response body, except for the request ID, which is added during rendering.
     body: ProblemBody,
-    /// Whether the response has its own body, which replaces the problem.
+    /// Whether the response already has a body, which is sent instead of the problem document.
     has_custom_body: bool,
     /// The value of `WWW-Authenticate` (RFC 6750, section 3).
     challenge: Option<&'static str>,
@@ -185,7 +185,8 @@ impl Problem {
         &self.0.body.detail
     }
 
-    /// Takes the problem out of an error response, or derives one from the status if there is none.
+    /// Removes and returns the problem that is attached to an error response. If none is attached,
+    /// builds one from the status code.
     pub(in crate::http) fn from_response(response: &mut Response) -> Self {
         if let Some(problem) = response.extensions_mut().remove::<Problem>() {
             return problem;

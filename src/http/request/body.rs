@@ -39,7 +39,8 @@ pub(in crate::http) struct BodyBudget {
     batch_bytes_max: usize,
     timeout: Duration,
     memory: Arc<SharedLimit>,
-    /// Held by the one body that may exceed the memory limit.
+    /// A lock that lets one request body at a time exceed the memory limit, so that partially read
+    /// bodies cannot deadlock while waiting for memory.
     overdraft: Arc<Mutex<()>>,
 }
 

@@ -27,7 +27,8 @@ use crate::http::problem::{Code, Problem};
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 static PREFER: HeaderName = HeaderName::from_static("prefer");
 
-/// Describes, for OpenAPI, the headers that a type is parsed from.
+/// Implements `IntoParams` for a type, so that the OpenAPI document lists the request headers from
+/// which the type is parsed.
 macro_rules! headers {
     ($Conditions:ty { $($name:literal: $schema:expr, $help:expr;)* }) => {
         impl IntoParams for $Conditions {
@@ -90,9 +91,10 @@ impl<'a> WriteConditions<'a> {
         self.key.is_none() && self.condition.is_empty()
     }
 
-    /// Identifies a request that has an `Idempotency-Key`. The fingerprint covers, in parsed form,
-    /// everything that affects what the request does. It excludes the timeout, so a retry with a
-    /// longer timeout still counts as the same request.
+    /// Returns the ID by which retries of this request are recognized, or `None` if it has no
+    /// `Idempotency-Key`. The ID includes a fingerprint of everything that affects what the request
+    /// does. The timeout is left out, so a retry with a longer timeout still counts as the same
+    /// request.
     pub(in crate::http) fn idempotency_id(
         &self,
         method: &Method,
@@ -180,8 +182,8 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<&[u8]>, Problem> {
     Ok(Some(key))
 }
 
-/// Encodes a list of tags for the fingerprint. The encoding is unambiguous, because versions
-/// contain neither spaces nor asterisks.
+/// Encodes a list of ETags as text for a request's idempotency fingerprint. The encoding is
+/// unambiguous, because versions contain neither spaces nor asterisks.
 fn tags_text(tags: Option<&EntityTags>) -> String {
     match tags {
         None => "-".to_owned(),
@@ -208,7 +210,8 @@ pub(in crate::http) struct ReadConditions {
     precondition: Condition,
     /// `If-None-Match`. If it fails, the response is 304.
     none_match: Condition,
-    /// The negation of `If-Modified-Since`. If it holds, the response is 304.
+    /// `If-Modified-Since`, stored as the opposite condition. If the value has not been modified
+    /// since that date, the response is 304.
     unmodified: Condition,
 }
 
@@ -271,7 +274,8 @@ impl ReadConditions {
     /// Whether this result ends a long poll:
     /// - If the key has a value, the poll ends unless the client already has that value.
     /// - If the key has no value, the poll ends only if the request has an `If-None-Match` header
-    ///   that does not list the tombstone's version. A client can thus wait past a known deletion.
+    ///   that does not list the tombstone's version. This lets a client that already knows about
+    ///   the deletion wait for the next change.
     pub(in crate::http) fn ends_long_poll(&self, found: &ReadResult) -> bool {
         match (&found.record, &self.none_match.if_none_match) {
             (Some(record), _) if found.live => self.evaluate(record) != ReadDecision::NotModified,

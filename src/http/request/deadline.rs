@@ -34,7 +34,8 @@ pub(in crate::http) fn attempt_deadline(
         return Ok(node_deadline);
     };
 
-    // Read the clocks in this order, so that a pause between them can only shorten the deadline.
+    // Read the monotonic clock before the cluster's clock, so that a pause between the two reads
+    // can only make the deadline earlier.
     let now = Instant::now();
     let now_ms = node.cluster_time_ms();
     if now_ms >= deadline_ms {

@@ -34,8 +34,8 @@ impl VersionHeaders {
     }
 }
 
-/// Proxies that compress a response append one of these to a strong tag, after one or two dashes.
-/// Apache and Caddy append `-gzip`, Jetty `--gzip`.
+/// The suffixes that proxies append to a strong ETag when they compress a response. The suffix
+/// follows one or two dashes: Apache and Caddy append `-gzip`, whereas Jetty appends `--gzip`.
 const COMPRESSION_SUFFIXES: &[&str] = &["gzip", "br", "zstd", "deflate"];
 
 /// Parses the tags from all lines of a header such as `If-Match`. Returns `None` if it is absent.

@@ -109,7 +109,8 @@ impl JsonFields {
         Problem::bad_fields(self.errors)
     }
 
-    /// Returns `value`, which the caller built from the fields, provided that all were valid.
+    /// Finishes parsing. Returns `value`, which the caller built from the fields, if every field
+    /// was valid.
     ///
     /// # Errors
     /// Fails with a problem that lists all errors, including any fields that the caller did not

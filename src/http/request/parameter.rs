@@ -168,8 +168,9 @@ pub(in crate::http) const BASE64: ParameterKind<Bytes> = ParameterKind::new(
     string_schema,
 );
 
-/// Parses a duration that has no spaces or leading zeros. `units` lists the allowed units and their
-/// maximum number of digits, so that the schema's regular expression can accept the same input.
+/// Parses a duration that has no spaces or leading zeros. `units` lists each allowed unit with the
+/// maximum number of digits before it. Limiting the digits lets a regular expression in the OpenAPI
+/// schema describe the same input.
 fn parse_duration_in(text: &[u8], units: &[(&str, usize)]) -> Option<Duration> {
     let text = std::str::from_utf8(text).ok()?;
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
@@ -197,8 +198,8 @@ pub(in crate::http) fn pattern_schema(pattern: &str) -> ObjectBuilder {
     string_schema().pattern(Some(pattern))
 }
 
-/// Returns the schema for a string in a custom format. `tests/system/run api` has a generator for
-/// each of these formats.
+/// Returns the schema for a string in a custom format. The API tests (`tests/system/run api`) have
+/// an input generator for each custom format.
 pub(in crate::http) fn custom_format(format: &str, pattern: &str) -> ObjectBuilder {
     string_schema().pattern(Some(pattern)).format(Some(SchemaFormat::Custom(format.into())))
 }

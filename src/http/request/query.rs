@@ -145,7 +145,7 @@ fn form_decode(raw: &str) -> Option<Cow<'_, [u8]>> {
     percent_decode(spaced.as_bytes()).map(|decoded| Cow::Owned(decoded.into_owned()))
 }
 
-/// Rejects requests with query parameters, for paths that have none.
+/// An extractor for endpoints that take no query parameters. It rejects any request that has some.
 pub(in crate::http) struct NoParameters;
 
 impl<S: Sync> FromRequestParts<S> for NoParameters {

@@ -7,8 +7,8 @@ use axum::http::{HeaderMap, HeaderValue};
 
 use crate::http::problem::{Code, Problem};
 
-/// A request with more ranges than this is rejected. Any other request for multiple ranges receives
-/// the whole value, as the RFC allows.
+/// Maximum number of ranges in a `Range` header. A request with more is rejected. A request with
+/// several ranges within this limit receives the whole value, as the RFC allows.
 const RANGES_MAX: usize = 100;
 
 /// Returns the requested part of a value with this ETag and length, or `None` for all of it.
@@ -46,7 +46,8 @@ pub(in crate::http) fn requested_range(
         None => {
             bad_range("invalid range; use the form bytes=0-99, bytes=100- or bytes=-100".into())
         }
-        // Content-Range cannot express a suffix range of an empty value, so ignore the range.
+        // The client asked for the last bytes of an empty value. Content-Range cannot describe an
+        // empty range, so ignore the `Range` header.
         Some(_) if length == 0 && list.trim().starts_with('-') => Ok(None),
         Some(part) if part.is_empty() => {
             bad_range(format!("the range is not satisfiable; the value is {length} bytes long"))

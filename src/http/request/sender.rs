@@ -9,7 +9,8 @@ use axum::http::Extensions;
 
 use crate::http::problem::{Code, Problem};
 
-/// An authenticated client. Handlers whose keys are in the request body use it to check access.
+/// An authenticated client. Handlers that read keys from the request body use this to check the
+/// client's access to each key.
 #[derive(Clone, Debug)]
 pub(in crate::http) struct TokenHolder(pub(in crate::http) Arc<AccessToken>);
 

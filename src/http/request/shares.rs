@@ -5,8 +5,9 @@
 //! administrator gets that allowance even when the headroom is exhausted.
 //!
 //! A reserved amount is called a *share*. A *bulk* share, such as the memory for a huge value, can
-//! overshoot the limit by more than the whole headroom. To keep it from blocking small requests,
-//! the check for an ordinary share ignores both that overshoot and the client's own bulk shares.
+//! overshoot the limit by more than the whole headroom. That must not block small requests, so when
+//! we decide whether to grant an ordinary share, we count neither the overshoot nor the requesting
+//! client's bulk shares.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,13 +27,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
 
-/// The headroom is the limit divided by this number.
+/// Dividing a limit by this number gives its headroom: the extra capacity above the limit, which is
+/// kept for clients that are using very little.
 const HEADROOM_DIVISOR: usize = 8;
-/// Each client's allowance is the headroom divided by this number.
+/// Dividing the headroom (the extra capacity above a limit) by this number gives the amount that a
+/// single client may use.
 const ALLOWANCE_DIVISOR: usize = 4;
-/// Memory limits aim for at least this much headroom, which is enough for a few typical values.
+/// The preferred minimum for the extra capacity above a memory limit. It is enough for a few
+/// typical values.
 const HEADROOM_BYTES: usize = 6 << 20;
-/// How often an ordinary request that is stuck behind bulk transfers checks for headroom.
+/// How often a small request that is queued behind large transfers checks whether it can skip the
+/// queue by using the extra capacity above the limit.
 const HEADROOM_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of requests that may wait for one limit. The connection limit is not enough,
 /// because HTTP/2 multiplexes many requests over each connection.
@@ -62,8 +67,8 @@ impl Requester {
         Self { address: Some(address), ..Self::default() }
     }
 
-    /// Returns a copy whose reservations always count as bulk. This is for large transfers that
-    /// reserve memory a little at a time.
+    /// Returns a copy of this requester whose reservations are treated as bulk (very large),
+    /// whatever their size. This is for large transfers that reserve memory a little at a time.
     pub(in crate::http) fn as_bulk(&self) -> Self {
         Self { is_bulk: true, ..self.clone() }
     }
@@ -88,7 +93,8 @@ impl<S: Sync> FromRequestParts<S> for Requester {
     }
 }
 
-/// Usage is tracked separately for each client's bulk shares and ordinary shares.
+/// The key under which usage is tracked. Each client has one account for bulk (very large)
+/// reservations, and one for all others.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Account {
     client: RequesterId,
@@ -104,8 +110,8 @@ pub(in crate::http) struct SharedLimit {
     used: AtomicUsize,
     /// How far bulk reservations have pushed `used` over the limit.
     excess: AtomicUsize,
-    /// Usage per client. Shares are only recorded while more than half of the limit is in use, so a
-    /// lightly loaded node never has to lock this mutex.
+    /// How much each client has reserved. Reservations are only recorded while more than half of
+    /// the limit is in use, so a lightly loaded node never has to lock this mutex.
     usage_by_client: Mutex<BTreeMap<Account, usize>>,
     waiter_count: AtomicUsize,
     /// Keeps waiters in FIFO order. Whoever holds this lock is served next.
@@ -138,7 +144,7 @@ impl SharedLimit {
         })
     }
 
-    /// Whether one share of this size could use up the headroom.
+    /// Whether a single reservation of this size could use up the extra capacity above the limit.
     pub(in crate::http) fn is_bulk(&self, amount: usize) -> bool {
         amount > self.headroom - self.headroom / ALLOWANCE_DIVISOR
     }
@@ -151,7 +157,7 @@ impl SharedLimit {
         self.used() < self.max + self.headroom
     }
 
-    /// Returns a share if one is available without waiting.
+    /// Reserves `amount` for the client, or returns `None` if that would require waiting.
     pub(in crate::http) fn try_take(
         self: &Arc<Self>,
         client: &Requester,
@@ -180,7 +186,8 @@ impl SharedLimit {
         (client.is_admin() || has_headroom) && client_usage < allowance
     }
 
-    /// Waits for a share. Returns `None` if the deadline passes or the queue is full.
+    /// Waits until `amount` can be reserved. Returns `None` if the deadline passes or the queue is
+    /// full.
     pub(in crate::http) async fn take(
         self: &Arc<Self>,
         client: &Requester,
@@ -195,7 +202,7 @@ impl SharedLimit {
         Box::pin(timeout_at(deadline, self.wait_for_share(client, amount))).await.ok()?
     }
 
-    /// Joins the queue for a share. Returns `None` if the queue is full.
+    /// Waits in the queue until `amount` can be reserved. Returns `None` if the queue is full.
     async fn wait_for_share(self: &Arc<Self>, client: &Requester, amount: usize) -> Option<Share> {
         let _waiter = Waiter::begin(&self.waiter_count)?;
         let wait_in_queue = async {
@@ -269,7 +276,7 @@ pub(in crate::http) struct Share {
 }
 
 impl Share {
-    /// Holds the share until the last clone of the returned `Bytes` is dropped.
+    /// Holds the reservation until the last clone of the returned `Bytes` is dropped.
     pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
         struct Owner(
             Bytes,

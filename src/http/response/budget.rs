@@ -79,7 +79,8 @@ impl ResponseBudget {
         loop {
             let bytes = bytes_of(&found);
             let shortfall = bytes.saturating_sub(memory.bytes);
-            // Tolerate a small shortfall, or a value that keeps growing would be reread forever.
+            // Accept a reservation that is slightly too small. Otherwise, a value that keeps
+            // growing would be reread forever.
             if shortfall <= memory.bytes / 8 || self.try_grow(client, &mut memory, shortfall) {
                 return Ok((found, memory));
             }

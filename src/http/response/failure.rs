@@ -121,7 +121,7 @@ fn describe_shortage(failure: &Failure) -> String {
     };
     let quorum = level.replies_needed(total);
 
-    // Version 0.4.0 of the Python client matches this sentence.
+    // Do not reword this message: version 0.4.0 of the Python client matches its text.
     let mut text =
         format!("{available} of {total} {set_name}replicas {state}, {subject} needs {quorum}");
     for (fallback, error) in failed.iter().filter(|(node, _)| !placement.is_home(*node)) {
@@ -148,7 +148,7 @@ struct Shortfall {
     total: usize,
 }
 
-/// Finds the first write set that fell short.
+/// Finds the first write set with too few available replicas for the consistency level.
 ///
 /// An operation gives up as soon as it cannot succeed, without waiting for the remaining replicas.
 /// Those replicas therefore count as available, unless the operation timed out.

@@ -101,7 +101,8 @@ pub(super) fn read_response(
             response.headers_mut().insert(A3_STRICT.clone(), bool_header(found.strict));
             return response;
         }
-        // The record view also shows the copies, which may have changed even if the value has not.
+        // Never return 304 for `view=record`. That view lists each replica's copy, and the copies
+        // may have changed even if the value has not.
         ReadDecision::NotModified if !record_view => StatusCode::NOT_MODIFIED.into_response(),
         _ if record_view => {
             let body = RecordBody::from_record(key, record, found)
@@ -268,8 +269,9 @@ fn value_response(record: &Record) -> Response {
     response
 }
 
-/// Whether every browser treats this content type as audio or video. Types that contain `+` or `,`
-/// do not qualify, because browsers render `+xml` types as pages and use the last type in a list.
+/// Whether every browser treats this content type as audio or video. Types that contain `+` are
+/// excluded because browsers render `+xml` types as pages. Types that contain `,` are excluded
+/// because browsers treat them as a list and use only the last entry.
 fn is_media(content_type: &[u8]) -> bool {
     (content_type.starts_with(b"video/") || content_type.starts_with(b"audio/"))
         && !content_type.iter().any(|byte| b"+,".contains(byte))

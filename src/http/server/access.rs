@@ -323,7 +323,8 @@ impl HttpBody for CheckedBody {
     }
 }
 
-/// Marks the response to a batch in which the token did not permit some operation.
+/// Marks the response to a batch in which at least one operation was denied because the access
+/// token lacked permission.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::http) struct PartlyForbidden;
 

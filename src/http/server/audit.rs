@@ -155,8 +155,8 @@ impl AuditLog {
         }
     }
 
-    /// Returns `None` if this refusal must not be logged, or else the number of refusals that were
-    /// suppressed since the last logged one.
+    /// Applies the rate limit for logging refused requests. If this request may be logged, returns
+    /// how many were suppressed since the last log entry. Otherwise returns `None`.
     fn rate_limit_refusal(&self) -> Option<u32> {
         let mut refusals = self.0.lock();
         let now = Instant::now();
@@ -192,7 +192,8 @@ fn redacted_prefix(uri: &Uri) -> Option<String> {
 /// Removes secrets from a path. The path is still percent-encoded, so it cannot contain a newline.
 fn redacted_path(path: &str) -> Cow<'_, str> {
     match path.strip_prefix("/tokens/") {
-        // A client may send a token, or any part of it, in place of the id.
+        // Hide anything that is not a token ID, because the client may have sent all or part of the
+        // secret token instead.
         Some(id) if AccessId::parse(id).is_none() => "/tokens/...".into(),
         _ => redact_token(path),
     }

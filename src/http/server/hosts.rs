@@ -43,7 +43,8 @@ pub(in crate::http) fn is_on_loopback<B>(request: &Request<B>) -> bool {
             .is_some_and(|address| is_loopback(address.local.ip()))
 }
 
-/// HTTP/1.1 requires exactly one Host header. HTTP/2 carries the host as the authority.
+/// Validates the request's host. HTTP/1.1 requires exactly one `Host` header, whereas HTTP/2 may
+/// use the `:authority` pseudo-header instead.
 pub(super) fn check_host<B>(request: &Request<B>) -> Result<(), Problem> {
     let mut hosts = request.headers().get_all(HOST).iter();
     let problem = |detail: &'static str| Err(Problem::new(Code::BadRequest, detail));
@@ -87,9 +88,10 @@ impl Hosts {
 
     /// Returns the request's host name if it must be rejected.
     ///
-    /// DNS rebinding cannot change the port, so a port other than ours indicates a local proxy that
-    /// forwards its own `Host`, which we accept. Connections to a published container port do not
-    /// arrive on loopback, so they are only protected if HTTP_HOSTS is set.
+    /// Unless HTTP_HOSTS is set, we only check requests that arrive on loopback and name our own
+    /// port. DNS rebinding cannot change the port, so a different port means that a local proxy
+    /// forwarded the request. Note that connections to a published container port do not arrive on
+    /// loopback.
     pub(super) fn unknown_host<'a>(
         &self,
         authority: &'a str,

@@ -72,8 +72,8 @@ pub(in crate::http) struct Middleware {
     ids: RequestIds,
     metrics: Metrics,
     request_limit: Arc<SharedLimit>,
-    /// How long a request may wait for a share of `request_limit`. Rejecting it immediately would
-    /// only make the client retry immediately.
+    /// How long a request may wait for a permit when the node is at its request limit. Rejecting
+    /// the request immediately would only make the client retry immediately.
     permit_timeout: Duration,
     origins: Vec<HeaderValue>,
     hosts: Hosts,
@@ -265,7 +265,8 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
             let traces = middleware.traces.as_ref();
             let recorder = traces.and_then(|traces| traces.begin(&request, &context.id));
 
-            // Pinned first, so that the wrappers below do not copy this large future.
+            // Pin this large future first, so that the wrappers below hold a reference instead of a
+            // copy.
             let handling = pin!(handler(request));
             let response =
                 AssertUnwindSafe(trace::with_recorder(trace, recorder.clone(), handling))
@@ -281,7 +282,8 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
         Err(problem) => problem.into_response(),
     };
 
-    // Complete the response, whether it is the handler's or a rejection.
+    // The remaining steps apply to every response, even if the request was rejected before it
+    // reached the handler.
     if let Some(access) = &middleware.access
         && let Some(holder) = holder
     {
@@ -373,7 +375,8 @@ fn panic_response(method: &Method) -> Response {
 fn render_error(response: &mut Response, method: &Method, id: &HeaderValue, metrics: &Metrics) {
     let status = response.status();
     if status == StatusCode::METHOD_NOT_ALLOWED && *method == Method::OPTIONS {
-        // OPTIONS needs no handler, because the router lists the allowed methods in its 405.
+        // OPTIONS has no handler. The router's 405 response already lists the allowed methods, so
+        // just turn it into a 204.
         *response.status_mut() = StatusCode::NO_CONTENT;
         response.headers_mut().remove(CONTENT_LENGTH);
         return;
@@ -385,7 +388,8 @@ fn render_error(response: &mut Response, method: &Method, id: &HeaderValue, metr
     let id = id.to_str().unwrap_or_default();
     let mut problem = Problem::from_response(response);
     if !is_safe(method) {
-        // If the write had reached the replicas, the problem would already have an outcome.
+        // A write that reached the replicas already has an outcome in its error. Any other write
+        // failed earlier, so it was not applied.
         problem = problem.with_default_outcome(Outcome::NotApplied);
     }
     problem.render(id, response);

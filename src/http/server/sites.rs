@@ -19,7 +19,8 @@ use crate::http::response::EXPOSED_HEADERS;
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 static SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 
-/// The `Sec-Fetch-Dest` values with which a browser runs the response as a script or style sheet.
+/// The `Sec-Fetch-Dest` values indicating that the browser will use the response as a script or
+/// style sheet.
 const CODE_DESTINATIONS: &[&[u8]] = &[
     b"script",
     b"style",
@@ -65,8 +66,8 @@ pub(in crate::http) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValu
     let dest = headers.get(&SEC_FETCH_DEST).map(HeaderValue::as_bytes);
     let is_value = raw_key(request.uri().path()).is_some_and(|key| !key.is_empty());
     if !is_from_other_site(request) {
-        // Stored values share the console's origin, so its content security policy alone would not
-        // stop them from running as scripts.
+        // Do not let our own pages load a stored value as code. Values are served from the same
+        // origin as the console, so the console's content security policy would allow that.
         return !(is_value && dest.is_some_and(|dest| CODE_DESTINATIONS.contains(&dest)));
     }
 

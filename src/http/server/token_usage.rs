@@ -31,8 +31,8 @@ pub(super) struct TokenCounters {
 
 impl TokenCounters {
     fn new(name: &str) -> Arc<Self> {
-        // The exporter can escape two different names to the same label, and would then print that
-        // series twice. Replacing those characters first makes such names share one counter.
+        // Replace backslashes and control characters. Otherwise, the metrics exporter could escape
+        // two different names to the same label and print that series twice.
         let label = name.replace(|c: char| c == '\\' || c.is_control(), "_");
         let token = ("token", label.as_str());
 

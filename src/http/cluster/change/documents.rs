@@ -40,8 +40,8 @@ impl From<PlanView> for PlanBody {
         });
 
         let parts = view.transfer.parts.iter().zip(&view.bytes);
-        // These lists have the same members in the same order, because even a leaving member stays
-        // in the planned topology until the change is complete.
+        // `parts` and `shares` list the same members in the same order, because even a leaving
+        // member stays in the planned topology until the change is complete.
         let members = parts.zip(&view.spread.shares).map(|((part, bytes), share)| PlanMemberBody {
             node: part.node.into(),
             zone: share.zone.clone(),

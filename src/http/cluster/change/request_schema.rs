@@ -6,7 +6,7 @@
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-// Matches exactly what `request::parse_node` accepts.
+// The pattern below matches exactly the names that `request::parse_node` accepts.
 /// The name of a node, such as `n1`.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(value_type = String,

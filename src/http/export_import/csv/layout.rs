@@ -47,7 +47,8 @@ pub(in crate::http::export_import) struct CsvLayout {
     pub(super) has_spaces: bool,
     /// The column names in order, with `None` for an unnamed column.
     pub(super) columns: Vec<Option<Cow<'static, str>>>,
-    /// Set if each row is stored as a JSON object. The columns may then have any name.
+    /// The columns that form the key, if whole rows are stored as JSON objects. In that mode,
+    /// columns may have any name.
     pub(super) key_columns: Option<KeyColumns>,
     /// The number of lines up to and including the header.
     pub(super) header_lines: u64,
@@ -177,8 +178,8 @@ fn is_key_column(cell: &str) -> bool {
     matches!(normalize_column_name(cell).as_str(), "key" | "key_base64")
 }
 
-/// Checks that the lines above the header are just titles. If they have several cells, they may be
-/// records, in which case the supposed header is probably a record too.
+/// Checks that the lines above the header are just titles. A line with several cells may be a data
+/// row, which would mean that the line we took for the header is probably a data row too.
 fn check_title_lines(titles: &[(u64, &[u8])], separator: u8, header: u64) -> Result<(), Problem> {
     let is_row = |line| {
         split_cells(line, separator).iter().filter(|cell| !cell.trim().is_empty()).count() > 1
@@ -263,8 +264,8 @@ fn guess_cells(line: &[u8]) -> Vec<String> {
     candidates.max_by_key(Vec::len).unwrap_or_default()
 }
 
-/// Whether `row` has fewer distinct names than there are columns in use, as is the case for a title
-/// or a row of group headings.
+/// Whether `row` looks like a title or a row of headings that span several columns. Such a row has
+/// fewer distinct names than the table has nonempty columns.
 fn is_group_heading(row: &[String], next_row: &[String]) -> bool {
     let names: BTreeSet<_> =
         row.iter().map(|cell| cell.trim()).filter(|name| !name.is_empty()).collect();

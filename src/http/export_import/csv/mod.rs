@@ -28,7 +28,7 @@ use quotes::{QuoteState, SpaceFilter};
 
 /// The maximum number of cells per row. It is generous because spreadsheets add empty columns.
 const CELLS_MAX: usize = 1024;
-/// Columns that may be missing from the end of a row, where Excel omits empty cells.
+/// Columns that may be missing from the end of a row, because Excel omits trailing empty cells.
 const OPTIONAL_COLUMNS: [&str; 4] = ["content_type", "expires_at_ms", "ttl", "deleted"];
 /// Initial size of the buffer for a row's cells, in bytes.
 const INITIAL_ROW_BYTES: usize = 4096;
@@ -47,7 +47,7 @@ pub(super) struct CsvRows {
     line_breaks: u64,
     last_byte: Option<u8>,
     quote_state: QuoteState,
-    /// Set if spaces follow the separators.
+    /// Strips the spaces that follow separators. `None` if the file has no such spaces.
     space_filter: Option<SpaceFilter>,
     is_finished: bool,
 }
@@ -72,8 +72,9 @@ impl CsvRows {
         let mut cells = vec![0; INITIAL_ROW_BYTES.min(line_bytes_max)];
         let mut cell_ends = vec![0; CELLS_MAX];
 
-        // The reader strips a byte order mark from the start of its first input. Our input starts
-        // after the header, where such bytes are data, so give the reader a blank line first.
+        // `csv_core` strips a byte order mark from the start of its first input. We start parsing
+        // after the header, where those bytes would be part of a cell, so feed the reader a blank
+        // line first.
         reader.read_record(b"\n", &mut cells, &mut cell_ends);
 
         let mut rows = Self {

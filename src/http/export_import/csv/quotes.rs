@@ -86,7 +86,7 @@ impl SpaceFilter {
     fn flush_spaces(&mut self, output: &mut Vec<u8>) {
         let spaces = std::mem::take(&mut self.pending_spaces);
         let content_spaces = spaces.saturating_sub(usize::from(self.after_separator));
-        // Cap the allocation. A cell with more spaces than this will be rejected anyway.
+        // Cap the allocation. A cell longer than `cell_bytes_max` will be rejected anyway.
         output.resize(output.len() + content_spaces.min(self.cell_bytes_max), b' ');
     }
 }

@@ -118,8 +118,8 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         .collect();
     let operations: Vec<_> = items.iter().flatten().map(|item| item.operation.clone()).collect();
 
-    // A standalone read can wait for response memory and then run again, but a batch cannot be
-    // repeated. It therefore reserves memory for each value as that value is read.
+    // Reserve response memory for each value as it is read. A standalone read can wait for memory
+    // and then run again, but a batch must not run twice.
     let memory = Mutex::new(ResponseMemory::default());
     let reserve_memory = |value: &[u8]| {
         api.response_budget.try_grow(&client, &mut memory.lock(), json_bytes_max(value))

@@ -166,8 +166,9 @@ fn parse_update(
     })
 }
 
-/// Parses the fields that all writes have in common. If they are valid, calls `edit`, which returns
-/// the edit and whether the operation specifies a TTL.
+/// Parses the fields that all writes have in common, and builds the operation. The `edit` callback
+/// runs only if those fields are valid. It returns the change to apply, and whether the client
+/// specified a TTL.
 fn parse_write(
     mut fields: JsonFields,
     key: Option<Result<Key, Problem>>,

@@ -72,7 +72,8 @@ impl StreamRules {
             }
         });
 
-        // If the channel closes without an end marker, the task has given up.
+        // If the channel closes before the task has sent `None` to mark the end of the body, report
+        // a timeout.
         let timed_out = || Some(Err(axum::Error::new(io::Error::from(io::ErrorKind::TimedOut))));
         Body::from_stream(stream::poll_fn(move |cx| {
             receiver.poll_recv(cx).map(|piece| piece.unwrap_or_else(timed_out))
@@ -89,8 +90,8 @@ impl StreamRules {
                 end => return self.send(end, pieces).await,
             };
             for piece in chunk.chunks(PIECE_BYTES_MAX) {
-                // Copy, because a timed-out stream retains its last pieces, and a slice would keep
-                // the whole chunk in memory.
+                // Copy the piece instead of slicing it. A stream that times out holds on to its
+                // unsent pieces, and a slice would keep the whole chunk in memory.
                 self.send(Some(Ok(Bytes::copy_from_slice(piece))), pieces).await?;
             }
         }
@@ -164,8 +165,8 @@ impl Drop for ReclaimableBody {
         if let Some(return_to) = self.return_to.take()
             && !self.body.is_end_stream()
         {
-            // This fails if the response has already started, in which case hyper resets the stream
-            // after sending it.
+            // Handing the body back fails if the response has already started. In that case, hyper
+            // resets the stream after sending the response.
             let _ = return_to.send(std::mem::take(&mut self.body));
         }
     }

@@ -349,7 +349,8 @@ impl<H: Handler> Server<H> {
 
 /// Sets socket options. Errors are ignored, because the options only affect performance.
 fn tune_socket(stream: &TcpStream) {
-    // With Nagle's algorithm, a response may have to wait until the previous one is acknowledged.
+    // Disable Nagle's algorithm, which could delay a response until the previous one is
+    // acknowledged.
     let _ = stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);

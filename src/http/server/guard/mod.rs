@@ -38,9 +38,9 @@ use crate::http::options::{HEADERS_BYTES_MAX, URI_BYTES_MAX};
 pub(super) const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const LINGER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// How much of a request head is recorded.
+/// Maximum number of bytes to keep from the raw request line and headers.
 const HEAD_BYTES_MAX: usize = URI_BYTES_MAX + HEADERS_BYTES_MAX;
-/// Between requests, the buffer for the head shrinks back to this capacity.
+/// Between requests, the buffer for the request line and headers shrinks back to this capacity.
 const HEAD_BUFFER_CAPACITY: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
@@ -148,7 +148,7 @@ impl Drop for ActiveRequest {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExpectedInput {
-    /// The connection is new, or a request head has started to arrive.
+    /// The connection is new, or the headers of a request have started to arrive.
     Head,
     /// The connection is idle.
     NextRequest,
@@ -235,9 +235,9 @@ impl<S> GuardedStream<S> {
 
         // There is no read deadline while a request is running or its response is blocked.
         if self.traffic.is_busy() || self.write_timer.is_some() {
-            // Keep the timer armed, because hyper may not read again after the response, and
-            // nothing else would notice an idle connection. This way, such a connection is closed
-            // after at most twice the idle timeout.
+            // Keep the timer armed anyway. hyper may not read again after sending the response, so
+            // only this timer would detect that the connection has gone idle. The connection is
+            // then closed after at most twice the idle timeout.
             while self.read_timer.as_mut().poll(cx).is_ready() {
                 self.read_timer.as_mut().reset(Instant::now() + self.deadlines.idle);
             }
@@ -276,8 +276,8 @@ impl<S> GuardedStream<S> {
         if result.is_ready() {
             self.write_timer = None;
             if self.expected_input == ExpectedInput::NextRequest {
-                // The response is still being sent, even if its request is done. The connection is
-                // not idle yet.
+                // The handler has finished, but its response is still being sent, so restart the
+                // idle timeout.
                 self.read_deadline = Instant::now() + self.deadlines.idle;
             }
             return result;
@@ -370,9 +370,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.stream).poll_flush(cx);
 
-        // A flush counts as progress only if it had to wait, which only happens with TLS. hyper
-        // also flushes whenever the idle timer wakes it, and counting that would postpone the
-        // timeout forever.
+        // Count a flush as progress only if it had to wait for the client, which can only happen
+        // with TLS. hyper also flushes whenever the idle timer wakes its task, so counting every
+        // flush would postpone the idle timeout forever.
         let has_waited = std::mem::replace(&mut this.is_flushing, result.is_pending());
         if has_waited || this.is_flushing { this.poll_progress(cx, result) } else { result }
     }
