@@ -39,8 +39,8 @@ const PREFACE_BYTES: usize = 24;
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 128;
 /// Minimum time between two warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
-/// The reply to HTTP/2 without TLS: empty `SETTINGS`, then `GOAWAY` with the error code
-/// `INADEQUATE_SECURITY` (RFC 9113, sections 6.8 and 7).
+/// The reply to a caller that connects without TLS. It consists of an empty HTTP/2 `SETTINGS` frame
+/// and a `GOAWAY` frame with the error `INADEQUATE_SECURITY` (RFC 9113, sections 6.8 and 7).
 const TLS_REQUIRED_REPLY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0c";
 
 /// An incoming connection, which counts toward the connection limit until it is dropped.

@@ -35,9 +35,9 @@ impl UnaryCalls {
         Self { shared, control, proposals, repair, listings, watches }
     }
 
-    /// Sends a request to an address and returns the reply. If `instance` is given, any other
-    /// instance rejects the request. A repair call may overrun its deadline as long as data keeps
-    /// arriving.
+    /// Sends a request to an address and returns the reply. If `instance` is given, the receiving
+    /// node rejects the request unless it has that instance ID. A repair call may overrun its
+    /// deadline as long as data keeps arriving.
     pub(super) async fn call(
         &self,
         address: &str,
@@ -126,8 +126,8 @@ impl UnaryCalls {
         let admitted = self.shared.admit_reply(header, instance, sent_at);
         let result = admitted.and_then(|()| Ok(reply?));
         match (result, request) {
-            // A reply proves that the peer handled the proposal. If the reply is from another
-            // instance or invalid, the outcome is unknown.
+            // The reply is invalid or comes from the wrong instance. The peer may still have
+            // executed the proposal, so report the outcome as unknown.
             (Err(error), PeerRequest::Propose { .. }) => {
                 tracing::warn!(%error, "invalid reply to a proposal");
                 Err(PeerError::Lost)

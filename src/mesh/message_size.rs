@@ -1,5 +1,5 @@
-//! Upper bounds on the size of requests and replies. They determine how many fit into a message,
-//! and which lane each one uses.
+//! Upper bounds on the size of requests and replies. The bounds determine how many of them fit into
+//! one message, and whether each is sent on the stream for small or for large values.
 //!
 //! Invariant: no request is longer on the wire than its computed size. The same holds for a
 //! replica's reply, unless it carries a topology. Messages and queues therefore stay within their
@@ -46,7 +46,7 @@ const TOKEN_BYTES: usize = 8;
 const NAMES_BYTES: usize = DIFFERING_KEYS_BYTES_MAX + 4 * DIFFERING_KEYS_MAX;
 /// Maximum combined size of a scan request and its reply.
 pub(super) const SCAN_CALL_BYTES_MAX: usize = CALL_OVERHEAD_BYTES + SCAN_BYTES_MAX;
-/// Size of one change in a reply, excluding its key. This covers a version and a timestamp.
+/// Size of one change in a reply to a watch, including its version and timestamp but not its key.
 const CHANGE_BYTES: usize = 64;
 /// Approximate size of an encoded topology. An estimate is enough, because it is only used for
 /// batching and buffering replies.
@@ -55,7 +55,7 @@ const TOPOLOGY_BYTES: usize = 32 * 1024;
 /// The size of one request or reply, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MessageSize {
-    /// The size of the records' contents, which determines the lane.
+    /// The size of the records' contents, which selects the stream for small or for large values.
     pub(super) content: usize,
     /// The total size, including overhead.
     pub(super) bytes: usize,

@@ -100,16 +100,17 @@ pub struct Options {
     /// Maximum number of unfinished requests from one peer. At the limit, this node stops reading
     /// from the peer's streams.
     pub requests_in_flight_max: usize,
-    /// Maximum number of unfinished proposals on a link. Further proposals fail with `Overloaded`.
-    /// If 0, every proposal is sent as a unary call.
+    /// Maximum number of conditional writes in flight on the stream to one peer. Additional ones
+    /// fail with `Overloaded`. If 0, conditional writes are always forwarded as unary calls.
     pub proposals_in_flight_max: usize,
     /// Maximum number of connections in each pool for unary calls. A full pool evicts the least
     /// recently used connection.
     pub channels_max: usize,
-    /// Maximum number of incoming connections, of which each member needs several. Excess
-    /// connections are closed immediately.
+    /// Maximum number of incoming connections. Each peer opens several. Connections beyond the
+    /// limit are closed immediately.
     pub connections_max: usize,
-    /// The timeout for a new connection's TLS handshake, and for the exchange of greetings.
+    /// The timeout for a new connection's TLS handshake, and for the initial messages (greetings)
+    /// in which the two nodes identify themselves.
     pub greeting_timeout: Duration,
     /// The HTTP/2 flow-control window for one stream, in bytes. It must be large enough for several
     /// messages, or flow control would keep the sender from using the full bandwidth.

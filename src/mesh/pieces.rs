@@ -17,7 +17,7 @@ use tonic::Status;
 
 use crate::mesh::wire::proto::{self, Piece, reply, request};
 
-/// The metadata key with which each side of a stream advertises that it supports pieces.
+/// The gRPC metadata key with which a node advertises that it can receive huge values in pieces.
 pub(super) const PIECES_HEADER: &str = "a3-pieces";
 const PIECE_BYTES: usize = 256 * 1024;
 /// If a peer stalls in the middle of a value for this long, its share of the memory budget is
@@ -98,8 +98,8 @@ pub(super) fn split_into_pieces<M: SplittableMessage>(
     stream::iter(pieces.into_iter().map(carrier).chain([message]))
 }
 
-/// Reassembles values from their pieces, within a memory budget that all streams in one direction
-/// share. If requests and replies shared a single budget, two nodes could deadlock.
+/// Reassembles huge values from their pieces, within a memory budget shared by several streams.
+/// Requests and replies use separate budgets, because otherwise two nodes could deadlock.
 #[derive(Debug)]
 pub(super) struct Reassembler {
     bytes: Semaphore,

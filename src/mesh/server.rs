@@ -90,7 +90,8 @@ struct MeshService {
 }
 
 impl MeshService {
-    /// Registers a new stream under the link and lane given in its gRPC metadata.
+    /// Registers a new stream. Its gRPC metadata says which connection (link) it belongs to, and
+    /// whether it carries small or large values (its lane).
     fn register_stream(&self, metadata: &MetadataMap) -> StreamGuard {
         let text = |key: &str| metadata.get(key).and_then(|v| v.to_str().ok());
         let lane = if text(LANE_HEADER) == Some(lane_name(Lane::Large)) {

@@ -18,7 +18,8 @@ use super::batcher::Batcher;
 use crate::mesh::wire::proto;
 use crate::mesh::{Options, message_size};
 
-/// The metadata key with which each side advertises that a stream can carry proposals.
+/// The gRPC metadata key with which a node advertises that it supports forwarding conditional
+/// writes over a stream.
 pub(in crate::mesh) const PROPOSALS_HEADER: &str = "a3-proposals";
 /// Larger proposals are sent as unary calls, so that they do not delay small requests.
 const FORWARD_BYTES_MAX: usize = 16 * 1024;
@@ -95,7 +96,7 @@ impl PendingForwards {
         !self.queue.is_empty() || !self.abandoned_ids.is_empty()
     }
 
-    /// Moves queued proposals into a message. They count as sent from then on.
+    /// Moves queued proposals into an outgoing message, after which they are treated as sent.
     pub(super) fn fill_message(&mut self, message: &mut proto::Requests) {
         message.proposals = self.queue.drain_batch().map(|(_, forward)| forward).collect();
         message.abandoned = std::mem::take(&mut self.abandoned_ids);

@@ -120,7 +120,8 @@ async fn run_link(
 /// An item from a stream of replies. `None` if the peer ended the stream normally.
 type ReplyStreamItem = Result<Option<proto::Replies>, Status>;
 
-/// Connects to the peer and exchanges greetings on both streams. No requests are sent yet.
+/// Connects to the peer, opens both streams and verifies the peer's identity on each. No requests
+/// are sent yet.
 async fn open_link(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
@@ -141,8 +142,8 @@ async fn open_link(
     Ok(stream::select_all(lanes.unwrap_or(Err(PeerError::Unreachable))?))
 }
 
-/// Opens one of a link's two streams, waits for the peer's greeting, and returns the replies that
-/// follow.
+/// Opens one of the two streams to the peer, and waits for the first message, which identifies the
+/// peer. Returns the replies that follow.
 async fn open_stream(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
@@ -154,7 +155,7 @@ async fn open_stream(
     let link = MetadataValue::try_from(link)
         .map_err(|_| PeerError::Protocol("the link ID is not printable ASCII".into()))?;
 
-    // Values are sent whole until the response shows that the peer supports pieces.
+    // Do not split huge values until the peer's response shows that it can reassemble them.
     let outbox = Outbox::new(peer.clone(), shared.clone(), attempt.clone(), lane);
     let reads_pieces = Arc::new(AtomicBool::new(false));
     let should_divide = Arc::clone(&reads_pieces);
@@ -259,8 +260,8 @@ fn complete_requests(
 ) {
     peer.match_requests(matched);
 
-    // Record a sample of the peer's clock. The peer took its timestamp after receiving all of these
-    // requests, so the newest request gives the tightest bound on the timestamp's age.
+    // Record a sample of the peer's clock. The peer read its clock sometime after all of these
+    // requests were queued, so the newest request narrows down that moment best.
     let requests = matched.iter().filter_map(|reply| reply.request.as_ref());
     let sent_at = requests.map(|request| request.queued_at).max();
     if let Some(sent_at) = sent_at
@@ -310,7 +311,8 @@ fn link_error(status: &Status) -> PeerError {
     }
 }
 
-/// The metadata keys that identify a stream's link and lane.
+/// The gRPC metadata keys that say which connection (link) a stream belongs to, and whether it
+/// carries small or large values (its lane).
 pub(in crate::mesh) const LINK_HEADER: &str = "a3-link";
 pub(in crate::mesh) const LANE_HEADER: &str = "a3-lane";
 

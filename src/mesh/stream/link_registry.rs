@@ -1,5 +1,5 @@
-//! The links that peers have opened to this node. The two streams of a link share their reply
-//! queues.
+//! Tracks the links that peers have opened to this node. A link is a connection with two streams,
+//! which share their reply queues.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::pending::Lane;
 use super::reply_queues::{BufferLimits, ReplyQueues};
 
-/// Maximum length of a link's name, in bytes. Nodes use UUIDs.
+/// Maximum length of the name that a peer gives its connection, in bytes. It is normally a UUID.
 const NAME_BYTES_MAX: usize = 64;
 
 /// The incoming links that have at least one open stream, keyed by the name that the peer chose.

@@ -46,9 +46,10 @@ pub(super) struct Attempt {
 enum ConnectionState {
     /// The first attempt to reach the current address is in progress. Requests are queued.
     Connecting,
-    /// Both sides have exchanged greetings, so requests can be sent.
+    /// Both nodes have verified each other's identity, so requests can be sent.
     Up,
-    /// The last attempt or link failed. New requests fail immediately with the same error.
+    /// The connection could not be opened or was lost. New requests fail immediately with this
+    /// error.
     Down(PeerError),
 }
 
@@ -56,13 +57,13 @@ enum ConnectionState {
 struct PeerState {
     pending: PendingRequests,
     forwards: PendingForwards,
-    /// The number of the connection attempt in which the peer advertised that it accepts proposals
-    /// on its stream. The peer has to advertise this again after every reconnect.
+    /// The connection attempt during which the peer agreed to receive proposals over the stream.
+    /// The agreement is valid only for that connection.
     proposals_attempt: Option<u64>,
     target: PeerAddress,
     attempt: u64,
     connection: ConnectionState,
-    /// For each lane, the waker that notifies the outgoing stream of new requests.
+    /// One waker per outgoing stream, used to notify the stream of new requests.
     wakers: [Option<Waker>; 2],
 }
 
@@ -253,7 +254,7 @@ impl Peer {
         Attempt { number: state.attempt, target: state.target.clone() }
     }
 
-    /// Allows requests to be sent. Called once both sides have exchanged greetings.
+    /// Allows requests to be sent. Called once both nodes have verified each other's identity.
     pub(super) fn mark_up(&self, attempt: &Attempt) {
         let mut state = self.state.lock();
         if state.attempt == attempt.number {
@@ -265,8 +266,8 @@ impl Peer {
         }
     }
 
-    /// Stops sending, because the attempt failed or its link is closing. Returns the requests that
-    /// were still queued.
+    /// Stops sending, because the connection could not be opened or is closing. Returns the
+    /// requests that were still queued.
     pub(super) fn close(&self, attempt: &Attempt, error: &PeerError) -> Vec<ReplyTo> {
         let mut state = self.state.lock();
         if state.attempt != attempt.number {
@@ -371,8 +372,9 @@ impl IdleYield {
     }
 }
 
-/// The sending half of one of a link's streams. Each poll builds a message, so HTTP/2 flow control
-/// determines the batch size. The first message is the greeting.
+/// An outgoing stream of requests to a peer. Each poll batches the queued requests into one
+/// message, so batches grow while HTTP/2 flow control holds the stream back. The first message only
+/// identifies this node.
 pub(super) struct Outbox {
     peer: Arc<Peer>,
     shared: Arc<MeshContext>,

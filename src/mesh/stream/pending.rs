@@ -25,7 +25,7 @@ use crate::mesh::message_size::{self, MessageSize};
 /// The minimum bandwidth to assume when computing deadlines for background requests.
 const BYTES_PER_SECOND_MIN: usize = 64 * 1024;
 
-/// One of the two streams of a link.
+/// One of the two streams to a peer. Small and large values are sent on separate streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::mesh) enum Lane {
     Small,
@@ -76,7 +76,7 @@ pub(in crate::mesh) struct OverdueRequests {
 #[derive(Debug)]
 pub(in crate::mesh) struct PendingRequests {
     queues: [Batcher<(ReplicaCall, PendingRequest)>; 2],
-    /// Queued and sent bytes, by lane.
+    /// The total size of the queued and in-flight requests on each of the two streams.
     bytes: [usize; 2],
     bytes_max: usize,
     request_timeout: Duration,
@@ -116,8 +116,9 @@ impl PendingRequests {
 
         let mut deadline = call.deadline.unwrap_or_else(|| now + self.request_timeout);
         if call.kind.is_background() {
-            // A background request that timed out would just be resent, so allow time for the
-            // backlog to drain. Pings still detect a dead link.
+            // Extend the deadline by the time needed to send the backlog, because a background
+            // request that timed out would just be resent. Keep-alive pings still detect a dead
+            // connection.
             let backlog_seconds = self.bytes.iter().sum::<usize>() / BYTES_PER_SECOND_MIN;
             deadline += Duration::from_secs(backlog_seconds as u64);
         }

@@ -46,7 +46,7 @@ pub(in crate::mesh) struct ServedStream {
 pub(in crate::mesh) struct StreamState {
     /// The peer's instance ID, or `None` until its first valid message arrives.
     peer_instance: Option<InstanceId>,
-    /// Whether the peer's greeting still needs a reply.
+    /// Whether this node has yet to reply to the peer's first message (its greeting).
     owes_greeting: bool,
     is_draining: bool,
     idle_yield: IdleYield,

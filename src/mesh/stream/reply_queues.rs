@@ -51,7 +51,8 @@ impl ReplyQueues {
         Self { state: Mutex::default(), bounds }
     }
 
-    /// Claims a lane for a stream. Returns false if another stream has it.
+    /// Registers a stream to send the replies for `lane`. Returns false if one is already
+    /// registered.
     pub(super) fn attach(&self, lane: Lane) -> bool {
         let lane = &mut self.state.lock().lanes[lane.index()];
         !std::mem::replace(&mut lane.attached, true)
@@ -127,7 +128,7 @@ pub(super) enum StreamAction {
     Empty {
         idle: bool,
     },
-    /// The link is at its limit, so the stream must not read more requests.
+    /// Too many requests or replies are buffered, so the stream must stop reading requests.
     Full,
 }
 

@@ -18,7 +18,7 @@ use super::value::{
 
 /// Maximum length of a node's version string, in bytes.
 const VERSION_STRING_BYTES_MAX: usize = 64;
-/// Maximum length of the explanation for a stuck slot transfer, in bytes.
+/// Maximum length of the message that explains why a slot transfer is stuck, in bytes.
 const STUCK_REASON_BYTES_MAX: usize = 1024;
 
 // ------------------------------------------------------------------------------------------ values

@@ -13,8 +13,8 @@ use super::value::{
     CallMessage, WireValue, calls, convert, message, oneof, read, wrong_call_error,
 };
 
-/// Maximum length, in characters, of the explanation of why a member is blocking the purge. Longer
-/// explanations are truncated.
+/// Maximum length of the message that explains why a member is blocking the purge, in characters.
+/// Longer messages are truncated.
 const REASON_CHARS_MAX: usize = 200;
 
 oneof!(purge_request::Step = PurgeStep {

@@ -57,7 +57,7 @@ impl WireValue<proto::Remembered> for IdempotencyRecord {
     }
 }
 
-/// Encoded as the pair of fields `answer` and `number`.
+/// On the wire, the `answer` field holds the kind of result and `number` holds its payload.
 impl WireValue<(i32, i64)> for IdempotentResult {
     fn into_wire(self) -> (i32, i64) {
         let (kind, number) = self.into_parts();
@@ -125,7 +125,8 @@ pub(super) fn read_register(
     Ok(Register { promised: read("promised", register.promised)?, accepted })
 }
 
-/// Encodes an accepted state, omitting its record if that equals `stored`.
+/// Encodes the state that a Paxos register has accepted. To save space, the accepted record is
+/// omitted if it equals `stored`.
 fn write_accepted_with_record(mut state: Accepted, stored: Option<&Record>) -> proto::Accepted {
     let as_stored = is_stored_record(&state, stored);
     if as_stored {

@@ -125,8 +125,8 @@ macro_rules! convert {
     };
 }
 
-/// Converts requests or replies whose fields match those of one enum variant. A trailing `field =
-/// check(field)` validates a field after it is decoded.
+/// Implements `CallMessage` for messages that map field by field to a `PeerRequest` or `PeerReply`
+/// variant. Append `field = check(field)` to an entry to validate that field after decoding.
 macro_rules! calls {
     ($($message:ident { $($field:ident $(if $rule:expr)?),* } =
         $type:ident::$variant:ident $parts:tt $(, $checked:ident = $check:expr)?;)+) => {$(

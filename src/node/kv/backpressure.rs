@@ -14,7 +14,7 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// replicas' memory.
 const CONCURRENT_RETRIES: usize = 4;
 
-/// Held for the duration of a retry. It is `None` during the first attempt.
+/// The permit that an operation holds while it retries, or `None` during its first attempt.
 pub(crate) type RetryPermit<'a> = Option<SemaphorePermit<'a>>;
 
 pub(crate) struct Backpressure {
@@ -64,7 +64,8 @@ impl Backpressure {
         let mut permit = None;
         while self.wait_to_retry(&mut permit, deadline).await {
             match read(deadline).await {
-                // The last retry may time out simply because it started just before the deadline.
+                // Treat a timeout like overload, because the last retry may have started too close
+                // to the deadline to finish.
                 Err(failure)
                     if failure.is_overloaded(0) || failure.kind == FailureKind::TimedOut => {}
                 result => return result,

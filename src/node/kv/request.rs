@@ -47,7 +47,8 @@ pub struct ReadResult {
     pub replicas: Vec<NodeNum>,
     /// Each replying node with its version of the key, or `None` if it has none.
     pub copies: Vec<(NodeNum, Option<RecordSummary>)>,
-    /// If there is no record, a tombstone at or below this version may have been purged.
+    /// The highest version that may have been purged. If no record was found, the key may once have
+    /// had a tombstone at or below this version.
     pub purged_up_to: Version,
 }
 
@@ -98,8 +99,8 @@ pub struct Receipt {
     pub acked: Vec<NodeNum>,
     /// Pairs of a home replica and the node that keeps a hint for it.
     pub hinted: Vec<(NodeNum, NodeNum)>,
-    /// Whether a majority of the home replicas has the write. If the write was retried with a newer
-    /// timestamp, a majority must also have replied to the first attempt.
+    /// Whether a majority of the home replicas stored the write. For a write that was retried with
+    /// a newer timestamp, this is true only if a majority also replied to the first attempt.
     pub strict: bool,
     /// Whether the key was new, meaning that no replica reported an existing live value.
     pub created: bool,
@@ -202,7 +203,7 @@ pub struct Failure {
     pub acked: Vec<NodeNum>,
     /// The nodes that did not count toward the quorum, and why.
     pub failed: Vec<(NodeNum, ReplyError)>,
-    /// The longest outage among the `failed` nodes that gossip reports as down.
+    /// The longest time that any of the `failed` nodes has been down, according to gossip.
     pub down_for: Option<Duration>,
     /// The key's state. Set only if `kind` is [`FailureKind::ConditionFailed`].
     pub failed_condition: Option<Box<FailedCondition>>,
@@ -219,8 +220,9 @@ pub struct FailedCondition {
 }
 
 impl Failure {
-    /// Whether the operation failed without effect because a replica was overloaded. A saturated
-    /// link qualifies only for large values, since retrying small ones would just add load.
+    /// Whether the operation failed because a replica was overloaded, and had no effect. A
+    /// saturated connection counts as overload only if the value is large, because retrying small
+    /// requests would just add to the load.
     pub(crate) fn is_overloaded(&self, sent_bytes: usize) -> bool {
         let signals_overload = |(_, error): &(_, ReplyError)| match error {
             ReplyError::Peer(PeerError::Overloaded) => sent_bytes > SMALL_VALUE_BYTES_MAX,

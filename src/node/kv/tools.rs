@@ -16,8 +16,9 @@ impl NodeParts {
         self.routing.ring().ok_or_else(|| Failure::unsent(FailureKind::NotReady, level))
     }
 
-    /// Activates a newer topology that a replica reported, and returns its ring. The node may have
-    /// to drop slots first. If the deadline passes meanwhile, that work continues later.
+    /// Activates a newer topology that a replica reported, and returns its ring. The node may first
+    /// have to delete the data of some slots. If the deadline passes, the deletion is finished
+    /// later.
     pub(crate) async fn adopt_topology(
         &self,
         topology: Arc<Topology>,
@@ -38,8 +39,9 @@ impl NodeParts {
         }
     }
 
-    /// Issues a version whose timestamp is greater than `above`. If the clock reservation is used
-    /// up, waits until it has been extended or the deadline passes.
+    /// Issues a version whose timestamp is greater than `above`. The clock reserves ranges of
+    /// timestamps on disk in advance. If it has run out, this waits for a new range until the
+    /// deadline.
     pub(crate) async fn new_version(
         &self,
         ring: &Ring,

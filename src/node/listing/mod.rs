@@ -40,7 +40,7 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListingFailure {
     pub kind: FailureKind,
-    /// The unavailable slots. `Unavailable` with no slots means that this node was too busy.
+    /// The unavailable slots. If this is empty and `kind` is `Unavailable`, this node was too busy.
     pub slots: SlotSet,
     /// The nodes that did not reply, and why.
     pub failed: Vec<(NodeNum, String)>,
@@ -88,7 +88,8 @@ impl ScansInFlight {
                 self.timeouts.remove(&number);
                 ScanEvent::Silence(number)
             }
-            // `Ok(None)` cannot happen, because the state machine fails when it runs out of scans.
+            // `Ok(None)` cannot happen, because the state machine only waits while a scan is in
+            // flight.
             (Ok(None) | Err(_), _) => ScanEvent::Deadline,
         }
     }
@@ -254,7 +255,8 @@ impl Lister {
         }
     }
 
-    /// Resolves a key whose scanned copy was corrupt or omitted. The quorum read also repairs it.
+    /// Reads a key at `quorum`, because a scan omitted its record or found it corrupt. The read
+    /// also repairs a corrupt copy.
     async fn read(
         &self,
         key: Key,

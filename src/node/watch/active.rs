@@ -20,7 +20,8 @@ use super::feed::{Feed, FeedEnd, Progress, Subscription};
 use super::memory::CountGuard;
 use super::{Cursor, WatchEnd, WatchError, WatchUpdate, Watches};
 
-/// A watch is closed if its replacement reader cannot start within this time.
+/// How long a watch may take to resume reading from its cursor, for example after its client has
+/// fallen behind. If it takes longer, the watch is closed.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct ActiveWatch {

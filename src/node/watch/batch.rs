@@ -7,18 +7,18 @@ use a3_types::KeyChange;
 
 use super::Cursor;
 
-/// The approximate size of a serialized update, which a slow client's connection has to buffer.
+/// The target size of one serialized update. It limits how much is buffered for a slow client.
 const UPDATE_BYTES: usize = 8 * 1024;
 /// The size of a serialized change, not counting its key.
 const TEXT_OVERHEAD_BYTES: usize = 128;
-/// The allocator's overhead for an entry's key and text.
+/// The allocator's overhead for an entry's two allocations: its key and its serialized change.
 const ALLOCATION_BYTES: usize = 48;
 
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) change: KeyChange,
-    /// If this entry repeats an earlier change, the sequence number under which that change was
-    /// first published. Watches that were already subscribed at that point skip this entry.
+    /// Set if this change was published before, to the sequence number that it had then. Watches
+    /// that were already subscribed at that time skip the duplicate.
     pub(super) first_reported_sequence: Option<u64>,
     text_bytes_max: usize,
     text: OnceLock<Box<[u8]>>,
@@ -65,8 +65,8 @@ impl Batch {
         size_of::<Self>() + 2 * ALLOCATION_BYTES + cursor + entries
     }
 
-    /// Returns as many changes that pass `is_wanted` as fit into one update, starting at index
-    /// `from`. If more remain, it also returns the index of the next one.
+    /// Collects the changes that match `is_wanted`, starting at index `from`, until they fill one
+    /// update. Also returns the index of the next matching change, if there is one.
     pub(super) fn take(
         self: &Arc<Self>,
         from: usize,

@@ -23,20 +23,22 @@ use super::{Cursor, WatchError, Watches};
 /// A node with at most this many watches does not use the shared feed. Dedicated readers are
 /// cheaper in that case, because they fetch changes only for the watched keys.
 const DEDICATED_READERS_MAX: usize = 2;
-/// Above this cluster size, the shared feed is expensive, so more watches keep dedicated readers.
+/// In clusters with more members than this, reading all changes for the shared feed is expensive,
+/// so more watches are allowed to keep their dedicated readers.
 const SMALL_CLUSTER_MEMBERS_MAX: usize = 16;
-/// The initial poll timeout of a reader that is about to hand over to the shared feed.
+/// The initial poll timeout of a reader whose watch is about to move to the shared feed. It is
+/// short so that the move happens quickly.
 const HANDOVER_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long a reader waits for the shared feed to reach the watch's starting cursor. After that, it
 /// subscribes anyway.
 const SUBSCRIBE_DELAY_MS: u64 = 50;
-/// How long a reader tries to catch up with its subscription to the shared feed before it
-/// resubscribes. Reaching the old subscription's start may require a reply from a dead member.
+/// How long a reader tries to catch up to the point where it subscribed to the shared feed. It then
+/// subscribes again, because reaching the old point may depend on a member that has died.
 const RESUBSCRIBE_INTERVAL_MS: u64 = 2_000;
-/// A client counts as slow once the reader has spent this much more time waiting for the client
-/// than for the members.
+/// A client is considered slow once the time spent waiting for it to read changes exceeds the time
+/// spent fetching those changes by this much.
 const CLIENT_LAG_MAX: Duration = Duration::from_secs(3);
-/// A client also counts as slow if it reads nothing for this long.
+/// A client that reads nothing for this long is considered slow.
 const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often to check whether other watches are waiting for memory.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -69,7 +71,8 @@ pub(super) struct DedicatedReader {
     reader: LogReader,
     memory: ReaderMemory,
     pub(super) start_cursor: Cursor,
-    /// The subscription that the reader is catching up with, and when it was created.
+    /// The subscription to the shared feed that the watch will switch to once this reader has
+    /// caught up, and the time when it was created, in milliseconds.
     target: Option<(Subscription, u64)>,
 }
 
@@ -133,7 +136,7 @@ impl DedicatedReader {
         }
     }
 
-    /// Reads the logs until the watch can continue with a subscription to the shared feed.
+    /// Reads the members' change logs until the watch can switch to the shared feed.
     async fn read_until_handover(&mut self, feed: &Feed) -> Result<Subscription, FeedEnd> {
         let mut lag = Duration::ZERO;
         loop {
@@ -186,7 +189,7 @@ impl DedicatedReader {
             return None;
         }
 
-        // The longer the handover takes, the less often the reader polls.
+        // Poll frequently at first so that the watch can switch quickly, and back off over time.
         let now_ms = self.reader.now_ms();
         self.reader.poll_timeout =
             Duration::from_millis(now_ms / 10).clamp(HANDOVER_POLL_TIMEOUT, POLL_TIMEOUT / 4);

@@ -64,7 +64,8 @@ struct FeedState {
     first_batch: u64,
     /// The subscribers' inboxes, by prefix and subscription number.
     by_prefix: BTreeMap<Bytes, BTreeMap<u64, Arc<Inbox>>>,
-    /// The lengths of all prefixes that were ever subscribed to. Only these need to be looked up.
+    /// The lengths of all prefixes that were ever subscribed to. To find a key's subscribers, only
+    /// its prefixes of these lengths need to be looked up.
     prefix_lengths: BTreeSet<usize>,
     last_subscription_number: u64,
     /// The value of [`Progress::last_sequence`] when the newest subscription was created.
@@ -132,9 +133,9 @@ impl Feed {
         self.was_read.swap(false, Ordering::Relaxed)
     }
 
-    /// Publishes a batch. `repeats` are changes that were reported before, and go only to watches
-    /// that subscribed after the first report. Such a write may have been on just one replica when
-    /// the watch started, so the client's initial listing may have missed it.
+    /// Publishes a batch of changes. `repeats` were already published once, and go only to watches
+    /// that have subscribed since. Those watches need them because a write that had reached only
+    /// one replica may be missing from the client's initial listing.
     pub(super) fn publish(
         &self,
         repeats: &[(KeyChange, u64)],
@@ -208,7 +209,8 @@ impl FeedState {
             is_watched = true;
             let mut unread = inbox.unread.lock();
             if unread.end > batch {
-                // An earlier change in this batch matched this prefix, and thus all shorter ones.
+                // An earlier change in this batch already notified the subscribers of this prefix
+                // and of all shorter ones.
                 break;
             }
             let first_batch = if unread.is_empty() { batch } else { unread.start };

@@ -34,8 +34,9 @@ pub(super) struct WatchMemory {
     reader_budget: Arc<Semaphore>,
     /// One permit per byte of extra memory that readers may use to remember reported versions.
     reported: Arc<Semaphore>,
-    /// Keyed by the client's name and whether it is resuming. A new watch has no backlog, so it
-    /// should not queue behind watches that are catching up.
+    /// The queues in which readers wait for memory, keyed by client name and whether the watch is
+    /// resuming. New watches queue separately, so that they do not wait behind watches with a
+    /// backlog.
     queues: Mutex<BTreeMap<(String, bool), Weak<ClientQueue>>>,
     waiters: LiveCount,
 }

@@ -69,7 +69,8 @@ pub enum WatchEnd {
 #[derive(Debug)]
 pub struct WatchUpdate {
     pub changes: Changes,
-    /// `None` in the middle of a batch. An update without changes always has a cursor.
+    /// The cursor from which to resume, or `None` if more changes from the same batch will follow.
+    /// An update without changes always has a cursor.
     pub cursor: Option<Arc<Cursor>>,
 }
 
@@ -87,8 +88,8 @@ pub struct Watches {
     consensus: Arc<TopologyConsensus>,
     log: Arc<ChangeLog>,
     notifier: Arc<ChangeNotifier>,
-    /// Permits for incoming requests. The pools are separate so that long polls cannot starve
-    /// watches.
+    /// Permits for incoming requests for changes. Single keys (long polls) and prefixes (watches)
+    /// have separate pools, so that long polls cannot starve watches.
     key_request_permits: Semaphore,
     prefix_request_permits: Semaphore,
     memory: WatchMemory,

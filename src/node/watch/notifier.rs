@@ -24,8 +24,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 #[derive(Debug, Default)]
 struct WakeSignal {
     notify: Notify,
-    /// The log position up to which no change matched the request. It is set when the request is
-    /// woken.
+    /// Set when the request is woken. No change up to this log position matched the request, so it
+    /// can skip that part of the log.
     unmatched_up_to: Mutex<Option<u64>>,
 }
 
@@ -41,7 +41,7 @@ struct WaiterTable {
     last_id: u64,
     keys: BTreeMap<Key, BTreeMap<u64, Arc<WakeSignal>>>,
     prefixes: BTreeMap<u64, (WatchFilter, Arc<WakeSignal>)>,
-    /// The log position up to which every change was checked and its waiting requests were woken.
+    /// The log position up to which all changes have been checked against the waiting requests.
     checked_up_to: u64,
 }
 
@@ -119,8 +119,8 @@ impl ChangeNotifier {
                 self.waiter_added.notified().await;
             }
 
-            // Start at the head. Requests that are already registered check the older changes
-            // themselves.
+            // Start at the end of the log. Wake the requests that are already registered, so that
+            // they check the older changes themselves.
             let mut position = log.head();
             {
                 let mut waiters = self.waiters.lock();
@@ -163,8 +163,8 @@ impl ChangeNotifier {
 }
 
 impl ChangeWaiter {
-    /// Waits for a matching change or the deadline. Returns a log position up to which nothing
-    /// matched.
+    /// Waits for a matching change or the deadline. Returns a log position that the caller can skip
+    /// ahead to, because none of the changes in between matched.
     pub(super) async fn wait_for_change(&self, deadline: Instant) -> u64 {
         let _ = timeout_at(deadline, self.signal.notify.notified()).await;
         let waiters = self.notifier.waiters.lock();

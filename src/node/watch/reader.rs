@@ -23,7 +23,7 @@ use crate::kv::request::FailureKind;
 
 /// How long a member waits for a change before it replies that there is none.
 pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// A member is silent if the reader has waited this long without a page from it.
+/// A member is considered unresponsive after this long without a successful reply to a poll.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Interval between checks for silent members.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,8 +50,8 @@ pub(super) struct LogReader {
     polling_time: Duration,
     /// The value of `polling_time` when each member's latest page arrived.
     last_page_at: BTreeMap<NodeNum, Duration>,
-    /// Members that have sent a page and are not polled again until the watch is active. It is
-    /// `None` after activation.
+    /// Members that have sent their first page of changes and are not polled again until the watch
+    /// has started. `None` once it has.
     paused_members: Option<Vec<NodeNum>>,
 }
 
@@ -93,7 +93,8 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Starts a reader; see [`Watches::start_watch`]. Members hold each request for up to `wait`.
+    /// Starts a reader; see [`Watches::start_watch`]. `wait` is how long a member may wait for a
+    /// change before it replies to a poll.
     pub(super) async fn start(
         watches: &Arc<Watches>,
         watched: WatchFilter,
@@ -112,8 +113,8 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Returns the changes that arrived during startup, which only happens when resuming from a
-    /// cursor.
+    /// Returns the changes that arrived while the reader was starting. There are none unless the
+    /// watch resumed from a cursor.
     pub(super) fn take_early_changes(&mut self) -> Vec<KeyChange> {
         std::mem::take(&mut self.early_changes)
     }
@@ -136,8 +137,8 @@ impl LogReader {
         let started_at = Instant::now();
         let wake_at = deadline.min(started_at + CHECK_INTERVAL);
         let reply = timeout_at(wake_at, self.requests.next()).await;
-        // Cap the time that counts toward the members' silence timeout. A longer wait means that
-        // this process was suspended.
+        // A wait longer than `CHECK_INTERVAL` means that this process was suspended. Do not count
+        // the excess, or the members would appear unresponsive.
         self.polling_time += started_at.elapsed().min(CHECK_INTERVAL);
 
         let Ok(Some(reply)) = reply else { return Ok(Vec::new()) };

@@ -17,8 +17,9 @@ use crate::trace;
 /// A tenth of the client's remaining time, up to this limit, is reserved for the proposer's reply
 /// to travel back.
 const REPLY_MARGIN_MAX: Duration = Duration::from_millis(100);
-/// A proposer has at least this long to answer a probe before it is presumed hung. Switching sooner
-/// would make a second proposer compete with one that is merely busy.
+/// The minimum time that a proposer gets to answer a probe before it is presumed hung. With a
+/// shorter timeout, we might fail over from a proposer that is merely busy, and the two proposers
+/// would then compete.
 const PROBE_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 pub(super) enum ForwardResult {
@@ -91,8 +92,8 @@ impl ConditionalWrites {
                         break None;
                     }
 
-                    // Give the retry a new operation ID, so that neither proposer mistakes a write
-                    // accepted from the other one for its own.
+                    // Give the retry a new operation ID, so that the two proposers cannot mistake
+                    // each other's writes for their own.
                     proposal.op = OpId(self.parts.entropy.uuid());
                 }
             }

@@ -118,8 +118,8 @@ impl ConditionalWrites {
         Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency }
     }
 
-    /// Returns the ring, provided that all members support the proposal. Older releases would
-    /// misinterpret an [`Edit::Update`].
+    /// Returns the current ring, or fails if the proposal is an [`Edit::Update`] and some members
+    /// may still run an older release that would misinterpret it.
     fn ring_for(&self, proposal: &Proposal) -> Result<Arc<Ring>, Failure> {
         let ring = self.parts.ring_for(Level::Linearizable).map_err(Failure::not_applied)?;
         let is_update = matches!(proposal.edit, Edit::Update { .. });

@@ -22,7 +22,8 @@ use crate::kv::request::{Failure, FailureKind};
 use crate::shared::backoff::Backoff;
 use crate::trace::{self, debug_log};
 
-/// The upper bound on the random delay between ballots, which doubles with each ballot.
+/// The upper bound on the random delay before retrying with a new ballot. The bound doubles with
+/// each retry.
 const BALLOT_BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(4), max: Duration::from_millis(200) };
 
@@ -102,8 +103,8 @@ impl ConditionalWrites {
             return Ok(verdict);
         }
 
-        // Stagger the responses to failed conditions. Then report the latest version, because the
-        // client is likely to retry with it.
+        // The condition failed. Delay the response so that competing clients do not all retry at
+        // once, and then report the key's latest version for the client to use in its retry.
         let last_known = ticket.pause_as_loser().await;
         Ok(self.refreshed_rejection(&proposal, last_known).unwrap_or(verdict))
     }
@@ -189,8 +190,8 @@ impl ConditionalWrites {
         ring: &Ring,
         placement: &Arc<Placement>,
     ) -> Option<ProposalBatch> {
-        // Older releases store only a fixed number of results per key, so a batch must not contain
-        // more operations than that.
+        // Older releases store only a fixed number of idempotency records per key. Until all
+        // members are upgraded, limit the batch to that many operations.
         let topology = ring.topology();
         let (limit, retention_ms) = if topology.features >= Features::TIMED_RESULT_RETENTION {
             (PROPOSALS_PER_BALLOT_MAX, Some(self.parts.options.results_kept.as_millis() as u64))
@@ -272,8 +273,8 @@ impl ConditionalWrites {
         }
     }
 
-    /// Starts the prepare phase with the batch's unused ballot, if it has one. Otherwise, it uses a
-    /// new ballot that is greater than `above` and than all of this node's earlier ballots.
+    /// Starts the Paxos prepare phase, reusing a ballot that an earlier batch prepared if there is
+    /// one. A new ballot is greater than both `above` and all of this node's earlier ballots.
     async fn start_ballot(
         &self,
         batch: &mut ActiveBatch<'_>,
@@ -318,7 +319,7 @@ impl ConditionalWrites {
 
         match reply {
             Ok(ReplicaReply::WrongEpoch { topology }) => {
-                // Start over with a prepare to the replicas of the newer topology.
+                // Restart the prepare phase with the replicas of the newer topology.
                 let deadline = batch.deadline;
                 let ring =
                     self.parts.adopt_topology(topology, Level::Linearizable, deadline).await?;
@@ -350,7 +351,8 @@ impl ConditionalWrites {
         have: &[NodeNum],
     ) -> ProposerStep {
         batch.round = None;
-        // This node's later timestamps must exceed the record's, even if it is not a replica.
+        // Advance the clock past the record's timestamp, so that this node's later writes supersede
+        // the record even if the node is not one of the key's replicas.
         self.parts.clock.observe(record.written);
 
         let key = batch.key.clone();
@@ -391,7 +393,7 @@ impl ConditionalWrites {
     }
 }
 
-/// Whether a verdict shows that the batch has established the key's current state.
+/// Whether the verdict implies that the replicas reached consensus on the key's current state.
 fn proves_chosen(verdict: &Verdict) -> bool {
     matches!(
         verdict,
@@ -426,8 +428,9 @@ fn check_intact(key: &Key, reply: ReplicaReply) -> Result<ReplicaReply, PeerErro
         return Err(PeerError::Protocol(reason.into()));
     }
 
-    // An accepted state may be a stub, which omits its value and relies on the stored record. That
-    // record can be missing, because older releases do not check for it during a slot transfer.
+    // To save space, a register may omit its accepted value and refer to the stored record instead.
+    // If that record is missing, treat the replica's copy as damaged. This can happen because older
+    // releases do not check for the record when they transfer a slot.
     if let Some(state) = &promise.accepted
         && stub::lacks_value(state, promise.record.as_ref(), &promise.floor)
     {

@@ -27,14 +27,14 @@ use crate::trace::{self, TraceContext};
 
 /// The maximum number of running and waiting operations, across all keys.
 const OPERATIONS_MAX: usize = 4096;
-/// The queue counts as busy at this many operations. It then takes only the first write of each
-/// sequence, which keeps the remaining capacity free for other requests.
+/// The number of operations at which the queue is considered busy. If a client sends several writes
+/// to one key together, a busy queue accepts only the first, to leave capacity for other requests.
 const BUSY_OPERATIONS_MIN: usize = OPERATIONS_MAX / 4;
 /// The interval between responses to failed conditions on one key. It is roughly the duration of a
 /// conditional write.
 const REJECTION_INTERVAL: Duration = Duration::from_millis(3);
-/// The longest that the response to a failed condition is delayed. It is below the 50 ms after
-/// which the forwarding node may suspect that the proposer is hung.
+/// The maximum delay before responding to a write whose condition failed. It must stay below 50 ms,
+/// or the forwarding node may suspect that the proposer is hung.
 const REJECTION_DELAY_MAX: Duration = Duration::from_millis(40);
 
 /// The verdict of an operation, or why this node must not propose it.
@@ -55,11 +55,12 @@ struct KeyQueues {
 #[derive(Debug, Default)]
 struct KeyQueue {
     waiting: VecDeque<WaitingOperation>,
-    /// The ticket numbers and state machine of the batch that is being decided.
+    /// The batch that is being decided: the ticket numbers of its operations, and its state
+    /// machine.
     running: Option<(Vec<u64>, Arc<Mutex<ProposerMachine>>)>,
     has_task: bool,
     ticket_count: usize,
-    /// When the last delayed response to a failed condition is due.
+    /// When the most recently scheduled "condition failed" response is due to be sent.
     last_rejection_due_at: Option<Instant>,
     /// The key's record after the last batch, if known. `Some(None)` means that it has no record.
     last_known: Option<Option<Record>>,
@@ -76,7 +77,7 @@ struct WaitingOperation {
 
 /// Operations of one key that are decided together.
 pub(super) struct ProposalBatch {
-    /// Shared with the tickets, so that an operation can withdraw when its deadline passes.
+    /// Shared with the queue, so that an operation can withdraw from the batch when it times out.
     pub(super) machine: Arc<Mutex<ProposerMachine>>,
     /// The latest deadline among the operations.
     pub(super) deadline: Instant,
@@ -213,7 +214,8 @@ impl QueueTicket<'_> {
         self.queue.keys.lock().queues.get(&self.key)?.last_known.clone()
     }
 
-    /// Schedules this delayed response after the previous one, and returns when it is due.
+    /// Returns when to send this "condition failed" response, so that it is spaced out from the
+    /// previous one for the same key.
     fn schedule_rejection(&self, now: Instant) -> Instant {
         let mut keys = self.queue.keys.lock();
         let Some(queue) = keys.queues.get_mut(&self.key) else { return now };

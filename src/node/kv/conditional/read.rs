@@ -55,7 +55,8 @@ impl ConditionalWrites {
             Verdict::Unknown { required, acked, failed } => {
                 Err(Failure { required, acked, failed, ..failure(FailureKind::TimedOut) })
             }
-            // The read timed out while queued behind other operations or being preempted.
+            // The read timed out, either in the proposer's queue or while competing with other
+            // proposers.
             _ => {
                 let required = Level::Linearizable.replies_needed(found.replicas.len());
                 Err(Failure { required, ..failure(FailureKind::TimedOut) })

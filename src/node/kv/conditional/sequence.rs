@@ -40,8 +40,8 @@ impl ConditionalWrites {
             _ => self.propose_sequence(proposals, deadline).await,
         };
 
-        // Hand any trailing writes that failed as unavailable back to the caller. They had no
-        // effect, and when run individually they can wait for an overloaded replica.
+        // Drop the trailing `Unavailable` results. Those writes had no effect, so the caller can
+        // retry them one by one, which lets them wait for an overloaded replica to recover.
         while let Some(Verdict::Unavailable { .. }) = verdicts.last() {
             verdicts.pop();
         }
@@ -61,7 +61,7 @@ impl ConditionalWrites {
         results
     }
 
-    /// Proposes a sequence that another node forwarded.
+    /// Proposes several consecutive writes to one key, which another node forwarded together.
     pub(super) async fn serve_sequence(
         self: &Arc<Self>,
         first: Proposal,
@@ -117,8 +117,8 @@ impl ConditionalWrites {
                 [vec![*verdict], followers].concat()
             }
             Err(error) if !error.may_have_executed() => Vec::new(),
-            // Any of the writes may have been applied, so their outcomes are unknown unless a retry
-            // reveals them.
+            // Any of the writes may have been applied. Retry them to find out if that is safe, and
+            // otherwise report their outcomes as unknown.
             other => {
                 let unknown =
                     unknown_verdict(ring, &first.key, to, other.err().unwrap_or(PeerError::Lost));

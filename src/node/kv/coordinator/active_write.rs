@@ -1,4 +1,4 @@
-//! The state of a write in progress, which may outlive its driver (see `late_replies`).
+//! The state of a write in progress, which may outlive the client's request (see `late_replies`).
 
 use std::sync::Arc;
 

@@ -75,7 +75,8 @@ impl Coordinator {
                 return Ok(());
             }
 
-            // Give up if there would be no quorum even with all of the pending peers.
+            // Give up if there would be no quorum even if every peer that has yet to reply agreed
+            // with our clock.
             let may_agree = |node| agrees(node) || pending.contains(&node);
             if let Some(failed) = self.predict_failure(placement, level, may_agree) {
                 let mut offsets = member_numbers(ring).filter_map(|node| clock.ahead_of_ms(node));

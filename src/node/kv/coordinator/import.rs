@@ -71,9 +71,9 @@ pub enum SkipReason {
 pub(crate) struct ActiveImport {
     key: Key,
     record: Record,
-    /// When the record was originally written. It is compared with a stored value's write time,
-    /// because versions from different clusters are not comparable. Stored tombstones are exempt,
-    /// since an import resets their write time.
+    /// When the record was originally written. An existing value with a later write time wins, even
+    /// if its version is lower, because versions from different clusters are not comparable. This
+    /// does not apply to existing tombstones, whose write time may have been reset by an import.
     written: Hlc,
     /// Whether any attempt has sent the record to the home replicas.
     was_sent: bool,
@@ -84,7 +84,7 @@ pub(crate) struct ActiveImport {
     /// The tombstone that must overwrite the record before the import returns. It is set when some
     /// replicas have stored the record but others will never accept it.
     pub(super) replacement: Option<Record>,
-    /// What to report if the record turns out to be outdated, based on the most recent read.
+    /// The reason to report if the record is skipped as outdated. Updated whenever the key is read.
     skip_reason: Option<SkipReason>,
 }
 
@@ -150,8 +150,8 @@ impl ActiveImport {
             Ordering::Less if !existing.is_tombstone() && existing.written > self.written => {
                 Some(older)
             }
-            // The value expired on the exporting cluster, whose clocks were ahead. It is still live
-            // here and may be a lock, so let it expire by this cluster's clocks.
+            // The imported tombstone says that this value has expired, but the exporting cluster's
+            // clocks were ahead of ours. The value may be a lock, so keep it until it expires here.
             Ordering::Less if self.is_expiry_of(existing) => Some(unchanged),
             Ordering::Less => None,
         }
@@ -162,7 +162,7 @@ impl ActiveImport {
         tombstone.is_some_and(|tombstone| tombstone.version == self.record.version)
     }
 
-    /// Returns the state for a record that an attempt may have stored already.
+    /// Creates the import state for a record that an earlier attempt may already have stored.
     fn already_sent(key: Key, record: Record) -> Self {
         let written = record.written;
         Self { was_sent: true, has_stored: true, ..Self::new(key, record, written) }
@@ -288,8 +288,8 @@ impl Coordinator {
         Ok(ImportOutcome::Done(ImportVerdict::Older { take_back: true }))
     }
 
-    /// Returns a current timestamp that is above every purge floor. The wall clock alone is not
-    /// enough, because floors follow the hybrid clock when it is ahead.
+    /// Returns a current timestamp that is above every purge floor. Purge floors are derived from
+    /// the hybrid clock, which may be ahead of the wall clock, so this uses the later of the two.
     fn now(&self) -> Hlc {
         Hlc::from_ms(self.parts.clock.wall_ms()).max(self.parts.clock.last().next())
     }

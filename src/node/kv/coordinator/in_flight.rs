@@ -13,7 +13,7 @@ use crate::shared::reply_inbox::ReplyInbox;
 /// Identifies a request. It is packed into a `u64` that comes back with the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestTag {
-    /// A request that is identified by its node alone, such as a read.
+    /// A request, such as a read, whose reply can be identified by the replying node alone.
     Query {
         from: NodeNum,
     },
@@ -118,8 +118,9 @@ impl RequestsInFlight {
             }
         };
 
-        // Requests share the operation's deadline and fail when it passes. Ignore those failures,
-        // so that the result does not depend on which of the two timers fires first.
+        // Ignore errors that arrive after the deadline. The individual requests time out at the
+        // same moment as the whole operation, and the result should not depend on which timer fires
+        // first.
         let now = Instant::now();
         match tagged_reply.filter(|(_, reply)| reply.is_ok() || now < deadline) {
             Some((tag, reply)) => {

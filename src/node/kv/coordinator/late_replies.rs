@@ -1,5 +1,5 @@
-//! Finishes writes whose client has received its result, or disconnected, before every replica has
-//! replied.
+//! Finishes writes that are still waiting for some replicas after the client has received its
+//! response or disconnected.
 //!
 //! Such writes are never canceled. A single task polls all of them periodically, which saves a task
 //! and a wakeup per write, and most replies have arrived by the first poll. If a home replica still
@@ -80,7 +80,7 @@ impl Drop for TrackedWrite<'_> {
     }
 }
 
-/// The writes that are still waiting for replies after their drivers have returned.
+/// The writes that are still waiting for replies after the client's request has finished.
 pub(super) struct LateReplies {
     parts: NodeParts,
     queue: Mutex<LateReplyQueue>,
@@ -91,7 +91,7 @@ impl LateReplies {
         Self { parts: parts.clone(), queue: Mutex::default() }
     }
 
-    /// Tracks a write, so that it is completed even if its driver is dropped.
+    /// Tracks a write, so that it is completed even if the client's request is canceled.
     pub(super) fn track(&self, write: ActiveWrite) -> TrackedWrite<'_> {
         TrackedWrite { write: Some(write), late_replies: self }
     }
@@ -168,7 +168,8 @@ impl LateReplies {
     fn finish(&self, write: &ActiveWrite) {
         let reachability = |n| self.parts.health.reachability(n);
         for outgoing in write.machine.uncounted_hints(self.parts.me, &reachability) {
-            // The client's deadline has usually passed, so the mesh's own timeout applies.
+            // Send without a deadline, because the client's has usually passed. The mesh applies
+            // its default timeout instead.
             write.send(&*self.parts.peers, outgoing, None);
         }
     }

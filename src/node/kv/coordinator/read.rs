@@ -68,8 +68,8 @@ impl Coordinator {
         self.metrics.record_operation(ClientOperation::Get, level, elapsed, result.is_err());
     }
 
-    /// Like [`Self::get`], but accepts any level. At `linearizable`, the caller must pass an expiry
-    /// tombstone through the register before a client may see it.
+    /// Like [`Self::get`], but accepts any level. If a linearizable read finds that the value has
+    /// expired, the caller must confirm the expiry through Paxos before reporting it to a client.
     pub(crate) async fn read(&self, get: Get) -> Result<ReadResult, Failure> {
         let mut ring = self.parts.ring_for(get.level)?;
         loop {

@@ -45,8 +45,8 @@ impl Coordinator {
         self.put_retryable(put, &mut None).await
     }
 
-    /// Like [`Self::put`], for a caller that retries. After a failure, `maybe_stored` contains the
-    /// record if this attempt may have stored it.
+    /// Like [`Self::put`], but for callers that retry. If the write fails but may have reached a
+    /// replica, its record is left in `maybe_stored` so that the retry can reuse the version.
     pub(super) async fn put_retryable(
         &self,
         put: Put,

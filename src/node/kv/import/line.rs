@@ -39,7 +39,7 @@ enum LineWrite {
     /// Content to write under a new version. The second field holds the record that an earlier
     /// attempt may have stored, so that a retry reuses its version.
     NewVersion(NewContent, Option<Arc<Mutex<ActiveImport>>>),
-    /// The expiry tombstone of a value.
+    /// The imported value has already expired, so a tombstone is written in its place.
     Expired(Arc<Mutex<ActiveImport>>),
 }
 
@@ -216,8 +216,8 @@ impl Node {
         (timestamp > clock.last()).then_some(LineRefusal::NeedsAdmin { ahead_ms })
     }
 
-    /// Advances the hybrid clock to a line's timestamp, so that this node's next write supersedes
-    /// the line. The timestamp is reserved on disk, so this holds even after a crash.
+    /// Advances the hybrid clock to an imported record's timestamp, so that this node's next write
+    /// supersedes the record. The advance is saved to disk, so it survives a crash.
     async fn advance_clock_to(&self, timestamp: Hlc) -> Result<(), LineResult> {
         let reading = self.parts.clock.read();
         if timestamp <= reading.latest {
@@ -234,7 +234,8 @@ impl Node {
             self.parts.clock.follow_peer_clock(timestamp, self.parts.clock.wall_ms());
         }
 
-        // If the reservation fails, the write will fail too and report the reason.
+        // Ignore errors. If the clock cannot be saved to disk, the write will fail too and report
+        // why.
         let _ = timeout(LINE_TIMEOUT, self.parts.clock.issue_confirmed(timestamp)).await;
         Ok(())
     }
@@ -273,8 +274,8 @@ fn new_content(
             return Err(LineResult::Expired);
         }
 
-        // The TTL counts from the upper bound on the cluster's time, which may be past the expiry
-        // time even though the lower bound is not. In that case, use the shortest possible TTL.
+        // The cluster's time is only known to lie between `now.earlier` and `now.later`, and a TTL
+        // starts at `now.later`. If the value expires before then, use the shortest possible TTL.
         let remaining_ms = at.saturating_sub(now.later.ms()).max(1);
         *ttl =
             Some(Ttl::from_ms(remaining_ms).ok_or(LineResult::Refused(LineRefusal::ExpiryTooFar))?);

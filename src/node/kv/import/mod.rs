@@ -210,8 +210,8 @@ async fn write_lines<'a, E>(
         tokio::select! {
             biased;
             Some((line, result)) = in_flight.futures.next() => {
-                // After a source error, the lines that were already read are still written. After
-                // a write error, no more lines are started.
+                // If reading the input failed, the lines that were already read are still written.
+                // If a write failed, no more lines are started.
                 let has_failed = matches!(first_error, Some(ImportError::Line { .. }));
                 in_flight.finish(&line, !has_failed);
                 match result {

@@ -183,8 +183,9 @@ struct RequestValidator<'a> {
     replica: &'a Replica,
     ring: &'a Ring,
     from: NodeNum,
-    /// This node's hybrid time. Timestamps are checked against it rather than the wall clock, so
-    /// that they stay valid after a fast clock has been corrected.
+    /// The current time on this node's hybrid clock. Incoming timestamps are checked against this
+    /// instead of the wall clock, so that existing records remain valid if the wall clock is set
+    /// back.
     latest_ms: u64,
 }
 
