@@ -210,7 +210,7 @@ fn abstract_address(name: &[u8]) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(name)
 }
 
-/// Other systems have neither abstract sockets nor systemd.
+/// Always fails, because abstract sockets exist only on Linux.
 #[cfg(not(target_os = "linux"))]
 fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
     Err(io::ErrorKind::Unsupported.into())

@@ -1,5 +1,5 @@
-//! Renders `docs/settings.md` from the table and checks that the file matches. `A3_WRITE_DOCS=1
-//! cargo test --lib config::doc` writes the file.
+//! Checks that `docs/settings.md` matches the settings table. To regenerate the file, run
+//! `A3_WRITE_DOCS=1 cargo test --lib config::doc`.
 
 use std::fmt::Write as _;
 use std::fs;

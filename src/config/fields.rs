@@ -53,7 +53,8 @@ pub struct Config {
     /// How this node joins the cluster if it is not a member yet. The mode is chosen by the
     /// subcommand (`a3 serve`, `a3 join` or `a3 replace`), or by `NODE_NUM=hostname`.
     pub place: JoinMode,
-    /// Whether a node that has left the cluster idles, and rejoins the next time it starts.
+    /// If true, a node that has left the cluster stays idle instead of exiting, and rejoins the
+    /// next time it starts.
     pub rejoin: bool,
     pub drain_time: Duration,
     /// The number of replicas per key in a new cluster, from 1 to
@@ -144,7 +145,8 @@ impl SettingReader<'_> {
         let node_from_host = self.node_from_host_name();
         let node = node_from_host.unwrap_or_else(|| self.node_number(&seeds));
 
-        // The pods of a StatefulSet sit behind one service, so they must all use the same ports.
+        // Default ports normally depend on the node number. However, the pods of a StatefulSet sit
+        // behind one service, so they must all use the same ports.
         let port_offset = if node_from_host.is_some() { 1 } else { node };
         let cluster_size = narrow_integer(self.number(&table::CLUSTER_SIZE));
         let bind = self.ip(&table::BIND_ADDR).unwrap_or(Ipv4Addr::LOCALHOST.into());
@@ -167,8 +169,9 @@ impl SettingReader<'_> {
             tls_key: self.text(&table::TLS_KEY).map(PathBuf::from),
             seeds,
             place: match node_from_host {
-                // Nodes beyond the initial cluster size may only join. Otherwise, they could form a
-                // second cluster while the original nodes are down.
+                // A node whose number exceeds `CLUSTER_SIZE` must join an existing cluster.
+                // Otherwise, such nodes could form a second cluster while the original nodes are
+                // down.
                 Some(node) if node > cluster_size => JoinMode::JoinOnly,
                 _ => JoinMode::Any,
             },

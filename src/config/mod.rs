@@ -1,6 +1,5 @@
-//! The settings. One [table](table::TABLE) defines the flags, the environment variables and the
-//! file. Flags override the environment, the environment overrides the file, and the file overrides
-//! defaults.
+//! Node configuration. Every setting is defined once, in a [table](table::TABLE), and can be given
+//! as a flag, an environment variable or a key in the settings file, in that order of precedence.
 //!
 //! Two types separate unvalidated settings from validated ones. [`RawConfig`] holds each setting's
 //! text and origin. [`validate`] turns it into a typed [`Config`], or reports every problem. The

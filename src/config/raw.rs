@@ -25,7 +25,7 @@ pub struct ConfigSources {
 pub enum Origin {
     Flag,
     Environment,
-    /// Line numbers start at 1.
+    /// A line in the settings file. Line numbers start at 1.
     File {
         path: PathBuf,
         line: usize,

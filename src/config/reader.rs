@@ -147,7 +147,8 @@ impl SettingReader<'_> {
         }
     }
 
-    /// Parses a setting. Returns `None` if it is invalid, or if its default has yet to be derived.
+    /// Parses a setting. Returns `None` if it is invalid, or if it is unset and has no fixed
+    /// default.
     pub(super) fn value(&mut self, setting: &'static Setting) -> Option<SettingValue> {
         let RawSetting { text, origin, .. } = self.raw.get(setting)?;
         let text = text.as_deref()?;

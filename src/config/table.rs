@@ -120,14 +120,14 @@ impl SettingKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettingDefault {
     Text(&'static str),
-    /// Derived from other settings by `validate`. The text describes how.
+    /// The default is computed from other settings. The string describes it in the help text.
     Derived(&'static str),
 }
 
 /// The definition of one setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// The environment variable. The flag and the key in the file are derived from it.
+    /// The name of the environment variable, from which the flag and the TOML key are derived.
     pub name: &'static str,
     pub kind: SettingKind,
     pub default: SettingDefault,

@@ -131,7 +131,7 @@ struct HealthBody {
     #[serde(default)]
     slots_uncovered: usize,
     /// The `a3` command to run if the members that are down have lost their disks: `leave`,
-    /// `replace` or `recover`. If it is `leave`, you can also use `replace`.
+    /// `replace` or `recover`. Whenever `leave` is suggested, `replace` works too.
     #[serde(default, skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     if_lost: Option<String>,
     /// The members that are reachable but degraded.
@@ -156,8 +156,8 @@ struct DegradationBody {
 #[schema(as = OkToStop)]
 struct OkToStopBody {
     node: NodeName,
-    /// The number of slots that cannot accept conditional writes while the member is stopped,
-    /// because they have only two replicas.
+    /// The number of slots that have only two replicas, and therefore cannot accept conditional
+    /// writes while the member is stopped.
     slots_without_conditions: usize,
 }
 
@@ -302,9 +302,9 @@ struct MemberTombstonesBody {
     /// The number of tombstones on the member. Null if it did not reply.
     tombstones: Option<u64>,
     /// The write time of the oldest tombstone that this member is responsible for purging, in
-    /// milliseconds since 1970, as of its last check. Checks run every ten minutes or every eighth
-    /// of `GC_GRACE`, whichever is shorter. Null if there are no tombstones, no check has run, or
-    /// the member did not reply.
+    /// milliseconds since 1970. The member refreshes this value every ten minutes, or every
+    /// `GC_GRACE` / 8 if that is shorter. Null if there are no tombstones, the value has not been
+    /// computed yet, or the member did not reply.
     oldest_ms: Option<u64>,
     /// The number of tombstones purged since the member started.
     purged: Option<u64>,

@@ -1,11 +1,11 @@
-//! The JSON documents of the REST API, as plain data. `http` fills them from the node's views, and
-//! `cli` reads them.
+//! The JSON request and response bodies of the REST API, also called documents. The `http` module
+//! builds the responses from the node's state, and the `cli` module parses them.
 
-/// Defines documents with public fields. Deserialization fills in defaults for missing fields and
-/// ignores unknown ones, so that the CLI can talk to nodes that run a different version.
+/// Defines JSON body structs with public fields. Deserialization fills in defaults for missing
+/// fields and ignores unknown ones, so that the CLI can talk to nodes that run a different version.
 ///
-/// `#[serde(default)]` on the document itself would also make its fields optional in the OpenAPI
-/// description, although nodes always send them.
+/// We cannot simply put `#[serde(default)]` on each struct, because that would also make its fields
+/// optional in the OpenAPI description, although nodes always send them.
 macro_rules! documents {
     ($($(#[$about:meta])* struct $name:ident {
         $($(#[$field_about:meta])* $field:ident: $type:ty,)*

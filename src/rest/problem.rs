@@ -1,4 +1,4 @@
-//! Documents for error responses, readiness checks and import results.
+//! JSON bodies for error responses, readiness checks and import results.
 
 use super::NodeName;
 use super::states::WriteOutcome;
@@ -122,8 +122,8 @@ struct ImportBody {
     /// How many of the `stored` lines were assigned a new version and overwrote an existing value.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     replaced: Option<u64>,
-    /// The keys that were not imported because their lines were counted as `older`, and whose
-    /// imported value is therefore missing from the cluster. Absent if `older` is 0.
+    /// The keys whose values are missing from the cluster because the import skipped their lines as
+    /// `older`. Absent if `older` is 0.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     left_out: Option<LeftOutKeys>,
     /// Whether the file is complete. False if an export lacks its `end` line or contains an `error`
@@ -137,7 +137,8 @@ struct ImportBody {
     /// The first line that was not written. Present if the import failed.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     stopped_at: Option<u64>,
-    /// How the body was read, such as `CSV, ";", UTF-16, 2 columns`. Absent if it was empty.
+    /// The input format that was used, such as `CSV, ";", UTF-16, 2 columns`. Absent if the request
+    /// body was empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     read_as: String,
     /// With `dry_run`, the number of valid lines. Nothing was written.
@@ -202,7 +203,8 @@ struct LineProblem {
 }
 
 impl FailedReplica {
-    /// Whether the replica was never contacted. Nodes up to 0.4.0 only report that in `reason`.
+    /// Whether the replica was never contacted. Releases up to 0.4.0 do not send `skipped`, so this
+    /// falls back to checking the text of `reason`.
     pub fn was_skipped(&self) -> bool {
         self.skipped.unwrap_or_else(|| self.reason.starts_with("not asked"))
     }

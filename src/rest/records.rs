@@ -1,6 +1,6 @@
-//! Documents for keys and values: single records, listings, exports, watches and batches.
+//! JSON bodies for keys and values: single records, listings, exports, watches and batches.
 //!
-//! Listings, exports and watches expose different fields of a record, so each has its own document.
+//! Listings, exports and watches expose different fields of a record, so each has its own type.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -100,8 +100,8 @@ struct ExportEndBody {
     damaged: u64,
     /// False if a quorum relied on a fallback, in which case the export may be missing writes.
     strict: bool,
-    /// Whether the export is nevertheless guaranteed to include every write that a majority of the
-    /// home replicas acknowledged. Present only if `strict` is false.
+    /// Whether the export is guaranteed to include every write that a majority of the home replicas
+    /// acknowledged, even though it relied on a fallback. Present only if `strict` is false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     covered: Option<bool>,
@@ -155,7 +155,7 @@ pub struct RecordBody<'a> {
 }
 
 impl<'a> RecordBody<'a> {
-    /// Builds the document for a record, leaving `replicas` and `copies` empty. Returns `None` for
+    /// Builds the JSON body for a record, leaving `replicas` and `copies` empty. Returns `None` for
     /// a tombstone.
     pub fn without_copies(key: &'a Key, record: &'a Record) -> Option<Self> {
         let Content::Value { bytes, content_type, .. } = &record.content else { return None };
@@ -191,8 +191,8 @@ pub struct PageBody<'a> {
     pub next: Option<String>,
     /// False if a quorum relied on a fallback, in which case the page may be missing writes.
     pub strict: bool,
-    /// Whether the page is nevertheless guaranteed to reflect every write that a majority of the
-    /// home replicas acknowledged. Present only if `strict` is false.
+    /// Whether the page is guaranteed to reflect every write that a majority of the home replicas
+    /// acknowledged, even though it relied on a fallback. Present only if `strict` is false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub covered: Option<bool>,
@@ -241,7 +241,7 @@ pub struct ItemBody<'a> {
     pub damaged: bool,
 }
 
-/// The common part of several keys, up to and including a delimiter.
+/// A prefix shared by several keys, up to and including the delimiter.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = CommonPrefix)]
 pub struct CommonPrefixBody<'a> {
@@ -351,8 +351,7 @@ pub struct KeyChangeBody<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub key_base64: Option<String>,
-    /// The version of the value, which is its ETag without the quotes, or the version of the
-    /// tombstone.
+    /// The version of the value or tombstone. A value's version is its ETag without the quotes.
     #[schema(example = "018f3c5a1b2c0000-1-0")]
     pub version: String,
     /// The expiry time in milliseconds since 1970. Absent if the value does not expire.

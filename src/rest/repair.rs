@@ -1,4 +1,4 @@
-//! Documents for comparing replicas and tracking repairs.
+//! JSON bodies for comparing replicas and tracking repairs.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -118,7 +118,7 @@ struct OperationBody {
     /// The number of Merkle tree leaves compared so far.
     done: u64,
     /// The total number of Merkle tree leaves to compare. Null until the first peer has been
-    /// reached, and an estimate until all of them have.
+    /// reached. The number is an estimate until every peer has been reached.
     total: Option<u64>,
     /// The number of records that differ.
     differing: u64,

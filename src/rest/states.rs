@@ -1,5 +1,5 @@
-//! The status enums used in documents. JSON and OpenAPI represent them as open-ended strings, so
-//! that a later release can add values.
+//! The status enums used in REST responses. JSON and OpenAPI represent them as open-ended strings,
+//! so that a later release can add values.
 
 use std::fmt;
 

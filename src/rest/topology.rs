@@ -1,4 +1,4 @@
-//! Documents for planning and tracking topology changes, and for recovering from a lost majority.
+//! JSON bodies for planning and tracking topology changes, and for recovering from a lost majority.
 
 use super::NodeName;
 use super::problem::FailedReplica;
@@ -27,7 +27,8 @@ struct PlanBody {
     slots: usize,
     /// The number of slot copies that members would have to transfer.
     copies: usize,
-    /// The theoretical minimum for `copies`, given the same slot shares and zone distribution.
+    /// The fewest slot copies that any plan would have to transfer to reach the same balance across
+    /// members and zones.
     copies_ideal: usize,
     /// The estimated size of the keys and values to transfer, in bytes.
     bytes_estimate: u64,

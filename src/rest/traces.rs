@@ -1,4 +1,4 @@
-//! Documents that describe a traced request step by step.
+//! JSON bodies that describe a traced request step by step.
 
 use super::NodeName;
 

@@ -42,7 +42,7 @@ const PKCS8_HEADER: &[u8] = b"\x30\x81\x93\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x
     \x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x79";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Why a file cannot be used as the cluster CA. The messages are worded to follow the file's path.
+/// Why a file cannot be used as the cluster CA. Callers print the file's path before the message.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     #[error("the file cannot be read: {0}")]
@@ -249,8 +249,8 @@ fn expand_bare_keys(file: &[u8]) -> Result<Vec<u8>, CaError> {
     let parts = pem::parse_many(file).unwrap_or_default();
     let count = |tag: &str| parts.iter().filter(|part| part.tag() == tag).count();
 
-    // A key that already comes with a certificate belongs to a CA from another tool, so leave it as
-    // is.
+    // Leave the file unchanged if it has no bare keys. Do the same if an EC key already comes with
+    // a certificate, which means that another tool created the CA.
     if count(BARE_KEY_LABEL) == 0 || count("CERTIFICATE") > count("PRIVATE KEY") {
         return Ok(file.to_vec());
     }

@@ -1,8 +1,8 @@
 //! Mutual TLS 1.3 between members.
 //!
-//! Every certificate has two names: one that all members share, and one for the instance. A node
-//! that connects to a known instance requires the second name, so it detects a different instance
-//! at that address before it sends anything.
+//! Every certificate has two DNS names: one that all members share, and one derived from the node's
+//! instance ID. A node that connects to a known peer verifies the second name. If a different
+//! instance has taken over the peer's address, the handshake fails before any request is sent.
 
 use std::io;
 use std::sync::Arc;

@@ -2,9 +2,9 @@
 //!
 //! A single file secures a cluster: its CA certificate and private key ([`ClusterCa`]). Every
 //! member has a copy and issues its own certificates, one for its peers ([`MemberTls`]) and others
-//! for clients ([`RestTls`]). They are never stored, so they cannot expire on disk, and no node
-//! depends on another to get one. Operators can also supply a certificate for clients
-//! ([`OperatorCertificate`]).
+//! for clients ([`RestTls`]). These certificates exist only in memory, so there are no files to
+//! renew, and no node depends on another to get one. Operators can also supply a certificate for
+//! clients ([`OperatorCertificate`]).
 //!
 //! Invariants:
 //! - Both ends of a mesh connection prove that they have the CA's key. A certificate identifies the
@@ -42,8 +42,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 
-/// Reduces a PEM file to ASCII, because Windows editors and shells may add a byte order mark or
-/// write UTF-16.
+/// Strips NUL and non-ASCII bytes from a PEM file, because Windows editors and shells may add a
+/// byte order mark or write UTF-16.
 fn pem_text(mut file: Vec<u8>) -> Vec<u8> {
     file.retain(|byte| byte.is_ascii() && *byte != 0);
     file

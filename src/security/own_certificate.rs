@@ -190,8 +190,9 @@ fn has_names(certificate: &EndEntityCert<'_>) -> bool {
     !matches!(error, Err(webpki::Error::CertNotValidForName(names)) if names.presented.is_empty())
 }
 
-/// Returns a certificate's `notBefore` and `notAfter` times. `webpki` has no accessor for them, but
-/// it checks them before it looks for an issuer, and includes them in its errors.
+/// Returns a certificate's `notBefore` and `notAfter` times. `webpki` has no accessors for them, so
+/// we verify the certificate at times far in the past and future, and read the limits from the
+/// resulting errors. No issuer is needed, because the dates are checked first.
 fn validity_period(certificate: &EndEntityCert<'_>) -> Result<(u64, u64), CertificateError> {
     let error_at = |seconds| {
         let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));

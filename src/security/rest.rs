@@ -20,11 +20,11 @@ use super::{CaError, ClusterCa, OperatorCertificate, TlsStream, node_provider};
 
 /// A certificate older than this is reissued when the next client connects.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Maximum number of certificates in memory. There is one for each address of this machine that
-/// clients use.
+/// The maximum number of cached certificates. One is issued for each local IP address that clients
+/// connect to.
 const CERTIFICATES_MAX: usize = 64;
-/// A host name that all nodes share. When the CLI has the CA file, it requests this name, so that
-/// it gets a certificate from the cluster CA even if the node has a `TLS_CERT`.
+/// A host name that all nodes share. A CLI that has the CA file sends this name in the TLS
+/// handshake, so that the node presents its certificate from the cluster CA instead of `TLS_CERT`.
 pub const CLUSTER_NAME: &str = "cluster.localhost";
 /// The names that clients on the same machine use.
 const LOCAL_NAMES: &[&str] = &["localhost", "127.0.0.1", "::1"];
@@ -139,7 +139,8 @@ impl RestTls {
 struct CertificateResolver {
     cluster_cert: Arc<CertifiedKey>,
     operator_cert: Option<Arc<OperatorCertificate>>,
-    /// The addresses to try if the client connects by IP and thus sends no SNI (RFC 6066).
+    /// This node's IP addresses. They are matched against the operator's certificate if the client
+    /// connects by IP address and thus sends no server name (SNI, RFC 6066).
     addresses: Vec<String>,
 }
 

@@ -14,7 +14,8 @@ use tokio::net::TcpStream;
 #[derive(Debug)]
 pub struct TlsStream {
     tls: Box<tokio_rustls::TlsStream<TcpStream>>,
-    /// Whether the last read found nothing. rustls then has no plaintext until more input arrives.
+    /// Whether the last read returned `Pending`. If so, rustls has no buffered plaintext, and we
+    /// can skip it until the socket is readable.
     is_drained: bool,
 }
 

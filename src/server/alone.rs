@@ -1,5 +1,6 @@
-//! Advice for a node that first ran alone and is now configured to form a cluster with others.
-//! Clusters cannot be merged, so all but one of these nodes need an empty data directory.
+//! Error messages for a node that once formed a single-node cluster and is now configured to run
+//! with other nodes. Clusters cannot be merged, so only one of the nodes can keep its data
+//! directory.
 
 use a3_node::topology::bootstrap::BootstrapError;
 use a3_ports::Store;

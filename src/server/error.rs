@@ -25,7 +25,7 @@ pub enum ServeError {
     /// The node already formed a single-node cluster, but its seeds belong to another cluster.
     #[error("{0}")]
     Alone(String),
-    /// The store stopped writing. All acknowledged writes are on disk.
+    /// The store failed and no longer accepts writes. All acknowledged writes are on disk.
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("cannot serve the mesh: {0}")]

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - A node that was not started by `a3 dev` uses the real network and clock directly.
 //! - Each request gets exactly one result. A lost message causes a timeout at the deadline.
-//! - `Unreachable` still means that nothing was sent.
+//! - As on the real network, `Unreachable` means that the request was never sent.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -108,7 +108,7 @@ impl InjectedFaults {
     }
 }
 
-/// Returns the system clock, wrapped if faults can be injected.
+/// Returns the system clock. If `faults` is given, the clock applies any injected offset.
 pub(super) fn faulty_clock(faults: Option<&Arc<InjectedFaults>>) -> Arc<dyn Clock> {
     match faults {
         Some(faults) => Arc::new(FaultyClock(Arc::clone(faults))),
@@ -116,7 +116,7 @@ pub(super) fn faulty_clock(faults: Option<&Arc<InjectedFaults>>) -> Arc<dyn Cloc
     }
 }
 
-/// Returns the real network, wrapped if faults can be injected.
+/// Wraps `real` so that it applies injected network faults. Without `faults`, returns it unchanged.
 pub(super) fn faulty_peers(
     faults: Option<&Arc<InjectedFaults>>,
     real: Arc<dyn Peers>,
@@ -241,7 +241,7 @@ impl Inbox for PendingReply {
     fn deliver(&self, _: u64, reply: ReplicaResult) {
         let Some(reply_to) = self.reply_to.lock().take() else { return };
 
-        // Errors are detected locally, so they do not cross the faulty link.
+        // Injected faults do not apply to errors, which arise locally and never cross the network.
         if reply.is_err() || self.faults.message_fate(self.from) == MessageFate::ON_TIME {
             return reply_to.send(reply);
         }

@@ -12,13 +12,13 @@ use crate::http::TFSTATE_BYTES_MAX;
 /// The budget to use if the operating system does not report how much memory there is.
 const DEFAULT_BUDGET_BYTES: u64 = 2 << 30;
 
-/// By default, mimalloc holds on to freed memory for a second, and glibc, which SQLite uses, keeps
-/// up to 64 MiB per thread. These variables make both release it immediately, at some cost in
-/// speed.
+/// Environment variables that make the allocators release freed memory immediately, at some cost in
+/// speed. By default, mimalloc holds on to it for a second, and glibc's malloc (used by SQLite)
+/// keeps up to 64 MiB per thread.
 const LOW_MEMORY_VARIABLES: [(&str, &str); 2] =
     [("MIMALLOC_PURGE_DELAY", "0"), ("MALLOC_MMAP_THRESHOLD_", "2097152")];
-/// The allocators keep their faster default settings if the memory budget is at least this many
-/// times what the node needs to handle its largest value.
+/// The allocators are switched to low-memory settings if the budget is less than this multiple of
+/// the memory needed to handle the largest allowed value.
 const HEADROOM_FACTOR: u64 = 4;
 
 /// Returns the environment variables that still need to be set to keep the allocators within the
@@ -109,7 +109,8 @@ fn hierarchy_limit(line: &str, read: &impl Fn(&Path) -> Option<String>) -> Optio
         _ => return None,
     };
 
-    // A container may see its own cgroup at the root, so skip directories that do not exist.
+    // Inside a container, the process's cgroup may be mounted at the root instead of at its full
+    // path, so skip directories that do not exist.
     let dirs = Path::new(group).ancestors().map(|group| Path::new(root).join(group));
     let paths = dirs.flat_map(|dir| files.iter().map(move |file| dir.join(file)));
     paths.filter_map(|path| read(&path)?.trim().parse::<u64>().ok()).min()

@@ -20,7 +20,8 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const SLOT_HEALTH: [&str; 4] = ["full", "quorum", "stood_in", "lost"];
 
-/// The number of dropped log lines. It is a static because logging starts before the recorder does.
+/// The number of dropped log lines. This is a static because logging starts before the metrics
+/// recorder is installed.
 pub(super) static LOG_LINES_DROPPED: AtomicU64 = AtomicU64::new(0);
 
 metrics::table! {

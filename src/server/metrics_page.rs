@@ -1,5 +1,5 @@
-//! Renders `docs/metrics.md` from the tables and checks that the file matches. `A3_WRITE_DOCS=1
-//! cargo test --lib server::metrics_page` writes the file.
+//! Checks that `docs/metrics.md` matches the metric definitions. To regenerate the file, run
+//! `A3_WRITE_DOCS=1 cargo test --lib server::metrics_page`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -40,7 +40,7 @@ fn kind(metric: &Metric) -> &'static str {
     }
 }
 
-/// Returns the unit, which Prometheus' naming rules put into the metric's name.
+/// Derives a metric's unit from the suffix of its name, following Prometheus conventions.
 fn unit(metric: &Metric) -> &'static str {
     match metric.name.trim_end_matches("_total").rsplit('_').next() {
         Some("seconds") => "seconds",
@@ -49,7 +49,7 @@ fn unit(metric: &Metric) -> &'static str {
     }
 }
 
-/// Formats a metric's labels. A label's values are included if it has several known ones.
+/// Formats a metric's labels. If a label has more than one known value, the values are listed too.
 fn labels(metric: &Metric) -> String {
     let descriptions = metric.labels.iter().map(|(label, values)| match values {
         [] | [_] => format!("`{label}`"),

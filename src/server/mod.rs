@@ -168,7 +168,7 @@ impl RunningNode<'_> {
             rest.stop.cancel();
         };
 
-        // The last REST requests may still need the mesh, so it stops after them.
+        // Stop the mesh only after the REST server, because in-flight requests may still need it.
         let serve_clients = async {
             tokio::join!(rest.serving, run_node);
             mesh.stop.cancel();
@@ -252,9 +252,9 @@ impl RunningNode<'_> {
 /// Stop requests, which an operator or a service manager sends as signals.
 #[derive(Clone, Debug, Default)]
 struct StopRequests {
-    /// The first request starts a graceful shutdown.
+    /// Canceled by the first signal, which starts a graceful shutdown.
     graceful: CancellationToken,
-    /// The second request stops the node without waiting for clients or peers.
+    /// Canceled by the second signal, which stops the node without waiting for clients or peers.
     forced: CancellationToken,
 }
 

@@ -1,9 +1,9 @@
 //! Implements `REJOIN`, for nodes that run under an orchestrator.
 //!
-//! An orchestrator restarts any process that exits, and keeps its data directory for a later
-//! scale-up. A node that has just left its cluster therefore idles until it is stopped. If the
-//! orchestrator starts it again later, we assume that the cluster is being scaled up, and the node
-//! joins as a new member. So does a node that was removed while it was down.
+//! An orchestrator restarts any process that exits, so a node that has just left its cluster stays
+//! idle until it is stopped. The orchestrator keeps the data directory. If it starts the node again
+//! later, we assume that the cluster is being scaled up, and the node joins as a new member. A node
+//! that was removed while it was down also joins as a new member.
 
 use a3_node::Node;
 use tokio_util::sync::CancellationToken;
@@ -21,8 +21,8 @@ pub(super) fn should_rejoin(config: &Config, outcome: &Result<ShutdownReason, Se
     config.rejoin && outcome.as_ref().is_err_and(ServeError::is_removal)
 }
 
-/// Idles or prepares a restart if `REJOIN` applies, and otherwise returns `outcome` unchanged. The
-/// store must already be closed.
+/// If the node is no longer a member and `REJOIN` is set, either idles until stopped or prepares to
+/// restart as a new node. Otherwise, returns `outcome` unchanged. The store must already be closed.
 pub(super) async fn after_shutdown(
     outcome: Result<ShutdownReason, ServeError>,
     config: &Config,

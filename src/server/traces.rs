@@ -32,11 +32,11 @@ pub(super) struct Traces {
 }
 
 impl Traces {
-    /// Starts the export. Returns `None` if no endpoint is set. Call it within the runtime that the
-    /// exporter should use.
+    /// Starts exporting traces, or returns `None` if no endpoint is set. Must be called from within
+    /// the tokio runtime that the exporter should use.
     ///
     /// # Errors
-    /// Fails if the variables are invalid.
+    /// Fails if the OpenTelemetry environment variables are invalid.
     pub(super) fn start(config: &Config) -> Result<Option<Self>, ServeError> {
         if !is_enabled(read_env_variable) {
             return Ok(None);
@@ -91,8 +91,8 @@ fn is_enabled(variable: impl Fn(&str) -> Option<String>) -> bool {
         && exporter_variable(&variable, "ENDPOINT").is_some()
 }
 
-/// Returns a warning for each unsupported exporter variable. They are not errors, because they may
-/// be meant for other programs.
+/// Returns a warning for each unsupported exporter variable. Such a variable is not an error,
+/// because it may be meant for another program.
 fn variable_warnings(variable: impl Fn(&str) -> Option<String>) -> Vec<String> {
     let protocol = exporter_variable(&variable, "PROTOCOL").filter(|(_, value)| value != "grpc");
     let tls_variables = ["CERTIFICATE", "CLIENT_KEY", "CLIENT_CERTIFICATE"]

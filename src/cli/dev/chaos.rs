@@ -48,7 +48,8 @@ impl ChaosSchedule {
         Self { seed, draw_count: 0, round: Vec::new() }
     }
 
-    /// Draws a random number. This uses a hash because `rand`'s output may change between versions.
+    /// Draws a random number. It comes from a hash, because `rand` may generate different numbers
+    /// from the same seed in a future version.
     fn random_in_range(&mut self, range: RangeInclusive<u64>) -> u64 {
         self.draw_count += 1;
         let hash = xxh3_64_with_seed(&self.draw_count.to_le_bytes(), self.seed);

@@ -24,7 +24,7 @@ use crate::cli::dev_control::state::{
 };
 use crate::system::StopSignals;
 
-/// How long all nodes together may take to become ready.
+/// How long to wait, in total, for all nodes to become ready.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may take to stop.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,8 +81,8 @@ impl DevCluster {
             members.push(DevNode::new(node, previous.unwrap_or(fresh)));
         }
 
-        // If every node was saved as stopped, start them anyway. Skip the ones that have left the
-        // cluster, because they would exit again and fail the startup.
+        // If the previous run left every node stopped, start them anyway. Skip nodes that have left
+        // the cluster, because they would exit immediately and cause startup to fail.
         if members.iter().all(|m| m.saved.stopped) {
             let all_left = members.iter().all(|m| m.saved.left);
             for member in &mut members {
@@ -93,8 +93,8 @@ impl DevCluster {
         Ok(Self { binary, collector: Collector::default(), plan, members })
     }
 
-    /// Starts every node that was not saved as stopped. If one fails to start, the others are
-    /// killed.
+    /// Starts every node except those that an earlier run marked as stopped. If one node fails to
+    /// start, the others are killed.
     pub(super) fn start(mut self, ca: Option<PathBuf>) -> Result<Self, CliError> {
         self.plan.ca_path = ca;
         for index in 0..self.members.len() {
@@ -190,8 +190,9 @@ impl DevCluster {
                 std::fs::remove_file(leave_marker_path(&self.plan.dir, process.pid)).is_ok();
             self.print_exit(&self.members[index].node, &process, status, has_left)?;
 
-            // A node that failed, for example because it left the cluster, would fail again on the
-            // next run, so save it as stopped. Do the same for an added node that the user stopped.
+            // Decide whether the next run should leave this node stopped. A node that exited with
+            // an error, for example because it left the cluster, would only fail again. A node
+            // created by `a3 dev add` also stays stopped if the user stopped it.
             let has_failed = status.code().is_some_and(|code| code != 0);
             let stays_stopped =
                 if process.stopping { number > self.plan.initial_node_count } else { has_failed };
@@ -287,12 +288,12 @@ impl DevCluster {
 
 /// Handlers for the control requests that start, stop and pause processes.
 impl DevCluster {
-    /// Returns the index of a node.
+    /// Returns the node's index in `self.members`.
     pub(super) fn node_index(&self, node: u16) -> Result<usize, CliError> {
         self.members.iter().position(|m| m.node.number == node).ok_or_else(|| no_such_node(node))
     }
 
-    /// Adds a node with the next number whose ports are free.
+    /// Adds and starts a node. It gets the next node number for which the ports are free.
     pub(super) fn add(&mut self, zone: Option<&str>, weight: Option<u32>) -> Result<(), CliError> {
         if zone.is_some_and(|zone| !(1..=ZONE_BYTES_MAX).contains(&zone.len()))
             || weight > Some(WEIGHT_MAX)

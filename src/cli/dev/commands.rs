@@ -393,8 +393,8 @@ async fn cut(
         from = nodes_across_cut(&request_state(&dir, &ControlRequest::Ls).await?, group, from)?;
     }
 
-    // Wait for the nodes only after the last request, because the state that they then receive
-    // includes all the earlier cuts.
+    // It is enough to wait for the last request to take effect, because each state update that the
+    // nodes receive includes all earlier cuts.
     let requests =
         Vec::from_iter(group.iter().map(|&node| ControlRequest::Cut { node, from: from.clone() }));
     let Some((last, others)) = requests.split_last() else { return Ok(()) };

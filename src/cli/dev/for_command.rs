@@ -65,8 +65,9 @@ pub(super) fn print_cluster_variables(
     output::print_verbatim(&json!(variables).to_string())
 }
 
-/// Waits until the parent reports that its command has exited, or until stdin closes, which happens
-/// even after `kill -9`. If the command failed, returns a description of the failure.
+/// Waits until the parent process reports that the wrapped command has exited, or until stdin
+/// closes because the parent itself is gone. If the command failed, returns a description of the
+/// failure.
 pub(super) async fn wait_for_parent() -> Result<Option<String>, CliError> {
     let read_error = |e| CliError::Failed(format!("cannot read the pipe on stdin: {e}"));
     let stdin = io::stdin().as_fd().try_clone_to_owned().and_then(pipe::Receiver::from_owned_fd);

@@ -46,7 +46,7 @@ impl LogLine {
             return Some(format!("[{topic}] n{node}: {message}"));
         };
 
-        // A key can contain anything, so search for its end from the right.
+        // The key itself may contain " version=", so split at the last occurrence.
         let (key, rest) = fields.rsplit_once(" version=")?;
         let message = message.split(" node=").next()?.trim_start_matches("replicate ");
         let Some(replicas) = message.strip_prefix("write to ") else {
@@ -91,7 +91,8 @@ impl LogReader {
     pub(super) fn read(&mut self, nodes: &[DevNodeRow], count: usize) -> Vec<LogLine> {
         let mut lines = Vec::new();
         for DevNodeRow { node, log, .. } in nodes {
-            // Sort a line without a timestamp, such as a startup error, with the line before it.
+            // A line without a timestamp, such as a startup error, inherits the previous line's
+            // timestamp for sorting.
             let mut time = String::new();
             for text in last_lines(log, self.offsets.entry(*node).or_default(), count) {
                 time = line_timestamp(&text).map_or(time, str::to_owned);
@@ -147,7 +148,7 @@ pub(super) struct LogsArgs {
     /// Print the recent lines and exit instead of following the logs.
     #[arg(long)]
     no_follow: bool,
-    /// Following is the default, but people type this flag out of habit.
+    /// Has no effect, because logs are followed by default. Accepted for those used to `tail -f`.
     #[arg(short, long, hide = true, conflicts_with = "no_follow")]
     follow: bool,
 }

@@ -53,8 +53,9 @@ const TWO_COPIES_WARNING: &str = "\
     With 2 copies, locks, counters and conditional writes fail if a node is down.\n\
     For an application that uses them, start a new cluster with: a3 dev --rf 3\n";
 const DEFAULT_RF: u8 = 2;
-/// The default replication factor with `--load`, `--chaos` or a command. Two replicas are too few
-/// for fault testing, because conditional writes need both and quorums have to rely on fallbacks.
+/// The default replication factor with `--load`, `--chaos` or `-- COMMAND`. Two replicas are too
+/// few for fault testing: with one of them down, conditional writes fail and quorums have to rely
+/// on fallbacks.
 const DEFAULT_RF_WITH_FAULTS: u8 = 3;
 const DEFAULT_BASE_PORT: u16 = 8001;
 /// Random chaos seeds stay below this limit, so that they are easy to type.
@@ -194,13 +195,13 @@ impl Dev {
 
         let result = tokio::select! {
             biased;
-            // A wrapped command needs its cluster until it exits, even after a signal.
+            // With `a3 dev -- COMMAND`, ignore signals and keep running until the command exits.
             () = signals.next(), if !self.for_command => Ok(None),
             failure = for_command::wait_for_parent(), if has_parent => failure,
             error = self.serve(&mut running, &control, &workspace) => error.map(|()| None),
         };
 
-        // Build the report now, before shutting down adds to the logs or deletes them.
+        // Build the report first, because shutdown appends to the logs and may delete them.
         let running = running.get_mut();
         let failure_report = match &result {
             Ok(Some(failure)) => {

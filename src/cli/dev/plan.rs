@@ -69,7 +69,8 @@ fn probe_port(port: u16) -> io::Result<u16> {
     Ok(TcpListener::bind((LOOPBACK, port))?.local_addr()?.port())
 }
 
-/// Picks a free port and adds a socket to `sockets` that reserves it, even while the node is dead.
+/// Picks a free port and reserves it by adding a bound socket to `sockets`. The port stays reserved
+/// even while the node is down.
 ///
 /// The socket does not listen, so connections are refused and the node can still bind the port, but
 /// Linux will not hand the port out to other programs. On other systems the node's bind would fail,
@@ -86,7 +87,7 @@ fn reserve_free_port(sockets: &mut Vec<TcpSocket>) -> io::Result<u16> {
     Ok(port)
 }
 
-/// What is remembered between runs about a node that was added or stopped.
+/// The settings that persist between runs for a node that was added or stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedDevNode {
     pub(super) node: u16,
@@ -190,8 +191,8 @@ impl DevClusterPlan {
         })
     }
 
-    /// Checks that a node's ports are free, switching to another mesh port if necessary. `all` may
-    /// contain the node itself.
+    /// Checks that a node's ports are free, switching to another mesh port if necessary. `all`
+    /// lists the cluster's planned nodes, and may include `node` itself.
     ///
     /// # Errors
     /// Fails if a port is in use and cannot be replaced.

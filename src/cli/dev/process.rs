@@ -69,7 +69,7 @@ fn worker_threads(node_count: usize) -> usize {
 pub(super) struct DevProcess {
     pub(super) child: Child,
     pub(super) pid: u32,
-    /// The pipe to the node's stdin. The node stops when it closes.
+    /// The pipe to the node's stdin. Closing the pipe stops the node.
     pub(super) pipe: StatePipe,
     /// Whether the process was asked to stop.
     pub(super) stopping: bool,
@@ -127,8 +127,8 @@ impl DevProcess {
     }
 }
 
-/// A non-blocking pipe in which each line supersedes the earlier ones. If the reader falls behind,
-/// it skips to the latest line.
+/// A non-blocking pipe that sends state updates to a node, one per line. If the node falls behind,
+/// intermediate updates are dropped and only the latest is sent.
 pub(super) struct StatePipe {
     file: File,
     /// The rest of the line that is being written.

@@ -33,7 +33,8 @@ use crate::system::{SystemClock, Tasks};
 
 /// The longest delay that can be injected. It is far above the request timeout.
 const INJECTED_DELAY_MAX: Duration = Duration::from_secs(10);
-/// The largest clock offset that can be injected: far above CLOCK_SKEW_MAX, but below HINT_WINDOW.
+/// The largest clock offset that can be injected. It is far more than the skew that nodes tolerate
+/// (`CLOCK_SKEW_MAX`), but less than the lifetime of a hint (`HINT_WINDOW`).
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(3600);
 /// How often the state is resent to the nodes. This keeps the workload statistics fresh, and
 /// informs nodes that have restarted themselves.
@@ -57,7 +58,8 @@ pub(super) struct RunningCluster {
 }
 
 impl RunningCluster {
-    /// Sends the initial state, which the nodes wait for before they start up.
+    /// Takes over the cluster and sends the initial state, which each node needs before it can
+    /// start.
     pub(super) fn new(
         cluster: DevCluster,
         dir: &Path,
@@ -123,7 +125,8 @@ impl RunningCluster {
         self.load = Some(CounterWorkload::new(pace, hosts, &self.tasks));
     }
 
-    /// Resends the state if it is due, and otherwise continues any partial writes to the nodes.
+    /// Resends the state to the nodes if the resend interval has elapsed. Otherwise, flushes any
+    /// data that did not fit into their pipes earlier.
     pub(super) fn sync_state(&mut self) -> Result<(), CliError> {
         if self.state_sent_at.elapsed() >= STATE_RESEND_INTERVAL {
             return self.send_state(false);
@@ -255,8 +258,8 @@ impl RunningCluster {
                 let was_any_paused = self.cluster.node_rows().iter().any(|row| row.state == PAUSED);
                 self.heal(*node, from, *only)?;
 
-                // Every lesson begins by healing, so stay quiet if nothing changed. Restarted
-                // nodes are announced separately.
+                // Print nothing if there were no faults to clear, which is common because every
+                // lesson starts with `a3 dev heal`. Node restarts are reported elsewhere.
                 if (self.faults.clone(), self.pending_response_drops.len()) == before
                     && !was_any_paused
                 {
@@ -378,8 +381,8 @@ impl RunningCluster {
         }
     }
 
-    /// Sends the state to the nodes. Paused nodes receive only changes, so that the periodic
-    /// updates do not fill up their pipes.
+    /// Sends the state to the nodes. Paused nodes are skipped unless `is_change` is set, because
+    /// periodic updates would fill up their pipes.
     fn send_state(&mut self, is_change: bool) -> Result<(), CliError> {
         self.record_faults();
         self.state_version += 1;

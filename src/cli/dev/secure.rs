@@ -79,7 +79,7 @@ impl DevSecurity {
     }
 }
 
-/// Overwrites any file left by an earlier run, whose token may have expired.
+/// Writes a credential file, replacing any copy from an earlier run because it may be out of date.
 fn overwrite_file(file: &Path, content: &str) -> io::Result<()> {
     match fs::remove_file(file) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),

@@ -23,7 +23,7 @@ pub(super) struct DevSession {
 
 impl DevSession {
     /// Attaches to the cluster in `dir`, or to the one that [`find_cluster_dir`] discovers. Starts
-    /// a new cluster if there is nothing to discover.
+    /// a new cluster if none is found.
     pub(super) async fn find_or_start(
         dir: Option<&Path>,
         options: &[String],

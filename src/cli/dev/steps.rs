@@ -1,7 +1,7 @@
 //! Prepares the cluster and runs lesson steps for the console, one at a time.
 //!
-//! A request only starts a step, and `a3 dev` keeps the result. If the step kills the node that
-//! served the console, the page can then fetch the result from another node.
+//! Steps run in the background, and `a3 dev` stores the latest result. That way, if a step kills
+//! the node that served the console, the browser can fetch the result through another node.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -40,8 +40,9 @@ pub(super) async fn check_ready_and_connected(
 
 /// A condition that every running node must meet.
 ///
-/// Each check only has to pass once, and not all at the same time, because nodes on a busy machine
-/// often consider each other unreachable for a moment.
+/// A check that has passed once is not repeated. Requiring all checks to pass at the same time
+/// would be flaky, because nodes on a busy machine often consider each other unreachable for a
+/// moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WaitCondition {
     /// The node has received the state with this serial number, or a later one.
@@ -55,7 +56,7 @@ pub(super) enum WaitCondition {
 }
 
 impl WaitCondition {
-    /// Waits for the condition, and returns the state in which it was true.
+    /// Waits until the condition is met, and returns the cluster's state at that point.
     ///
     /// # Errors
     /// Fails with [`CliError::Unavailable`] after `timeout`, with a message that describes a
@@ -138,7 +139,8 @@ impl WaitCondition {
                 "it has not applied the faults yet".to_owned(),
             ),
             Self::Connected => (
-                // Accept a suspected peer: a suspicion can linger if the node that raised it died.
+                // A peer that is merely suspected counts as connected, because a suspicion can
+                // linger if the node that raised it has died.
                 member(subject)
                     .await?
                     .is_none_or(|m| m.reachable && m.liveness != GossipState::Down),

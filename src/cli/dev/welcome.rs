@@ -72,7 +72,7 @@ fn suggestions(first: &DevNodePlan, last: &DevNodePlan, security: Option<&DevSec
         Some(files) => format!("{} \\\n{:15}https", files.curl_command(), ""),
         None => "curl http".to_owned(),
     };
-    // A single node has no link to cut.
+    // A single-node cluster has no links to cut, so suggest killing the node instead.
     let fault = if first.number == last.number { "kill" } else { "cut" };
     let lessons = format!("{} lessons and challenges", BUILT_IN_LESSON_SOURCES.len());
 

@@ -28,7 +28,8 @@ const EXIT_SIGNAL_BASE: i32 = 128;
 /// How long after receiving a signal we wait to see whether the whole process group receives it.
 const GROUP_SIGNAL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Runs the command and returns its exit code, or the cluster's exit code if that fails to start.
+/// Runs the command and returns its exit code. If the cluster fails to start, returns the exit code
+/// of the cluster process instead.
 pub(super) async fn run(program: &OsStr, arguments: &[OsString]) -> Result<ExitCode, CliError> {
     let cluster_error =
         |e| CliError::Failed(format!("cannot start a cluster for the command: {e}"));
@@ -71,7 +72,7 @@ fn start_cluster() -> io::Result<Child> {
 }
 
 /// Reads the environment variables that the cluster process prints once it is ready. Returns `None`
-/// if it exits first.
+/// if the process exits without printing them.
 async fn read_variables(cluster: &mut Child) -> Option<ClusterVariables> {
     let line = BufReader::new(cluster.stdout.take()?).lines().next_line().await.ok()??;
     serde_json::from_str(&line).ok()
@@ -84,7 +85,7 @@ async fn run_command(
     cluster: &mut Child,
     signals: &mut StopSignals,
 ) -> io::Result<ExitStatus> {
-    let mut witness = spawn_signal_detector();
+    let mut detector = spawn_signal_detector();
     let mut child = command.spawn()?;
     let id = child.id().unwrap_or_default();
     send(cluster, &CommandEvent::Started(id)).await;
@@ -97,8 +98,8 @@ async fn run_command(
             status = child.wait() => break status?,
         };
         is_interrupted = true;
-        let was_sent_to_group = was_killed_by_signal(witness).await;
-        witness = spawn_signal_detector();
+        let was_sent_to_group = was_killed_by_signal(detector).await;
+        detector = spawn_signal_detector();
 
         // Forward the signal only if the command has not received it already, because many
         // programs skip their cleanup on a second signal.
@@ -114,34 +115,36 @@ async fn run_command(
     let failure = has_failed.then(|| format!("{name} {}", exit_text(status)));
     send(cluster, &CommandEvent::Ended { failure }).await;
 
-    if let Some(mut witness) = witness {
-        let _ = witness.wait().await;
+    if let Some(mut detector) = detector {
+        let _ = detector.wait().await;
     }
     Ok(status)
 }
 
-/// Starts a witness: an idle process in our process group that exits when its stdin closes.
+/// Starts an idle process that detects signals sent to our whole process group. It exits when its
+/// stdin closes.
 ///
 /// The command shares our group so that it can use the terminal. Ctrl-C and `timeout` signal the
 /// whole group, whereas `kill` signals only this process. We can tell the two cases apart by
-/// whether the witness dies.
+/// whether the idle process dies.
 fn spawn_signal_detector() -> Option<Child> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", "read line"]).env_clear();
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
 }
 
-/// Stops the witness process, and returns whether a signal had already killed it.
-async fn was_killed_by_signal(witness: Option<Child>) -> bool {
-    let Some(mut witness) = witness else { return false };
+/// Stops the process that `spawn_signal_detector` started, and returns whether a signal had already
+/// killed it.
+async fn was_killed_by_signal(detector: Option<Child>) -> bool {
+    let Some(mut detector) = detector else { return false };
 
     // Wait briefly, because the `timeout` utility signals its child first, and the whole process
     // group a moment later.
-    let stdin = witness.stdin.take();
-    let _ = timeout(GROUP_SIGNAL_TIMEOUT, witness.wait()).await;
+    let stdin = detector.stdin.take();
+    let _ = timeout(GROUP_SIGNAL_TIMEOUT, detector.wait()).await;
 
     drop(stdin);
-    witness.wait().await.is_ok_and(|status| status.signal().is_some())
+    detector.wait().await.is_ok_and(|status| status.signal().is_some())
 }
 
 async fn send(cluster: &mut Child, event: &CommandEvent) {

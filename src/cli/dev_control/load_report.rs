@@ -64,7 +64,7 @@ impl IncrementStrategy {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::cli) struct CounterReport {
     pub(in crate::cli) way: IncrementStrategy,
-    /// The first entry of `keys`. If every node stores all the data, there is only this one key.
+    /// The first entry of `keys`. It is the only entry if every node stores all the data.
     pub(in crate::cli) key: String,
     #[serde(default)]
     pub(in crate::cli) keys: Vec<String>,

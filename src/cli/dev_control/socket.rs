@@ -55,8 +55,8 @@ pub(in crate::cli) enum ControlReply {
     Missing(String),
 }
 
-/// The socket in a cluster's directory. If its path is too long for a socket address, it is reached
-/// through a short symlink to the directory, which is removed on drop.
+/// The location of a cluster's control socket. If the path is too long for a socket address, we go
+/// through a short symlink to the cluster directory. Dropping this value removes the symlink.
 #[derive(Debug)]
 struct Socket {
     path: PathBuf,

@@ -89,8 +89,8 @@ pub(in crate::cli) struct DevNodeRow {
     pub(in crate::cli) left: bool,
 }
 
-/// Returns the path of the file that a node creates when it exits after leaving the cluster. The
-/// marker is needed because other failures, such as a missing database, use the same exit code.
+/// Returns the path of the marker file that a node creates when it exits after leaving the cluster.
+/// The exit code alone is not enough, because errors such as a missing database use the same one.
 pub(in crate::cli) fn leave_marker_path(dir: &Path, pid: u32) -> PathBuf {
     dir.join(format!("{pid}.left"))
 }

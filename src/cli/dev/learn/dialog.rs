@@ -74,7 +74,7 @@ pub(super) struct Dialog<'a> {
     page: Page,
 }
 
-/// Counts the rows that the current step has printed.
+/// Counts the terminal rows that the current lesson step has printed.
 #[derive(Debug, Default)]
 struct Page {
     rows: usize,
@@ -404,12 +404,14 @@ impl<'a> Dialog<'a> {
     }
 }
 
-/// Whether the line is a confirmation. It must not reach the shell, where `yes` prints forever.
+/// Whether the learner typed a confirmation such as "yes". Such input must not be run as a shell
+/// command, because the `yes` utility prints forever.
 fn is_yes(line: &str) -> bool {
     ["y", "yes", "ok"].iter().any(|word| line.eq_ignore_ascii_case(word))
 }
 
-/// Returns the index of the option that `line` selects by number, first word or code span.
+/// Returns the index of the option that the learner chose. `line` may be the option's number, its
+/// first word, or any text that the option shows in backticks.
 pub(super) fn chosen_option(options: &[String], line: &str) -> Option<usize> {
     let number = line.trim_end_matches([')', '.']).parse::<usize>().ok();
     if let Some(number) = number.filter(|number| (1..=options.len()).contains(number)) {
@@ -423,7 +425,7 @@ pub(super) fn chosen_option(options: &[String], line: &str) -> Option<usize> {
         !word.is_empty() && names.any(|name| normalize(name) == word)
     };
     // If several options match, pick the first. Returning `None` would make the caller run the
-    // answer as a shell command, and `yes` prints forever.
+    // answer as a shell command, and the answer "yes" would then print forever.
     (0..options.len()).find(is_match)
 }
 

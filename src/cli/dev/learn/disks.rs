@@ -1,4 +1,4 @@
-//! Summarizes what each node stored during a timeline, one line per node:
+//! Uses a key's timeline to summarize what each node stored, one line per node:
 //!
 //! ```text
 //!   n1  blue -> green; holds a hint for n2
@@ -13,7 +13,7 @@ use a3_timeline::{EventKind, Timeline, TimelineEvent};
 /// How many recent changes to show per node, so that each line fits in a terminal.
 const CHANGES_PER_NODE_MAX: usize = 3;
 
-/// Formats the changes since `since_ms`, which omits whatever earlier lessons left on the disks.
+/// Formats each node's changes since `since_ms`. Older changes belong to earlier lessons.
 pub(super) fn render(timeline: &Timeline, since_ms: u64) -> String {
     timeline.nodes.iter().map(|node| node_line(timeline, node, since_ms)).collect()
 }

@@ -172,7 +172,8 @@ impl Learn {
         Dialog::new(runner, learner_command, progress, screen).run(lessons).await
     }
 
-    /// Handles Ctrl-C. A learner may quit at any time, but an interrupted `--check` has failed.
+    /// Handles Ctrl-C, which is a normal way to quit a lesson but counts as a failure with
+    /// `--check`.
     fn on_interrupt(&self) -> Result<(), CliError> {
         if self.check {
             Err(CliError::Failed("interrupted".into()))

@@ -22,20 +22,19 @@ use crate::rest::cluster::{HealthBody, RingBody};
 use crate::rest::states::HealthStatus;
 use crate::system::SystemClock;
 
-/// How long to wait for the output that a `~` line in a lesson expects. This is enough for two
-/// rounds of anti-entropy.
+/// How long to rerun a command while waiting for output that the lesson marks with `~`. This is
+/// enough for two rounds of anti-entropy.
 const EXPECTED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long to wait for a topology change, which can take minutes on an overloaded machine.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long to wait for the cluster to recover from earlier faults, such as by delivering hints.
+/// How long to wait for the cluster to recover from earlier faults and deliver its pending hints.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How many times to try a command whose output is checked by a `>` line, if the cluster is
-/// unavailable.
+/// How many times to try a lesson command that fails because the cluster is unavailable.
 const COMMAND_ATTEMPTS_MAX: u32 = 5;
 /// How many distinct outputs are kept from a command's earlier attempts.
 const EARLIER_OUTPUTS_MAX: usize = 8;
-/// The exit code of a command that got no response, or too few replies.
+/// The exit code of `a3` when a node does not respond, or too few replicas do.
 const EXIT_UNAVAILABLE: i32 = 69;
 /// The exit codes for a usage error and for "command not found".
 const INVALID_COMMAND_CODES: [i32; 2] = [2, 127];
@@ -79,7 +78,8 @@ impl CommandResult {
         }
 
         if self.earlier.len() > EARLIER_OUTPUTS_MAX {
-            // Keep the first output, because it shows the state before the wait.
+            // Drop the second-oldest output. The oldest is worth keeping, because it shows the
+            // initial state.
             self.earlier.remove(1);
         }
         self.tries += 1;
@@ -219,7 +219,7 @@ impl LessonRunner {
         }
     }
 
-    /// Runs a line and returns its output, retrying while the cluster is unavailable.
+    /// Runs a shell command and returns its output, retrying while the cluster is unavailable.
     async fn run_until_available(&mut self, line: &str) -> Result<String, CliError> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
@@ -256,8 +256,8 @@ impl LessonRunner {
         Ok(result)
     }
 
-    /// Runs a command, retrying it while its checks may still pass. Before each retry, calls
-    /// `on_retry` with the result so far.
+    /// Runs a command. If its expected output is missing but may still appear, calls `on_retry`
+    /// with the result so far and runs the command again.
     pub(in crate::cli) async fn run_command(
         &mut self,
         command: &LessonCommand,

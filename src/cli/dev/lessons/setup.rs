@@ -96,8 +96,8 @@ pub(in crate::cli) fn required_changes(
     Ok(changes)
 }
 
-/// Returns the advice for when a required node has left. It cannot be added back, because `a3 dev`
-/// never reuses a node number.
+/// Tells the user what to do if a node that the lessons need has left the cluster. The node cannot
+/// be added back, because `a3 dev` never reuses a node number.
 pub(in crate::cli) fn missing_node_advice(node: u16) -> String {
     format!("this cluster has no n{node}. Stop it with Ctrl-C, and a3 learn will start a new one")
 }

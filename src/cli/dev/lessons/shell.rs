@@ -1,7 +1,7 @@
 //! Runs a lesson's command lines, each in a new `sh`. Variables carry over from line to line.
 //!
-//! Invariant: no process outlives the line that started it, even if the future is dropped. Each
-//! line runs in its own process group, which is killed afterward.
+//! Invariant: no process outlives the command that started it, even if the future is dropped. Each
+//! command runs in its own process group, which is killed afterward.
 
 use std::ffi::OsString;
 use std::io;
@@ -27,8 +27,9 @@ const PARSED_OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// start a program if an environment variable is that large.
 const VARIABLES_BYTES_MAX: usize = 120 << 10;
 
-/// Reads the variables from stdin, runs the line in `$1`, and writes the variables to stderr. All
-/// of the line's own output goes to stdout, so that results and errors stay in order.
+/// A script that restores the shell variables from stdin, runs the command in `$1`, and writes the
+/// updated variables to stderr. The command's own stderr is redirected to stdout, so that its
+/// results and errors stay in order.
 const LINE_RUNNER_SCRIPT: &str = r#"exec 3>&2 2>&1
 a3() { "$A3_PROGRAM" "$@"; }
 eval "$(cat)"
@@ -53,7 +54,7 @@ pub(in crate::cli) struct ShellResult {
 pub(in crate::cli) struct LessonShell {
     binary: PathBuf,
     dir: OsString,
-    /// Shell commands that restore the variables left by the previous line.
+    /// A script that restores the shell variables as the previous command left them.
     variables: Vec<u8>,
     /// When the current lesson began, in Unix milliseconds. `a3 dev timeline` hides earlier events.
     pub(in crate::cli) since_ms: u64,
@@ -80,7 +81,7 @@ impl LessonShell {
         self.variables = INITIAL_VARIABLES.into();
     }
 
-    /// Runs a line and captures its output for display, truncating it if necessary.
+    /// Runs a command line and captures its output for display, truncating the output if necessary.
     pub(in crate::cli) async fn capture(&mut self, line: &str) -> Result<ShellResult, CliError> {
         self.run_limited(line, OUTPUT_BYTES_MAX).await
     }
@@ -93,7 +94,7 @@ impl LessonShell {
         self.run_limited(line, PARSED_OUTPUT_BYTES_MAX).await
     }
 
-    /// Runs a line without a timeout, and lets it write directly to our stdout.
+    /// Runs a command line without a timeout, and lets it write directly to our stdout.
     pub(in crate::cli) async fn run_uncaptured(
         &mut self,
         line: &str,

@@ -64,7 +64,7 @@ struct Increment {
     acked_version: Option<Version>,
 }
 
-/// Counts the attempts that finished within one second.
+/// Request statistics for one second of the workload.
 #[derive(Clone, Copy, Debug, Default)]
 struct PerSecondCounts {
     completed_requests: u32,
@@ -251,8 +251,9 @@ impl CounterChecker {
         }
     }
 
-    /// Returns the operations of the most recent lost increment and of the surviving increment that
-    /// wrote the same count. If there is no such survivor, uses the last increment in `path`.
+    /// Returns the reads and writes that illustrate the most recent lost update. They come from the
+    /// lost increment and from the increment in `path` that wrote the same counter value. If `path`
+    /// never reaches that value, its last increment is shown instead.
     fn last_lost_update(&self, path: &[usize]) -> Vec<CounterOperation> {
         let survivor_of = |increment: &Increment| path.get(increment.count as usize - 1);
         let is_lost = |(id, increment): &(usize, &Increment)| {

@@ -48,7 +48,8 @@ impl StrategyCounters {
         }
     }
 
-    /// Runs the client for one node. When stopped, it first finishes the current increment.
+    /// Increments the counters through one node until `stop` is canceled. An increment that is in
+    /// progress is allowed to finish.
     pub(super) async fn run_client(
         self: Arc<Self>,
         node: u16,

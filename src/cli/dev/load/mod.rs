@@ -67,7 +67,8 @@ impl CounterWorkload {
         }
     }
 
-    /// Starts clients for new nodes, even dead ones, and stops the clients of nodes that have left.
+    /// Starts clients for each node that has none yet, even if the node is down. Stops the clients
+    /// of nodes that have left the cluster.
     pub(super) fn update_clients(&mut self, nodes: &[DevNodeRow], spawn: &dyn Spawn) {
         if self.final_duration.is_some() || self.started_at.elapsed() >= DURATION_MAX {
             return self.stop();

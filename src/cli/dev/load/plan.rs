@@ -86,14 +86,14 @@ pub(super) struct LoadPlan {
     pub(super) pace: LoadPace,
     run_id: u32,
     seed: TokenSeed,
-    /// The slots that hold the counters; there is at least one. Every strategy has one counter per
-    /// slot, so a fault affects them all equally.
+    /// The slots that hold the counters. Never empty. Every strategy has one counter in each of
+    /// these slots, so a fault affects all strategies equally.
     slots: Vec<Slot>,
 }
 
 impl LoadPlan {
-    /// Plans the workload using the first node that responds. If none does, falls back to a single
-    /// slot and the fastest pace.
+    /// Plans the workload using the first node that responds. If none does, all counters go in one
+    /// slot and the interval defaults to its minimum.
     pub(super) async fn new(hosts: &[Host], overrides: PaceOverrides, run_id: u32) -> Self {
         let client = Client::new();
         let pace = overrides.resolve(Duration::ZERO);
@@ -151,7 +151,7 @@ fn pick_slots(ring: &RingBody) -> Vec<Slot> {
 }
 
 /// Measures write latency by setting a counter to zero. The write uses consistency level `one`, so
-/// that a faulty node does not set the pace.
+/// that a slow or faulty replica does not distort the measurement.
 async fn measure_write(client: &Client, host: &Host, key: &str) -> Option<Duration> {
     let path = format!("{}?consistency=one", key_path(key.as_bytes()));
     let headers = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(DEV_USER_AGENT))]);

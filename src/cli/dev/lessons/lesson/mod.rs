@@ -42,14 +42,14 @@ pub(in crate::cli) const BUILT_IN_LESSON_SOURCES: [&str; 20] = [
     include_str!("../../../../../docs/learn/20-stale-quorum.md"),
 ];
 
-/// Returns the built-in lessons. A test ensures that each page is valid.
+/// Returns the built-in lessons. A test ensures that all of them parse.
 pub(in crate::cli) fn built_in() -> &'static [Lesson] {
     static LESSONS: LazyLock<Vec<Lesson>> =
         LazyLock::new(|| BUILT_IN_LESSON_SOURCES.into_iter().flat_map(parse).collect());
     &LESSONS
 }
 
-/// Reads a user's own lesson.
+/// Reads and parses a lesson file supplied by the user.
 pub(in crate::cli) fn read(path: &Path) -> Result<Lesson, CliError> {
     let source = path.display();
     let mut bytes = Vec::new();
@@ -78,7 +78,7 @@ pub(in crate::cli) struct Lesson {
     pub(in crate::cli) title: String,
     /// Whether the lesson was loaded from a user's file.
     pub(in crate::cli) own: bool,
-    /// The key whose timeline accompanies the lesson.
+    /// The key whose timeline is shown during the lesson.
     pub(in crate::cli) key: Option<String>,
     /// Maps each highlighted term that is in the glossary to the title of its entry.
     pub(in crate::cli) words: BTreeMap<String, String>,
@@ -120,7 +120,7 @@ pub(in crate::cli) struct LessonStep {
 pub(in crate::cli) struct LessonQuestion {
     pub(in crate::cli) text: String,
     pub(in crate::cli) options: Vec<String>,
-    /// The index of the correct option, which is the one that matches the step's last check.
+    /// The index of the correct option, which is derived from the step's expected output.
     pub(in crate::cli) answer: usize,
 }
 

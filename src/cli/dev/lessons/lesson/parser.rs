@@ -224,8 +224,8 @@ impl LessonParser {
         Ok(())
     }
 
-    /// Removes and returns the prose that follows the previous step. Its first paragraph is not
-    /// returned, but stored as that step's explanation.
+    /// Consumes the paragraphs collected since the previous step. The first one is stored as that
+    /// step's explanation, and the rest are returned.
     fn take_text(&mut self) -> String {
         let mut paragraphs = self.paragraphs.drain(..).map(|text| without_links(&text));
         if self.section == PageSection::Steps
@@ -294,8 +294,9 @@ impl LessonParser {
     }
 }
 
-/// Returns the index of the only option that matches the step's last check. An option matches if
-/// the check contains its last code span, or its full text if it has no code span.
+/// Determines a question's correct answer, which is the one option that appears in the step's last
+/// line of expected output. If an option contains code in backticks, only its last piece of code
+/// has to appear.
 fn parse_answer(
     line: usize,
     options: &[String],
