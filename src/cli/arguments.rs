@@ -81,7 +81,7 @@ fn unescape(text: &[u8]) -> Option<Vec<u8>> {
 /// A key prefix, given either as a positional argument or with `--prefix`.
 #[derive(Clone, Debug, Args)]
 pub(super) struct PrefixArgs {
-    /// Only keys with this prefix.
+    /// Include only keys with this prefix.
     #[arg(value_name = "PREFIX", value_parser = key_parser())]
     argument: Option<KeyArg>,
     /// Same as the PREFIX argument.
@@ -101,7 +101,7 @@ impl PrefixArgs {
     }
 }
 
-/// A node on the command line: `n2`, or `2`.
+/// A node number on the command line, written as either `n2` or `2`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NodeArg(pub(super) u16);
 

@@ -22,12 +22,12 @@ pub(super) struct Ca {
 enum CaCommand {
     /// Create a CA in a new file. Copy this file to every node, and set CLUSTER_CA to its path.
     New {
-        /// File to create. It contains a private key that allows any node to join the cluster.
+        /// File to create. Anyone who has its private key can add a node to the cluster.
         file: PathBuf,
     },
     /// Print the certificate of a CA, which clients need for HTTPS. It is not secret.
     Cert {
-        /// The file from `a3 ca new`.
+        /// File created by `a3 ca new`.
         #[arg(env = "CLUSTER_CA")]
         file: PathBuf,
     },

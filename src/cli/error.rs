@@ -21,7 +21,7 @@ pub enum CliError {
     /// Any failure that has no variant of its own. Exit code 1.
     #[error("{0}")]
     Failed(String),
-    /// The command line is invalid. Exit code 2, as for clap's own errors.
+    /// The command line is invalid. Exit code 2, which clap also uses for usage errors.
     #[error("{0}")]
     Usage(String),
     /// The key has no value, the member does not exist, or no change is in progress. Exit code 3.
@@ -295,8 +295,8 @@ fn headline(status: u16, problem: &ProblemBody) -> String {
     };
 
     match detail.split_at_checked(title.len()) {
-        // For a missing token, the detail adds only advice for REST clients. Drop it, because the
-        // CLI prints its own advice.
+        // When the access token is missing, the rest of `detail` is advice for REST clients. Show
+        // only the title, because the CLI prints its own advice.
         Some((start, _)) if problem.code == "needs-token" && start == problem.title => title,
         Some((start, rest)) if start.eq_ignore_ascii_case(&title) => title + rest,
         _ if detail.is_empty() => title,

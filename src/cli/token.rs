@@ -29,7 +29,7 @@ enum TokenCommand {
     /// List all tokens, without their secrets.
     #[command(alias = "list")]
     Ls(ListTokens),
-    /// Revoke a token. Exits with code 69 if a member could not be informed.
+    /// Revoke a token. Exits with code 69 if any member cannot be notified.
     Revoke(RevokeToken),
 }
 
@@ -205,7 +205,7 @@ fn resolve_token_id(text: &str, known: &TokensBody) -> Result<String, CliError> 
         return Ok(id.0);
     }
 
-    // Anything too long to be a name may be a mangled token, which must stay secret.
+    // Do not echo input that is too long to be a name, because it may be a mistyped secret token.
     let printable = if text.len() > 64 { "that you specified" } else { text };
     Err(CliError::NotFound(format!("no token has the name or id {printable}")))
 }

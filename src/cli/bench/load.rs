@@ -46,7 +46,8 @@ pub(super) enum Workload {
     Get,
     /// Half puts and half gets, at random.
     Mix,
-    /// Conditionally updates keys that only this connection uses, with their last known ETags.
+    /// Conditionally updates keys that no other connection uses, sending each key's last known ETag
+    /// in `If-Match`.
     Cas,
     /// Reads one key that all connections share, and then conditionally updates it.
     CasHot,
@@ -75,7 +76,8 @@ pub(super) struct Phase {
     pub(super) interval: Option<Duration>,
     /// The end of the warm-up. Earlier responses are not counted.
     pub(super) measure_from: Instant,
-    /// No request starts after this time. `None` when loading, which ends after the last key.
+    /// No request starts after this time. `None` for the `--load` phase, which runs until every key
+    /// has been written.
     pub(super) ends_at: Option<Instant>,
 }
 
@@ -111,10 +113,10 @@ struct BenchConnection {
     put_template: Template,
     put_if_template: Template,
     number: u64,
-    /// The known ETags of the connection's own keys.
+    /// The last known ETag of each key that this connection updates with `--op cas`.
     etags: Vec<Option<Etag>>,
     rng: SmallRng,
-    /// When the next request is due, for a fixed rate.
+    /// When the next request is due. Used only with `--rate`.
     next_due_at: Instant,
 }
 
@@ -207,7 +209,8 @@ impl BenchConnection {
         })
     }
 
-    /// Runs an operation and returns its status, or `None` if it only served to learn an ETag.
+    /// Runs an operation and returns its HTTP status. Returns `None` if a conditional put failed
+    /// only because the key's ETag was not known yet, which should not count as an error.
     async fn run_operation(&mut self, key: u64, workload: Workload) -> io::Result<Option<u16>> {
         match workload {
             Workload::Get => Ok(Some(self.send(BenchRequest::Get, key).await?.status)),

@@ -31,7 +31,7 @@ const RESERVED_FILES: u64 = 16;
 /// Measure a cluster's throughput and latency.
 #[derive(Debug, Args)]
 pub(super) struct Bench {
-    /// Nodes to test. The connections are spread over them [default: as for `a3 get`].
+    /// Nodes to spread the connections across [default: same as `a3 get`].
     #[arg(
         long,
         visible_alias = "host",
@@ -49,10 +49,10 @@ pub(super) struct Bench {
     /// Duration of the measurement, in seconds.
     #[arg(long, default_value_t = 10.0, value_parser = parse_seconds)]
     seconds: f64,
-    /// Duration of the warm-up, in seconds. Its requests are not counted.
+    /// Warm-up time in seconds, excluded from the results.
     #[arg(long, default_value_t = 1.0, value_parser = parse_seconds)]
     warmup: f64,
-    /// Size of each value.
+    /// Value size in bytes.
     #[arg(long, default_value_t = 100)]
     value_bytes: usize,
     /// Number of keys to choose from at random. With --op cas, each connection uses up to 16 keys
@@ -74,7 +74,7 @@ pub(super) struct Bench {
     /// Total requests per second [default: as many as possible].
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Number of threads. The connections are spread over them.
+    /// Number of threads to spread the connections across.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: u16,
     /// Benchmark etcd through its JSON gateway. The gateway is much slower than etcd's gRPC API, so
@@ -92,8 +92,8 @@ enum BenchOperation {
     Get,
     /// Half puts and half gets.
     Mix,
-    /// Conditional writes without conflicts. Each connection changes its own keys, with the ETag of
-    /// the last response in If-Match.
+    /// Conditional writes without conflicts. Each connection updates its own keys, sending the last
+    /// known ETag in If-Match.
     Cas,
     /// Conditional writes with conflicts. All connections read the same key and update it with
     /// If-Match. Writes that lose the race count as 412 or 409 errors.
@@ -173,7 +173,8 @@ impl Bench {
 
         let Some(deletion) = self.prefix_deletion(client) else { return true };
         let Ok(page) = deletion.next_page(None).await else { return true };
-        // A page is empty if it covered only tombstones, so later pages may still contain keys.
+        // An empty page does not prove that the prefix is unused: the page may have covered only
+        // tombstones, with live keys on later pages.
         !page.items.is_empty() || page.next.is_some()
     }
 

@@ -21,7 +21,7 @@ const CONDITION_BYTES: usize = IF_MATCH.len() + ETAG_BYTES_MAX;
 const IF_MATCH: &[u8] = b"If-Match: ";
 const IF_ABSENT: &[u8] = b"If-None-Match: *";
 
-/// The API to use.
+/// The HTTP API of the store being benchmarked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TargetApi {
     A3,
@@ -97,8 +97,8 @@ impl Template {
         }
     }
 
-    /// Returns a conditional put, whose condition is set by [`Self::fill_conditional`]. Only a3
-    /// supports it.
+    /// Builds the template for a conditional put. [`Self::fill_conditional`] fills in the condition
+    /// before each send. This is not implemented for etcd.
     pub(super) fn put_if(spec: &RequestSpec, host: &str, rng: &mut impl RngCore) -> Self {
         let value = spec.random_value(rng);
         let line = format!("{}\r\n", " ".repeat(CONDITION_BYTES));
@@ -143,7 +143,7 @@ impl Template {
         }
     }
 
-    /// Returns the length of the salt as it is encoded in the request.
+    /// Returns how many bytes the salt (the random start of each value) occupies in the request.
     fn encoded_salt_length(&self) -> usize {
         match self.api {
             TargetApi::A3 => SALT_BYTES,
@@ -213,7 +213,8 @@ impl RequestSpec {
         }
     }
 
-    /// Returns an etcd request up to its key. `after_key` is needed to compute the content length.
+    /// Returns the part of an etcd request that precedes the key. `after_key` is the rest of the
+    /// body, and is used only to compute `Content-Length`.
     fn post_head(&self, path: &str, host: &str, after_key: &str) -> String {
         let before_key = r#"{"key":""#;
         let length = before_key.len() + self.placeholder_key().len() + after_key.len();

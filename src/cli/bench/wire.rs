@@ -14,7 +14,7 @@ const BODY_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The longest ETag that is kept. a3's own ETags are at most 36 bytes long.
 pub(super) const ETAG_BYTES_MAX: usize = 40;
 
-/// An ETag with its quotes.
+/// An ETag, including the surrounding quotes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Etag {
     bytes: [u8; ETAG_BYTES_MAX],
@@ -38,9 +38,9 @@ impl Etag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Response {
     pub(super) status: u16,
-    /// The length of the response in the buffer.
+    /// How many bytes of the buffer the response occupies, including its headers.
     pub(super) length: usize,
-    /// Whether the server closes the connection afterwards.
+    /// Whether the server will close the connection after this response.
     pub(super) closes_connection: bool,
     pub(super) etag: Option<Etag>,
 }

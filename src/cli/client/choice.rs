@@ -24,7 +24,8 @@ struct ProbedNode {
 }
 
 impl Client {
-    /// Returns the address for the next request. If there are several, picks the first ready node.
+    /// Returns the address to send the next request to. If `host` lists several nodes, picks the
+    /// first one that is ready.
     ///
     /// # Errors
     /// Fails with [`CliError::Unreachable`] if no node responds.
@@ -75,8 +76,9 @@ impl Client {
         Ok(address)
     }
 
-    /// Checks that a node is served at the URL path in `address`. With a wrong path, every key
-    /// would appear to be missing, and with a path under `/kv`, writes would go to the wrong key.
+    /// If `address` includes a URL path, checks that a node's API is really served there. A wrong
+    /// path would make every key appear to be missing, and a path under `/kv` would send writes to
+    /// the wrong key.
     async fn check_path(&self, host: &Host, address: &str) -> Result<(), CliError> {
         let (server, path) = split_path(address);
         let limit = host.timeout().unwrap_or(LIVENESS_TIMEOUT);

@@ -1,8 +1,9 @@
 //! The access token that the CLI sends: either `A3_TOKEN`, or one that it signs with `CLUSTER_CA`.
 //!
-//! Anyone who can read the CA file has full access anyway, so on a node's machine, the node's own
-//! `CLUSTER_CA` setting is all that the CLI needs. When it is set, the CLI always uses TLS.
-//! Otherwise, another process could listen on a stopped node's port and steal a token.
+//! Anyone who can read the CA file already has full access, so on a node's machine the CLI can sign
+//! its own tokens using the node's `CLUSTER_CA` setting. When `CLUSTER_CA` is set, the CLI always
+//! uses TLS, because without it another process could listen on a stopped node's port and steal a
+//! token.
 
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, OnceLock};
@@ -101,7 +102,8 @@ fn non_empty_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
-/// Returns the access token to send: `A3_TOKEN` if it applies, or else one signed with the CA.
+/// Returns the access token to send. `A3_TOKEN` takes precedence, unless this process uses a
+/// development cluster's credentials. Otherwise, a token is signed with the CA, if there is one.
 ///
 /// # Errors
 /// Fails if the `CLUSTER_CA` file cannot be loaded.
@@ -117,7 +119,7 @@ fn token() -> Result<Option<String>, CliError> {
     Ok(ca.map(|ca| CACHE.lock().get_or_sign(now_s, || ca.token_signer().sign(&cli_token_claims()))))
 }
 
-/// The token that this process signed most recently, and when it did so, in Unix seconds.
+/// The most recent token that this process signed, and the signing time in Unix seconds.
 struct TokenCache(Option<(String, u64)>);
 
 impl TokenCache {

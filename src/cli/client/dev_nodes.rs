@@ -12,7 +12,8 @@ use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{DIR_VARIABLE, find_cluster_dir, request_state};
 use crate::cli::dev_control::state::DevState;
 
-/// How long a command without `--host` waits for `a3 dev`, which does not reply during startup.
+/// How long a command without `--host` waits for `a3 dev` to list its nodes. The limit is needed
+/// because `a3 dev` does not reply while it is starting up.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the address of a node in the cluster that [`find_cluster_dir`] locates.
@@ -72,9 +73,9 @@ pub(in crate::cli) async fn addresses_of_cluster_at(address: &str) -> Option<Vec
     running_addresses(&state, address)
 }
 
-/// Returns the addresses of the running nodes, but only if the cluster includes `address`. Any
-/// other address may belong to a real node that is down, whose writes must not end up in a test
-/// cluster.
+/// Returns the addresses of the running dev nodes, or `None` if `address` is not part of the dev
+/// cluster. Such an address may belong to a production node that is down, and writes meant for that
+/// node must not fail over to a test cluster.
 fn running_addresses(state: &DevState, address: &str) -> Option<Vec<String>> {
     let has_address = state.nodes.iter().any(|row| row.http == address);
     has_address.then(|| state.running_nodes().map(|row| row.http.clone()).collect())

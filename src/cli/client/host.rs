@@ -71,12 +71,13 @@ impl Host {
         &self.addresses
     }
 
-    /// Returns the address that the requests go to, once it has been chosen.
+    /// Returns the currently selected address, or `None` if none has been chosen yet.
     pub(in crate::cli) fn in_use(&self) -> Option<String> {
         self.in_use.lock().clone()
     }
 
-    /// Sets the address for the next requests. With `None`, the next request chooses one.
+    /// Selects the address for subsequent requests. Pass `None` to make the next request choose an
+    /// address again.
     pub(in crate::cli) fn set_in_use(&self, address: Option<String>) {
         *self.in_use.lock() = address;
     }

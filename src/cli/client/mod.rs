@@ -2,8 +2,8 @@
 //!
 //! - Given several addresses, it uses the first node that is ready and not cut off from its peers.
 //!   [`retry`] decides whether a failed request is sent again.
-//! - A hung node accepts connections but never responds. To tell it from a slow request, the client
-//!   polls `/livez` while it waits, which a working node always answers immediately.
+//! - A hung node accepts connections but never responds. To distinguish this from a slow request,
+//!   the client polls `/livez` while it waits. A working node always answers that immediately.
 
 mod choice;
 pub(in crate::cli) mod connector;
@@ -60,8 +60,8 @@ pub(super) struct KeyRequestArgs {
     /// Consistency level: one, quorum, all or linearizable [default: quorum].
     #[arg(long)]
     consistency: Option<Level>,
-    /// Run the request only if the value has this version, otherwise exit with code 4. Takes a
-    /// version from a receipt or from `a3 get --etag`, a list of ETags, or *.
+    /// Require the value to have this version, or exit with code 4. Accepts a version from a
+    /// receipt or from `a3 get --etag`, a list of ETags, or *.
     #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     if_match: Option<HeaderValue>,
     #[command(flatten)]
@@ -82,7 +82,7 @@ impl KeyRequestArgs {
         consistency.into_iter().chain(timeout_parameter(&self.target.host)).collect()
     }
 
-    /// Whether this request needs home replicas, so that fallbacks cannot stand in for them.
+    /// Whether the consistency level requires replies from home replicas rather than fallbacks.
     pub(super) fn is_strict(&self) -> bool {
         matches!(self.consistency, Some(Level::Linearizable | Level::All))
     }
@@ -284,7 +284,8 @@ pub(super) async fn with_timeout<T>(
 }
 
 /// Awaits the next frame of a streamed response for up to `limit`, unless `--timeout` overrides it.
-/// This does not probe the node, because giving up during a pause would waste the download so far.
+/// Liveness is not probed here, because aborting when the node pauses briefly would throw away
+/// everything downloaded so far.
 pub(super) async fn next_frame_with_timeout<T>(
     limit: Duration,
     host: &Host,

@@ -25,7 +25,8 @@ const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_millis(500), Duration::from_secs(2)];
 /// Problem codes that may be specific to one node, so that another node is worth trying.
 const NODE_SPECIFIC_CODES: &[&str] = &["unavailable", "timed-out", "not-ready", "clock-skew"];
-/// Problem codes that are the final result of a write, as decided by the key's Paxos register.
+/// Problem codes that report a write's final result. They come from evaluating the write against
+/// the key's current state in Paxos, so there is no need to retry.
 const DEFINITIVE_CODES: &[&str] = &[
     "precondition-failed",
     "no-such-key",

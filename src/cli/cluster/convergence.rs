@@ -16,7 +16,7 @@ pub(in crate::cli) struct Convergence {
     /// List the keys that differ.
     #[arg(long)]
     keys: bool,
-    /// Compare every record on disk, which takes longer, and list the keys that differ.
+    /// Compare every record on disk (slower) and list the keys that differ.
     #[arg(long)]
     deep: bool,
     #[command(flatten)]
@@ -95,7 +95,8 @@ fn pair_table(pairs: &[PairBody]) -> String {
     output::render_table(&table)
 }
 
-/// Formats the latest time up to which the two nodes are known to be in sync in every chunk.
+/// Formats the time up to which all of the two nodes' shared data is known to be in sync. This is
+/// the earliest of the times reported for the individual chunks.
 fn format_in_sync_time(pair: &PairBody) -> String {
     let earliest_ms = pair.chunks.iter().map(|chunk| chunk.equal_up_to_ms.unwrap_or(0)).min();
     output::format_time(earliest_ms.filter(|ms| *ms > 0))

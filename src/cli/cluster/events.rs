@@ -13,7 +13,7 @@ use crate::rest::cluster::EventsBody;
 /// events in memory. Times are in UTC.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Events {
-    /// Maximum number of events.
+    /// Maximum number of events to show.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
     #[command(flatten)]

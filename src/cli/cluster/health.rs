@@ -60,8 +60,8 @@ impl Health {
                 return Err(error);
             }
 
-            // Never sleep past the deadline. The final check may still overrun it by its own
-            // timeout.
+            // Never sleep past the deadline. The command can still finish late, because a check
+            // that has started is allowed to run until it times out.
             sleep(remaining.unwrap_or(RETRY_INTERVAL).min(RETRY_INTERVAL)).await;
         }
     }
@@ -115,7 +115,8 @@ pub(in crate::cli) async fn check_ready(
     response.error_for_status().map(|_| ())
 }
 
-/// Whether members are down in an `a3 dev` cluster, which is recognized by its `/dev` endpoint.
+/// Returns true if members are down and the cluster is run by `a3 dev`, in which case the cause is
+/// probably an injected fault. Only `a3 dev` nodes serve the `/dev` endpoint.
 pub(super) async fn is_dev_fault(client: &Client, host: &Host, health: &HealthBody) -> bool {
     if health.members_down.is_empty() {
         return false;

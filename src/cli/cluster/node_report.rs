@@ -27,7 +27,7 @@ pub(super) struct NodeReport {
     /// The readiness checks that are failing.
     pub(super) waits_for: Vec<String>,
     pub(super) up_seconds: Option<f64>,
-    /// How far the node's clock is ahead of the median clock.
+    /// How far the node's clock is ahead of the median of all members' clocks.
     pub(super) clock_skew_seconds: Option<f64>,
     pub(super) keys: Option<f64>,
     /// The total size of the node's keys and values.
@@ -36,7 +36,7 @@ pub(super) struct NodeReport {
     pub(super) disk_used_bytes: Option<f64>,
     pub(super) disk_free_bytes: Option<f64>,
     pub(super) damaged_rows: Option<f64>,
-    /// How many repair writes the node has rejected because of `PREFIX_DISK_MAX` since it started.
+    /// How many repair writes the node has rejected since startup because of `PREFIX_DISK_MAX`.
     pub(super) rejected_repairs: Option<f64>,
 }
 

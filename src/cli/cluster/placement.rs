@@ -17,7 +17,7 @@ use crate::rest::records::CopyBody;
 /// The key does not have to exist. The command compares the home replicas without repairing them.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Where {
-    /// Key, 1 to 1024 bytes.
+    /// Key to locate (1 to 1024 bytes).
     #[arg(value_parser = key_parser())]
     key: KeyArg,
     #[command(flatten)]

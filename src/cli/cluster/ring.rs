@@ -1,5 +1,5 @@
-//! `a3 ring`: shows the home replicas of all slots, the share of each member, and a topology change
-//! in progress.
+//! `a3 ring`: shows each slot's home replicas, each member's share of the slots, and any topology
+//! change in progress.
 
 use std::collections::BTreeMap;
 

@@ -174,7 +174,7 @@ impl SmokeTest {
 
             let description = match &result {
                 Ok(cluster) => format!("{} ({host}) is up", cluster.node),
-                // The error message already starts with the host.
+                // Leave the host out of the description, because the error message includes it.
                 Err(_) => "a node is up".to_owned(),
             };
             if let Some(cluster) = self.record(description, result)? {

@@ -1,4 +1,4 @@
-//! `a3 tombstones`: shows the tombstones, and the members that delay their purge.
+//! `a3 tombstones`: shows tombstone counts, and which members are holding up the purge.
 
 use clap::Args;
 

@@ -26,7 +26,7 @@ Delete all keys with a prefix, after confirmation:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Delete {
-    /// Key, 1 to 1024 bytes.
+    /// Key to delete (1 to 1024 bytes).
     #[arg(value_parser = key_parser(), required_unless_present = "prefix")]
     key: Option<KeyArg>,
     /// Delete all keys with this prefix. This is not atomic, so keys written in the meantime may or

@@ -90,8 +90,8 @@ impl Lanes<'_> {
         self.nodes.iter().position(|lane| lane == node).unwrap_or(0) * self.spacing
     }
 
-    /// Returns a row that contains only the lanes, padded up to the text column. Even a single
-    /// lane gets space for a label.
+    /// Returns a row that contains only each node's vertical line, padded up to the text column.
+    /// The row leaves space for a label even if the diagram has only one node.
     fn empty_row(&self) -> Vec<char> {
         let lanes = self.nodes.len().max(1);
         let is_lane =

@@ -89,7 +89,8 @@ impl Du {
     }
 }
 
-/// Returns the key up to the end of the first delimiter after the prefix, or the whole key.
+/// Returns the name of the group that `key` belongs to, which is the key cut off after the first
+/// delimiter that follows the prefix. A key without such a delimiter forms its own group.
 fn group_of<'a>(key: &'a [u8], prefix_len: usize, delimiter: &[u8]) -> &'a [u8] {
     let mut heads = (prefix_len + delimiter.len()..key.len()).filter_map(|end| key.get(..end));
     heads.find(|head| head.ends_with(delimiter)).unwrap_or(key)

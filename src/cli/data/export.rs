@@ -1,8 +1,8 @@
 //! `a3 export`: writes all records to a file or to stdout, one per line.
 //!
 //! A regular file is written as `FILE.part` and renamed once it is complete. If `FILE` is a
-//! symlink, this happens next to its target. Special files, such as a pipe or `/dev/null`, are
-//! written directly.
+//! symlink, the `.part` file is created next to the link's target. Special files, such as a pipe or
+//! `/dev/null`, are written directly.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufWriter, IsTerminal as _, Write as _};
@@ -50,7 +50,7 @@ pub(in crate::cli) struct Export {
     /// File to write, or - for stdout [default: stdout]. It is named FILE.part until the export is
     /// complete.
     file: Option<PathBuf>,
-    /// Only keys with this prefix.
+    /// Export only keys with this prefix.
     #[arg(long, value_parser = key_parser())]
     prefix: Option<KeyArg>,
     /// File format [default: csv if FILE ends in .csv, otherwise ndjson].
@@ -74,7 +74,7 @@ enum ExportDestination {
     File(PathBuf),
 }
 
-/// The output of `--output json` after an export to a file.
+/// The summary that `--output json` prints after exporting to a file.
 #[derive(Serialize)]
 struct ExportReport<'a> {
     bytes: u64,

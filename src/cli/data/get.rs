@@ -31,7 +31,7 @@ const SLOPPY_READ_WARNING: &str =
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Get {
-    /// Key, 1 to 1024 bytes.
+    /// Key to read (1 to 1024 bytes).
     #[arg(value_parser = key_parser())]
     key: KeyArg,
     /// Print the version instead of the value, for use with `--if-match`.
@@ -71,9 +71,11 @@ impl Get {
 
         let result = response.and_then(|response| self.print(&response));
         if let Some(trace) = trace {
-            // Separate the diagram from the value before it, or from the error after it.
+            // Leave a blank line between the diagram and the other output. A value is printed
+            // before the diagram, whereas an error is printed after it.
             let (before, after) = if result.is_ok() { ("\n\n", "") } else { ("", "\n") };
-            // stdout is reserved for the value. A closed stderr must not fail the read.
+            // Print the diagram to stderr, because stdout is reserved for the value. Ignore write
+            // errors, so that a closed stderr does not make the command fail.
             let _ = writeln!(std::io::stderr(), "{before}{}{after}", trace.diagram());
         }
         result

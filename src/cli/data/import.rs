@@ -38,12 +38,12 @@ use crate::cli::output::{self, Output, from_json};
 use crate::rest::problem::{ImportBody, LinePreview, LineProblem, ProblemBody};
 
 const READ_BUFFER_BYTES: usize = 64 * 1024;
-/// How long a live connection may make no progress before the command fails.
+/// How long the upload may stall on an open connection before the command fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How often progress is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The node's name for the format that `a3 export` writes. The detected format is shown to the user
-/// only if it differs from this one.
+/// How a node describes the format of `a3 export` files when it detects that format. The user is
+/// told about the detected format only if it is something else.
 const NATIVE_FORMAT: &str = "JSON lines, UTF-8";
 
 const EXAMPLES: &str = "Examples:

@@ -46,10 +46,10 @@ pub(in crate::cli) struct Ls {
     /// `/` for a directory-style listing.
     #[arg(long)]
     delimiter: Option<OsString>,
-    /// Only keys after this one.
+    /// Start listing after this key.
     #[arg(long, value_name = "KEY", value_parser = key_parser())]
     after: Option<KeyArg>,
-    /// Maximum number of keys.
+    /// Maximum number of keys to list.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
     /// List all keys.
@@ -67,7 +67,7 @@ pub(in crate::cli) struct Ls {
     output: Output,
 }
 
-/// One line of a listing: either a key with its metadata, or a common prefix with `None`.
+/// One line of a listing: a key and its metadata, or a common prefix, which has no metadata.
 type Entry<'a> = (Vec<u8>, Option<&'a ItemBody<'a>>);
 
 impl Ls {

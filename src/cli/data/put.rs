@@ -26,10 +26,10 @@ Store the content of a file:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Put {
-    /// Key, 1 to 1024 bytes.
+    /// Key to write (1 to 1024 bytes).
     #[arg(value_parser = key_parser())]
     key: KeyArg,
-    /// Value, @FILE for the content of a file, or - for stdin.
+    /// Value to store. Use @FILE to read a file, or - for stdin.
     #[arg(default_value = "-", allow_negative_numbers = true)]
     value: OsString,
     /// Content type to return when the value is read.

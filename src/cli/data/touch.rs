@@ -19,7 +19,7 @@ Never let it expire:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Touch {
-    /// Key, 1 to 1024 bytes.
+    /// Key to update (1 to 1024 bytes).
     #[arg(value_parser = key_parser())]
     key: KeyArg,
     /// Time until the value expires, such as 60s, 15m, 12h or 30d. With `none`, it never expires.

@@ -28,18 +28,18 @@ Set one field, and remove another:
   a3 merge flags '{"dark": true, "old": null}'"#;
 
 const TTL_HELP: &str =
-    "Time until the value expires, such as 60s or 30d, or `none`. Only if this creates the key";
+    "Time until the value expires, such as 60s or 30d, or `none`. Applies only to a new key";
 
-/// Add to a counter, and print the sum.
+/// Add to a counter and print the result.
 ///
 /// A counter is an integer stored as text. A missing key counts as 0.
 #[derive(Debug, Args)]
 #[command(after_help = ADD_EXAMPLES)]
 pub(in crate::cli) struct Add {
-    /// Key, 1 to 1024 bytes.
+    /// Counter key (1 to 1024 bytes).
     #[arg(value_parser = key_parser())]
     key: KeyArg,
-    /// Number to add. It may be negative. To store a value, use a3 put.
+    /// Amount to add (may be negative). To set a value, use a3 put.
     #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
     amount: i64,
     /// Lower bound. If the sum would fall below it, change nothing and exit with code 4.
@@ -66,16 +66,16 @@ impl Add {
     }
 }
 
-/// Change fields of a JSON value, and print the result.
+/// Patch a JSON value and print the result.
 ///
 /// The argument is a merge patch (RFC 7396). A missing key counts as {}.
 #[derive(Debug, Args)]
 #[command(after_help = MERGE_EXAMPLES)]
 pub(in crate::cli) struct Merge {
-    /// Key, 1 to 1024 bytes.
+    /// Key to update (1 to 1024 bytes).
     #[arg(value_parser = key_parser())]
     key: KeyArg,
-    /// Patch, @FILE for the content of a file, or - for stdin.
+    /// Patch to apply. Use @FILE to read a file, or - for stdin.
     #[arg(value_name = "JSON", default_value = "-")]
     patch: OsString,
     #[arg(long, value_name = "DURATION", value_parser = ttl_parser(&["none"]), help = TTL_HELP)]

@@ -1,4 +1,4 @@
-//! `a3 watch`: prints changes, each on its own line.
+//! `a3 watch`: prints changes to keys as they happen, one per line.
 //!
 //! If the stream closes or goes silent, the watch resumes on the next node. The candidates are the
 //! addresses in `--host`, plus the members that each node reports when the watch connects to it.
@@ -31,7 +31,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBER_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the next node is tried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How many consecutive connection attempts may fail without receiving an event.
+/// The watch gives up after this many consecutive connection attempts that deliver no event.
 const CONNECT_ATTEMPTS_MAX: usize = 60;
 /// The maximum size of one Server-Sent Event, in bytes. Events carry no values, so this is
 /// generous.
@@ -51,7 +51,7 @@ Wait for one change below a prefix:
 pub(in crate::cli) struct Watch {
     #[command(flatten)]
     prefix: PrefixArgs,
-    /// Resume after this cursor. With `-o json`, the last change of each group has a cursor.
+    /// Resume after this cursor, taken from the `-o json` output of an earlier watch.
     #[arg(long)]
     cursor: Option<String>,
     /// Exit after this many changes.
@@ -73,7 +73,7 @@ struct WatchLine<'a> {
     cursor: Option<&'a str>,
 }
 
-/// The state that a watch carries from one node to the next.
+/// The state that a watch keeps when it fails over to another node.
 struct WatchProgress {
     cursor: Option<String>,
     /// How many more changes to print before `--limit` is reached.

@@ -101,7 +101,8 @@ impl WriteArgs {
             })
         });
         if let Some(trace) = trace {
-            // Separate the diagram from the receipt before it, or from the error after it.
+            // Leave a blank line between the diagram and the other output. A receipt is printed
+            // before the diagram, whereas an error is printed after it.
             let (before, after) = if result.is_ok() { ("\n", "") } else { ("", "\n") };
             output::print_line(&format!("{before}{}{after}", trace.diagram()))?;
         }

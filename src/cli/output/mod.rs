@@ -187,7 +187,8 @@ pub(super) fn render_rows(header: &[&str], rows: &[Vec<String>]) -> String {
     if fits_terminal(&text) { text } else { render_as_paragraphs(header, rows) }
 }
 
-/// Formats each row as its first cell, followed by one line for each other cell.
+/// Formats each row as a paragraph, with the first cell as its heading and every remaining cell on
+/// its own labeled line.
 fn render_as_paragraphs(header: &[&str], rows: &[Vec<String>]) -> String {
     let width = header.iter().map(|name| name.len()).max().unwrap_or(0);
 

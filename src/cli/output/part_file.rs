@@ -16,7 +16,8 @@ use a3_storage::sync_directory;
 
 use crate::cli::CliError;
 
-/// A file that is still being written. By default, dropping it unfinished deletes it.
+/// A file that is still being written. By default, the file is deleted if this value is dropped
+/// before `finish` is called.
 pub(in crate::cli) struct PartFile {
     file: File,
     part_path: PathBuf,

@@ -96,8 +96,8 @@ fn unbreakable_pieces(line: &str) -> Box<dyn Iterator<Item = Word<'_>> + '_> {
 pub(in crate::cli) fn show_progress(text: &str) {
     let mut stderr = io::stderr();
     if stderr.is_terminal() {
-        // The line must not wrap, or only its last row could be erased. Leave a column for the
-        // cursor.
+        // Keep the text on one row, because `ERASE_LINE` clears only the row that the cursor is on.
+        // The last column is reserved for the cursor.
         let width = TerminalSize::from_stream(&stderr).map_or(usize::MAX, |size| size.columns - 1);
         // Progress is cosmetic, so write errors are ignored.
         let _ = write!(stderr, "{ERASE_LINE}{}", truncate(text, width));

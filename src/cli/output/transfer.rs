@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::terminal::show_progress;
 
-/// Minimum time between two updates of the terminal.
+/// The minimum time between redraws of a progress line.
 pub(super) const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A progress line on the terminal. It shows the transferred bytes, their rate, and the percentage

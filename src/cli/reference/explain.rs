@@ -53,7 +53,7 @@ impl Explain {
     }
 }
 
-/// Returns the kind of problem with this code.
+/// Looks up a problem code such as `watch-gone`, ignoring case and punctuation.
 pub(in crate::cli) fn find_problem(code: &str) -> Option<ProblemKind> {
     problem_kinds().find(|kind| normalize(kind.name) == normalize(code))
 }

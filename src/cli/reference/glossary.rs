@@ -57,11 +57,11 @@ fn parse_entry(section: &str) -> GlossaryEntry {
     GlossaryEntry { text: text.join(" "), ..entry }
 }
 
-/// Returns the entry for a word or for its plural. Case, hyphens and spaces do not matter.
+/// Looks up a term, which may be singular or plural. Case, hyphens and spaces are ignored.
 pub(in crate::cli) fn find(word: &str) -> Option<&'static GlossaryEntry> {
     let word = normalize(word);
 
-    // Look up the word unchanged first, and then with each plural ending converted to singular.
+    // Try the word as given, and then its possible singular forms, such as "copy" for "copies".
     let endings = [("", ""), ("s", ""), ("es", ""), ("ies", "y")];
     endings.into_iter().find_map(|(plural, singular)| {
         let form = word.strip_suffix(plural)?.to_owned() + singular;

@@ -1,4 +1,4 @@
-//! Command lines that people type out of habit, from Redis, etcdctl, Docker and others.
+//! Handles commands that users of Redis, etcdctl, Docker and similar tools may type out of habit.
 //!
 //! Another tool's command becomes an alias only if its arguments mean the same thing here. For the
 //! rest, the error message points to the equivalent `a3` command.
@@ -57,7 +57,8 @@ pub(in crate::cli) fn normalize_arguments(
     let name = arguments.get(name_index).filter(|name| !name.as_encoded_bytes().starts_with(b"-"));
     let Some(name) = name.map(|name| name.to_ascii_lowercase()) else { return arguments };
     let Some(mut command) = cli.find_subcommand(&name) else {
-        // Drop the leading options, so that clap complains about the unknown command instead.
+        // Drop the leading options, so that clap reports the unknown command rather than an
+        // unexpected option.
         arguments[name_index] = if name == "version" { "--version".into() } else { name };
         arguments.drain(1..name_index);
         return arguments;

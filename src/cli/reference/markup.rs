@@ -83,7 +83,7 @@ struct StyledWord {
     width: usize,
 }
 
-/// Formats text for stdout, according to its width and whether it supports ANSI styles.
+/// Formats text for stdout, taking the terminal's width and ANSI style support into account.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cli) struct Screen {
     columns: usize,
@@ -125,7 +125,8 @@ impl Screen {
         text.lines().map(|line| self.render_item("", line)).collect::<Vec<_>>().join("\n")
     }
 
-    /// Wraps a line after a label, indenting the continuation lines by the label's width.
+    /// Formats `label` followed by the word-wrapped `line`. Continuation lines are indented by the
+    /// label's width.
     pub(in crate::cli) fn render_item(self, label: &str, line: &str) -> String {
         let indent = label.chars().count();
         let mut result = label.to_owned();

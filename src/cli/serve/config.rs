@@ -10,7 +10,7 @@ use crate::config::{Config as NodeConfig, RawSetting, derived_value};
 
 /// Print every setting with its value and origin.
 ///
-/// No node is started.
+/// Does not start a node.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Config {
     #[command(flatten)]

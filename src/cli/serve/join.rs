@@ -1,8 +1,9 @@
 //! `a3 join` and `a3 replace`: run a node that becomes a member of an existing cluster.
 //!
-//! Both take the settings of `a3 serve` and then run the node in the same way. Neither bootstraps a
-//! cluster, whatever `CLUSTER_SIZE` says. A joining node needs an unused number. A replacement uses
-//! the number of a member and begins with an empty data directory.
+//! Both commands accept the same settings as `a3 serve` and run the node in the same way, but they
+//! never bootstrap a cluster, regardless of `CLUSTER_SIZE`. A joining node needs an unused node
+//! number. A replacement takes over an existing member's number and starts with an empty data
+//! directory.
 
 use std::process::ExitCode;
 
@@ -86,9 +87,9 @@ fn join_config(config: Config, command: &str, mode: JoinMode) -> Result<Config, 
     Ok(Config { cluster_size: 1, place: mode, ..config })
 }
 
-/// Fails if the data directory belongs to an intact member, which needs no replacement. A used
-/// directory is still accepted if its node has not been admitted yet, or has yet to fetch its data
-/// from the other members.
+/// Fails if the data directory belongs to a member that still has its data, since that member
+/// should simply be restarted. A non-empty directory is accepted if its node has not been admitted
+/// yet, or still needs to fetch its data from the other members.
 fn check_data_dir_unused(config: &Config) -> Result<(), CliError> {
     let identity = a3_storage::read_identity(&config.data_dir)
         .map_err(|e| CliError::Configuration(e.to_string()))?;

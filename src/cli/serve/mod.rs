@@ -28,7 +28,7 @@ pub(super) struct Serve {
     /// Stop the node when stdin closes, which indicates that the parent process has exited.
     #[arg(long, hide = true)]
     parent_pipe: bool,
-    /// Read faults to inject from stdin, for the `a3 dev` running in this directory.
+    /// Directory of the parent `a3 dev`, which injects faults through stdin.
     #[arg(long, hide = true, requires = "parent_pipe")]
     dev_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -47,13 +47,13 @@ impl Serve {
         self.serve(config, None)
     }
 
-    /// Loads and validates the settings. If the allocators need to be tuned, this re-executes the
-    /// process, because they read their environment variables before `main`.
+    /// Loads and validates the settings. This may re-execute the process to tune the memory
+    /// allocators, which read their environment variables before `main` runs.
     pub(super) fn config(&self) -> Result<Config, CliError> {
         let (_, config) = self.settings.clone().load()?;
 
-        // glibc hides its tuning variable from privileged processes. Without our own marker, such
-        // a process would re-execute itself forever.
+        // In a privileged process, glibc removes its tuning variable from the environment, so the
+        // variable always looks unset. `ALLOCATORS_TUNED_ENV` prevents an endless re-exec loop.
         let variables = crate::server::memory::missing_allocator_variables(&config);
         if !variables.is_empty()
             && std::env::var_os(ALLOCATORS_TUNED_ENV).is_none()
@@ -91,7 +91,8 @@ impl Serve {
             .build()
             .map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))?;
 
-        // This guard must be dropped before the runtime, which it needs to flush the last traces.
+        // Drop the logging guard before the runtime, because flushing the last traces requires a
+        // running runtime.
         let _logging = {
             let _runtime_guard = runtime.enter();
             logging::init(&config)?
@@ -131,8 +132,8 @@ fn single_node_advice(config: &Config) -> String {
     )
 }
 
-/// Replaces this process with a fresh run of the same command, because a node that was started by
-/// hand has no supervisor to restart it. Returns only on failure.
+/// Restarts this process in place with the same arguments. Simply exiting would not work, because a
+/// manually started node has no supervisor to restart it. Returns only on failure.
 fn reexec(variables: &[(&str, &str)]) -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
@@ -172,7 +173,8 @@ async fn serve_until_parent_exits(
             if let Some(left_marker) = left_marker
                 && result.as_ref().is_err_and(ServeError::is_removal)
             {
-                // If the marker cannot be written, `a3 dev` just reports an ordinary exit.
+                // The marker file tells `a3 dev` that this node has left the cluster. If the write
+                // fails, `a3 dev` just reports an ordinary exit.
                 let _ = std::fs::write(left_marker, "");
             }
             return Ok(result?);

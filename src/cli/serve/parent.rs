@@ -1,4 +1,5 @@
-//! A node's link to its parent process, which holds a pipe open on stdin for as long as it lives.
+//! A node's link to its parent process. The node's stdin is a pipe that stays open until the parent
+//! exits.
 //!
 //! If the parent is `a3 dev`, it also sends each new cluster state through that pipe as a line of
 //! JSON, and reads timeline events from the node's stdout.
@@ -40,8 +41,8 @@ impl ParentPipe {
         Ok(Self { lines: BufReader::new(stdin), dev })
     }
 
-    /// Returns the hooks through which `a3 dev` controls the node. This waits for the first cluster
-    /// state, so that a node that starts during a partition sends nothing across it.
+    /// Returns the hooks through which `a3 dev` controls the node. This first waits for `a3 dev` to
+    /// send the cluster state, so that an injected partition applies from the node's first message.
     pub(super) async fn dev_hooks(&mut self) -> io::Result<Option<DevHooks>> {
         let Some(dev) = self.dev.clone() else { return Ok(None) };
 
@@ -82,7 +83,7 @@ struct DevParent {
     faults: Arc<InjectedFaults>,
     recorder: Option<Arc<Recorder>>,
     /// Whether `a3 dev` has told this node to drop a response to a client. The flag can be stale,
-    /// so `take_drop` checks with `a3 dev` before a response is dropped.
+    /// so `take_pending_drop` checks with `a3 dev` before a response is dropped.
     has_pending_drop: AtomicBool,
     state: Mutex<Option<Arc<RawValue>>>,
 }

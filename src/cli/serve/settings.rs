@@ -42,7 +42,8 @@ impl SettingFlags {
         Ok((raw, config))
     }
 
-    /// Whether the settings would survive a re-exec. A `--config` pipe can be read only once.
+    /// Whether the settings can be loaded again after the process re-executes itself. They cannot
+    /// if `--config` points to a pipe, which can be read only once.
     pub(super) fn can_reload(&self) -> bool {
         self.file.as_ref().is_none_or(|path| path.is_file())
     }
@@ -72,7 +73,7 @@ impl Args for SettingFlags {
             .value_name("FILE")
             .value_parser(value_parser!(PathBuf));
         command
-            .arg(file.help("TOML file with settings; their names are in lower case"))
+            .arg(file.help("TOML settings file, with lowercase setting names"))
             .args(TABLE.iter().map(flag_for))
     }
 

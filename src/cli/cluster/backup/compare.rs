@@ -117,8 +117,9 @@ impl Prefixes {
         })
     }
 
-    /// Checks that every prefix matches at least one key in the backup. A backup that was taken
-    /// after the keys were deleted would otherwise restore nothing and report success.
+    /// Checks that every prefix matches at least one key in the backup. Without this check,
+    /// restoring from a backup taken after the keys were deleted would do nothing and still report
+    /// success.
     pub(super) fn check_all_match(&self, backup: &ClusterBackup) -> Result<(), CliError> {
         let mut unmatched: Vec<_> = self.0.iter().filter(|prefix| !prefix.is_empty()).collect();
         let mut parts = backup.manifest.parts.iter();

@@ -86,7 +86,7 @@ pub(super) async fn run(
     )))
 }
 
-/// Deletes the oldest backups beyond the number that `--keep` asks to retain.
+/// Deletes the cluster's older backups, retaining as many as `--keep` specifies.
 fn prune_old_backups(
     dir: &Path,
     new: &ClusterBackup,

@@ -86,7 +86,8 @@ impl Manifest {
         (!gaps.is_empty()).then(|| gaps.join("; "))
     }
 
-    /// Whether the replicas that responded hold every write that a majority acknowledged.
+    /// Whether the backup read from enough replicas to see every write that a majority
+    /// acknowledged.
     pub(super) fn covers_acknowledged_writes(&self) -> bool {
         self.covered.unwrap_or(self.strict)
     }
@@ -268,8 +269,8 @@ pub(super) fn backups_to_prune<'a>(
     let mut incomplete_kept = 0;
 
     for backup in backups {
-        // Never delete a backup that the user has renamed, or one from another cluster. A new
-        // cluster must not delete the backup that it is about to be restored from.
+        // Never delete a backup that the user has renamed. Also skip backups of other clusters,
+        // because this cluster may be a new one that is about to be restored from them.
         let ClusterBackup { path, manifest } = backup;
         if manifest.cluster_id != cluster_id || !path.ends_with(manifest.directory_name()) {
             continue;

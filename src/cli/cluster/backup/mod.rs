@@ -1,8 +1,9 @@
 //! `a3 backup`: saves one node's database to a file, or all of a cluster's keys to a directory.
 //!
-//! A node backup gets its final name only after it matches the size and checksum that the node
-//! reported. For a cluster backup, `directory` defines the layout, `create` writes it, `verify`
-//! checks it, `compare` diffs it against a running cluster, and `restore` imports it.
+//! A node backup is downloaded to a temporary file, which is renamed only if its size and checksum
+//! match what the node reported. The submodules handle cluster backups: `directory` defines the
+//! layout, `create` writes a backup, `verify` checks it, `compare` diffs it against a running
+//! cluster, and `restore` imports it.
 
 mod compare;
 mod create;

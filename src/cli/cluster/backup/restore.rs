@@ -316,8 +316,8 @@ impl Restore<'_> {
             let lines = self.backup.read(part)?;
             report.add(part, self.import_part(&lines, &mut comparison).await?);
 
-            // Stop saving progress once a key has been skipped. A resumed run then imports that
-            // part again, so the skipped key appears in its report too.
+            // Stop saving progress once a key has been skipped. If the restore is interrupted, the
+            // next run will then import the affected part again and report the skipped key.
             if report.has_no_skipped_keys() {
                 save_progress(progress_path, number);
             }
@@ -365,8 +365,8 @@ impl Restore<'_> {
         for line in self.prefixes.matching_records(part) {
             let (record, text) = line?;
 
-            // Pass 0 as the current time, so that no record counts as expired here. The cluster's
-            // clocks should decide that, rather than this machine's.
+            // Pass 0 as the current time, so that no record counts as expired here. Expiry should
+            // be judged by the nodes' clocks, not by this machine's clock.
             let is_needed = !self.args.writes_new_versions()
                 || match comparison.compare(&record, 0).await? {
                     Difference::Missing => true,
@@ -445,8 +445,8 @@ fn choose_backup(
     }
 
     let (backups, mut unreadable) = ClusterBackup::list_directory(path)?;
-    // `latest_complete` passes over backups without keys. Verify those first, in case a damaged
-    // manifest only makes a backup look empty.
+    // `latest_complete` prefers backups that contain keys. Verify the empty ones first, because a
+    // damaged manifest could report zero keys for a backup that does contain data.
     for empty in backups.iter().filter(|backup| backup.manifest.keys == 0) {
         if let Some(damage) = Damage::scan(empty).describe() {
             unreadable.push((empty.path.clone(), CliError::Failed(damage)));
@@ -459,7 +459,7 @@ fn choose_backup(
         backups.iter().find(|backup| is_resumable && progress_file(backup, cluster_id).exists());
     let chosen = latest_complete(&backups).or_else(|reason| interrupted.ok_or(reason));
 
-    // Never silently fall back to an older backup because the latest one is unreadable.
+    // If the latest backup is unreadable, fail instead of silently restoring an older one.
     let name = chosen.as_ref().map(|backup| backup.manifest.directory_name()).unwrap_or_default();
     let may_be_newer = |path: &Path| timestamp_name(path).is_none_or(|other| *other > *name);
     if let Some((_, error)) = unreadable.iter().find(|(path, _)| may_be_newer(path)) {

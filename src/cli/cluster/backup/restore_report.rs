@@ -21,7 +21,8 @@ pub(super) struct RestoreReport {
     expired: u64,
     refused: u64,
     pub(super) left_out: LeftOutKeys,
-    /// Whether keys were skipped by a 0.3.0 node, which does not report the reason.
+    /// Whether keys were skipped without an explanation, as happens with nodes running release
+    /// 0.3.0.
     #[serde(skip)]
     pub(super) has_unexplained_skips: bool,
     pub(super) tokens: usize,
@@ -65,8 +66,8 @@ impl RestoreReport {
         }
     }
 
-    /// Counts the records that were not sent because the comparison showed that they need no
-    /// restoring.
+    /// Adds the records that did not need to be sent to the report: those that already match the
+    /// cluster and, unless `overwrites` is set, those whose key now has a different value.
     pub(super) fn count_unsent_records(&mut self, differences: Differences, overwrites: bool) {
         self.unchanged += differences.same;
         if !overwrites {

@@ -26,8 +26,8 @@ use crate::rest::repair::{ConvergenceBody, OperationsBody};
 use crate::rest::states::{CopyStatus, GossipState, HealthStatus, OperationStatus, OwnState};
 use crate::rest::topology::ChangeBody;
 
-/// The timeout for each request. To report on copies and tombstones, the node may have to query its
-/// peers. If that takes too long, those sections are left out.
+/// The timeout for each request. The node may have to query its peers to report on replica
+/// convergence and tombstones. If that times out, the status is printed without that information.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of out-of-sync member pairs to list.
 const LISTED_PAIRS_MAX: usize = 6;
@@ -200,8 +200,8 @@ fn member_notes(report: &StatusReport, is_wide: bool) -> Vec<String> {
             _ => {}
         }
 
-        // Members behind a proxy are never queried. Mention that only below the wide table, because
-        // the narrow one is complete without their reports.
+        // Members behind a proxy are never queried. Mention this only with `-o wide`, because the
+        // default columns can be filled in without querying the members.
         if let Some(reason) = &node.not_asked
             && (is_wide || reason != BEHIND_PROXY_REASON)
         {

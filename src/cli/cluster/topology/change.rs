@@ -26,7 +26,7 @@ const CHANGE_PATH: &str = "/cluster/change";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for one poll. The node itself may spend two seconds querying its peers.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many polls in a row may go unanswered by every node before the command gives up.
+/// The command gives up when more than this many consecutive polls fail on every node.
 const FAILED_POLLS_MAX: u32 = 10;
 
 /// Show or abort the topology change in progress.
@@ -111,8 +111,8 @@ pub(super) async fn wait_until_finished(
     }
 }
 
-/// Adds the outcome to a finished change. Fails if the cluster does not reflect the change, which
-/// means that it was aborted.
+/// Records the outcome in the JSON of a finished topology change. Fails if the requested change has
+/// not taken effect, since that means it was aborted.
 fn add_outcome(
     mut change: Value,
     requested: Option<&RequestedChange>,
@@ -173,8 +173,8 @@ impl NodeCandidates<'_> {
             _ => Some(response.error_for_status()?.json()?),
         };
 
-        // Fetch the cluster state second, so that it reflects the outcome of a change that the
-        // first request found to be over.
+        // The order of the two requests matters. If the first one shows that the change has
+        // finished, the cluster state fetched after it is sure to include the outcome.
         Ok((change, fetch(self.client, host, "/cluster").await?))
     }
 }
@@ -209,7 +209,8 @@ fn progress_details(change: &ChangeBody) -> String {
     line
 }
 
-/// Prints a change. The `ended` field, if present, was added by the CLI rather than by the node.
+/// Prints a topology change. If the change has finished, the CLI has stored the outcome in the
+/// document's `ended` field.
 pub(super) fn show(document: &Value, output: Output) -> Result<(), CliError> {
     output.show(document, |change| render(change, document["ended"].as_str()))
 }

@@ -35,7 +35,7 @@ use request::RequestedChange;
 /// On a terminal, the command asks for confirmation. Otherwise, it starts immediately.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Leave {
-    /// Number of the member, such as n2.
+    /// Member to remove, such as n2.
     #[arg(required_unless_present = "above")]
     node: Option<NodeArg>,
     /// Remove all members numbered above N, one at a time, and wait until they have left. Use this
@@ -49,7 +49,7 @@ pub(in crate::cli) struct Leave {
 /// Change a member's share of the slots.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Weight {
-    /// Number of the member, such as n1.
+    /// Member to change, such as n1.
     node: NodeArg,
     /// Share relative to the other members, 0 to 1000. A member with weight 0 stores no slots.
     #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(WEIGHT_MAX)))]
@@ -63,9 +63,9 @@ pub(in crate::cli) struct Weight {
 /// The replicas of each key are spread across zones.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Zone {
-    /// Number of the member, such as n1.
+    /// Member to move, such as n1.
     node: NodeArg,
-    /// Name of the zone, 1 to 64 bytes.
+    /// Zone name (1 to 64 bytes).
     #[arg(required_unless_present = "none")]
     zone: Option<String>,
     /// Remove the member from its zone.

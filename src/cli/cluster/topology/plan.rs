@@ -29,24 +29,24 @@ pub(in crate::cli) struct Plan {
 enum PlanCommand {
     /// Preview adding a node.
     Join {
-        /// Number of the node, such as n4.
+        /// Node to add, such as n4.
         node: NodeArg,
         /// Share of the slots, relative to the other members.
         #[arg(long, default_value_t = 1,
             value_parser = clap::value_parser!(u32).range(..=i64::from(WEIGHT_MAX)))]
         weight: u32,
-        /// Zone of the node.
+        /// The new node's zone.
         #[arg(long)]
         zone: Option<String>,
     },
     /// Preview removing a member.
     Leave {
-        /// Number of the member, such as n2.
+        /// Member to remove, such as n2.
         node: NodeArg,
     },
     /// Preview changing a member's share of the slots.
     Weight {
-        /// Number of the member, such as n1.
+        /// Member to change, such as n1.
         node: NodeArg,
         /// Share relative to the other members, 0 to 1000.
         #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(WEIGHT_MAX)))]
@@ -54,9 +54,9 @@ enum PlanCommand {
     },
     /// Preview changing a member's zone.
     Zone {
-        /// Number of the member, such as n1.
+        /// Member to move, such as n1.
         node: NodeArg,
-        /// Name of the zone, 1 to 64 bytes.
+        /// Zone name (1 to 64 bytes).
         #[arg(required_unless_present = "none")]
         zone: Option<String>,
         /// Remove the member from its zone.

@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// vote again.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Recover {
-    /// Recover the cluster without asking.
+    /// Do not ask for confirmation.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]

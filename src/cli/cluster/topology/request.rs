@@ -45,8 +45,8 @@ impl RequestedChange {
         }
     }
 
-    /// Returns the request that starts the change. `None` for a join, because a node joins when it
-    /// is started.
+    /// Returns the HTTP request that starts the change. Returns `None` for a join, which the new
+    /// node initiates itself at startup.
     fn http_request(&self) -> Option<(Method, String, Option<Value>)> {
         let member = |node: &NodeArg| format!("/cluster/members/{node}");
 
@@ -79,8 +79,8 @@ impl RequestedChange {
         client.send_json(method, host, &path, body).await?.json()
     }
 
-    /// Infers what another client requested, from a change in progress and the cluster's current
-    /// state.
+    /// Reconstructs the request behind a topology change that another client started, using the
+    /// change's description and the current cluster state.
     pub(super) fn infer(change: &ChangeBody, cluster: &ClusterBody) -> Option<Self> {
         let node = || match &change.member {
             Some(name) => name.to_string().parse::<NodeArg>().ok(),
