@@ -66,8 +66,8 @@ impl RestoreReport {
         }
     }
 
-    /// Adds the records that did not need to be sent to the report: those that already match the
-    /// cluster and, unless `overwrites` is set, those whose key now has a different value.
+    /// Counts the records that did not need to be restored: those that already match the cluster
+    /// and, unless `overwrites` is set, those whose key now has a different value.
     pub(super) fn count_unsent_records(&mut self, differences: Differences, overwrites: bool) {
         self.unchanged += differences.same;
         if !overwrites {
