@@ -113,7 +113,7 @@ pub struct Node {
     callers: Callers,
     last_majority_check: LastMajorityCheck,
     was_joining_or_leaving: AtomicBool,
-    /// Cached because every message needs it. It never changes once it is set.
+    /// The cluster ID, cached because every message header includes it. It never changes once set.
     cluster: OnceLock<ClusterId>,
 }
 
@@ -266,8 +266,8 @@ impl Node {
         self.parts.store.shrink_clock_reservation(self.parts.clock.close()).await
     }
 
-    /// Resolves when the topology lists another instance under this node's number. The process must
-    /// then stop.
+    /// Resolves when this node has been removed from the topology or replaced by another instance.
+    /// The process must then stop.
     pub async fn wait_until_replaced(&self) -> BootstrapError {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
@@ -283,7 +283,7 @@ impl Node {
     }
 
     /// Whether the node was joining or leaving just before [`Self::wait_until_replaced`] resolved.
-    /// If so, it was removed by its own leave or aborted join, rather than unexpectedly.
+    /// If so, its removal was expected: it either finished leaving, or its join was aborted.
     pub fn was_joining_or_leaving(&self) -> bool {
         self.was_joining_or_leaving.load(Ordering::Relaxed)
     }

@@ -61,7 +61,7 @@ impl NodeParts {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Fetches a peer's current self-report.
+    /// Fetches a peer's current status report.
     pub(crate) async fn fetch_info(&self, node: NodeNum, timeout: Duration) -> Option<NodeInfo> {
         let request = PeerRequest::NodeInfo { digest: self.directory.digest() };
         match self.call_member(node, request, timeout).await.ok()? {

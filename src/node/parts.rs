@@ -48,7 +48,8 @@ pub struct NodeParts {
 }
 
 impl NodeParts {
-    /// `reserved` is the clock reservation in the store: see [`NodeClock::with_routing`].
+    /// Creates the shared state. `reserved` is the highest timestamp that is reserved on disk; see
+    /// [`NodeClock::with_routing`].
     pub fn new(options: Options, ports: Ports, reserved: Hlc) -> Self {
         let Ports { peers, store, clock: wall, entropy, spawn } = ports;
         let me = store.identity().node;
@@ -77,7 +78,8 @@ impl NodeParts {
         }
     }
 
-    /// Returns the slots in which this replica has missed a purge. They must not be served.
+    /// Returns the slots in which this replica has missed a purge. These slots may still contain
+    /// deleted values, so they must not be served.
     pub fn missed_slots(&self, topology: &Topology) -> SlotSet {
         self.missed.slots(topology, &*self.store)
     }

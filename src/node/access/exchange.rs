@@ -145,8 +145,8 @@ impl AccessTokens {
         false
     }
 
-    /// Marks the list as complete if enough members have replied that every successful revocation
-    /// must have been in one of their lists.
+    /// Marks our token list as complete once we have synced with enough members to be sure that we
+    /// have seen every successful revocation.
     fn update_completeness(&self, replies: &Replies) {
         if self.satisfies_quorum_rule(quorum::has_every_revocation, replies) {
             let cluster = self.parts.routing.topology().map(|topology| topology.cluster_id);
@@ -163,7 +163,8 @@ impl AccessTokens {
         self.parts.routing.topology().is_some_and(|topology| rule(&topology, replies))
     }
 
-    /// Whether the list has all revocations that this member has ever stored.
+    /// Whether the token list contains every revocation that this member has ever stored, including
+    /// those stored by its earlier instances.
     fn has_all_own_revocations(&self) -> bool {
         let identity = self.parts.store.identity();
         // A founding member did not replace anyone, so it cannot be missing earlier revocations.

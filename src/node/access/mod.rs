@@ -66,7 +66,7 @@ impl Acknowledgements {
 #[derive(Default)]
 struct AccessState {
     list: AccessList,
-    /// The entries that differ from those on disk.
+    /// The IDs of the tokens whose latest changes have not been saved to disk yet.
     unsaved_ids: BTreeSet<AccessId>,
     /// Set to the cluster's ID once the list is known to contain every revocation in that cluster.
     synced_cluster: Option<ClusterId>,
@@ -128,7 +128,7 @@ impl AccessTokens {
         self.state.lock().list.entries().clone()
     }
 
-    /// Returns the list, merged with those of all members that reply.
+    /// Syncs the token list with all members that reply, and returns the merged list.
     pub async fn sync_and_list(&self) -> AccessEntries {
         if self.parts.options.needs_tokens {
             self.sync_with_all().await;

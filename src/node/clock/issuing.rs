@@ -15,15 +15,15 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{ClockState, NodeClock};
 
-/// How far the reservation extends past the wall clock.
+/// How far ahead of the wall clock timestamps are reserved on disk.
 pub(super) const WALL_MARGIN_MS: u64 = 2_000;
-/// The minimum distance by which the reservation extends past the hybrid clock.
+/// Timestamps are reserved at least this far ahead of the hybrid clock.
 const HYBRID_MARGIN_MS: u64 = 1_000;
 /// The smallest extension of the reservation that is worth a disk write. As a result, a busy node
 /// extends its reservation about once per second.
 const EXTENSION_MS_MIN: u64 = 1_000;
-/// The clock counts as in use for this long after issuing a timestamp, so that a client that writes
-/// every few seconds never waits for a reservation.
+/// The node keeps reserving timestamps in advance for this long after it last issued one. A client
+/// that writes every few seconds then never has to wait for a reservation.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the reservation task checks the clocks.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,7 +61,8 @@ impl NodeClock {
             return None;
         }
 
-        // Beyond the reservation, a crash could cause the same timestamp to be issued again.
+        // Issue only timestamps that are reserved on disk. Any other timestamp could be issued a
+        // second time after a crash.
         if timestamp > state.reserved_up_to {
             state.highest_requested = state.highest_requested.max(timestamp);
             return None;
@@ -195,8 +196,8 @@ impl NodeClock {
 
         let last = state.hybrid.now(0);
         let needed_ms = last.max(state.highest_requested).ms();
-        // Use the wall clock only if peers have confirmed it. A wrong time in the reservation would
-        // carry over to the next restart.
+        // Use the wall clock only if peers have confirmed it. The hybrid clock resumes from the
+        // reservation after a restart, so a wrong time saved here would persist.
         let wall_ms = self.confirmed_wall_ms(&mut state).max(self.wall_ms().min(needed_ms));
         let target = Hlc::from_ms((needed_ms + HYBRID_MARGIN_MS).max(wall_ms + WALL_MARGIN_MS));
 
@@ -204,8 +205,8 @@ impl NodeClock {
         let in_use = state.last_issued_at.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT);
         let is_running_out = in_use && target.ms() >= state.reserved_up_to.ms() + EXTENSION_MS_MIN;
 
-        // Keep the reservation close to the timestamps received from peers. Otherwise, after a
-        // crash, this node could reject them as being too far in the future.
+        // The reservation must also keep up with the timestamps received from peers. Otherwise,
+        // after a crash, this node could reject those timestamps as too far in the future.
         let is_far_ahead = last.ms() > wall_ms.saturating_add(self.skew_max_ms);
         let trails_peers = last.ms() > state.reserved_up_to.ms() + self.skew_max_ms / 2
             || (is_far_ahead && last > state.reserved_up_to);

@@ -76,12 +76,12 @@ pub struct NodeClock {
 struct ClockState {
     hybrid: HybridClock,
     median_clock: MedianClock,
-    /// The hybrid clock's value at each second of cluster time. It is recorded only while the
-    /// hybrid clock runs ahead.
+    /// A history of the hybrid clock, with one reading per second. Readings are recorded only while
+    /// the hybrid clock is ahead of the median clock.
     timeline: Timeline,
     /// The epoch of the topology whose member list `median_clock` is using.
     epoch: Epoch,
-    /// The reservation on disk. Timestamps may be issued up to it.
+    /// The highest timestamp that is reserved on disk, and therefore safe to issue.
     reserved_up_to: Hlc,
     /// When the last timestamp was issued. `None` if there was none, or if the store has failed
     /// since.
@@ -178,7 +178,8 @@ impl NodeClock {
         self.state.lock().hybrid.now(0)
     }
 
-    /// Returns the wall clock if it is confirmed, and zero otherwise.
+    /// Returns the wall clock's time if a majority of the members' clocks confirm it, and zero
+    /// otherwise.
     fn confirmed_wall_ms(&self, state: &mut ClockState) -> u64 {
         let wall_ms = self.wall_ms();
         if self.confirms(state, wall_ms, self.monotonic_ms()) { wall_ms } else { 0 }
@@ -205,7 +206,8 @@ impl NodeClock {
         state.timeline.reading_at(second)
     }
 
-    /// Advances the hybrid clock to at least `to`, and updates the timeline if the clock is ahead.
+    /// Advances the hybrid clock to at least `to`. If that leaves it ahead of the median clock, its
+    /// value is recorded for `timestamp_at`.
     fn advance(&self, state: &mut ClockState, to: Hlc, wall_ms: u64) {
         state.hybrid.observe(to);
 
@@ -249,8 +251,8 @@ impl NodeClock {
             state.epoch = topology.epoch;
 
             // In a slot that has lost its data, conditional writes restart from version
-            // `loss.base`. Advance the clock past it, so that later unconditional writes still
-            // supersede them.
+            // `loss.base`. Advance the clock past that version, so that later unconditional writes
+            // still get higher versions.
             for loss in &topology.data_losses {
                 state.hybrid.observe(loss.base.hlc);
             }

@@ -68,8 +68,9 @@ async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
 pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
 
-    // If this node missed a purge, it may hold values that the other replicas have already purged.
-    // Expiring one would create a tombstone above the purge floor, which they would accept as new.
+    // If this node missed a purge, it may hold values that were deleted everywhere else. Expiring
+    // such a value would create a tombstone above the purge floor, which the other replicas would
+    // accept as a new write.
     let topology = parts.routing.topology();
     let has_missed_purge =
         topology.is_some_and(|topology| !parts.missed_slots(&topology).is_empty());

@@ -240,11 +240,11 @@ pub struct OperationView {
     /// Unix milliseconds. `None` while the operation runs.
     pub ended_ms: Option<u64>,
     pub dry_run: bool,
-    /// Leaves compared so far, and in total. The total is an estimate until the operation has
-    /// reached its last peer.
+    /// The number of Merkle tree leaves processed so far, out of `total`. The total is an estimate
+    /// until the operation reaches its last peer.
     pub done: u64,
     pub total: Option<u64>,
-    /// Records that differ, records sent to peers, and records received from them.
+    /// The number of records that differ between this node and its peers.
     pub differing: u64,
     pub sent: u64,
     pub received: u64,

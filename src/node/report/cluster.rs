@@ -40,7 +40,7 @@ impl Node {
     fn member_view(&self, ring: &Ring, member: &Member) -> MemberView {
         let node = member.node;
         let gossiped = self.parts.directory.info(node);
-        // Our own published info may be seconds old, so build a fresh one.
+        // The status report that we last published may be seconds old, so build a fresh one.
         let info = if node == self.identity.node {
             gossiped.map(|info| Arc::new(self.self_report.node_info(info.stamp)))
         } else {
@@ -103,7 +103,8 @@ impl Node {
         let slots = SlotCounts::from_ring(&ring, serves);
         let health_view = self.parts.health.view();
 
-        // A degraded member may still be able to serve a request, but not within its timeout.
+        // Distinguish what each member can do eventually from what it can do within the request
+        // timeout, because a slow member may reply too late.
         let limit = |node| {
             if serves(node) { Ability::allowed_by_topology(node, &ring) } else { Ability::Nothing }
         };
@@ -238,7 +239,8 @@ impl Node {
         self.self_report.is_draining()
     }
 
-    /// Fetches fresh status reports from the members. Call this while an operator is watching them.
+    /// Fetches fresh status reports from the members. Call this while an operator is viewing the
+    /// member list.
     pub fn refresh_members(&self) {
         self.gossip.refresh_members();
     }

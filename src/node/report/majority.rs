@@ -18,8 +18,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const SLOW_COMMIT_THRESHOLD: Duration = Duration::from_millis(50);
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// When the last check started, and its result. Anyone can request a check without an access token,
-/// so only one runs at a time, and all callers that arrive in the meantime share the next one.
+/// The start time and result of the last majority check. Because the check requires no access
+/// token, only one may run at a time. Callers that arrive while it is running share the result of
+/// the next check.
 pub(crate) type LastMajorityCheck = Mutex<Option<(Instant, Check)>>;
 
 impl Node {

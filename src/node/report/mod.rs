@@ -90,12 +90,13 @@ pub struct HealthView {
     pub slots_without_writes: usize,
     /// Slots that cannot accept conditional writes.
     pub slots_without_conditions: usize,
-    /// Slots with too few reachable replicas to be sure of seeing every strict quorum write.
-    /// Watches and backups fail for these slots.
+    /// The number of slots with so few reachable replicas that a read could miss a write
+    /// acknowledged by a majority. Watches and backups fail for these slots.
     pub slots_uncovered: usize,
     /// Whether the cluster would need `a3 recover` if the members that are down never came back.
     pub needs_recovery: bool,
-    /// Whether removing the members that are down would leave enough for the replication factor.
+    /// Whether enough members would remain to satisfy the replication factor if those that are down
+    /// were removed.
     pub can_shrink: bool,
     /// The members' combined health reports, which show who is degraded.
     pub picture: Arc<ClusterHealthView>,
@@ -137,7 +138,7 @@ pub struct HintsView {
     pub targets: Vec<(NodeNum, HintTotals)>,
 }
 
-/// The ring, slot by slot.
+/// The assignment of slots to their home replicas.
 #[derive(Clone, Debug)]
 pub struct RingView {
     pub topology: Arc<Topology>,

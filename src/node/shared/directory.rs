@@ -1,4 +1,4 @@
-//! The member directory, which holds each member's address, liveness and latest self-report.
+//! The member directory, which holds each member's address, liveness and latest status report.
 //!
 //! Gossip fills it, and views and drivers read it. It contains only members of the topology. It is
 //! not persisted, because gossip refills it within seconds of a restart.
@@ -17,7 +17,7 @@ pub struct MemberEntry {
     pub mesh_address: Option<Arc<str>>,
     /// `Down` until gossip reports the member.
     pub liveness: Liveness,
-    /// The member's latest self-report.
+    /// The member's latest status report.
     pub info: Option<Arc<NodeInfo>>,
 }
 
@@ -59,7 +59,7 @@ impl MemberDirectory {
     }
 
     /// Records a member's address and liveness, and returns the previous entry if it was for the
-    /// same instance. A new instance starts without a self-report.
+    /// same instance. A new instance starts without a status report.
     pub(crate) fn set(
         &self,
         node: NodeNum,
@@ -74,7 +74,7 @@ impl MemberDirectory {
         previous
     }
 
-    /// Stores a self-report if it is newer than the one already stored for that instance. Returns
+    /// Stores a status report if it is newer than the one already stored for that instance. Returns
     /// whether it was stored.
     pub(crate) fn update_info(&self, info: NodeInfo) -> bool {
         let InfoVersion { node, instance, .. } = info.stamp;
@@ -91,7 +91,7 @@ impl MemberDirectory {
         is_newer
     }
 
-    /// Returns the version of every stored self-report.
+    /// Returns the version of every stored status report.
     pub(crate) fn digest(&self) -> Vec<InfoVersion> {
         self.0
             .read()
@@ -101,7 +101,8 @@ impl MemberDirectory {
             .collect()
     }
 
-    /// Returns the self-reports that are outdated or missing in a peer's digest.
+    /// Returns the status reports that a peer needs, given the versions that it already has
+    /// (`digest`).
     pub(crate) fn infos_newer_than(&self, digest: &[InfoVersion]) -> Vec<NodeInfo> {
         let known: BTreeMap<InstanceId, &InfoVersion> =
             digest.iter().map(|version| (version.instance, version)).collect();

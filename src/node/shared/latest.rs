@@ -38,7 +38,7 @@ impl<T: Clone> Latest<T> {
         self.0.changed.notify_waiters();
     }
 
-    /// Returns a follower that is notified of all future changes.
+    /// Subscribes to future changes of the value.
     pub fn follow(&self) -> Follower<T> {
         Follower { shared: Arc::clone(&self.0), seen_version: self.0.state.lock().version }
     }

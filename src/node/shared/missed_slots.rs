@@ -23,7 +23,8 @@ pub struct MissedSlots {
 #[derive(Debug, Default)]
 struct State {
     reported: ReportedFloors,
-    /// The missed slots for one epoch, cached because every request checks them.
+    /// The slots in which this replica missed a purge, and the epoch for which they were computed.
+    /// They are cached because every request checks them.
     cached: Option<(Epoch, SlotSet)>,
 }
 

@@ -55,7 +55,7 @@ impl ReplyInbox {
         Arc::new(Self { state: Mutex::default(), round })
     }
 
-    /// Returns the recorder of this round, if the request has one.
+    /// Returns the trace recorder for this inbox, if the client request is being traced.
     pub(crate) fn round(&self) -> Option<&RoundRecorder> {
         self.round.as_deref()
     }

@@ -24,7 +24,7 @@ use crate::shared::latest::{Follower, Latest};
 #[derive(Debug)]
 struct NewestTopology {
     ring: Arc<Ring>,
-    /// The topology lists another instance under this node's number.
+    /// Whether this node has been replaced by another instance with the same node number.
     is_fenced: bool,
 }
 
@@ -38,20 +38,20 @@ pub struct Routing {
     /// Serializes topology updates, so that an update cannot drop rows that were written under a
     /// newer topology.
     adoption_lock: tokio::sync::Mutex<()>,
-    /// Keeps the topology from changing between checking that it lists an instance and setting that
-    /// instance's address.
+    /// Held while setting an instance's address, so that the topology cannot change after we have
+    /// checked that the instance is a member.
     address_lock: Mutex<()>,
 }
 
 impl Routing {
-    /// Returns the ring used to route and validate requests. Returns `None` until the node has
-    /// joined or bootstrapped its cluster, and after it has been fenced.
+    /// Returns the ring used to route and validate requests. Returns `None` if the node has not
+    /// joined a cluster yet, or has been replaced by another instance.
     pub fn ring(&self) -> Option<Arc<Ring>> {
         let newest = self.newest.read();
         newest.as_ref().filter(|newest| !newest.is_fenced).map(|newest| Arc::clone(&newest.ring))
     }
 
-    /// Returns the newest topology that this node has, even if the node is fenced.
+    /// Returns the newest known topology, even if another instance has replaced this node.
     pub fn topology(&self) -> Option<Arc<Topology>> {
         self.newest.read().as_ref().map(|newest| Arc::clone(newest.ring.topology()))
     }
@@ -202,8 +202,8 @@ impl Routing {
         }
     }
 
-    /// Drops slots that other members now own, for as long as `epoch` remains current. Returns
-    /// the number of deleted records and registers.
+    /// Drops slots that other members now own, stopping early if the epoch is no longer `epoch`.
+    /// Returns the number of deleted records and registers.
     ///
     /// # Errors
     /// Fails if the store returns an error. The call is safe to retry.
@@ -226,7 +226,7 @@ impl Routing {
         Ok(dropped)
     }
 
-    /// Returns a follower that wakes at each new epoch.
+    /// Subscribes to epoch changes.
     pub fn follow_epoch(&self) -> Follower<Epoch> {
         self.epoch.follow()
     }

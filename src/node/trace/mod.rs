@@ -78,7 +78,7 @@ pub(crate) fn recorder() -> Option<Arc<Recorder>> {
     CURRENT.try_with(|(_, recorder)| recorder.clone()).ok().flatten()
 }
 
-/// Records a decision, if the request has a recorder.
+/// Adds a note to the current request's trace, if the request is being traced.
 pub(crate) fn record_note(label: &str, detail: &str) {
     if let Some(recorder) = recorder() {
         recorder.record_note(label, detail);

@@ -24,7 +24,7 @@ pub struct RecordedSteps {
     pub is_complete: bool,
 }
 
-/// The reading end of a [`Recorder`].
+/// A handle for reading the steps that a [`Recorder`] has collected.
 #[derive(Clone, Debug, Default)]
 pub struct Recording(Arc<Mutex<RecordedSteps>>);
 

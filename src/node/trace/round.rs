@@ -15,7 +15,7 @@ use super::recorder::Recorder;
 pub(crate) struct RoundRecorder {
     recorder: Arc<Recorder>,
     requests: Mutex<Vec<RecordedRequest>>,
-    /// Whether the round has enough replies, so that further ones are late.
+    /// Whether the quorum has been reached. Replies that arrive afterward are labeled as late.
     has_quorum: AtomicBool,
 }
 
@@ -128,7 +128,7 @@ impl RoundRecorder {
     }
 }
 
-/// Returns the label and detail of a request's step.
+/// Returns the label and detail text that describe a request in a trace.
 fn describe_request(request: &ReplicaRequest, is_follow_up: bool) -> (String, String) {
     let (label, detail) = match request {
         ReplicaRequest::Read { hints: true, .. } => ("get hints", "it is a fallback"),
@@ -156,7 +156,7 @@ fn describe_request(request: &ReplicaRequest, is_follow_up: bool) -> (String, St
     (label.to_owned(), detail.to_owned())
 }
 
-/// Returns the label and detail of a reply's step.
+/// Returns the label and detail text that describe a reply in a trace.
 fn describe_reply(reply: &ReplicaReply) -> (&'static str, String) {
     let label = match reply {
         ReplicaReply::Record { record: None, .. } | ReplicaReply::Version { seen: None, .. } => {

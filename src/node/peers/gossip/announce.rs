@@ -40,9 +40,9 @@ impl Gossip {
         addresses.into_iter().nth(index as usize)
     }
 
-    /// Announces this node to the seeds and to one known address. It prefers a member that is down,
-    /// so that the two sides of a partition find each other. If no member is responding, it tries
-    /// all known addresses.
+    /// Announces this node to the seeds and to one member. A member that is down is preferred, so
+    /// that the two sides of a partition find each other again. If no member is responding, the
+    /// announcement goes to every known address.
     pub(super) fn announce(&self) {
         let members = self.other_members();
         let mut targets: BTreeSet<String> = BTreeSet::new();

@@ -65,7 +65,8 @@ impl Gossip {
             let node = member.node;
             let reason =
                 self.addresses_of(&[member]).iter().find_map(|at| reasons.get(at)?.as_ref())?;
-            // If the member is alive, some other node has merely taken over its old address.
+            // If the member is alive, the error came from an unrelated node that now uses the
+            // member's old address.
             (self.parts.directory.liveness(node) != Liveness::Alive).then_some((node, reason))
         });
 

@@ -20,7 +20,7 @@ const COUNTER_PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
 /// Replaces `COUNTER_PUBLISH_INTERVAL` when a peer requests our status report. It is shorter
 /// because an operator may be watching the numbers.
 const ON_DEMAND_COUNTER_INTERVAL: Duration = Duration::from_secs(1);
-/// How often to fetch every member's info while an operator is watching the member list.
+/// How often to fetch every member's status report while an operator is watching the member list.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -31,15 +31,15 @@ pub(super) struct PublishedInfo {
 }
 
 impl Gossip {
-    /// Publishes this node's info under a new version if it has changed. Important changes go out
-    /// immediately, and counters every few seconds. This runs once per gossip interval, but can
-    /// also be called after a change that should not wait.
+    /// Publishes this node's status report if it has changed. Important changes are published
+    /// immediately, and counter updates every few seconds. This runs once per gossip interval, but
+    /// can also be called directly after an urgent change.
     pub fn refresh_own_info(&self) {
         self.publish_own_info(COUNTER_PUBLISH_INTERVAL);
     }
 
-    /// Publishes the info if it has changed. If only its counters differ, it is published at most
-    /// once per `counter_interval`.
+    /// Publishes this node's status report if it has changed. Changes that affect only counters are
+    /// published at most once per `counter_interval`.
     fn publish_own_info(&self, counter_interval: Duration) {
         let mut published = self.published_info.lock();
         let mut stamp = InfoVersion {
@@ -110,7 +110,8 @@ impl Gossip {
         self.parts.directory.info(stamp.node).is_none_or(|known| stamp.newer_than(&known.stamp))
     }
 
-    /// Whether `stamp` announces a change that we have not seen, ignoring mere counter updates.
+    /// Whether the status report with version `stamp` contains a change that we have not seen yet.
+    /// Counter updates do not count as changes.
     pub(super) fn has_unseen_change(&self, stamp: &InfoVersion) -> bool {
         self.parts
             .directory

@@ -102,7 +102,7 @@ pub struct Gossip {
     timer_added: Notify,
     pull_queued: Notify,
     last_refresh: Mutex<Option<Instant>>,
-    /// Each packet in flight holds a clone, so the reference count tells how many there are.
+    /// Counts the packets in flight through its reference count: each packet holds a clone.
     in_flight: Arc<()>,
     foreign_addresses: Arc<foreign::ForeignAddresses>,
     gauges: [(Liveness, Gauge); 3],
@@ -329,8 +329,8 @@ impl Gossip {
         }
     }
 
-    /// Schedules a fetch of the member's status report, unless we have one from after its last
-    /// restart.
+    /// Schedules a fetch of the member's status report if our copy is missing or predates the
+    /// member's last restart.
     fn pull_if_restarted(&self, id: &GossipId) {
         let stamp = InfoVersion {
             node: id.node,
@@ -441,8 +441,8 @@ impl Gossip {
             machine.unseen_members.insert(member.node, since);
         }
 
-        // Reapply every state that gossip knows, because updates about a new member were ignored
-        // until the topology listed it.
+        // Apply every member's gossip state again, because updates about a new member were ignored
+        // until the topology listed that member.
         let members: Vec<(GossipId, State)> = machine.membership.members().cloned().collect();
         for (id, state) in members {
             self.on_member_change(&mut machine.unseen_members, &id, state);

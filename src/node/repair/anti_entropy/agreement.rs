@@ -23,7 +23,7 @@ struct AgreementEntry {
 pub(super) struct ChunkComparison {
     pub(super) epoch: Epoch,
     pub(super) agreement: Agreement,
-    /// Whether records had to be copied, so that the chunk has only just become equal.
+    /// Whether this comparison found differences in the chunk and copied records to repair them.
     pub(super) was_repaired: bool,
     pub(super) now_ms: u64,
     /// The comparison covers writes up to this time. Later ones may still have been in flight.

@@ -95,8 +95,8 @@ pub struct AntiEntropy {
     last_scrub_ms: AtomicU64,
     history: AgreementHistory,
     metrics: Metrics,
-    /// The number of client requests when we last replied to a peer's round. If it has grown since,
-    /// we ask the peer to slow down.
+    /// The number of client requests that this node had served when it last replied to an
+    /// anti-entropy request. If the count has grown since then, we ask the peer to slow down.
     last_request_count: AtomicU64,
 }
 
@@ -137,8 +137,9 @@ impl AntiEntropy {
                 () = returns.changed() => {
                     sleep(self.peer_return_delay()).await;
                     let current = returns.get();
-                    // Include lower-numbered peers, which normally start the round. A peer that has
-                    // just restarted never saw us as down, so it has no reason to sync early.
+                    // Sync with every peer that came back, even one with a lower node number, which
+                    // would normally start the round. A peer that has just restarted never saw us
+                    // as down, so it would wait for its next scheduled round.
                     self.run_rounds(|peer| current.get(&peer) != handled_returns.get(&peer)).await;
                     handled_returns = current;
                 }
@@ -302,8 +303,8 @@ impl AntiEntropy {
         let mut budget = KeyBudget::default();
         while let Some((one, other, mut result)) = results.next().await {
             if let Ok(result) = &mut result {
-                // Truncate the key list. Clients can tell, because `differing` keeps the full
-                // count.
+                // Truncate the key list. Clients can detect the truncation, because `differing`
+                // still holds the full count.
                 result.keys.retain(|key| budget.try_add(key));
             }
             pairs.push((one, other, result));
@@ -313,8 +314,9 @@ impl AntiEntropy {
         Some(ConvergenceView { asked: self.parts.me, pairs, moving, scrubs })
     }
 
-    /// Asks `one` to compare itself with `other`, and tries the reverse if that fails. The
-    /// lower-numbered node goes first, because it runs the pair's rounds and knows their history.
+    /// Asks node `one` to compare its data with node `other`, and swaps their roles if that fails.
+    /// The lower-numbered node is asked first, because it runs anti-entropy for the pair and has
+    /// the results of earlier comparisons.
     async fn compare_pair(
         &self,
         one: NodeNum,

@@ -37,7 +37,8 @@ use crate::shared::event_log::EventKind;
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between the end of one scrub and the start of the next.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// The shorter interval after a scrub that ran into problems, since its repairs may have failed.
+/// How soon to scrub again after finding damage or hitting a read error, in case the problem
+/// persists.
 const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// The pause after each slot is this multiple of the time spent scrubbing the slot, but at least
 /// [`PAUSE_MIN`].
@@ -237,9 +238,10 @@ impl AntiEntropy {
         !others.is_empty() && successes == others.len()
     }
 
-    /// Sets the database aside because of a damaged register, once every other member has all of
-    /// this node's records. The node then returns as a new instance. A damaged register cannot be
-    /// repaired: it rejects all requests, and no other node can be rebuilt from this one.
+    /// Quarantines a database that contains a damaged Paxos register, once the other replicas have
+    /// all of this node's records. The node then rejoins as a new instance. This is the only
+    /// remedy, because the register cannot be repaired. It would keep rejecting requests for its
+    /// key, and prevent other nodes from being rebuilt from this one.
     async fn set_aside_database(&self) {
         let Some(ring) = self.parts.routing.ring() else { return };
         if ring.topology().moving.is_some() {

@@ -16,7 +16,8 @@ use super::{AntiEntropy, KeyBudget};
 use crate::repair::expiry;
 
 impl AntiEntropy {
-    /// Returns the digests of each span's children, covering only the slots shared with `from`.
+    /// Returns the hashes of the children of the Merkle tree nodes in `spans`. The hashes cover
+    /// only the slots that this node shares with `from`.
     ///
     /// # Errors
     /// Returns `Refused` if this node has not joined a cluster or is being rebuilt.

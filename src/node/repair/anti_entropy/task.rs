@@ -17,10 +17,11 @@ pub(super) struct RoundTask<'a> {
     pub(super) include_unhashed: bool,
     /// The chunks to compare, or empty for all of them.
     pub(super) chunks: &'a [u8],
-    /// The cutoff and the slots, if this round prepares a purge (see `equal_check`).
+    /// The purge cutoff and the slots to verify, if this round precedes a purge (see
+    /// `equal_check`).
     pub(super) purge_scope: Option<(Hlc, SlotSet)>,
-    /// Set if the round repairs damaged rows. It collects the peer's records that were rejected
-    /// because a damaged row claims a newer version. Such a round also bypasses our purge floor.
+    /// Collects the peer's records that we could not store because a damaged local row appears to
+    /// be newer. Set only for rounds that repair damage, which also ignore our purge floor.
     pub(super) replacements: Option<&'a NewestRecords>,
     pub(super) progress: &'a OperationProgress,
 }

@@ -61,7 +61,8 @@ pub(super) fn classify_reply(reply: ReplicaResult) -> Result<RepairWriteResult, 
             Err(RoundError::Refused("it has a newer topology".into()))
         }
         Ok(ReplicaReply::Refused(Refusal::Damaged)) => Ok(RepairWriteResult::Damaged),
-        // Keep going on a full disk: it still accepts tombstones, which help it free up space.
+        // Keep going if the replica's disk is full, because the replica still accepts tombstones,
+        // which free up space.
         Ok(ReplicaReply::Refused(
             Refusal::ClockSkew { .. }
             | Refusal::TooLarge { .. }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::parts::NodeParts;
 use crate::shared::reply_inbox::ReplyInbox;
 
-/// Two pages let us read the next one while the target is storing the previous one.
+/// With two pages of hints in flight, we can read one from disk while the target stores the other.
 const CONCURRENT_PAGES: usize = 2;
 /// How long the replicas may take to store one page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +45,8 @@ pub(super) struct DeliveryResult {
 }
 
 impl DeliveryResult {
-    /// Whether this delivery made progress without errors, so that the next needs no backoff.
+    /// Whether this delivery made progress without errors, in which case the next delivery can
+    /// start without a delay.
     pub(super) fn can_continue(&self) -> bool {
         self.delivered + self.rerouted > 0 && self.undelivered == 0 && !self.interrupted
     }
@@ -232,7 +233,8 @@ impl<'a> HintDelivery<'a> {
             }
         }
 
-        // 2. A hint is delivered once its target has it or, if it was rerouted, a majority does.
+        // 2. A hint counts as delivered once its target has stored it. A rerouted hint must be
+        //    stored by a majority of the home replicas instead.
         let mut delivered = Vec::with_capacity(hints.len());
         let mut direct = 0;
         let mut rerouted = 0;

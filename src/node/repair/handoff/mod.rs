@@ -67,7 +67,8 @@ pub struct Handoff {
     hints_delivered: Counter,
 }
 
-/// For each target, the last time in this epoch that a delivery left no hints to reroute.
+/// Records when each target's hints were last fully checked for rerouting in this epoch, so that
+/// they are not scanned again too soon.
 #[derive(Default)]
 struct LastSweeps {
     epoch: Epoch,

@@ -19,7 +19,8 @@ use tokio::time::Instant;
 
 use super::{Purge, STEP_TIMEOUT};
 
-/// The history of the members' lowest hybrid clock reading, by milliseconds since `started_at`.
+/// Tracks the lowest hybrid clock reading among the members over time. Entries are keyed by the
+/// number of milliseconds since `started_at`.
 #[derive(Debug)]
 pub(super) struct LowestClockHistory {
     started_at: Instant,
@@ -77,7 +78,8 @@ impl Purge {
         // even if no client is writing.
         let Some(mut lowest_clock) = clock.issue_confirmed(Hlc::ZERO).await else { return };
 
-        // Each member advances its clock to the one in our request, and replies with the result.
+        // Each member advances its hybrid clock to the timestamp in our request, and replies with
+        // its new clock reading.
         let requests = topology.members.iter().map(|member| {
             let step = PurgeStep::Survey { slots: SlotSet::NONE };
             self.send_step(member.node, ring.epoch(), step, STEP_TIMEOUT)

@@ -45,7 +45,8 @@ struct Survey {
     replies: BTreeMap<Slot, Vec<purge::SurveyReply>>,
     /// The replicas that could not be surveyed.
     failures: Blockers,
-    /// Whether any replica holds a tombstone or an orphaned register.
+    /// Whether any replica has something to purge: a tombstone, or a Paxos register without a
+    /// record.
     has_garbage: bool,
     oldest_tombstone: Option<Hlc>,
 }
@@ -147,8 +148,8 @@ impl<'a> Attempt<'a> {
     async fn survey(&self, slots: &[Slot]) -> Survey {
         let mut survey = Survey::default();
 
-        // Keep asking a slot's other replicas after one has failed, because operators still want
-        // to see the totals.
+        // Even if one of a slot's replicas fails, query the others, because their replies also feed
+        // the tombstone statistics that operators see.
         let step = |slots: &[Slot]| PurgeStep::Survey { slots: slot_set(slots) };
         let mut replies = Vec::new();
         for batch in slots.chunks(SLOTS_PER_REQUEST) {
@@ -170,15 +171,15 @@ impl<'a> Attempt<'a> {
         survey
     }
 
-    /// Whether the attempt can continue. A single unreachable member blocks the purge of every
-    /// slot, because it may hold hints for any of them.
+    /// Whether the purge can continue. A single unreachable member blocks the whole purge, because
+    /// that member could hold hints for any slot.
     fn can_raise_any_floor(&self) -> bool {
         !self.candidates.is_empty()
             && !self.blockers.keys().any(|node| self.purge.is_unreachable_peer(*node))
     }
 
-    /// Makes the replicas reject old ballots, and finishes any writes that were accepted under
-    /// them.
+    /// Makes the replicas reject Paxos ballots up to `cutoff`, and completes any unfinished writes
+    /// from those ballots.
     async fn seal_old_ballots(&mut self, cutoff: Hlc) {
         let unsettled = self.send_seal(self.candidates.clone(), cutoff).await;
         if unsettled.is_empty() {
@@ -239,8 +240,8 @@ impl<'a> Attempt<'a> {
         unsettled
     }
 
-    /// Excludes a slot from this purge if any member may hold a hint for it from `cutoff` or
-    /// earlier.
+    /// Excludes every slot for which some member may still hold a hint written at or before
+    /// `cutoff`.
     async fn skip_slots_with_old_hints(&mut self, cutoff: Hlc) {
         if self.candidates.is_empty() {
             return;
@@ -296,8 +297,8 @@ impl<'a> Attempt<'a> {
         self.report_differences(differences);
     }
 
-    /// Compares `slots` with each of their other home replicas, and removes those that could not be
-    /// compared. Returns the slots that differed, each with a peer that disagreed.
+    /// Compares each slot with its other home replicas, and removes it from `slots` if the
+    /// comparison fails. Returns the slots that differed, each with a peer that disagreed.
     async fn compare_once(
         &mut self,
         slots: &mut FloorsBySlot,
@@ -337,8 +338,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Stores a new floor for each candidate on all of its home replicas, and queues the requests
-    /// to drop its tombstones.
+    /// Stores each candidate slot's new purge floor on all home replicas, and queues the requests
+    /// to drop the slot's tombstones.
     async fn raise_floors(&mut self, seal_cutoff: Hlc) {
         let mut drops = self.plan_drops(seal_cutoff).await;
         let new_floors = drops.iter().map(|(slot, request)| (*slot, request.floor)).collect();
@@ -442,8 +443,8 @@ impl<'a> Attempt<'a> {
         replies
     }
 
-    /// Sends each home replica a step for its share of `batch`, skipping the replicas that have
-    /// already failed.
+    /// Sends each home replica a purge request for the slots in `batch` that it stores. Replicas
+    /// that have already failed are skipped.
     async fn send_batch(
         &self,
         batch: &[Slot],

@@ -144,7 +144,7 @@ impl Purge {
         status.waiting_for.is_empty() && (1..due_ms).contains(&status.oldest_ms)
     }
 
-    /// Waits until a member that blocked the last attempt by being unreachable comes back.
+    /// Waits for the return of an unreachable member that blocked the last purge attempt.
     async fn wait_for_blocker_to_return(&self, returns: &mut PeerRecoveryCounts) {
         loop {
             returns.changed().await;
@@ -229,7 +229,7 @@ impl Purge {
         Some(futures_util::future::join_all(requests).await)
     }
 
-    /// Sends a step to a replica, which may be this node.
+    /// Sends one step of the purge protocol to a replica, which may be this node.
     async fn send_step(
         &self,
         node: NodeNum,
@@ -257,7 +257,7 @@ impl Purge {
     }
 }
 
-/// Describes the topology change in progress, if any. No floor can be raised during one.
+/// Describes the topology change in progress, if any. Purging is paused until the change completes.
 fn topology_change_reason(ring: &Ring) -> Option<String> {
     Some(format!("the topology is changing: {}", ring.topology().describe_pending_change()?))
 }

@@ -104,7 +104,8 @@ impl Purge {
         })
     }
 
-    /// Checks that the sender is responsible for these floors, and that the step is safe to apply.
+    /// Checks that the sender is responsible for purging the slots in `step`, and that the step is
+    /// safe to apply.
     fn validate_step(
         &self,
         from: NodeNum,
@@ -141,7 +142,7 @@ impl Purge {
     }
 }
 
-/// Returns the latest timestamp that the step would store or drop.
+/// Returns the highest timestamp among the purge floors and cutoffs in `step`.
 fn latest_timestamp(step: &PurgeStep) -> Hlc {
     let latest_in = |floor: &Floor| floor.written.max(floor.version.hlc).max(floor.ballot.hlc);
     let latest = match step {

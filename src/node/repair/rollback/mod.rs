@@ -124,8 +124,8 @@ impl RollbackDetector {
         let is_first = {
             let mut known = self.rolled_back.lock();
             let before = *known;
-            // Keep the highest disk mark that any member has seen from us. If the node keeps its
-            // instance ID, its future marks must be higher still.
+            // Remember the highest disk mark that any member has seen from us. If this node keeps
+            // its instance ID, its disk mark must resume above that value.
             *known =
                 before.into_iter().chain([rollback]).max_by_key(|rollback| rollback.remembered);
             before.is_none()
@@ -161,7 +161,8 @@ impl RollbackDetector {
         }
     }
 
-    /// Whether a previous run found a rollback, and we have yet to recheck it against a member.
+    /// Whether a disk rollback was detected before the last restart, and we have not compared our
+    /// disk mark with any member since.
     fn needs_rollback_recheck(&self) -> bool {
         self.me.awaits_member && !self.marks.lock().is_checked_against_any_peer()
     }
@@ -223,8 +224,8 @@ impl RollbackDetector {
 
     /// Saves the result of the rollback check to the identity file, in the background.
     ///
-    /// After a successful comparison, the next startup can use the mark in the database again.
-    /// After a rollback, it must use the mark that revealed the rollback.
+    /// If the check passed, the next startup can trust the disk mark in the database again. If it
+    /// found a rollback, the next startup must use the disk mark that revealed the rollback.
     pub(crate) async fn update_identity_loop(self: Arc<Self>) {
         loop {
             self.disk_marks_compared.notified().await;
@@ -279,8 +280,8 @@ impl RollbackDetector {
             identity.renewal.get_or_insert(renewal);
         };
 
-        // Save the current topology first. After restarting with an older one, the node could
-        // mistake a past recovery for a new one and end its rebuild too early.
+        // Save the current topology first. If the node restarted with an older topology, it could
+        // mistake a past cluster recovery for a new one, and stop rebuilding too early.
         let result = match self.parts.store.save_topology(Arc::clone(topology)).await {
             Ok(()) => self.parts.store.update_identity(Box::new(update)).await,
             failed => failed,

@@ -1,9 +1,9 @@
-//! Disk reports, in which members share the marks and purge floors that reveal an outdated disk.
+//! Disk reports, in which members exchange disk marks and purge floors to detect outdated disks.
 //!
-//! A starting node exchanges reports with all members before it serves any request. This lets marks
-//! survive a rolling restart, and tells the nodes that started earlier about the newcomer's floors.
-//! Each pair of members repeats the exchange in every epoch, which also covers a node that was
-//! isolated when it started.
+//! A starting node exchanges reports with all members before it serves any request. This keeps the
+//! members from forgetting each other's disk marks during a rolling restart, and tells the running
+//! members about the starting node's purge floors. Each pair of members repeats the exchange in
+//! every epoch, which also covers a node that was isolated when it started.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -66,7 +66,7 @@ impl Bootstrap {
         for (reply, address) in join_all(requests).await {
             let Some(topology) = self.handle_reply(&address, reply)? else { continue };
             // A node that contacted us may belong to an unrelated cluster that once used our
-            // address. Accept its topology only if that lists our node number.
+            // address. Accept such a node's topology only if our node number appears in it.
             if trusted.contains(&address) || topology.member(self.me.node).is_some() {
                 return Ok(Some((topology, address)));
             }

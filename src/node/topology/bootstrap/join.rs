@@ -1,9 +1,10 @@
 //! Joins an existing cluster, either as a new member or by replacing the one with the same number.
 //!
-//! If a replacement's database was set aside, its data directory proves which instance it succeeds.
-//! If the directory is empty, the old instance must instead have been down for a while. Either way,
-//! the new instance is marked as rebuilding on disk before it stores a topology that lists it, so
-//! that its rows are never mistaken for those of the old instance.
+//! A node whose database was quarantined can replace its previous instance right away, because its
+//! data directory identifies that instance. A node with an empty directory must wait until the old
+//! instance has been down for a while. Either way, the new instance is marked as rebuilding on disk
+//! before it saves a topology in which it is a member, so that its incomplete data is never
+//! mistaken for the old instance's data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +20,8 @@ use super::{Bootstrap, BootstrapError};
 /// Timeout for a join request. It is long because admitting a node may take several Paxos ballots.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// This node concludes that it was removed only after a majority has reported so for this long.
-/// Until then, those members may simply lack a newer topology that lists the node.
+/// How long a majority must keep reporting that this node is not a member before the node concludes
+/// that it was removed. The delay allows for members whose topology is out of date.
 const REMOVAL_CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 
 /// The members' combined reply to a join request.
@@ -169,8 +170,8 @@ impl Bootstrap {
         }
     }
 
-    /// Joins under a number that no member has. Retries indefinitely, because any obstacle is
-    /// either temporary, such as another topology change, or can be removed by an operator.
+    /// Joins the cluster with an unused node number. Retries indefinitely, because any obstacle
+    /// either is temporary, such as another topology change, or can be removed by an operator.
     pub(super) async fn join_as_new_member(
         &self,
         cluster: ClusterId,

@@ -61,8 +61,8 @@ impl Bootstrap {
 
         while let Some((reply, address)) = requests.next().await {
             match reply {
-                // Until our identity file contains a cluster ID, other clusters do not reject us
-                // but reply with their topology.
+                // A node in another cluster normally rejects our request. If we have not saved our
+                // cluster ID yet, however, it replies with its own topology.
                 Ok(PeerReply::Topology { topology: Some(topology) })
                     if topology.cluster_id != mine =>
                 {

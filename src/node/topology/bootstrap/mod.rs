@@ -43,8 +43,8 @@ const FOREIGN_CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum pause between two rounds of announcements.
 const ANNOUNCE_DELAY_MS: u64 = 200;
 const ANNOUNCE_JITTER_MS: u64 = 300;
-/// Larger clusters pause longer: [`ANNOUNCE_DELAY_MS`] more for every eight peers, up to this
-/// limit.
+/// The maximum extra delay between announcements in a large cluster. The delay grows by
+/// [`ANNOUNCE_DELAY_MS`] for every eight peers.
 const EXTRA_PAUSE_MS_MAX: u64 = 1_400;
 
 /// Why the node could not start.
@@ -206,7 +206,8 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Builds the first topology of a new cluster, whose versions will start above `now_ms`.
+    /// Builds the first topology of a new cluster. Record versions in that cluster will have
+    /// timestamps later than `now_ms`.
     fn new_cluster(&self, founders: &[Announcement], now_ms: u64) -> Topology {
         let id = ClusterId::generate(self.parts.entropy.uuid(), self.parts.clock.wall_ms());
         let mut topology = bootstrap::first_topology(founders, id);
@@ -252,7 +253,8 @@ impl Bootstrap {
         self.commit(Arc::new(topology)).await
     }
 
-    /// Returns the seeds, the addresses in the identity file, and those learned through them.
+    /// Returns the addresses of the seeds, of the peers saved in the identity file, and of any
+    /// nodes that those have told us about.
     fn trusted_addresses(&self) -> BTreeSet<String> {
         let seeds = self.parts.seed_addresses();
         let known = self.parts.store.identity().known_addresses;

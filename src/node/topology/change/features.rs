@@ -1,7 +1,8 @@
 //! Raises the cluster's feature level once every member supports a higher one.
 //!
-//! The proposal applies only to the topology whose instances we asked. An instance that joins later
-//! is admitted only if it supports that level (`TopologyConsensus::handle_join_request`).
+//! The new level is proposed only if the topology has not changed since we queried the members. An
+//! instance that joins later is admitted only if it supports that level
+//! (`TopologyConsensus::handle_join_request`).
 
 use a3_ports::{PeerReply, PeerRequest, log};
 use a3_protocol::topology::consensus::with_features;

@@ -124,8 +124,8 @@ impl ChangeDriver {
         self.parts.routing.ring().filter(|ring| ring.topology().moving.is_some())
     }
 
-    /// Whether this member drives changes, which is the job of the lowest-numbered live voter. A
-    /// member that is leaving ranks last.
+    /// Whether this node is responsible for completing topology changes. That job belongs to the
+    /// live voting member with the lowest number. A leaving member is chosen only as a last resort.
     fn is_driver(&self, topology: &Topology) -> bool {
         let rank = |node: NodeNum| (topology.leaving_member() == Some(node), node);
         let mut before = topology.voters().filter(|m| rank(m.node) < rank(self.parts.me));
@@ -271,8 +271,8 @@ impl ChangeDriver {
         Ability::for_node(node, &self.parts.health.view())
     }
 
-    /// Finds the members that a change cannot rely on. Busy nodes often suspect each other for a
-    /// moment, so a suspect counts as down only if it also fails to answer a direct request.
+    /// Finds the members that are down or not ready. Gossip often suspects a busy node briefly, so
+    /// a suspected member counts as down only if it also fails to answer a direct request.
     async fn confirmed_states(&self) -> MemberStates {
         let parts = &self.parts;
         let Some(topology) = parts.routing.topology() else { return MemberStates::default() };
@@ -335,7 +335,8 @@ fn begin_removal(
 ) -> Result<Topology, InvalidChange> {
     let MemberStates { down, not_ready } = states;
     match change::begin_dead_member_removal(topology, node) {
-        // Ignore members that are rebuilding, because the removal may be what unblocks them.
+        // Do not count rebuilding members as lost, because they may only be waiting for the dead
+        // member to be removed.
         Ok(_) if down.len() > 1 && recovery::is_needed_without(topology, down, &[]) => {
             Err(InvalidChange::NeedsRecovery(format_nodes(down)))
         }

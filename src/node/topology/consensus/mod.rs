@@ -43,8 +43,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A proposal that is still undecided after this many checks is considered abandoned.
 const OPEN_VOTE_CHECKS_MAX: u32 = 3;
 
-/// The longest tolerated gap between two checks. After a longer one, a member may have been up
-/// without our noticing, so its downtime is measured from scratch.
+/// The longest allowed gap between two checks that a member is down. During a longer gap, the
+/// member could have come back unnoticed, so its downtime is reset to zero.
 const CHECK_GAP_MAX: Duration = Duration::from_secs(5);
 
 /// A member that gossip reports as down.

@@ -107,8 +107,8 @@ impl TopologyConsensus {
         self.decide(step).await.ok().flatten()
     }
 
-    /// Records in the topology that the slots for which this node was the only replica have lost
-    /// their data. Returns `false` if the vote was inconclusive and must be retried.
+    /// Records a data loss in the topology for every slot whose only replica was this node. Returns
+    /// `false` if the vote was inconclusive and must be retried.
     pub(crate) async fn record_only_copies_as_lost(&self) -> bool {
         let step = |current: &Topology| {
             let is_only_replica = |slot: &Slot| {
@@ -144,13 +144,14 @@ impl TopologyConsensus {
         Ok(self.downtime(member.instance) >= DEAD_MEMBER_TIMEOUT)
     }
 
-    /// Runs Paxos to decide the topology that `step` derives from the current one. If another
-    /// proposal wins, `step` is applied to that one. On success, the new topology is active on this
-    /// node and has been sent to all members.
+    /// Runs Paxos to agree on the next topology, which `step` computes from the current one. If a
+    /// competing proposal wins, we call `step` again on the winning topology. On success, the new
+    /// topology is active on this node and has been sent to all members.
     ///
     /// Returns `None` if the outcome is unknown: the proposal may still be decided later, or may
-    /// already have been decided and then aborted. To avoid applying it twice, we stop as soon as
-    /// the topology has moved past the first epoch for which a member may have accepted it.
+    /// already have been decided and then aborted. Once a member may have accepted our proposal for
+    /// some epoch, we give up if the cluster moves past that epoch, because retrying could apply
+    /// the change twice.
     ///
     /// # Errors
     /// Returns the error from `step` if it does not apply to the current topology.
@@ -233,9 +234,9 @@ impl TopologyConsensus {
         }
     }
 
-    /// Activates a decided topology. A topology that removes this node must first be on another
-    /// member's disk, because this process then stops and the others might never learn of the
-    /// decision. In the meantime, this node keeps serving under the previous topology.
+    /// Activates a decided topology. If the topology removes this node, another member must store
+    /// it first. Otherwise, this process would stop and the others might never learn of the
+    /// decision. Until then, this node keeps serving under the previous topology.
     async fn adopt_decided(&self, decided: Arc<Topology>, recipients: &BTreeSet<NodeNum>) {
         let stays = |node: &NodeNum| decided.member(*node).is_some();
         if stays(&self.parts.me)
@@ -250,7 +251,8 @@ impl TopologyConsensus {
     /// own proposal, its epoch is stored in `epoch_in_doubt`.
     ///
     /// # Errors
-    /// Fails if there was no majority, with the timestamp of the highest competing ballot, if any.
+    /// Fails if no majority voted for the ballot. The error contains the timestamp of the highest
+    /// competing ballot, if there was one.
     async fn run_ballot(
         &self,
         topology: &Topology,

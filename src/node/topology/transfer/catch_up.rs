@@ -36,8 +36,8 @@ use super::pending::PendingSlot;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl SlotTransfer {
-    /// Catches up on slots or drops them after each new epoch. Runs from the time the node starts
-    /// serving until it shuts down.
+    /// Reacts to each new topology by fetching the slots that this node gains, or dropping those
+    /// that it no longer owns. Runs from the time the node starts serving until it shuts down.
     pub(crate) async fn follow_topology(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
@@ -53,7 +53,8 @@ impl SlotTransfer {
         }
     }
 
-    /// Does the work that `ring` requires of this member. Returns early if the epoch changes.
+    /// Fetches this member's slots if a topology change is in progress, and otherwise drops the
+    /// slots that it no longer owns. Returns early if the epoch changes.
     async fn transfer_or_drop(&self, ring: &Ring) -> Result<(), StoreError> {
         if ring.topology().moving.is_some() {
             self.catch_up(ring).await

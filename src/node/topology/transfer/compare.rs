@@ -18,8 +18,9 @@ const HASH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const DROPS_PER_TRANSACTION: usize = 256;
 
 impl SlotTransfer {
-    /// Inspects the rows that the slot already contains. `floor` is the highest purge floor seen in
-    /// earlier attempts; only a higher one will restart the transfer.
+    /// Inspects the rows that this node already has for the slot. `floor` is the highest purge
+    /// floor seen in earlier transfer attempts. The transfer restarts only if a source reports a
+    /// higher floor.
     pub(super) async fn inspect_existing_rows(
         &self,
         ring: &Ring,
@@ -63,9 +64,9 @@ impl SlotTransfer {
         }
     }
 
-    /// Returns the leaves to request from `source`. After the first source, these are only the ones
-    /// that still differ. Replicas are nearly identical, so a slot is sent roughly once regardless
-    /// of the number of sources.
+    /// Returns the Merkle tree leaves to request from `source`. Once we have fetched from one
+    /// replica, we ask the others only for the leaves that still differ. Replicas are nearly
+    /// identical, so most records are transferred only once.
     pub(super) async fn leaves_to_fetch(
         &self,
         ring: &Ring,
@@ -87,7 +88,7 @@ impl SlotTransfer {
         Ok(existing.leaves_to_fetch(source))
     }
 
-    /// Asks a source which leaves differ from the existing rows.
+    /// Asks the replica `source` which of its Merkle tree leaves differ from our existing rows.
     pub(super) async fn compare_with(
         &self,
         ring: &Ring,
@@ -121,7 +122,8 @@ impl SlotTransfer {
         }
     }
 
-    /// Drops rows that may have been purged elsewhere. Leaves that match a source are left alone.
+    /// Drops local rows that the other replicas may have deleted and purged. A Merkle tree leaf is
+    /// left alone if its hash matches that of any source replica.
     pub(super) async fn drop_rows_below_floor(
         &self,
         ring: &Ring,
@@ -136,9 +138,9 @@ impl SlotTransfer {
         self.drop_rows_in_leaves(ring, slot, leaves, existing).await
     }
 
-    /// Drops the rows that are below the purge floor and that no source sent. This replaces
-    /// [`Self::drop_rows_below_floor`] if the member serves the slot during the transfer, and runs
-    /// after the fetch.
+    /// After a fetch, drops the local rows below the purge floor that no source replica sent us. A
+    /// member that serves the slot during the transfer calls this instead of
+    /// [`Self::drop_rows_below_floor`].
     pub(super) async fn drop_rows_no_source_sent(
         &self,
         ring: &Ring,

@@ -30,10 +30,10 @@
 //! them and took part in every floor. They are never dropped, not even to be fetched again, because
 //! the only other replica that has them might die before sending them.
 //!
-//! If a member catches up on any other slot, it already serves that slot during the transfer. Were
-//! it to drop a value first, reads would miss it until it is fetched again, and the floor would
-//! reject its read repair. Such a member therefore fetches first. Then, in the leaves that it
-//! requested from every source, it drops the covered rows that no source sent.
+//! A member that catches up on a newly assigned slot already serves that slot during the transfer.
+//! If it dropped a value first, reads would miss the value until it was fetched again, and the
+//! purge floor would block read repair. Such a member therefore fetches first. Then, in the leaves
+//! that it requested from every source, it drops the rows below the floor that no source sent.
 //!
 //! Invariants:
 //! - The source reads its floor after its hashes. If a tombstone was purged before the hashes were
@@ -59,9 +59,9 @@ pub(super) struct ExistingRows {
     pub(super) is_serving: bool,
     /// For each source, the leaves in which it differs from the existing rows.
     pub(super) differing_leaves: BTreeMap<NodeNum, LeafSet>,
-    /// The highest floor that any source has reported.
+    /// The highest purge floor that any source replica has reported.
     pub(super) floor: Floor,
-    /// The floor that was known when the transfer started.
+    /// The purge floor that was known when the transfer started.
     pub(super) initial_floor: Floor,
     /// The leaves from which rows were dropped, and the purge floor that was used to select them.
     pub(super) pruned_leaves: Option<(LeafSet, Floor)>,
@@ -88,8 +88,8 @@ impl ExistingRows {
         self.has_rows() && self.is_serving && !self.owns_rows
     }
 
-    /// Records which leaves we request from a source. The rest match that source, and so cannot
-    /// contain purged rows.
+    /// Records which leaves we request from a source replica. All other leaves are identical on
+    /// both nodes, so they cannot contain rows that the source has purged.
     pub(super) fn on_request(&mut self, leaves: &LeafSet) {
         self.requested_from_all = self.requested_from_all.intersection(leaves);
     }
@@ -114,8 +114,9 @@ impl ExistingRows {
         self.floor = self.floor.merge(floor);
     }
 
-    /// Whether the existing rows were checked against the latest purge floor. A replica that
-    /// accepts writes during the transfer must have known that floor from the start.
+    /// Whether the existing rows were checked against the highest purge floor that any source has
+    /// reported. If this replica accepts writes during the transfer, the floor must not have risen
+    /// since the transfer started.
     pub(super) fn is_floor_current(&self) -> bool {
         if self.is_serving {
             return self.initial_floor == self.floor;

@@ -1,8 +1,8 @@
 //! Refetches the slots in which this replica has missed a purge floor
 //! ([`missed_floors`](a3_protocol::repair::missed_floors)).
 //!
-//! One source is enough: the replica that reported the floor has every record below that floor. The
-//! floor is stored last, so after a crash the slot still counts as missed.
+//! One source is enough, because the replica that reported the floor has every record below it. The
+//! floor is stored last, so that a fetch interrupted by a crash is repeated after the restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -77,8 +77,8 @@ impl SlotTransfer {
                     .parts
                     .missed
                     .update(|floors| floors.on_slot_transferred(slot, member.instance)),
-                // The source may have missed a purge of this slot too. Keep using it for other
-                // slots.
+                // The source may have missed a purge of this slot too, but it can still provide
+                // other slots, so do not mark it as failed.
                 Err(FetchError::Peer(PeerError::Refused(_))) => {}
                 Err(_) => {
                     failed_sources.insert(source);

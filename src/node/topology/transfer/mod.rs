@@ -182,7 +182,7 @@ impl SlotTransfer {
     async fn fetch_all(&self, start_epoch: Epoch) -> Result<bool, StoreError> {
         let mut epoch = self.parts.routing.follow_epoch();
         let Some(ring) = self.parts.routing.ring() else {
-            // Having no ring means that the node has been fenced off and is about to stop.
+            // Without a ring, this node has been replaced by another instance and is about to stop.
             epoch.changed().await;
             return Ok(false);
         };
@@ -335,8 +335,8 @@ impl SlotTransfer {
         );
     }
 
-    /// Runs the slot's current step against one source after another. Returns whether the step has
-    /// now succeeded with enough sources.
+    /// Runs the current phase of the slot's transfer (compare or fetch) against each source replica
+    /// in turn. Returns whether the phase has succeeded with enough of them.
     async fn fetch_from_sources(
         &self,
         ring: &Ring,
@@ -400,7 +400,7 @@ impl SlotTransfer {
         status.bytes += fetched.iter().map(bytes).sum::<usize>() as u64;
     }
 
-    /// Fetches the rows of a slot from one source, and then stores its floor.
+    /// Fetches a slot's rows from one replica, and then stores that replica's purge floor.
     async fn fetch_from(
         &self,
         ring: &Ring,
@@ -412,8 +412,9 @@ impl SlotTransfer {
         self.store_floor(ring, slot, floor, existing).await.map_err(FetchError::Store)
     }
 
-    /// Stores a source's purge floor, unless we already owned the slot and missed that purge.
-    /// [`missed`] handles that case, because it requires dropping our own rows.
+    /// Stores the purge floor that a source replica reported. Does nothing if we already owned the
+    /// slot and missed the purge, because our obsolete rows must be dropped first. The [`missed`]
+    /// module handles that case.
     async fn store_floor(
         &self,
         ring: &Ring,

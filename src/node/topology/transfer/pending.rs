@@ -64,7 +64,7 @@ pub(super) struct PendingSlot {
     /// The current step, and the sources that have completed it.
     pub(super) step: FetchStep,
     pub(super) finished_sources: BTreeSet<NodeNum>,
-    /// The greatest floor that a source reported before the transfer of this slot was restarted.
+    /// The highest purge floor that any source reported in earlier attempts to transfer this slot.
     pub(super) floor: Floor,
     pub(super) failures: u32,
     /// The source that failed last, and why.

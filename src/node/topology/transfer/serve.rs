@@ -42,8 +42,8 @@ impl SlotTransfer {
         Ok(PeerReply::CaughtUp(status))
     }
 
-    /// Returns a reason to delay this member's departure while its drain time is running. The first
-    /// call in an epoch starts the timer.
+    /// Returns the reason why this member cannot leave yet, or `None` once its clients have had
+    /// `DRAIN_TIME` to switch to other nodes. The first call in an epoch starts the timer.
     fn drain_reason(&self, epoch: Epoch) -> Option<String> {
         let mut leaving = self.leaving_since.lock();
         leaving.take_if(|(leaving_epoch, _)| *leaving_epoch != epoch);

@@ -121,7 +121,8 @@ impl Round<'_> {
             if replacements.is_some() {
                 stored += self.replace_lost_rows(&values_below_floor).await?;
             } else if !values_below_floor.is_empty() {
-                // Values are never purged, so the copies still differ.
+                // The replica rejected live values as older than its purge floor. Only tombstones
+                // are ever purged, so the two replicas really do differ.
                 self.differing_chunks[chunk] = true;
             }
 
@@ -172,8 +173,8 @@ impl Round<'_> {
         Ok(values.len() as u64)
     }
 
-    /// If this round prepares a purge, marks the slot as out of sync when a record up to the cutoff
-    /// had to be copied.
+    /// In a round that precedes a purge, marks the slot as out of sync if a replica was missing a
+    /// record written at or before the purge cutoff.
     fn check_against_cutoff(&mut self, slot: Slot, record: &Record, result: RepairWriteResult) {
         let Some((cutoff, _)) = self.task.purge_scope else { return };
         let was_missing = matches!(

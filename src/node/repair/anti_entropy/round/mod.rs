@@ -37,14 +37,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// If the Merkle trees were compared longer ago than this, a slot's hashes are rechecked before the
 /// slot is synced.
 const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
-/// See [`Round::leaves_per_batch`].
+/// The initial number of Merkle tree leaves per request; see [`Round::leaves_per_batch`].
 const INITIAL_LEAVES_PER_LIST: usize = 32;
 
 struct Round<'a> {
     driver: &'a AntiEntropy,
     task: &'a RoundTask<'a>,
     ring: Arc<Ring>,
-    /// The slots that the task selects and that we share with the peer.
+    /// The slots to compare: those that were requested and that both nodes replicate.
     slots: SlotSet,
     /// The subset of `slots` whose hashes either side is currently recomputing.
     unhashed_slots: SlotSet,
@@ -288,7 +288,8 @@ impl Round<'_> {
             let part = &leaves[..self.leaves_per_batch.min(leaves.len())];
             let contents = self.driver.parts.store.leaf_contents(slot, part.to_vec()).await?;
 
-            // A dry run reports damaged rows as differences, along with the first batch.
+            // A dry run counts damaged rows as differences. Their keys are reported once, with the
+            // first batch.
             let mut suspects: Vec<Key> =
                 if self.task.repair { Vec::new() } else { contents.damaged_keys().collect() };
             let mut synced_count = 0;
@@ -307,8 +308,8 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Syncs one batch of leaves, and returns how many of them, counting from the first, are now in
-    /// sync. The caller must retry the rest, whose records did not fit into the peer's reply.
+    /// Syncs one batch of Merkle tree leaves, and returns `n` such that the first `n` leaves are
+    /// done. The caller must retry the rest, whose records did not fit into the peer's reply.
     async fn exchange(
         &mut self,
         slot: Slot,
@@ -316,8 +317,8 @@ impl Round<'_> {
         held: &[(LeafEntry, Key)],
         suspects: Vec<Key>,
     ) -> Result<usize, RoundError> {
-        // Send our list of versions. The peer replies with its newer records, and with the tokens
-        // of those that it wants from us.
+        // Send the versions of our records. The peer replies with any newer records that it has,
+        // and with the key hashes (tokens) of the records that it needs from us.
         let request = PeerRequest::FetchRange(LeafComparison {
             epoch: self.ring.epoch(),
             slot,
@@ -365,7 +366,7 @@ impl Round<'_> {
             _ => leaves.len(),
         };
 
-        // There is no point in listing more leaves than one reply can cover.
+        // Adjust the batch size to the number of leaves that fit into one reply from the peer.
         self.leaves_per_batch = if synced_count < leaves.len() {
             synced_count.max(1)
         } else {

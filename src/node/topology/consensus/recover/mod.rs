@@ -44,7 +44,8 @@ pub enum RecoveryFailure {
     Store(#[from] StoreError),
 }
 
-/// A member's condition and the evidence for it, or the reason why it is not known yet.
+/// Whether a member is intact, rebuilding or lost, with an optional explanation. An error says why
+/// this could not be determined yet.
 type ProbeResult = Result<(MemberCondition, Option<String>), String>;
 
 /// Checks that the condition of every member is known and that the cluster needs a recovery.
