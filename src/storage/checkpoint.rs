@@ -56,8 +56,8 @@ struct CheckpointSignal {
     uncopied_bytes: u64,
     /// How many times the log has restarted.
     restarts: u64,
-    /// Whether a reader's snapshot kept the log from restarting in time. While this is set, the
-    /// writer does not wait.
+    /// Whether a reader's old snapshot is preventing the write-ahead log from restarting. While
+    /// this is set, the writer exceeds the log's size limit instead of waiting.
     is_pinned: bool,
     closing: bool,
 }
@@ -116,7 +116,8 @@ impl Checkpointer {
         }
     }
 
-    /// Lets the writer continue even though the log cannot restart.
+    /// Records that a reader is preventing the write-ahead log from restarting, and wakes the
+    /// writer so that it stops waiting for the restart.
     fn mark_pinned(&self, log: WalStatus) {
         let was_pinned = std::mem::replace(&mut self.signal.lock().is_pinned, true);
         self.restarted.notify_one();

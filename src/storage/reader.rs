@@ -126,7 +126,7 @@ pub(crate) struct ReaderThread {
 pub(crate) struct ReadSource<'a> {
     pub(crate) conn: &'a Connection,
     pub(crate) metrics: &'a Metrics,
-    /// The token seed, or `None` until the node belongs to a cluster.
+    /// The seed for hashing keys, or `None` until the node belongs to a cluster.
     pub(crate) seed: Option<TokenSeed>,
     pub(crate) cache: &'a RecordCache,
     pub(crate) values: &'a Arc<ValuePool>,

@@ -71,7 +71,7 @@ impl StoreStatus {
         self.disk_mark.load(Ordering::Acquire)
     }
 
-    /// Publishes a new value of the rollback counter once it has been committed.
+    /// Publishes a newly committed disk mark, the counter that lets peers detect a disk rollback.
     pub(crate) fn set_disk_mark(&self, mark: u64) {
         self.disk_mark.store(mark, Ordering::Release);
     }
@@ -123,7 +123,8 @@ impl StoreStatus {
         }
     }
 
-    /// Stops the store because of this `damage`, if other members have the records.
+    /// Stops the store so that its damaged database is rebuilt from other members at the next
+    /// startup. Does nothing if there are no other replicas.
     pub(crate) fn stop_for_damage(&self, damage: &str) {
         if self.has_other_replicas.load(Ordering::Relaxed)
             && self.damage.set(damage.to_owned()).is_ok()

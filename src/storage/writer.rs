@@ -48,8 +48,8 @@ const LOW_PRIORITY_BYTES_MAX: usize = 256 * 1024;
 /// How long the low-priority limits stay in effect after the last foreground mutation.
 const THROTTLE_WINDOW: Duration = Duration::from_millis(50);
 
-/// How often the rollback detection counter is incremented. The new value is written with the next
-/// commit.
+/// The minimum time between increments of the disk mark, the counter that lets peers detect a disk
+/// rollback. An increment is added to a regular commit, and never triggers one.
 const DISK_MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 type OutcomeReceiver = oneshot::Receiver<Result<MutationOutcome, StoreError>>;
@@ -202,7 +202,8 @@ impl WriteBacklog {
         }
 
         if matches!(job.mutation, Mutation::Topology(_)) {
-            // The caller relies on all earlier mutations being on disk by the time the topology is.
+            // Queue the pending low-priority mutations ahead of the new topology. Once a topology
+            // is saved, the caller assumes that all earlier mutations are on disk too.
             self.jobs.append(&mut self.low_priority);
             self.foreground_bytes += std::mem::take(&mut self.low_priority_bytes);
         }
@@ -411,8 +412,8 @@ impl WriterThread {
         self.status.metrics.commit_seconds.record(started_at.elapsed());
         self.status.metrics.commit_batch.record(receivers.len() as f64);
 
-        // Publish the rollback counter before replying, so that the next message to a peer carries
-        // it.
+        // Publish the new disk mark before replying, so that the next message to a peer includes
+        // it. Peers use the mark to detect a disk rollback.
         if let Some(Mutation::Mark(mark)) = mutations.last()
             && let Some(MutationOutcome::Done) = outcomes.last()
         {
@@ -486,8 +487,8 @@ fn fill_batch(
             break;
         };
         bytes += match &mutation {
-            // The reply contains both the record and the accepted state, and stays in memory until
-            // the commit.
+            // Count the value twice, because the reply to a prepare may contain it in both the
+            // record and the accepted state. The reply stays in memory until the commit.
             Mutation::Prepare { slot, key, .. } => {
                 let value_bytes = row::large_value_len(conn, *slot, key);
                 if value_bytes > SMALL_VALUE_BYTES_MAX {

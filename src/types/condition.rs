@@ -39,15 +39,15 @@ impl Condition {
         *self == Self::default()
     }
 
-    /// Returns a condition that always fails. This is useful for reading, because the failure
-    /// reports the current record.
+    /// Returns a condition that always fails. A write with this condition acts as a read, because a
+    /// failed conditional write returns the current record.
     pub fn never() -> Self {
         Self { if_match: Some(EntityTags::Of(Vec::new())), ..Self::default() }
     }
 
-    /// Returns a special always-false condition, which the purge uses to finish pending Paxos
-    /// writes. A proposer that sees this condition waits for the local replica's promise. Older
-    /// releases do not wait.
+    /// Returns an always-false condition that the tombstone purge uses to complete a key's pending
+    /// Paxos write without writing anything new. The proposer recognizes this exact condition and
+    /// waits for its local replica's promise, although older releases do not.
     pub fn for_settling_register() -> Self {
         Self { if_none_match: Some(EntityTags::Any), ..Self::never() }
     }

@@ -90,7 +90,7 @@ uuid_id! {
 }
 
 uuid_id! {
-    /// The unique, random ID of a register operation.
+    /// The unique, random ID of a write that goes through Paxos.
     OpId
 }
 

@@ -22,8 +22,8 @@ pub struct Identity {
     /// The members' last known mesh addresses, which the node tries if no seed responds.
     #[serde(default)]
     pub known_addresses: Vec<String>,
-    /// Earlier instances of this directory, whose databases were set aside, oldest first. None of
-    /// them can be alive, because the current instance has locked the directory.
+    /// The earlier instances that used this data directory, oldest first. None of them can still be
+    /// running, because the current instance holds the directory's lock.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub succeeds: Vec<InstanceId>,
     /// The node has not fetched all its slots yet, and must not serve them.
@@ -36,8 +36,8 @@ pub struct Identity {
     /// was not rolled back. See `a3_protocol::repair::rollback`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unconfirmed_mark: Option<u64>,
-    /// An earlier run detected data loss, so the node must not serve until a member has checked
-    /// `unconfirmed_mark`.
+    /// Whether the node must wait for another member to check `unconfirmed_mark` before it serves
+    /// requests. Set if an earlier run found that the disk had lost data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_member: bool,
     /// Set if the disk was rolled back, which the next startup must handle.
@@ -49,8 +49,8 @@ pub struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Renewal {
-    /// The rollback was detected while the node was serving. The next startup must check this mark
-    /// with another member before it continues.
+    /// The rollback was detected while the node was serving. At the next startup, the node must
+    /// compare `mark`, its disk mark, with the one that another member remembers.
     Compare { mark: u64 },
     /// Discard the node's Paxos promises at the next startup, and recover the lost data from the
     /// other members.
@@ -95,9 +95,9 @@ impl Identity {
 
     /// Returns the identity with which this instance refetches its slots after a disk rollback.
     ///
-    /// Gossip ignores generations below the one it knows, and the rollback may have erased any
-    /// number of restarts. The new generation is therefore derived from `mark`, which exceeds the
-    /// marks of all earlier renewals.
+    /// The rollback may have lowered the stored generation, and peers ignore gossip with a
+    /// generation below one that they have seen. The new generation is therefore derived from the
+    /// disk mark `mark`, which is higher than in any earlier recovery.
     #[must_use]
     pub fn after_rollback(self, mark: u64) -> Self {
         Self {

@@ -45,14 +45,15 @@ pub const RESULT_RETENTION_MS: u64 = 600_000;
 /// A register keeps the results of this many recent requests with an `Idempotency-Key`, regardless
 /// of their age.
 pub const RECENT_RESULTS_MAX: usize = 8;
-/// Maximum number of results in a register, including those waiting to move to the results table.
+/// Maximum number of idempotent write results that a key's Paxos register can hold, including those
+/// waiting to be moved to the `results` table.
 pub const REGISTER_RESULTS_MAX: usize = RECENT_RESULTS_MAX + 4 * PROPOSALS_PER_BALLOT_MAX;
 /// Maximum number of results that a node stores under idempotency keys. At this limit, new requests
 /// with an `Idempotency-Key` are rejected.
 pub const STORED_RESULTS_MAX: u64 = 10_000_000;
-/// Maximum number of rows from the results table in one page of a slot transfer.
+/// Maximum number of stored results of idempotent writes in one page of a slot transfer.
 pub const RESULTS_PAGE_MAX: usize = 4096;
-/// Maximum number of conditional writes that one ballot decides.
+/// Maximum number of conditional writes that can be batched into one Paxos ballot.
 pub const PROPOSALS_PER_BALLOT_MAX: usize = 64;
 /// Longest `Idempotency-Key`, in bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
@@ -76,9 +77,11 @@ pub const SMALL_VALUE_BYTES_MAX: usize = 64 * 1024;
 pub const HUGE_VALUE_BYTES_MIN: usize = 1024 * 1024 + 1;
 /// Longest gossip packet, in bytes.
 pub const GOSSIP_PACKET_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of spans per `GetChunkHash`. Each adds 128 bytes to the reply.
+/// Maximum number of Merkle tree nodes in one `GetChunkHash` request. Each adds 128 bytes to the
+/// reply.
 pub const CHUNK_HASH_SPANS_MAX: usize = 4096;
-/// Maximum number of records in a `FetchRange` that covers several leaves. Each takes 28 bytes.
+/// Maximum number of records listed in a `FetchRange` request, at 28 bytes each. A request for a
+/// single Merkle leaf may exceed this limit.
 pub const FETCH_RANGE_ENTRIES_MAX: usize = 16_384;
 /// Maximum number of differing keys that one comparison reports.
 pub const DIFFERING_KEYS_MAX: usize = 100_000;

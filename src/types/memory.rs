@@ -18,8 +18,8 @@ pub struct MemoryPlan {
     pub connections: usize,
     /// The maximum number of concurrent requests.
     pub requests: usize,
-    /// The maximum number of concurrent key operations. Batches have a separate limit of the same
-    /// size.
+    /// The maximum number of concurrent single-key operations. Batch requests are counted
+    /// separately, against the same maximum.
     pub operations: usize,
     /// The maximum number of listing pages that are built concurrently.
     pub pages: usize,
@@ -30,7 +30,8 @@ pub struct MemoryPlan {
     /// Memory for writes that are awaiting a peer's reply. They share their buffers with the
     /// request bodies.
     pub sending_bytes: usize,
-    /// Memory for huge values arriving from peers. Requests and replies each get this amount.
+    /// Memory for values over 1 MiB that are being received from peers. Requests and replies each
+    /// have a separate pool of this size.
     pub arriving_bytes: usize,
     /// Memory for writes that are queued for the disk.
     pub write_queue_bytes: usize,
@@ -53,8 +54,8 @@ impl MemoryPlan {
     /// The limits for an unlimited memory budget, with every share at its cap.
     pub const LARGEST: Self = Self::from_budget(usize::MAX);
 
-    /// Divides a budget of `memory` bytes. Each share is capped at the size beyond which it would
-    /// only add latency.
+    /// Divides a budget of `memory` bytes among the node's pools, queues and caches. Each share has
+    /// a cap, because beyond a certain size, queuing more work only increases latency.
     pub const fn from_budget(memory: usize) -> Self {
         const fn capped(part: usize, max: usize) -> usize {
             if part < max { part } else { max }

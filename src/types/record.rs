@@ -102,9 +102,9 @@ pub struct CopyOrder {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Record {
     pub version: Version,
-    /// When the record was created, which determines its age but not its order. For a conditional
-    /// write this is the time of its first ballot, and for an expiry tombstone it is the expiry
-    /// time.
+    /// When the record was created. This is used to compute its age, whereas `version` decides
+    /// which record is newer. For a conditional write, it is the time of the first Paxos ballot.
+    /// For the tombstone of an expired value, it is the expiry time.
     pub written: Hlc,
     pub content: Content,
     /// The xxh3-64 hash of the key and all other fields of the record.
@@ -123,7 +123,8 @@ impl Record {
         self.checksum == self.partial_checksum(key).digest()
     }
 
-    /// Returns the unfinished checksum, so that the rest of a large value can be hashed in pieces.
+    /// Returns a hasher that has consumed the key and this record. A caller can leave the record's
+    /// value empty, and then stream a large value into the hasher to compute the checksum.
     pub fn partial_checksum(&self, key: &Key) -> Xxh3Default {
         record_hasher(key, &self.version, self.written, &self.content)
     }

@@ -37,7 +37,7 @@ pub struct TraceStep {
     /// The node that recorded the step.
     pub node: NodeNum,
     pub kind: TraceStepKind,
-    /// The other node. `None` for a note and for the response.
+    /// The other node involved in this step, or `None` for `Note` and `Response` steps.
     pub peer: Option<NodeNum>,
     /// A word or two that labels the step in a sequence diagram.
     pub label: String,

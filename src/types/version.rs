@@ -98,9 +98,10 @@ impl Version {
         Self { hlc, writer, rmw: 0 }
     }
 
-    /// Returns the version that a conditional write builds on if the key has no record. It is below
-    /// every plain write. It depends on when the cluster was founded, so an ETag from one cluster
-    /// cannot match a lock in another, and newer clusters have greater versions.
+    /// Returns the version from which a conditional write derives its own if the key has no record.
+    /// It is lower than the version of any unconditional write. It includes the cluster's creation
+    /// time, so that an ETag from an old cluster cannot match a key in a newer one, and versions
+    /// keep increasing when a cluster is recreated.
     pub fn base_for_cluster(cluster: ClusterId) -> Self {
         Self::plain(Hlc::ZERO, Writer(cluster.created_at_s()))
     }
@@ -108,9 +109,10 @@ impl Version {
     /// Returns the version for a conditional write that follows this one, by raising `rmw` to the
     /// next even number.
     ///
-    /// If `rmw` overflows, it carries into the writer number. The result can then overtake a plain
-    /// write with the same timestamp from the next writer, but that write is two billion writes old
-    /// by then. Returns `None` if the writer number overflows too, which only an import can cause.
+    /// If `rmw` overflows, the writer number is incremented instead. The result could then outrank
+    /// an unconditional write with the same timestamp and that writer number, but only after two
+    /// billion conditional writes. Returns `None` if the writer number also overflows, which is
+    /// possible only with an imported version.
     pub fn next_conditional(&self) -> Option<Version> {
         match (self.rmw | 1).checked_add(1) {
             Some(rmw) => Some(Self { rmw, ..*self }),
@@ -128,9 +130,10 @@ impl Version {
         self.rmw & 1 == 1
     }
 
-    /// Whether a node could have assigned this version to a record written at `written`. A
-    /// conditional write to a key without a record builds on the slot's purge floor or on
-    /// [`Self::base_for_cluster`], whose timestamp is zero.
+    /// Whether a node could have assigned this version to a record written at `written`. The
+    /// version's timestamp may be earlier than `written`, because a conditional write inherits it
+    /// from the previous record or the purge floor. It is zero if it comes from
+    /// [`Self::base_for_cluster`].
     pub fn is_plausible_at(&self, written: Hlc) -> bool {
         match (self.hlc, self.rmw) {
             (Hlc::ZERO, rmw) => rmw > 1 && written > Hlc::ZERO,

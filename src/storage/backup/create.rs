@@ -269,7 +269,7 @@ impl BackupJob {
             result => result,
         };
 
-        // Unlink the copy even on success. The open file keeps its contents.
+        // Unlink the copy even on success. It remains readable through the open file handle.
         remove_temp_copy(&self.source.copy_path);
         result
     }
@@ -464,7 +464,8 @@ fn send_chunks(permit: BackupPermit, contents: Contents, mut bytes: u64, chunks:
             break chunk;
         }
 
-        // A blocking send could keep the store from closing.
+        // Poll until the channel has capacity, because a blocking send to a slow client could keep
+        // the store from closing.
         let is_closing = || needs_store && permit.0.closing.load(Ordering::Relaxed);
         while chunks.capacity() == 0 && !chunks.is_closed() && !is_closing() {
             pause(POLL_INTERVAL);

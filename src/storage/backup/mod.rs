@@ -3,15 +3,15 @@
 //! [`create`] copies a database that is in use, and [`verify`] checks every row of the copy.
 //! [`restore`] makes a data directory from a backup, and [`export`] prints its records.
 //!
-//! A backup is the whole database, as written by `VACUUM INTO`, plus a `backup` table. That table's
-//! only row contains a description of the backup ([`BackupMetadata`], as JSON) and a checksum. A
-//! live database can never have this table, because its schema must match exactly. If the disk has
-//! no space for a copy, the description follows the last page instead ([`prepare_in_place`]).
+//! A backup is the whole database, as written by `VACUUM INTO`, plus a `backup` table whose only
+//! row contains the [`BackupMetadata`] as JSON and a checksum. A live database never has this
+//! table, because startup rejects any unexpected schema. If the disk has no space for a copy, the
+//! metadata is appended as an extra page instead ([`prepare_in_place`]).
 //!
 //! Invariants:
 //! - A node sends a backup only after the copy was verified: SQLite checked all pages, and every
 //!   row has a correct checksum.
-//! - A backup is never a replica. A data directory made from one belongs to a new instance.
+//! - A restored node never resumes as the instance that made the backup. It starts as a new one.
 
 pub(crate) mod create;
 pub(crate) mod export;
@@ -67,7 +67,7 @@ fn database_bytes(conn: &Connection) -> rusqlite::Result<u64> {
 }
 
 /// Returns the JSON text and checksum from the metadata page at `offset`, if there is such a page.
-fn read_description_page(path: &Path, offset: u64) -> Option<(String, u64)> {
+fn read_metadata_page(path: &Path, offset: u64) -> Option<(String, u64)> {
     let mut page = [0; PAGE_BYTES as usize];
     File::open(path).ok()?.read_exact_at(&mut page, offset).ok()?;
 
@@ -92,7 +92,7 @@ fn read_metadata(conn: &Connection, path: &Path) -> Result<BackupMetadata, Inval
     } else {
         let reason = "the file has no backup metadata (a copy of a3.db is not a backup, but \
                       a3 export --backup can read its keys)";
-        read_description_page(path, database_bytes(conn)?).ok_or_else(|| damaged(reason))?
+        read_metadata_page(path, database_bytes(conn)?).ok_or_else(|| damaged(reason))?
     };
 
     match serde_json::from_str(&text) {

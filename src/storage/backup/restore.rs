@@ -63,8 +63,9 @@ use crate::startup::page_check;
 use crate::startup::renewal::{Retention, delete_promises};
 use crate::tables::singletons;
 
-/// A sole member picks its writer number from a range of this size, above all assigned numbers. The
-/// range is small enough to keep versions short and to allow a few hundred successive restores.
+/// When a single-node cluster is restored, the node gets a random writer number (its ID within
+/// versions) from a range of this size, above all assigned numbers. The range is small enough to
+/// keep versions short and to allow a few hundred successive restores.
 const RANDOM_WRITER_RANGE_SIZE: u32 = 1 << 24;
 
 /// The backup to restore, and the node that it is for.
@@ -233,8 +234,9 @@ fn change_owner(dir: &Path) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// Returns a file's new owner, if it should change. Only root can give files away, so any other
-/// user is assumed to be the one who will run the node.
+/// Returns the user who should own a restored file, or `None` to leave it unchanged. Only root can
+/// change a file's owner. If another user runs the restore, we assume that they will also run the
+/// node.
 fn new_owner(dir: Owner, file: Owner) -> Option<Owner> {
     (file.uid == 0 && dir.uid != 0).then_some(dir)
 }
@@ -495,8 +497,8 @@ fn announcement(
     }
 }
 
-/// Picks a sole member's writer number at random, because restoring the same backup twice must not
-/// yield the same number.
+/// Picks the writer number (the node's ID within versions) for a restored single-node cluster. It
+/// is random, so that nodes restored from the same backup do not issue the same versions.
 fn random_writer(next: Writer, entropy: &dyn Entropy) -> Writer {
     // `u32::MAX` is never assigned, and one number must be left for the next member.
     let range = (u32::MAX - 1).saturating_sub(next.0).min(RANDOM_WRITER_RANGE_SIZE);

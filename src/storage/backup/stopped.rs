@@ -43,7 +43,8 @@ impl StoppedDatabase {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let path = path.canonicalize()?;
 
-        // A database that was set aside has a different name, and needs no lock.
+        // Only the node's current database needs the lock. One that was moved aside has a different
+        // file name, and the node never opens it.
         let lock = if path.ends_with(DATABASE_FILE) {
             File::open(path.with_file_name(LOCK_FILE)).ok()
         } else {

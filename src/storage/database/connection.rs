@@ -37,8 +37,9 @@ pub(crate) enum Role {
 pub(crate) const PAGE_BYTES: u64 = 4096;
 /// The page cache of a connection, in KiB. The operating system caches the rest.
 const CACHE_KIB: i64 = 2048;
-/// The writer's page cache, in KiB. The writer often reads pages that it changed a moment ago. They
-/// are still in the log, which is not mapped, so without the cache each read is a system call.
+/// The size of the writer's page cache, in KiB. The writer often rereads pages that it has just
+/// changed. Those pages are in the write-ahead log, which is not memory-mapped, so every cache miss
+/// costs a system call.
 const WRITER_CACHE_KIB: i64 = 8192;
 /// How much of the file the writer, the readers and the pool map into memory.
 pub(crate) const MMAP_BYTES: u32 = 1 << 30;

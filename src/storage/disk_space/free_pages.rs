@@ -125,7 +125,8 @@ impl Reclaimer {
     pub(crate) fn step(&mut self, file: &File, usage: &DiskUsage) {
         match self.next_page.map_or(Ok(None), |from| punch_holes(file, from)) {
             Ok(next_page) => {
-                // Pages that were freed behind the cursor are left for the next pass.
+                // Remember how much unused space is still allocated. Exclude pages freed since this
+                // pass began, so that they can trigger another pass.
                 let allocated = file.metadata().map_or(0, |file| file.blocks() * 512);
                 self.unreclaimed_bytes =
                     allocated.saturating_sub(self.used_bytes_at_start.max(usage.used_bytes));

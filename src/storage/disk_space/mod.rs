@@ -3,8 +3,9 @@
 //! deletes, expiry, purges, clock reservations and token revocations. Deletes and expiry may not
 //! use the last quarter of the reserve, which the purge needs to remove their tombstones.
 //!
-//! A prefix may have a lower watermark. It applies to the size of the whole database, so usage is
-//! not tracked per prefix. Reaching such a watermark does not make the store count as full.
+//! A key prefix can be given a lower watermark. That watermark is compared with the size of the
+//! whole database, since usage is not tracked per prefix. Reaching it rejects only that prefix's
+//! values, and does not mark the store as full.
 //!
 //! Caveats:
 //! - The file system does not report quotas. Only a failed write reveals one, so no reserve is
@@ -56,7 +57,8 @@ pub(crate) struct DiskUsage {
     /// The size of the pages in use, including those that so far exist only in the log.
     pub(crate) used_bytes: u64,
     pub(crate) wal_bytes: u64,
-    /// The part of the log that has not been checkpointed. Copying it may take this much space.
+    /// The size of the part of the write-ahead log that has not been checkpointed. The next
+    /// checkpoint may grow the database file by this much.
     pub(crate) uncheckpointed_bytes: u64,
 }
 
@@ -65,7 +67,8 @@ impl DiskUsage {
         (self.total / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
     }
 
-    /// Returns the space left for new values. It is negative once disk usage exceeds the watermark.
+    /// Returns the bytes available for new values. The result is negative if disk usage has grown
+    /// into the space reserved for deletes and maintenance.
     pub(crate) fn headroom(&self) -> i64 {
         if self.total == 0 {
             // Some FUSE file systems report no sizes.
@@ -161,7 +164,8 @@ impl Disk {
         }
     }
 
-    /// Measures disk usage, and updates the log's size limit and the store's watermark status.
+    /// Measures disk usage, adjusts the write-ahead log's size limit, and records in `status`
+    /// whether the disk is too full for new values.
     pub(crate) fn measure(&self, conn: &Connection, status: &StoreStatus) -> DiskUsage {
         self.check_files(status);
 
@@ -240,8 +244,9 @@ impl WriteBudget {
             || self.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL)
     }
 
-    /// Whether storing this value would exceed its prefix's watermark, even though the disk is not
-    /// full. The `watermarks` are percentages of the capacity.
+    /// Whether the mutation's value would push disk usage over the limit configured for its key
+    /// prefix, even though the disk is not full. `watermarks` holds those limits, as percentages of
+    /// the capacity.
     pub(crate) fn is_prefix_full(
         &self,
         mutation: &Mutation,
@@ -259,9 +264,9 @@ impl WriteBudget {
             return false;
         };
 
-        // Repair writes may exceed the prefix's watermark, because replicas reach it at different
-        // times. Such writes may use only half of the space above the watermark, so that data from
-        // a replica with a larger disk cannot fill this node's disk.
+        // Repair writes may exceed the prefix's disk limit, because replicas reach that limit at
+        // different times. However, they may use only half of the space above the limit, so that a
+        // replica with a larger disk cannot fill this node's disk.
         let reserved = self.usage.capacity() / 100 * i64::from(100 - percent);
         let for_others = if kind == CallKind::Client { reserved } else { reserved / 2 };
 
@@ -285,7 +290,8 @@ impl WriteBudget {
 
         let cost = disk_cost(mutation);
         let remaining = self.usage.headroom() - self.spent_bytes;
-        // Let the last value cross the watermark, so that the store then reports itself as full.
+        // Allow one value to overshoot the disk limit by up to half of the reserve. Otherwise,
+        // usage would stay just below the limit, and the store would never report itself as full.
         let fits = remaining + self.usage.reserve_bytes() as i64 / 2 >= cost;
         let accepts_value = fits && (remaining > 0 || kind == CallKind::ReadRepair);
 

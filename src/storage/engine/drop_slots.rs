@@ -12,7 +12,8 @@
 //! - A register is dropped only if it definitely belongs to the slot. Otherwise, a promise made for
 //!   another slot could be forgotten.
 //! - A pointer to a large value is trusted only in an intact row.
-//! - The floor is deleted last. Until then it rejects the old values whose tombstones were dropped.
+//! - The purge floor is deleted last, so that it keeps rejecting old values while the slot is being
+//!   dropped.
 //!
 //! The purge floor must be deleted because this node may get the slot back, and read repair can
 //! write to it before the transfer finishes. A leftover floor would reject every older value as
@@ -153,7 +154,8 @@ struct RegisterRow {
     is_intact: bool,
 }
 
-/// Returns the next registers that definitely belong to the slot, and whether there may be more.
+/// Returns the next batch of the slot's Paxos registers, and whether there may be more. Skips
+/// registers with a damaged key, since they might belong to another slot.
 fn next_registers(conn: &Connection, slot: Slot) -> rusqlite::Result<(Vec<RegisterRow>, bool)> {
     let mut found = Vec::new();
     let mut bytes = 0;

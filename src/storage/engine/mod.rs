@@ -278,7 +278,8 @@ pub(crate) struct Batch<'e> {
     log: results::LogChanges,
     /// The purge floors that this batch has raised or deleted.
     pub(crate) changed_floors: BTreeMap<Slot, SlotFloor>,
-    /// The targets that had a hint removed, and whose oldest hint may therefore have changed.
+    /// The nodes for which this batch has removed a hint. Each one's oldest remaining hint must be
+    /// looked up before the commit.
     pub(crate) targets_with_removed_hints: BTreeSet<NodeNum>,
     pub(crate) changes: Vec<KeyChange>,
     /// The records with which to refill the cache entries that this batch has invalidated.
@@ -373,11 +374,11 @@ impl<'e> Batch<'e> {
         self.overwrite(token, key, record, Some(&floor))
     }
 
-    /// Writes a record if the replica rules allow it.
+    /// Writes a record, unless the stored record is newer or the purge floor rejects it.
     ///
-    /// Slot transfers skip the purge floor check, because they carry the newest record that the
-    /// other replicas have, which cannot have been purged. For the same reason, a transferred
-    /// record always replaces a damaged row.
+    /// Slot transfers pass no `floor`, because they carry the newest record that the other replicas
+    /// have, which cannot have been purged. For the same reason, a transferred record always
+    /// replaces a damaged row.
     pub(crate) fn overwrite(
         &mut self,
         token: Token,

@@ -69,7 +69,7 @@ pub enum Mutation {
     ReserveClock(Hlc),
     /// Saves the counter that lets peers detect a disk rollback.
     Mark(u64),
-    /// Shrinks the clock reservation to the last timestamp that this process issued.
+    /// Lowers the stored upper bound on this node's timestamps to the last one actually issued.
     ReleaseClock(Hlc),
     /// Replaces at most `limit` expired values with their tombstones.
     ExpireDue {

@@ -62,8 +62,8 @@ impl Batch<'_> {
                 Ok(key) => {
                     dropped += self.purge_key(seed, request, age, &floor, &key, *listed_at)?
                 }
-                // The key is damaged, so there is no record to look up. Delete its tombstone list
-                // entry, but never a damaged register.
+                // The key is damaged, so its record cannot be looked up. Delete only its entry in
+                // the tombstone list, if it has one.
                 Err(_) => self.delete_list_entry(request.slot, raw_key, *listed_at)?,
             }
         }

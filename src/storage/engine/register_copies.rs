@@ -1,4 +1,5 @@
-//! Replaces a register's redundant copy of a value with a stub (see `protocol::register::stub`).
+//! Avoids storing a value twice. Once a key's record makes the value in its Paxos register
+//! redundant, the register keeps only a small stub (see `protocol::register::stub`).
 //!
 //! Invariants:
 //! - The copy is dropped in the same transaction that writes the row that makes it redundant.
@@ -126,8 +127,8 @@ impl Batch<'_> {
         Ok(released_id)
     }
 
-    /// Cleans up the next batch of registers written by an older release. The `old_copies` table
-    /// holds the cursor, and is left empty once the cleanup is complete.
+    /// Removes redundant values from the next batch of Paxos registers written by an older release.
+    /// The `old_copies` table stores where to resume, and is empty once the cleanup is complete.
     pub(super) fn drop_old_copies(&self) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
         let cursor =
@@ -142,8 +143,8 @@ impl Batch<'_> {
                 bytes += u64::from(row.get::<_, u32>(2).unwrap_or(0));
                 Cursor::from_row(row)
             });
-            // A damaged key can move the cursor backward. In that case, give up and let the
-            // remaining copies be dropped when their rows are next written.
+            // A damaged key can move the cursor backward, in which case we abandon the cleanup.
+            // Each remaining register is still cleaned up the next time its key is written.
             let Some(next) = next.optional()?.filter(|next| *next > cursor) else { return Ok(()) };
 
             cursor = next;

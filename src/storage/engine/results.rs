@@ -68,8 +68,8 @@ impl Batch<'_> {
             let existing = match self.find_result(slot, *id) {
                 Ok(existing) => existing,
                 Err(RegisterReadError::Damaged(_)) => None,
-                // Even a failed read may roll back the transaction, after which each further
-                // statement would commit on its own.
+                // Abort the batch, because SQLite may roll back the transaction even after a failed
+                // read. Later statements would then run outside the transaction.
                 Err(RegisterReadError::Sqlite(error)) => return Err(error),
             };
             if existing.is_some_and(|existing| existing.until_ms >= result.until_ms) {

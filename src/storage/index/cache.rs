@@ -106,7 +106,8 @@ impl RecordCache {
         state.entries.clear();
     }
 
-    /// Advances the commit number, and refills the entries that the commit had hidden.
+    /// Advances the commit number, and stores the committed records in the cache entries that the
+    /// transaction had invalidated.
     pub(crate) fn on_commit(&self, rows: &[(Key, Option<Record>)]) {
         let entry_of = |row: Option<&Record>| {
             if is_cacheable(row) { Entry::Row(row.map(Record::deep_copy)) } else { Entry::Hidden }

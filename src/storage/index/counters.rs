@@ -178,7 +178,7 @@ impl Counters {
         self.commit_gate.lock()
     }
 
-    /// Applies a commit's changes. The caller must hold the commit gate.
+    /// Applies a commit's changes to the counters. The caller must hold the `commit_gate` lock.
     pub(crate) fn apply(&self, changes: CounterChanges) {
         if !changes.rows.is_empty() {
             let mut rows = self.rows.lock();
@@ -198,8 +198,9 @@ impl Counters {
         }
     }
 
-    /// Returns a slot's counters. The caller must hold the commit gate both for this call and while
-    /// opening the matching database snapshot.
+    /// Returns a slot's counters as the baseline for a recount. The caller must hold the
+    /// `commit_gate` lock across this call and the opening of its database snapshot, so that the
+    /// two match.
     pub(crate) fn snapshot(&self, slot: Slot) -> CounterSnapshot {
         let rows = self.rows.lock();
         let invalidation_count = rows.recounts[slot.index()].invalidation_count;

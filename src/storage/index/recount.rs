@@ -96,8 +96,8 @@ fn count_rows(
             .map(|seed| seed.token(raw_key))
             .filter(|token| i64::from(token.slot().0) == stored_slot);
         if stored_slot != i64::from(slot.0) {
-            // Keep going past damaged rows, and stop only at one that definitely belongs to another
-            // slot.
+            // Stop at the first row whose key really hashes to another slot. If the slot column
+            // disagrees with the key, the row is damaged and more of our rows may follow.
             if token.is_some() || seed.is_none() {
                 break;
             }

@@ -119,8 +119,8 @@ pub(crate) fn read(
     slot: Slot,
     position: i64,
 ) -> rusqlite::Result<Option<Option<StoredResult>>> {
-    // Match the slot as well, because the index is updated only after a commit. The row may have
-    // been deleted by now, and its position reused.
+    // The in-memory index is updated only after a commit, so `position` may be stale. Check the
+    // slot too, in case the position has been reused for another slot's result.
     let mut select = conn.prepare_cached(
         "SELECT id, result, checksum FROM result_log WHERE position = ?1 AND slot = ?2",
     )?;

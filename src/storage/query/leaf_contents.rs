@@ -23,7 +23,8 @@ const CHUNK_ROWS_MAX: usize = 2048;
 /// The number of verified bytes at which a chunk ends, even if it is below the row limit.
 const CHUNK_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Reads selected leaves of one slot. If all leaves are selected, it also checks the registers.
+/// Reads the records under selected Merkle leaves of one slot. A scan of all leaves also checks the
+/// slot's Paxos registers for damage.
 pub(crate) struct LeafScan {
     seed: TokenSeed,
     slot: Slot,
@@ -56,8 +57,8 @@ impl LeafScan {
     /// Returns the contents, sorted by token.
     pub(crate) fn finish(mut self, counters: &Counters) -> LeafContents {
         if !self.contents.strays.is_empty() {
-            // The Merkle tree still reflects these rows as they were before the damage, so it must
-            // be recomputed.
+            // The scan found rows with a damaged key or slot. The Merkle tree still includes their
+            // original hashes, so it must be recomputed.
             counters.invalidate_hashes(self.slot);
         }
         self.contents.intact.sort_unstable();

@@ -71,7 +71,7 @@ fn newer(current: Option<Candidate>, other: Option<Candidate>) -> Option<Candida
     Some(if other.info.supersedes(&current.info) { other } else { current })
 }
 
-/// A key with its newest copy across all ranges.
+/// A key, and the newest copy found among its record and its hints.
 struct MergedKey {
     key: Key,
     copy: ScannedCopy,
@@ -158,8 +158,8 @@ impl<'a> ScanMerge<'a> {
 
         let mut builder = ScanPageBuilder::new(self.scan);
         while let Some(MergedKey { key, copy, has_row }) = self.next()? {
-            // A scan that omits tombstones yields one only after skipping the maximum number for
-            // that slot. End the page after this tombstone.
+            // When tombstones are being omitted, we see one here only if its slot has reached the
+            // limit on omissions. End the page at this key to bound the scan's work.
             let is_tombstone = copy.as_ref().is_some_and(|copy| copy.tombstone);
             let is_last = self.scan.omitted_max > 0 && has_row && is_tombstone;
             let resume_at = is_last.then(|| position_after(&key));
@@ -183,7 +183,8 @@ impl<'a> ScanMerge<'a> {
     fn next(&mut self) -> rusqlite::Result<Option<MergedKey>> {
         let Some(Reverse((key, first))) = self.heads.pop() else { return Ok(None) };
         let slot = self.ranges[first].slot;
-        // Record ranges have the lowest indexes, so a key's record is popped before its hints.
+        // The heap breaks ties by index, and records come before hints in `ranges`. If the key has
+        // a record, it is therefore popped first.
         let has_row = self.ranges[first].hint_target.is_none();
 
         let mut newest = self.take(first)?;
@@ -298,7 +299,8 @@ impl<'a> ScanMerge<'a> {
         Ok(())
     }
 
-    /// Loads and verifies the copy's large value if values were requested, and strips it otherwise.
+    /// If the scan requests values, loads and verifies any value that is stored outside its row.
+    /// Otherwise, returns only the metadata.
     fn with_value(
         &self,
         candidate: Candidate,
@@ -375,8 +377,8 @@ fn read_records(
             continue;
         };
         if !key.as_bytes().starts_with(prefix) {
-            // A damaged key cannot be trusted to end the range: its real key, or those of later
-            // rows, may still match the prefix.
+            // The first key without the prefix ends the scan of this slot. If that key is damaged,
+            // however, we may be stopping too early, so flag the slot as possibly incomplete.
             if !slot_walk::is_intact(row, seed)? {
                 metrics.report_damaged_row(slot, &key, &"a damaged key may match the prefix");
                 doubtful.insert(slot);

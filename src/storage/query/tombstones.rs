@@ -59,7 +59,8 @@ pub(crate) struct SurveyScan {
 }
 
 impl SurveyScan {
-    /// Pass the in-memory count as `tombstones` if it is known, to avoid counting on disk.
+    /// Creates a scan of `slot`. `tombstones` is the slot's tombstone count, if already known.
+    /// Otherwise, the scan counts them on disk.
     pub(crate) fn new(slot: Slot, floor: Floor, tombstones: Option<u64>) -> Self {
         let found = SlotSurvey {
             tombstones: tombstones.unwrap_or_default(),
@@ -219,7 +220,8 @@ impl UnsettledRegisterScan {
             return Ok(0);
         }
 
-        // Usually the stored record is the accepted one, so no value has to be read.
+        // Usually the accepted write has already been stored as the key's record. Comparing
+        // checksums detects that case without reading the value.
         let stored = row::unverified_version(conn, slot, &key)?;
         if stored.map(|(_, checksum)| checksum) == state.checksum {
             return Ok(0);

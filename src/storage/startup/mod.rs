@@ -53,7 +53,7 @@ pub(crate) struct CheckOutcome {
     /// Whether the database's pages were checked at startup or need no check. If this is `false`,
     /// they are checked in the background.
     pub(crate) pages_checked: bool,
-    /// The role for read connections. They avoid memory mapping if the file has an unreadable page.
+    /// How to open read connections. Memory mapping is disabled if the file has an unreadable page.
     pub(crate) reader_role: Role,
 }
 

@@ -38,8 +38,8 @@ pub(crate) fn forget_promises(
     singletons::save_disk_mark(conn, keeps_instance_above.unwrap_or_default())
         .map_err(sqlite_error)?;
 
-    // The identity file still says that there is a log, so the next startup must find one even if
-    // this process is killed now.
+    // Keep the write-ahead log, because the identity file may say that one exists. If the process
+    // were killed now, the next startup would mistake a missing log for data loss.
     connection::keep_log_on_close(conn);
     Ok(())
 }

@@ -40,9 +40,9 @@ use super::writer::{WriteQueue, WriterThread, submit_mutation};
 
 const READERS_MAX: usize = 4;
 
-/// Returns the number of reader threads: one for every two CPUs. A single reader can already
-/// outpace the node's other threads, so more would mostly sleep, and waking them takes time. The
-/// pool has the same number of connections, so that scans use at most half of the CPUs.
+/// Returns the number of reader threads: one for every two CPUs. One reader can serve reads faster
+/// than the node submits them, so extra threads would mostly add wakeup overhead. This is also the
+/// size of the connection pool, which limits scans to half of the CPUs.
 fn reader_count() -> usize {
     std::thread::available_parallelism().map_or(1, |n| n.get() / 2).clamp(1, READERS_MAX)
 }
@@ -76,8 +76,8 @@ struct Threads {
     /// The checkpointer thread. On exit, it returns the store's last open connection and whether
     /// the whole log was checkpointed.
     checkpointer: JoinHandle<(Connection, bool)>,
-    /// The database file, which must be closed after the last connection
-    /// (`disk_space::free_pages`).
+    /// The database file. It must outlive all connections, because closing it would release
+    /// SQLite's POSIX locks on the same file.
     file: Arc<File>,
     /// Holds the directory lock, which is released last.
     dir: Arc<DataDir>,
@@ -258,7 +258,7 @@ impl SqliteStore {
         self.writes.close();
         join(threads.writer);
 
-        // Later reads must miss the cache, so that the closed queue rejects them.
+        // Clear the cache, so that later reads reach the closed queue and are rejected.
         self.cache.clear();
         self.reads.close();
         for reader in threads.readers {

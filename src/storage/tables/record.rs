@@ -13,7 +13,7 @@ use crate::tables::row::{self, IntactRow, LoadedRow, RECORD_COLUMN_COUNT, RowInf
 const PIECE_BYTES: usize = 64 * 1024;
 
 pub(crate) struct FoundRow {
-    /// The row, which counts as damaged until its value has been read and verified.
+    /// The row's columns. `row.intact` stays `None` until the value has been read and verified.
     row: LoadedRow,
     /// The record's metadata and the ID of its large value, if the value has not been read yet.
     unread_value: Option<(RecordInfo, i64)>,

@@ -54,7 +54,8 @@ const SELECT_NEXT_HEAD: &str =
     select_heads!(" FROM registers WHERE (slot, key) > (?1, ?2) ORDER BY slot, key LIMIT 1");
 pub(crate) const SCAN_HEADS: &str =
     select_heads!(" FROM registers WHERE slot = ?1 AND key > ?2 ORDER BY key LIMIT ?3");
-/// Selects the rows after a position, across slots, along with the length of each large value.
+/// Selects the registers after a given slot and key, continuing into later slots. Also selects the
+/// length of each register's large value.
 pub(crate) const SCAN_HEADS_ACROSS_SLOTS: &str =
     select_heads!(", large_bytes FROM registers WHERE (slot, key) > (?1, ?2) ORDER BY slot, key");
 /// The index of the first extra column in [`SCAN_HEADS_ACROSS_SLOTS`].
@@ -69,7 +70,7 @@ const PUT_ACCEPTED: &str = row::put_record!(
     "slot, key, promised_hlc, promised_writer, ballot_hlc, ballot_writer, state, seal, place",
     "?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9"
 );
-/// Stores an accepted state that has no record.
+/// Stores a register whose accepted Paxos state says that the key does not exist.
 const PUT_ABSENT: &str = "REPLACE INTO registers \
      (slot, key, promised_hlc, promised_writer, ballot_hlc, ballot_writer, state, seal, place) \
      VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
@@ -86,7 +87,8 @@ pub(crate) enum RegisterReadError {
     Sqlite(#[from] rusqlite::Error),
 }
 
-/// Stores an accepted state and a promise, which is raised to at least the accepted ballot.
+/// Writes a key's Paxos register with a newly accepted state. The stored promise is the higher of
+/// `promised` and the accepted ballot.
 pub(crate) fn put_accepted(
     conn: &Connection,
     slot: Slot,
@@ -132,8 +134,8 @@ pub(crate) fn put_accepted(
     }
 }
 
-/// Returns the metadata of the key's register. `None` may also mean that the row's key is damaged;
-/// use [`load_head`] to rule that out.
+/// Returns the metadata of the key's register, or `None` if no row is found. The lookup misses a
+/// row whose key is damaged, so use [`load_head`] to be sure that no register exists.
 pub(crate) fn find_head(
     conn: &Connection,
     slot: Slot,
@@ -351,8 +353,8 @@ impl RegisterHead {
     }
 }
 
-/// Whether the row's slot and key are undamaged, as proven by its key checksum or its head
-/// checksum.
+/// Whether the row's slot and key are undamaged. Two of the row's checksums cover these columns,
+/// and it is enough for either one to match.
 pub(crate) fn has_intact_key(row: &Row<'_>) -> bool {
     key_checksum_matches(row) == Some(true) || RegisterHead::from_row(row).is_some()
 }

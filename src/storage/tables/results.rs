@@ -1,6 +1,6 @@
 //! The `results` table, which stores the results of writes with idempotency keys (see
-//! `protocol::register::results`). It holds only those that [`crate::index::result_log`] cannot
-//! take. Both use the encoding defined here.
+//! `protocol::register::results`). It is the overflow area for [`crate::index::result_log`], and
+//! both use the encoding defined here.
 //!
 //! A result is encoded in little-endian order: the hashes of the idempotency key and the request
 //! (16 bytes each), the kind of answer (1) and the version (8, 4, 4). If [`FLAG_HAS_TIME`] is set

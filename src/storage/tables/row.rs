@@ -80,8 +80,8 @@ pub(crate) const SELECT_UNLESS_LARGE: &str = select_unless_large!(
 );
 const SELECT_METADATA: &str = select_metadata!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
 
-/// Selects the rows after a position, across slots, without their large values. A row holds the
-/// complete record if [`COLUMN_LARGE_VALUE_ID`] is NULL.
+/// Selects the records after a given slot and key, continuing into later slots. Large values are
+/// omitted, so a record is complete only if [`COLUMN_LARGE_VALUE_ID`] is NULL.
 pub(crate) const SCAN_METADATA_AFTER: &str = select_metadata!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key"
 );
@@ -97,12 +97,12 @@ pub(crate) const SELECT_LISTED_TOMBSTONES: &str = select_metadata!(
      WHERE t.slot = ?1 AND (t.written, t.key) > (?2, ?3) AND t.written <= ?4 \
      AND r.value IS NULL AND r.large IS NULL ORDER BY t.written, t.key LIMIT ?5"
 );
-/// Selects the last row before a position.
+/// Selects the metadata of the last record before a given slot and key.
 pub(crate) const SELECT_PREVIOUS_METADATA: &str = select_metadata!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) < (?1, ?2) \
      ORDER BY r.slot DESC, r.key DESC LIMIT 1"
 );
-/// Selects the first row after a position.
+/// Selects the metadata of the first record after a given slot and key.
 pub(crate) const SELECT_NEXT_METADATA: &str = select_metadata!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key LIMIT 1"
 );

@@ -32,7 +32,8 @@ pub(crate) fn load_topology(conn: &Connection) -> Result<Option<Topology>, Store
     Ok(load(conn, TOPOLOGY_KEY)?.map(|body| Topology::decode(&body)).transpose()?)
 }
 
-/// Saves the topology and deletes the proposal, unless the stored topology is at least as new.
+/// Saves the topology and deletes the one proposed during bootstrap. Does nothing if the stored
+/// topology is at least as new.
 pub(crate) fn save_topology(conn: &Connection, topology: &Topology) -> rusqlite::Result<()> {
     if let Some(StoredValue::Intact(body)) = read(conn, TOPOLOGY_KEY)?
         && Topology::decode(&body).is_ok_and(|stored| stored.epoch >= topology.epoch)
@@ -84,7 +85,7 @@ pub(crate) fn reserve_clock(conn: &Connection, until: Hlc) -> rusqlite::Result<(
     save(conn, CLOCK_KEY, &until.0.to_be_bytes())
 }
 
-/// Sets the clock reservation to `last`, even if that lowers it.
+/// Lowers the stored upper bound on this node's timestamps to `last`, the last one actually issued.
 pub(crate) fn release_clock(conn: &Connection, last: Hlc) -> rusqlite::Result<()> {
     save(conn, CLOCK_KEY, &last.0.to_be_bytes())
 }

@@ -86,8 +86,8 @@ pub struct ChangesPage {
     pub changes: Vec<KeyChange>,
     /// The log position up to which this page is complete.
     pub at: LogPosition,
-    /// Whether the log reaches back to the requested position. If not, there are no changes, and
-    /// `at` is the end of the log.
+    /// Whether the log still contains the requested position. If it does not, `changes` is empty
+    /// and `at` is the end of the log.
     pub reaches: bool,
     /// Whether the log has more changes after `at`.
     pub more: bool,

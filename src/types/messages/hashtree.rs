@@ -42,7 +42,7 @@ impl Span {
             .then_some(Self { digits, bits })
     }
 
-    /// Returns one of the 16 chunks.
+    /// Returns the span for chunk `number`, which is one of the root's 16 children.
     pub fn chunk(number: u8) -> Self {
         Self { digits: 1, bits: u16::from(number & 0xf) }
     }
@@ -98,7 +98,8 @@ impl fmt::Debug for Span {
     }
 }
 
-/// One of the 256 equal parts of a slot: the first two bytes of a token.
+/// A leaf of the Merkle tree, identified by the first two bytes of a key's hash. Each slot has 256
+/// leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Leaf(pub u16);
 

@@ -24,8 +24,8 @@ use crate::version::{Ballot, Hlc};
 pub enum PeerRequest {
     /// An opaque gossip packet.
     Gossip(Bytes),
-    /// Requests any node information that is newer than this digest. The reply always includes the
-    /// receiver's information about itself.
+    /// Requests the status reports that are newer than the versions listed in `digest`. The reply
+    /// always includes the receiver's own report.
     NodeInfo { digest: Vec<InfoVersion> },
     /// Requests the receiver's topology.
     Topology,
@@ -33,8 +33,9 @@ pub enum PeerRequest {
     Announce(Announcement),
     /// Proposes a new cluster's first topology to one of its founding members.
     Found { topology: Arc<Topology> },
-    /// Tells the receiver to store a decided topology. The first topology must be sent by the node
-    /// that proposed it. Any later one must follow from the receiver's current topology.
+    /// Tells the receiver to store a topology that the members have agreed on. A cluster's first
+    /// topology must be sent by the node that proposed it. Any later topology must be a valid
+    /// successor of the receiver's current one.
     Founded { topology: Arc<Topology> },
     /// A new instance asks to join. It becomes a new member if its node number is free, and
     /// otherwise replaces the member with that number. `succeeds` lists the earlier instances that
@@ -58,21 +59,24 @@ pub enum PeerRequest {
         /// them.
         followers: Vec<Proposal>,
     },
-    /// Requests the digests of each span's sixteen children. They cover the slots that both nodes
-    /// share in this epoch, except for `left_out`. All spans have the same number of digits, and
-    /// there are at most [`limits::CHUNK_HASH_SPANS_MAX`](crate::limits::CHUNK_HASH_SPANS_MAX).
+    /// Requests the digests of the sixteen children of each Merkle tree node in `spans`. The
+    /// digests cover only the slots that both peers store in this epoch, minus `left_out`. All
+    /// spans must be at the same depth, and their number must not exceed
+    /// [`limits::CHUNK_HASH_SPANS_MAX`](crate::limits::CHUNK_HASH_SPANS_MAX).
     GetChunkHash { epoch: Epoch, left_out: SlotSet, spans: Vec<Span> },
-    /// Compares the sender's records in some leaves with the receiver's.
+    /// Asks the receiver to compare its records in the given Merkle leaves with the sender's.
     FetchRange(LeafComparison),
     /// Asks the receiver to compare its data with the given member's.
     Converge { with: NodeNum, look: CompareDepth },
     /// Sends the digests of a slot's 256 leaves, and asks which of them differ on the receiver. A
     /// node that already has part of the slot uses this to fetch only what it lacks.
     CompareSlot { epoch: Epoch, slot: Slot, digests: Vec<Digest> },
-    /// Requests a page of a slot, in key order: all registers, and the records of these leaves.
+    /// Requests the next page of a slot, in key order. It includes every key's Paxos register, but
+    /// only the records in the Merkle leaves selected by `leaves`.
     FetchSlot { epoch: Epoch, slot: Slot, leaves: LeafSet, after: Option<Key> },
-    /// Requests a page of the slot's results table. It must be sent after the last `FetchSlot`,
-    /// because results move from the registers into the table.
+    /// Requests a page of the results that a slot stores under idempotency keys. Send this only
+    /// after the last `FetchSlot`. Otherwise, a result that moves from its Paxos register to the
+    /// `results` table in the meantime could be missed.
     FetchResults { epoch: Epoch, slot: Slot, after: Option<ResultId> },
     /// Asks how far the receiver has progressed with the topology change pending in `epoch`.
     CatchUp { epoch: Epoch },
@@ -98,7 +102,7 @@ pub struct DiskReport {
     pub epoch: Epoch,
     /// The highest disk mark that the sender has seen from each other member.
     pub marks: Vec<(InstanceId, u64)>,
-    /// The timestamp of the purge floor of each slot that the sender can transfer to others.
+    /// The purge floor's timestamp for each slot that the sender is able to transfer.
     pub floors: Vec<(Slot, Hlc)>,
 }
 
@@ -142,7 +146,7 @@ pub struct PairConvergence {
     pub chunks: Vec<ChunkState>,
     /// Keys that differ, in order, up to [`DIFFERING_KEYS_MAX`](crate::limits::DIFFERING_KEYS_MAX).
     pub keys: Vec<Key>,
-    /// At least this many keys differ; 0 if only chunks were compared.
+    /// A lower bound on the number of differing keys, or 0 if only chunk hashes were compared.
     pub differing: u64,
     /// When the replying node last completed a scrub, in Unix milliseconds, or 0 if it never has.
     pub scrubbed_ms: u64,
@@ -151,7 +155,7 @@ pub struct PairConvergence {
 /// A member's progress with a topology change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CatchUpStatus {
-    /// The number of moving slots that the member will own.
+    /// The number of slots that this topology change moves to the member.
     pub slots: u64,
     /// How many of the moving slots the member has fully fetched.
     pub done: u64,
@@ -190,7 +194,8 @@ pub struct LeafComparison {
 /// The reply to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerReply {
-    /// Acknowledges `Gossip`, `Found` or `Founded`. For the last two, the topology is on disk.
+    /// Acknowledges `Gossip`, `Found` or `Founded`. `Found` and `Founded` are acknowledged only
+    /// once their topology is on disk.
     Done,
     NodeInfo {
         infos: Vec<NodeInfo>,
@@ -210,7 +215,8 @@ pub enum PeerReply {
     Replaced {
         topology: Option<Arc<Topology>>,
     },
-    /// The receiver's current vote. A promise above the requested ballot means rejection.
+    /// Answers `Vote` with the voter's current Paxos state. If the voter has promised a higher
+    /// ballot than the requested one, it has rejected the request.
     Voted(Box<Vote>),
     /// Answers `Propose` with the verdict and, if requested, the trace.
     Proposed {
@@ -233,7 +239,8 @@ pub enum PeerReply {
         floor: Floor,
         /// The next page begins after this key; `None` at the end of the slot.
         next: Option<Key>,
-        /// Whether the results table contained rows for the slot after this page was read.
+        /// Whether the slot has results stored under idempotency keys, which must be fetched with
+        /// `FetchResults`. This is checked after the page is read.
         has_results: bool,
     },
     /// Answers `FetchResults`. An empty page marks the end.
@@ -330,7 +337,8 @@ pub struct InfoVersion {
 }
 
 impl InfoVersion {
-    /// The increment for a new state, address or epoch. Updated statistics use smaller increments.
+    /// How much `info` increases when the node's state, address or epoch changes. An update that
+    /// affects only statistics increases it by less.
     pub const STATE_CHANGE_INCREMENT: u64 = 1 << 32;
 
     /// Whether this version is newer and belongs to the same instance.
@@ -382,7 +390,7 @@ pub struct NodeInfo {
     pub requests_per_second: u64,
     /// The p99 of client operations in the last ten seconds, in microseconds, if there were any.
     pub p99_us: Option<u64>,
-    /// Older releases neither report nor relay this field.
+    /// The node's health report. Older releases neither send nor relay it.
     pub health: HealthReport,
     /// A hash of the per-prefix settings. Older releases neither report nor relay this field.
     pub prefix_rules: Option<u64>,

@@ -57,7 +57,7 @@ pub enum Verdict {
     /// also replaces `ConditionFailed` when the record is too large to send to another node.
     FailedBefore { version: Option<Version> },
     /// The update cannot be applied to the current value. Nothing was written, and nothing will be.
-    /// `expires_at_ms` refers to the current value, and is not reported to a retry.
+    /// `expires_at_ms` is the current value's expiry time, and is omitted when answering a retry.
     Unfit { error: UpdateError, expires_at_ms: Option<u64> },
     /// The `Idempotency-Key` belongs to another request. Nothing was written.
     KeyReused,

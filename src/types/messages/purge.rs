@@ -57,8 +57,9 @@ impl SlotFloor {
         }
     }
 
-    /// Returns the purge floor to include in a promise. Proposers ignore states accepted below it.
-    /// The seal is left out, because a state accepted before the seal may have been chosen.
+    /// Returns the purge floor to include in a Paxos promise. Proposers ignore any write accepted
+    /// at a ballot below this floor. The `sealed` cutoff is deliberately excluded, because a write
+    /// accepted before that cutoff may have been chosen, and must not be ignored.
     pub fn reported_floor(&self) -> Floor {
         self.floor
     }
@@ -79,9 +80,10 @@ pub enum PurgeStep {
     Seal { slots: SlotSet, up_to: Hlc },
     /// Asks which slots have hints written at or before `up_to`. Changes nothing.
     Hints { up_to: Hlc },
-    /// Merges these floors into the stored ones.
+    /// Raises each slot's purge floor to at least the given one.
     Raise { floors: Vec<(Slot, Floor)> },
-    /// Drops the tombstones covered by these floors. Every home replica has stored the floors.
+    /// Deletes the tombstones below the given purge floors. Sent only after every home replica has
+    /// stored those floors.
     Drop { drops: Vec<DropRequest> },
     /// Requests the purge's status for display.
     Status,

@@ -14,8 +14,8 @@ use crate::record::Record;
 use crate::version::{Ballot, Hlc, Version};
 use crate::write::update::UpdateError;
 
-/// A key's Paxos state on one replica. By default, it has accepted nothing, and rejects only the
-/// ballots that a purge has ruled out.
+/// A key's Paxos state on one replica. The default is a register that has not promised or accepted
+/// anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Register {
     /// The highest ballot that this replica has promised. It rejects lower ones.
@@ -53,13 +53,13 @@ pub struct Promise {
     pub results: FoundResults,
 }
 
-/// What a replica found in its results table while handling a `Prepare`.
+/// The outcome of looking up a `Prepare` request's idempotency keys in a replica's `results` table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FoundResults {
     /// The results stored for the requested idempotency keys.
     pub matches: Vec<IdempotencyRecord>,
-    /// Whether the table already contains all of the accepted state's older results
-    /// ([`IdempotencyHistory::overflow`]).
+    /// Whether the register's older results ([`IdempotencyHistory::overflow`]) have all been copied
+    /// to this replica's `results` table.
     pub has_overflow: bool,
     /// Whether the table has reached its limit.
     pub is_full: bool,
@@ -111,8 +111,8 @@ pub struct IdempotencyRecord {
     /// The version that was written, or the one that failed the condition. It is the minimum
     /// version if the key had no record.
     pub version: Version,
-    /// When the result may be discarded, in Unix milliseconds. It is 0 if the result predates
-    /// time-based retention.
+    /// When the result may be discarded, in Unix milliseconds. It is 0 for a result that was stored
+    /// before the cluster supported expiry times for results.
     pub until_ms: u64,
 }
 

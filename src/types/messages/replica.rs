@@ -120,7 +120,7 @@ pub enum ReplicaReply {
     Record { record: Option<Record>, floor: Floor },
     /// The reply to a read of [`ReadPart::Version`].
     Version { seen: Option<RecordSummary>, floor: Floor },
-    /// The record is on disk, and `replaced` describes its predecessor.
+    /// The record is on disk. `replaced` describes the record that it overwrote, if any.
     Stored { replaced: Option<RecordSummary> },
     /// A record that is at least as new is stored already. Nothing changed.
     Superseded { by: RecordSummary },

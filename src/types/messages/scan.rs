@@ -37,7 +37,7 @@ pub struct ScanRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordInfo {
     pub version: Version,
-    /// When the record was made: see [`Record::written`].
+    /// When the record was created. See [`Record::written`].
     pub written: Hlc,
     pub tombstone: bool,
     pub checksum: u64,
@@ -82,7 +82,7 @@ impl RecordInfo {
         !self.tombstone && self.expires_at_ms.is_none_or(|at| at > now.ms())
     }
 
-    /// Whether the value is huge and was omitted.
+    /// Whether the value is larger than 1 MiB and was left out of the scan's reply.
     pub fn lacks_huge_value(&self) -> bool {
         self.value.is_none() && self.bytes >= HUGE_VALUE_BYTES_MIN as u64
     }

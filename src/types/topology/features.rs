@@ -24,8 +24,9 @@ impl Features {
     pub const DISK_REPORTS: Self = Self(1);
     /// The topology lists the slots that may have lost writes.
     pub const DATA_LOSSES: Self = Self(1);
-    /// Tombstones can be purged while the hybrid clock runs ahead. This is unsafe with older nodes,
-    /// which date imported tombstones by the wall clock and would place them below the purge floor.
+    /// Tombstones can be purged even while the hybrid logical clock is ahead of the wall clock.
+    /// This is unsafe with older nodes, because they give imported tombstones a wall-clock
+    /// timestamp, which could fall below the purge floor.
     pub const PURGE_WITH_CLOCK_AHEAD: Self = Self(1);
     /// Atomic updates such as increments and merges are supported. A result stored under an
     /// idempotency key may include a counter's value.

@@ -245,7 +245,8 @@ impl Topology {
             !earlier.slots.is_empty()
         });
 
-        // No write has this writer number yet, so the version is new even if the clock is wrong.
+        // `next_writer` has not been assigned to any node yet, so no existing write can have this
+        // version, even if the clock is wrong.
         self.data_losses.push(DataLoss { base: Version::plain(hlc, self.next_writer), slots });
     }
 

@@ -177,8 +177,8 @@ impl<'de> Visitor<'de> for Merger<'_, '_> {
                 continue;
             };
 
-            // Drop duplicate fields, because patching each of them would multiply the output's
-            // size.
+            // Skip a field that the patch removes or that was already patched. If the input repeats
+            // a field name, patching every occurrence could make the output huge.
             if patch.is_removal() || !patched_fields.insert(name.clone()) {
                 object.next_value::<IgnoredAny>()?;
                 continue;

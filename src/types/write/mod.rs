@@ -78,7 +78,7 @@ impl NewContent {
     }
 }
 
-/// The change that a register operation makes to the current value.
+/// The change that a Paxos write makes to a key's current value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Edit {
     /// Replaces the current value, if there is one.

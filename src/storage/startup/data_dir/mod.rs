@@ -193,7 +193,7 @@ impl DataDir {
         self.last_run.lock().clone()
     }
 
-    /// Loads the identity and increments its generation.
+    /// Loads the node's identity and increments its generation, which increases with every start.
     ///
     /// A new instance is created if the directory is empty, or if its database is lost or damaged.
     /// Any old database files are first renamed, with `now_ms` as a suffix. The identity is on disk
@@ -265,8 +265,9 @@ impl DataDir {
 
         let log_lost = match last_run.logged {
             Some(true) => !is_non_empty(&self.wal_path())?,
-            // `logged` is missing because an older release tried to open this database and rejected
-            // the schema. SQLite checkpointed the log before deleting it, so nothing was lost.
+            // An older release removed the `logged` field when it tried to open this database and
+            // rejected the schema. SQLite checkpointed the log before deleting it, so no data was
+            // lost.
             None if last_run.schema >= Some(FIRST_SCHEMA_WITH_WAL_FLAG) => false,
             Some(false) | None => !self.wal_path().try_exists()?,
         };
