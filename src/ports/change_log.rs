@@ -19,7 +19,8 @@ use tokio::sync::Notify;
 pub const CHANGES_MAX: usize = 100_000;
 /// The memory that a change occupies in addition to its key.
 const CHANGE_OVERHEAD_BYTES: usize = 160;
-/// Maximum number of changes examined per page. The scan blocks the writer, and takes about 50 µs.
+/// The maximum number of changes examined per page. The store cannot add changes during a scan, so
+/// this limit keeps each scan to about 50 µs.
 const SCANNED_CHANGES_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
@@ -57,7 +58,6 @@ impl ChangeLog {
         Self { boot_id: boot, ..Self::default() }
     }
 
-    /// Sets the log's memory limit.
     pub fn set_memory_limit(&self, bytes: usize) {
         let mut buffer = self.buffer.lock();
         buffer.bytes_max = Some(bytes);
@@ -93,8 +93,8 @@ impl ChangeLog {
         LogPosition { boot: self.boot_id, seq: self.buffer.lock().newest_sequence }
     }
 
-    /// Returns a page of the matching changes after `from`. For a single-key watch, it contains
-    /// only the latest change.
+    /// Returns a page of the matching changes after `from`. If only one key is watched, the page is
+    /// reduced to its last change.
     pub fn page(&self, from: Option<LogPosition>, watched: &WatchFilter) -> ChangesPage {
         let mut page = self.scan(from, |change| watched.matches(&change.key));
         if let WatchFilter::One(_) = watched {

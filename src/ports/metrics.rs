@@ -45,8 +45,9 @@ pub const HISTOGRAM_BUCKETS: [(&str, &[f64]); 2] = [
 /// Defines a constant for each metric that a file records. A row is
 /// `CONSTANT: Kind = "name", "help", label: VALUES;` with any number of labels.
 ///
-/// It also collects them in `METRICS`, which the layer's `METRIC_TABLES` must list. The compiler's
-/// dead-code warning catches both an unlisted table and a metric that is never recorded.
+/// The macro also collects the metrics in a `METRICS` constant, which must be added to the layer's
+/// `METRIC_TABLES`. If it is not, or if a metric is never recorded, the compiler warns about dead
+/// code.
 #[macro_export]
 macro_rules! metric_table {
     (@metric $kind:ident, $name:literal, $help:literal $(, $label:ident: $values:expr)*) => {
@@ -119,8 +120,8 @@ fn label_combinations(metric: &Metric) -> Vec<Vec<(&'static str, &'static str)>>
 /// The labels whose values are names of nodes.
 const NODE_LABELS: [&str; 2] = ["peer", "target"];
 
-/// Filters out the series of former members once their value is 0. The recorder cannot delete a
-/// series, so an alert about a departed member would otherwise fire forever.
+/// Removes the zero-valued series of former members from the rendered metrics. The recorder cannot
+/// delete a series, so an alert about a departed member would otherwise fire forever.
 pub fn remove_departed_nodes(text: &str, is_member: impl Fn(&str) -> bool) -> String {
     let is_departed = |line: &&str| {
         let Some((series, value)) = line.trim_end().rsplit_once(' ') else { return false };

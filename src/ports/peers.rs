@@ -61,8 +61,8 @@ pub struct ReplicaCall {
     pub trace: Option<Arc<Trace>>,
 }
 
-/// A call and the destination of its reply. The local replica receives calls one at a time, without
-/// allocating, while a peer's calls arrive in one batch per message.
+/// A request to a replica, and where to send the reply. This node's own requests are delivered one
+/// at a time, while a peer's requests are delivered in one batch per message.
 #[derive(Debug)]
 pub struct Delivery {
     pub call: ReplicaCall,

@@ -76,8 +76,8 @@ impl ValuePool {
     }
 
     /// Shares the buffer of an identical value if there is one, and reserves memory otherwise.
-    /// `is_admitted` bypasses the limit, so that a reply with two large values can still get
-    /// through.
+    /// `is_admitted` means that another value in the same reply has already been accepted. The
+    /// memory limit is then ignored, so that a reply with two large values is not rejected forever.
     fn share_or_reserve(
         self: &Arc<Self>,
         bytes: &Bytes,

@@ -57,9 +57,9 @@ pub enum HintRule {
     Full,
 }
 
-/// Decides what to do with an incoming hint of `bytes` bytes. `stored` is the existing hint's
-/// version, and whether it is counted. `space_left` includes the space that replacing that hint
-/// would free.
+/// Decides what to do with an incoming hint of size `bytes`. If there is already a hint for the
+/// same key and target, `stored` holds its version and whether it counted toward a quorum.
+/// `space_left` includes the space that replacing that hint would free.
 pub fn decide_hint(
     stored: Option<(Version, bool)>,
     version: Version,

@@ -17,8 +17,8 @@ pub struct LeafContents {
     pub damaged: Vec<Key>,
     /// Damaged rows whose real key is unknown, identified by their raw slot and key columns.
     pub strays: Vec<(i64, Vec<u8>)>,
-    /// The raw keys of damaged registers, whose promises are lost. Registers are checked only if
-    /// all leaves were requested.
+    /// The raw keys of damaged Paxos registers, whose promises can no longer be read. Registers are
+    /// checked only when the whole slot is read.
     pub lost: Vec<Vec<u8>>,
 }
 
@@ -30,8 +30,8 @@ impl LeafContents {
         self.intact.push((LeafEntry::from_record(token, record), key));
     }
 
-    /// Returns the keys of all damaged rows and registers, skipping any key that is no longer
-    /// valid.
+    /// Returns the keys of all damaged rows and registers, except for keys that are too corrupted
+    /// to parse.
     pub fn damaged_keys(&self) -> impl Iterator<Item = Key> {
         let strays = self.strays.iter().filter_map(|(_, name)| Key::new(name.clone()).ok());
         let lost = self.lost.iter().filter_map(|name| Key::new(name.clone()).ok());
@@ -61,9 +61,9 @@ pub trait HashTreeStore: Send + Sync {
     /// have since been repaired are kept. Use it only for rows that no other replica holds.
     fn delete_damaged(&self, slot: Slot, rows: Vec<(i64, Vec<u8>)>) -> StoreFuture<u64>;
 
-    /// Stops accepting writes, and marks the database to be moved aside at the next startup if
-    /// other replicas can replace it. Use it only for irreparable damage, after the peers have
-    /// received this node's records.
+    /// Stops accepting writes, and marks the database as beyond repair. The next startup moves the
+    /// database aside, provided that other replicas can restore its data. Call this only after the
+    /// peers have received this node's records.
     fn quarantine_database(&self, what: &str);
 
     /// Returns the records of these keys in the given order, up to about 1 MiB, and how many keys

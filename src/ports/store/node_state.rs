@@ -53,7 +53,8 @@ pub trait NodeStateStore: Send + Sync {
     /// `DURABILITY`.
     fn reserve_clock(&self, until: Hlc) -> StoreFuture<()>;
 
-    /// Shrinks the reservation to `last`, the final timestamp that this process issues.
+    /// Lowers the stored upper bound on this node's timestamps to `last`, the final timestamp that
+    /// this process has issued.
     fn shrink_clock_reservation(&self, last: Hlc) -> StoreFuture<()>;
 
     // Former names, kept for compatibility.

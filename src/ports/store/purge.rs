@@ -19,15 +19,16 @@ pub trait PurgeStore: Send + Sync {
     /// the default version if there are none.
     fn max_tombstone_version(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version>;
 
-    /// Returns the slots that have a hint, for any node, written at or before `up_to`.
+    /// Returns the slots in which this node holds a hint that was written at or before `up_to`.
     fn slots_with_hints(&self, up_to: Hlc) -> StoreFuture<SlotSet>;
 
-    /// Rejects ballots up to `up_to` in these slots from now on. Returns the keys with a write that
-    /// was accepted but not yet stored. Syncs to disk regardless of `DURABILITY`.
+    /// Makes these slots reject all Paxos ballots up to `up_to` from now on. Returns the keys for
+    /// which a conditional write has been accepted but not yet applied. Syncs to disk regardless of
+    /// `DURABILITY`.
     fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>>;
 
-    /// Merges these floors into the stored ones, serialized with all other writes. Syncs to disk
-    /// regardless of `DURABILITY`.
+    /// Raises the stored purge floors to at least the given ones. The update never runs
+    /// concurrently with another write, and syncs to disk regardless of `DURABILITY`.
     fn raise_floors(&self, floors: Vec<(Slot, Floor)>) -> StoreFuture<()>;
 
     /// Deletes the requested tombstones, along with registers that have no record and are old

@@ -45,8 +45,8 @@ pub struct StoreTotals {
 }
 
 pub trait RecordStore: Send + Sync {
-    /// Queues requests. Each reply follows once the changes are on disk. Reads see every change
-    /// that was acknowledged before they were submitted.
+    /// Queues a batch of requests. A write is acknowledged only once it is on disk, and a read sees
+    /// every write that was acknowledged before the read was submitted.
     fn submit(&self, batch: Submissions);
 
     /// Sets the time that the store uses to decide whether a value has expired.
@@ -58,9 +58,10 @@ pub trait RecordStore: Send + Sync {
     /// Returns the store's health indicators without waiting for the disk.
     fn vitals(&self) -> Vitals;
 
-    /// Lists keys in order, each with the newest version among its record and hints. A page comes
-    /// from one snapshot that includes all acknowledged writes, and is limited in rows and bytes.
-    /// It flags damaged rows, or their whole slot if the key is unreadable.
+    /// Returns one page of keys in sorted order. Each key comes with its newest local copy, which
+    /// may be a hint. The page is read from a single snapshot that includes all acknowledged
+    /// writes. A damaged row is flagged in the page; if even its key is unreadable, its whole slot
+    /// is flagged.
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage>;
 
     fn changes(&self) -> Arc<ChangeLog>;

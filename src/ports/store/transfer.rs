@@ -21,11 +21,13 @@ pub trait TransferStore: Send + Sync {
     /// must be complete.
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage>;
 
-    /// Merges another replica's entries, keeping the newer record, the higher promise and the state
-    /// accepted under the higher ballot. Always syncs to disk before returning.
+    /// Merges another replica's entries into this store. For each key, it keeps the newer record,
+    /// the higher Paxos promise, and the state that was accepted under the higher ballot. Always
+    /// syncs to disk before returning.
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()>;
 
-    /// Returns up to `limit` of the slot's results stored under idempotency keys, sorted by ID.
+    /// Returns up to `limit` of the request results that the slot keeps for idempotent retries,
+    /// sorted by ID.
     fn results(
         &self,
         slot: Slot,

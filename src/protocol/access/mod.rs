@@ -38,7 +38,8 @@ pub enum TokenRejection {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedToken {
-    /// `None` if only the token's ID is known. Release 0.2.0 allowed revoking an unlisted ID.
+    /// `None` if only the token's ID is known, which can happen because release 0.2.0 allowed
+    /// revoking a token that was not in the list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<AccessToken>,
     #[serde(default)]
@@ -165,8 +166,9 @@ impl AccessList {
         if is_ours { Ok(listed.is_none()) } else { Err(TokenRejection::OtherCluster) }
     }
 
-    /// Checks that the list has space for a new token. Revoked tokens without a TTL stay listed
-    /// forever, so tokens with a TTL have a separate limit and can still be created.
+    /// Checks that the list has space for a new token. Tokens without a TTL stay in the list
+    /// forever, even after they are revoked. Tokens with a TTL therefore count toward a separate
+    /// limit, so that they cannot be crowded out.
     ///
     /// # Errors
     /// Returns a message that explains which limit was reached and what to do about it.
@@ -196,8 +198,9 @@ impl AccessList {
         }
     }
 
-    /// Replaces each token with the copy in this list, if there is one. Backups are unsigned, so
-    /// trusting their expiry times would let a forged entry end a revocation early.
+    /// Replaces each token in `entries` with this list's copy of that token, if there is one.
+    /// Entries from a backup are not signed, and a forged expiry time could otherwise make a
+    /// revocation expire early.
     pub fn with_known_tokens(&self, mut entries: AccessEntries) -> AccessEntries {
         for (id, listed) in &mut entries.0 {
             if let Some(known) = self.get(id) {

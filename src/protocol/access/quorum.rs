@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use a3_types::{InstanceId, Topology, majority};
 
 /// Maps each instance that has replied, including the requester, to whether its token list is
-/// complete. An instance that replaced a member must first fetch all revocations.
+/// complete. The list of a newly replaced member is incomplete until that member has fetched all
+/// revocations.
 pub type Replies = BTreeMap<InstanceId, bool>;
 
 /// Whether these instances are a majority of the members.
@@ -18,7 +19,8 @@ pub fn is_majority(topology: &Topology, replies: &Replies) -> bool {
     tallies.into_iter().all(|(counted, members)| counted >= majority(members))
 }
 
-/// Whether every successful revocation is in at least one of these instances' lists.
+/// Whether enough members have replied that their token lists, taken together, must contain every
+/// successful revocation.
 pub fn has_every_revocation(topology: &Topology, replies: &Replies) -> bool {
     let tallies = count_members(topology, |instance| replies.get(instance) == Some(&true));
     // If every member has replied, no other list is left to wait for.

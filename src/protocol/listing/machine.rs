@@ -111,7 +111,7 @@ struct UnresolvedKey {
     key: Key,
     /// True if a copy is damaged, and false if a source may have omitted the key's tombstone.
     is_damaged: bool,
-    /// The sources that skipped the rest of this key's common prefix.
+    /// The sources whose scan skipped the remaining keys that share this key's common prefix.
     skipping_sources: Vec<usize>,
 }
 
@@ -141,8 +141,8 @@ pub struct ListingMachine {
     has_seen_stale_copy: bool,
     /// How many more quorum reads this page may use to check for deleted keys.
     tombstone_checks_left: usize,
-    /// The weakest coverage among the reads that `sources` does not track: quorum reads of single
-    /// keys, and scans made before a topology change.
+    /// The weakest completeness guarantee of any single-key read, or of any scan made before a
+    /// topology change. The current scans are tracked separately, in `sources`.
     coverage: Coverage,
     bytes: usize,
 }
@@ -334,7 +334,7 @@ impl ListingMachine {
         self.sources.failures()
     }
 
-    /// Returns the page, which covers everything up to the walk's current position.
+    /// Returns the page of keys that have been listed so far.
     pub fn into_page(self) -> KeyPage {
         let coverage = self.coverage.min(self.sources.coverage());
         let is_exhausted =
@@ -400,7 +400,8 @@ impl ListingMachine {
         }
     }
 
-    /// Decides from its newest copy whether to list a key, or pauses the walk for a quorum read.
+    /// Merges the copies of a key, and lists the key if the newest copy is live. If the copies are
+    /// inconclusive, the listing pauses until the key has been read at quorum.
     fn visit(&mut self, key: Key) {
         let may_be_deleted =
             self.sources.active().any(|source| source.may_have_omitted(&key, &self.ring));
@@ -449,8 +450,9 @@ impl ListingMachine {
             return;
         }
 
-        // These sources believed that the key was live, and skipped the other keys with its common
-        // prefix. Since it was deleted, we need those keys to tell whether the prefix exists.
+        // These sources believed that the key was live, and so skipped the other keys with the same
+        // common prefix. The key has in fact been deleted, so we need the skipped keys to tell
+        // whether that prefix should be listed.
         for number in skipping_sources {
             if let Some(source) = self.sources.get_mut(*number) {
                 source.rescan_after(&key);
@@ -459,7 +461,8 @@ impl ListingMachine {
         self.advance(Some(position_after(&key)));
     }
 
-    /// Adds the key or its common prefix to the page. `outline` is `None` if it could not be read.
+    /// Adds the key or its common prefix to the page. `outline` is `None` if the key's record could
+    /// not be read.
     fn add_to_page(&mut self, key: Key, outline: Option<RecordInfo>) {
         match common_prefix(&self.request.prefix, &self.request.delimiter, &key) {
             Some(common) => {

@@ -45,16 +45,16 @@ impl Coverage {
     }
 }
 
-/// Returns the first position after a key.
+/// Returns the smallest byte string that sorts after `key`.
 pub fn position_after(key: &Key) -> Bytes {
     [key.as_bytes(), &[0]].concat().into()
 }
 
-/// Returns the first position after all keys with this prefix; `None` if there is none.
+/// Returns the smallest byte string that sorts after all keys with this prefix, if there is one.
 pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
-    // This byte is not 0xff, because `rposition` has skipped those.
+    // The increment cannot overflow, because `rposition` found a byte other than 0xff.
     end[last] += 1;
     Some(end.into())
 }

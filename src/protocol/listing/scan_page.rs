@@ -28,7 +28,8 @@ pub struct ScanPageBuilder<'a> {
     /// The number of live keys and common prefixes on the page.
     listed_count: u32,
     bytes: usize,
-    /// The common prefix of the last live key, and how many of its live keys are on the page.
+    /// The common prefix of the last live key, and how many live keys on the page share that
+    /// prefix.
     current_prefix: Option<(Bytes, u32)>,
 }
 
@@ -68,7 +69,8 @@ impl<'a> ScanPageBuilder<'a> {
             || self.page.entries.len() >= SCAN_ROWS_MAX
     }
 
-    /// Counts a live key. Returns its common prefix if the rest of that prefix can now be skipped.
+    /// Counts a live key toward the page's limit. Returns the key's common prefix if the remaining
+    /// keys with that prefix can now be skipped.
     fn count_live_key(&mut self, key: &Key) -> Option<Bytes> {
         let Some(common) = common_prefix(&self.scan.prefix, &self.scan.delimiter, key) else {
             self.listed_count += 1;

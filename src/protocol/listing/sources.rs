@@ -60,8 +60,8 @@ impl ScanSource {
         }
     }
 
-    /// Buffers a reply, except for the entries before `position`, which the walk has already
-    /// passed.
+    /// Buffers the entries of a reply. Entries before `position` are discarded, because the listing
+    /// has already moved past them.
     pub(super) fn on_page(&mut self, page: ScanPage, ring: &Ring, position: &Bytes) {
         self.pending = false;
         self.has_omitted_tombstones |= page.has_omitted;
@@ -74,8 +74,8 @@ impl ScanSource {
         self.drop_unassigned_entries(ring);
     }
 
-    /// Whether this source may have omitted a tombstone for `key`, which must be the walk's next
-    /// key.
+    /// Whether this source may have left a tombstone for `key` out of its reply. `key` must be the
+    /// next key that the listing processes.
     pub(super) fn may_have_omitted(&self, key: &Key, ring: &Ring) -> bool {
         self.has_omitted_tombstones
             && self.entries.front().is_none_or(|entry| entry.key != *key)
@@ -198,7 +198,7 @@ impl ScanSources {
         self.failed.iter().map(|(node, reason)| (*node, reason.clone())).collect()
     }
 
-    /// Chooses a majority of sources for every slot. Their scans start at `position`.
+    /// Chooses enough nodes to form a majority for every slot. Their scans start at `position`.
     pub(super) fn assign_all_slots(
         &mut self,
         ring: &Ring,
@@ -228,7 +228,8 @@ impl ScanSources {
             quorum.failed.push(node);
         }
 
-        // Look for replacements. Where there are none, a slow source is better than no source.
+        // Look for replacements. If the source has merely timed out, keep it for the slots that no
+        // other node can serve.
         let mut unavailable = self.assign_sources(slots, ring, position, reachability);
         if failure == ScanFailure::Timeout {
             for slot in std::mem::take(&mut unavailable).iter() {

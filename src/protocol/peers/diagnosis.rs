@@ -62,7 +62,8 @@ pub struct Diagnosis {
 impl Diagnosis {
     /// Builds the report for these measurements. `now` must come from a monotonic clock.
     pub fn report(&mut self, measures: &Measurements, now: Duration) -> HealthReport {
-        // Only symptoms that are observed again carry over, so an interruption resets the timer.
+        // Keep a symptom's start time only if the symptom is still present. One that disappears and
+        // comes back is timed from scratch.
         let previous_onsets = std::mem::take(&mut self.degraded_since);
         let mut has_persisted = |node: Option<NodeNum>, degradation: Degradation| {
             let onset = previous_onsets.get(&(node, degradation)).copied().unwrap_or(now);
@@ -90,7 +91,8 @@ fn reporting_delay(degradation: Degradation) -> Duration {
     match degradation {
         Degradation::DiskFrozen => Duration::from_millis(200),
         Degradation::Slow => Duration::from_secs(2),
-        // A member that has just come back answers probes before it starts to gossip.
+        // A peer that has just come back answers probes before it starts to gossip, so give its
+        // gossip time to arrive.
         Degradation::Unreached => Duration::from_secs(3),
         Degradation::DiskFull | Degradation::HintsFull | Degradation::FewDescriptors => {
             Duration::ZERO

@@ -134,7 +134,9 @@ impl PeerHealth {
     pub fn on_reply(&mut self, took_us: u64) -> bool {
         let has_recovered = self.on_untimed_reply();
 
-        // Track the p99 without storing samples: one step up balances a hundred steps down.
+        // Estimate the p99 without storing samples. A slow reply raises the estimate 100 times as
+        // much as a fast reply lowers it, so the estimate settles where about 1% of replies are
+        // slower.
         let estimate = if took_us > self.p99_us {
             self.p99_us + self.p99_us / 16
         } else {

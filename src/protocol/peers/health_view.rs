@@ -114,8 +114,8 @@ impl ClusterHealthView {
         });
     }
 
-    /// Sorts by `cost`, which returns whether a node is degraded, and its latency. Nodes whose
-    /// latencies are not clearly different keep their order.
+    /// Sorts healthy nodes before degraded ones, and then by latency. `cost` returns `(is_degraded,
+    /// latency_ms)` for a node. Nodes with similar latencies keep their order.
     fn sort_by_cost(&self, nodes: &mut [NodeNum], cost: impl Fn(NodeNum) -> (bool, u32)) {
         if self.reports.is_empty() {
             return;
@@ -136,7 +136,8 @@ impl ClusterHealthView {
     }
 }
 
-/// Returns the members that a majority of the others, and at least two, report as slow.
+/// Returns the members that are reported as slow by a majority of their peers. A single report is
+/// never enough.
 fn members_reported_slow(
     reports: &BTreeMap<NodeNum, HealthReport>,
 ) -> impl Iterator<Item = NodeNum> {

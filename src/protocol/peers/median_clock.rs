@@ -61,8 +61,8 @@ impl Median {
         self.0[0].max(self.0[1])
     }
 
-    /// Returns how far `wall_ms` is ahead of the median, using the farther of the two middle
-    /// values.
+    /// Returns how far `wall_ms` is ahead of the median clock. An even number of clocks has two
+    /// middle values, in which case the one farther from `wall_ms` is used.
     pub fn skew_ms(&self, wall_ms: u64) -> i64 {
         self.skews_ms(wall_ms)[1]
     }
@@ -171,8 +171,9 @@ impl MedianClock {
     pub fn time(&mut self, wall_ms: u64, now_ms: u64) -> MedianTime {
         self.refresh(now_ms);
 
-        // `earlier` is a time that a majority of the clocks have reached, and `later` is one that a
-        // majority have not passed. Unknown clocks widen the gap, which can only delay expiry.
+        // A majority of the clocks are at or after `earlier`, and a majority are at or before
+        // `later`. If some clocks are unknown, the two times move apart, so values may expire late
+        // but never early.
         let last = self.offsets_ms.len();
         let members = self.members.len();
         let half = last.min(members / 2);
@@ -199,8 +200,9 @@ impl MedianClock {
         let own = clock_offset_ms(wall_ms, now_ms);
         let others = &self.offsets_ms;
 
-        // The other clocks are already sorted. Clamping our own between two neighbors gives the
-        // same result as inserting it into the list.
+        // The peers' clocks are already sorted. Clamping our own clock between the entries at `rank
+        // - 1` and `rank` yields the value that would be at `rank` if we inserted our clock into
+        // the list.
         let mut offset_ms = own;
         if rank > 0
             && let Some(&lower) = others.get(rank - 1)

@@ -94,7 +94,8 @@ impl StopCost {
         cost
     }
 
-    /// Whether the stop causes no outage beyond what the replication factor makes unavoidable.
+    /// Whether the member can stop without causing an avoidable outage. Slots with only two
+    /// replicas always lose conditional writes when either one stops, so that loss is tolerated.
     pub fn is_acceptable(&self) -> bool {
         self.without_writes + self.without_conditions == 0
     }

@@ -20,8 +20,9 @@ pub(super) struct WriteHint {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WriteHints {
     pub(super) sent: SmallVec<[WriteHint; 2]>,
-    /// Best-effort hints that were resent so that they count toward the quorum. They are tracked
-    /// because the holder may deliver the original even if it rejects the second request.
+    /// The original, best-effort requests for hints that were later resent to count toward the
+    /// quorum. Even if a fallback rejects the second request, it may have stored the first one and
+    /// may still deliver it.
     pub(super) promoted: Vec<WriteHint>,
     /// Fallbacks that did not store a hint, and why.
     pub(super) refused: Vec<(NodeNum, ReplyError)>,

@@ -49,7 +49,8 @@ impl<T> Reply<T> {
     }
 
     /// Whether the replica rejected the write because the key's prefix has reached its disk limit.
-    /// Such writes are not hinted, because the hints would pile up and crowd out all others.
+    /// No hint is stored for such a write, because these hints would pile up and leave no space for
+    /// other hints.
     pub(super) fn is_prefix_full(&self) -> bool {
         matches!(self, Reply::Failed(ReplyError::Refused(Refusal::PrefixFull)))
     }
@@ -238,8 +239,8 @@ impl<T> Replies<T> {
         (self.received().map(|(n, _)| n).collect(), self.failures(|_, _| None))
     }
 
-    /// Returns the nodes that gave no usable reply, each with the reason. `rejected` can disqualify
-    /// a reply that did arrive.
+    /// Returns the nodes that gave no usable reply, each with the reason. `rejected` is called for
+    /// each reply that arrived, and returns an error if that reply should count as a failure.
     pub(super) fn failures(
         &self,
         rejected: impl Fn(NodeNum, &T) -> Option<ReplyError>,

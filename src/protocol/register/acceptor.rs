@@ -32,9 +32,9 @@
 
 use a3_types::Ballot;
 
-/// Checks `Prepare{ballot}`. A replica never promises a ballot below an earlier promise, but may
-/// repeat a promise until it has accepted a state under it. Ballots up to `refused` are always
-/// rejected, because a purge has ruled them out.
+/// Checks whether a replica may promise `ballot`. It never promises a ballot below an earlier
+/// promise. It may promise the same ballot again, unless it has already accepted a state under that
+/// ballot. Ballots up to `refused` are always rejected, because a purge has ruled them out.
 ///
 /// # Errors
 /// Returns the ballot that preempts this one. The register must not change.
@@ -48,8 +48,8 @@ pub fn prepare(
     if may_promise { Ok(()) } else { Err(promised.max(refused)) }
 }
 
-/// Checks `Accept{ballot, ..}`. A replica accepts any ballot at or above its promise, which then
-/// becomes its new promise.
+/// Checks whether a replica may accept a state under `ballot`. The ballot must be at least as high
+/// as the one that the replica has promised, and then replaces that promise.
 ///
 /// # Errors
 /// Returns the ballot that preempts this one. The register must not change.

@@ -36,12 +36,13 @@ impl<'a> PromisedState<'a> {
 
         let recent = match latest {
             Some(state) if state.ballot >= floor_ballot => Cow::Borrowed(&state.recent),
-            // The state predates the purge floor, so trust its results only if it is known to have
-            // been chosen.
+            // This state was accepted under a ballot below the purge floor. Use the request results
+            // that it contains only if Paxos is known to have chosen it.
             Some(state) if is_written_everywhere(state, replies) => {
-                // If the key has been purged, this state may have been replaced by a later one that
-                // is now gone. Any unexpired results are still valid, because the purge would have
-                // kept the later state until every result that it overruled had expired.
+                // If the key has been purged, a later state may have replaced this one and then
+                // been purged too. In that case, keep only the unexpired results. They are still
+                // valid, because a state is never purged before the results that it invalidated
+                // have expired.
                 let is_current_row = row.is_some() && state.record.as_ref() == row;
                 if state.version() > floor_version || is_current_row {
                     Cow::Borrowed(&state.recent)
@@ -109,17 +110,19 @@ impl<'a> PromisedState<'a> {
     }
 }
 
-/// Whether every replica has stored the state's record, if it has one, or a newer record.
+/// Whether every replica that replied has stored the record in `state` or a newer one. This is
+/// trivially true if `state` contains no record.
 ///
-/// If the state predates the purge floor, this proves that it was chosen, because all copies were
-/// compared before the floor was raised.
+/// For a state below the purge floor, this proves that the state was chosen, because the replicas
+/// synchronized their records before the floor was raised.
 fn is_written_everywhere(state: &Accepted, replies: &Replies<Box<Promise>>) -> bool {
     let Some(record) = &state.record else { return true };
 
     // A replica that is gaining the slot may not have the record yet, so it is ignored.
     replies.received_from_previous_owners().all(|(_, promise)| match &promise.record {
         Some(row) => row.version >= state.version(),
-        // The row may have been purged, because a register outlives its key's tombstone.
+        // A missing record counts as written if it may have been purged, because a Paxos register
+        // can be kept longer than the key's tombstone.
         None => promise.floor.covers(&record.version, record.written),
     })
 }

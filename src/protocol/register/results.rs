@@ -27,8 +27,9 @@ use a3_types::{
 
 use super::promised_state::PromisedState;
 
-/// Looks up the stored results that a replica includes in its promise. `rows` is the size of its
-/// result table, and `find` fetches this key's result for one `Idempotency-Key`.
+/// Looks up the results of earlier requests, which a replica includes in its Paxos promise so that
+/// the proposer can recognize retries. `rows` is the number of results that the replica stores, and
+/// `find` fetches the result for one `Idempotency-Key`.
 ///
 /// # Errors
 /// Propagates any error from `find`.
@@ -49,7 +50,7 @@ pub fn look_up_results<E>(
     Ok(FoundResults { matches, has_overflow, is_full: rows >= STORED_RESULTS_MAX })
 }
 
-/// Builds the list of results for the state that a proposer is about to propose.
+/// Builds the list of request results that the next Paxos state will keep for idempotent retries.
 pub(super) struct ResultHistoryBuilder<'s, 'a> {
     state: &'s PromisedState<'a>,
     now: Hlc,
@@ -86,7 +87,8 @@ impl<'s, 'a> ResultHistoryBuilder<'s, 'a> {
         let mut surplus =
             (entries.len() + self.new_results.len()).saturating_sub(RECENT_RESULTS_MAX);
 
-        // Failed conditions without an expiry time are the safest to forget, so evict them first.
+        // Among the results without an expiry time, evict those of failed conditions first. Such a
+        // request wrote nothing, so retrying it cannot apply a write twice.
         entries.retain(|result| {
             let is_failed_condition = result.answer == IdempotentResult::ConditionFailed;
             let evict = surplus > 0 && is_failed_condition && result.until_ms == 0;
@@ -94,14 +96,15 @@ impl<'s, 'a> ResultHistoryBuilder<'s, 'a> {
             !evict
         });
 
-        // The newest results always stay. Older ones stay until they expire or are safely stored.
+        // Always keep the newest results. Keep older ones until they have expired or a majority of
+        // the replicas have stored them outside the register.
         let newest = entries.split_off(surplus.min(entries.len()));
         entries.retain(|result| !self.can_evict(result));
         IdempotencyHistory::new([entries, newest, self.new_results].concat())
     }
 
-    /// Whether the result has expired, or a majority of the replicas have stored it in their
-    /// tables.
+    /// Whether the result can be removed from the register, because it has expired or a majority of
+    /// the replicas have stored it separately.
     fn can_evict(&self, result: &IdempotencyRecord) -> bool {
         let has_stored = |promise: &Promise| {
             promise.results.has_overflow

@@ -23,8 +23,8 @@ pub fn is_stub(record: &Record) -> bool {
 /// Replaces the accepted value with a stub if the stored row makes it redundant. Returns `None` if
 /// the value should be kept.
 ///
-/// A value that matches the row is kept if it takes at most `copy_bytes_max` bytes including the
-/// key, because the space saved would not justify rewriting the register.
+/// A small value, of at most `copy_bytes_max` bytes including the key, is kept as long as it
+/// matches the row. The space saved would not justify rewriting the register.
 pub fn replace_if_redundant(
     key: &Key,
     accepted: &Accepted,
@@ -40,8 +40,8 @@ pub fn replace_if_redundant(
     (!keeps_value).then(|| Accepted { record: Some(to_stub(key, record)), ..accepted.clone() })
 }
 
-/// Restores a stub's value from the stored row, if the row holds the original record. Matching
-/// versions do not prove that, because competing proposals can share a version.
+/// Restores a stub's value from the stored row, if the row holds the original record. This compares
+/// checksums as well as versions, because competing proposals can have the same version.
 pub fn restore_value(key: &Key, accepted: &mut Accepted, row: Option<&Record>) {
     if let Some(record) = &mut accepted.record
         && let Some(row) = row

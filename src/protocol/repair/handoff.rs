@@ -85,8 +85,9 @@ pub struct HandoffSchedule {
 
 impl HandoffSchedule {
     /// Returns the targets whose delivery should start now. Each delivery counts as running until
-    /// [`Self::on_delivery_finished`] is called. `routes` must list every target that has hints,
-    /// with a route that at least some of them can take. All other targets are forgotten.
+    /// [`Self::on_delivery_finished`] is called. `routes` must list every target for which this
+    /// node holds hints, along with a route that works for at least some of those hints. Targets
+    /// that are not listed are removed from the schedule.
     pub fn start_due_deliveries(
         &mut self,
         routes: &[(NodeNum, HintRoute)],

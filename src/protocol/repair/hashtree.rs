@@ -92,12 +92,14 @@ pub trait SlotSums {
     }
 }
 
-/// Returns the digests of each span's sixteen children in order, counting only `slots`. A slot
-/// whose sums are being recomputed counts as empty, and so shows up as a difference.
+/// Returns the digests of each span's sixteen children in order, including only the records in
+/// `slots`. A slot whose hashes are being recomputed is treated as empty, and so shows up as a
+/// difference.
 pub fn child_digests(sums: &dyn SlotSums, slots: &SlotSet, spans: &[Span]) -> Vec<Digest> {
     let mut digests = Vec::with_capacity(spans.len() * Span::FANOUT);
 
-    // The spans of one slot are adjacent, so its leaves are fetched once for all of them.
+    // Spans in the same slot are adjacent, so caching the last slot's leaf hashes avoids fetching
+    // them repeatedly.
     let mut cached_leaves: Option<(Slot, Vec<HashSum>)> = None;
     for part in spans.iter().flat_map(|span| span.children()) {
         let sum = match part.slot() {
@@ -159,9 +161,9 @@ pub struct Differences {
 
 /// Compares two lists that are sorted by token, ignoring records that are in flight at `now_ms`.
 ///
-/// A timestamp far in the future does not count as in flight, because replicas must converge even
-/// while the hybrid clock runs ahead. If two records have the same version but different contents,
-/// both sides send theirs, and both keep the same winner.
+/// A record with a timestamp far in the future does not count as in flight, because replicas must
+/// converge even while the hybrid clock runs ahead. If two records have the same version but
+/// different contents, the replicas exchange them and both pick the same winner.
 pub fn differences(theirs: &[LeafEntry], ours: &[(LeafEntry, Key)], now_ms: u64) -> Differences {
     compare(theirs, ours, |entry| entry.version.hlc.ms().abs_diff(now_ms) < WRITE_IN_FLIGHT_MS)
 }
@@ -198,7 +200,7 @@ fn compare(
             continue;
         }
 
-        // The side with the newer record, or the only one, has to send it.
+        // A replica must send its record if the other replica's copy is older or missing.
         match (their, our) {
             (Some(their), Some((our, _))) if their == our => {}
             (Some(their), Some((our, key))) => {

@@ -55,8 +55,8 @@ impl ReportedFloors {
         }
     }
 
-    /// Discards the floor that an instance reported, once the slot has been copied from it. The
-    /// report may have been out of date by the time of the transfer.
+    /// Forgets the purge floor that `from` reported for this slot, now that the slot has been
+    /// copied from that instance. The report may have been out of date by the time of the transfer.
     pub fn on_slot_transferred(&mut self, slot: Slot, from: InstanceId) {
         if let Some((_, floors)) = self.0.get_mut(&from) {
             floors.remove(&slot);
@@ -81,8 +81,9 @@ impl ReportedFloors {
 
                 let is_replica = |node| is_established_replica(topology, node, *slot);
                 if *epoch > topology.epoch {
-                    // Our topology may have been rolled back too, in which case its pending change
-                    // may have completed long ago.
+                    // The peer has a newer topology, so ours may have been rolled back along with
+                    // our disk. A change that looks pending to us may have completed long ago, so
+                    // include the slots that it assigns to us.
                     if is_replica(me) || topology.home_replicas(*slot).contains(&me) {
                         missed.slots.insert(*slot);
                     }

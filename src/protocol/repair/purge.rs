@@ -94,9 +94,10 @@ pub fn may_drop_orphan_register(floor: &Floor, up_to: Hlc, promised: Ballot) -> 
 
 /// Decides when a register is so old that no retry can need its accepted state.
 ///
-/// Another replica may still hold an older state with an idempotency result that was never chosen.
-/// If the newer state were dropped, a retry would find that result and wrongly return it. A replica
-/// cannot know whether such a state exists, so it keeps its own until any such result has expired.
+/// Another replica may still hold an older state that Paxos never chose, including a result for an
+/// idempotency key. If the newer state were dropped, a retry would find that result and wrongly
+/// return it. A replica cannot know whether this is the case, so it keeps its register until any
+/// such result would have expired.
 #[derive(Clone, Copy, Debug)]
 pub struct RegisterRetention {
     pub now: Hlc,
@@ -106,7 +107,8 @@ pub struct RegisterRetention {
 }
 
 impl RegisterRetention {
-    /// Whether a register must be kept. `results` is `None` if it has never accepted anything.
+    /// Whether a register must be kept. `results` is `None` if the register has never accepted a
+    /// state.
     pub fn must_keep(&self, promised: Ballot, results: Option<&IdempotencyHistory>) -> bool {
         results.is_some_and(|own| own.is_needed(self.now) || promised.hlc > self.promised_up_to)
     }
@@ -117,8 +119,9 @@ pub fn is_below_floor(accepted: Ballot, slot_floor: &SlotFloor) -> bool {
     accepted < slot_floor.floor.ballot
 }
 
-/// Whether the register holds an unfinished write that must be completed before the purge. That is
-/// a record that is newer than the `stored` version and that no earlier purge has invalidated.
+/// Whether the register holds an unfinished write that must be completed before the purge. A write
+/// is unfinished if the accepted record is newer than the `stored` version, and no earlier purge
+/// has invalidated it.
 pub fn has_unfinished_write(
     register: &Register,
     stored: Option<&Version>,
@@ -155,7 +158,8 @@ pub enum PurgeAction {
 /// register.
 pub type SurveyReply = (Hlc, Floor, Option<Hlc>);
 
-/// For each slot, the floor that all home replicas have stored, and when a survey first showed it.
+/// Tracks, for each slot, the purge floor that all home replicas have stored, and when they were
+/// first seen to agree on it.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicatedFloors {
     epoch: Option<Epoch>,
@@ -169,8 +173,8 @@ impl ReplicatedFloors {
     /// - `grace_cutoff` is the time `GC_GRACE` ago. The floor is raised only if the slot has a
     ///   tombstone or an orphaned register that is at least this old.
     ///
-    /// Dropping a tombstone takes two floors: the first one covers its write time, and it is
-    /// dropped once the second one is stored (see the module documentation).
+    /// The floor must be raised twice before a tombstone is dropped: once past the tombstone's
+    /// write time, and then once more. The module documentation explains why.
     pub fn next(
         &mut self,
         epoch: Epoch,
@@ -208,8 +212,8 @@ impl ReplicatedFloors {
     }
 }
 
-/// Returns the next purge floor, which extends to the sealed time. `greatest` is the highest
-/// version that will be dropped.
+/// Returns the next purge floor, which covers writes and ballots up to the time `sealed`.
+/// `greatest` is the highest version among the tombstones that will be dropped.
 pub fn next_floor(floor: &Floor, sealed: Hlc, greatest: Version) -> Floor {
     floor.merge(&Floor { written: sealed, version: greatest, ballot: Ballot::highest_at(sealed) })
 }

@@ -94,8 +94,9 @@ impl DiskMarkTracker {
         Ok(())
     }
 
-    /// Stores the marks that a member relayed, and checks the one for this instance. `own` is this
-    /// node's current mark, or `None` if it cannot have sent a mark since it started.
+    /// Stores the disk marks that a member has relayed, and checks the mark that it reports for
+    /// this node. `own` is this node's current mark, or `None` if this node cannot have sent its
+    /// mark to anyone since startup.
     ///
     /// # Errors
     /// Fails if the report proves that this node's disk was rolled back.
@@ -152,8 +153,9 @@ impl DiskMarkTracker {
 }
 
 /// Whether the `serving` members can restore what this node lost in a rollback. A majority must be
-/// available to vote in its new instance, and each of its slots needs enough replicas to copy from.
-/// If there are only two voters, the other one is enough, because it is part of every majority.
+/// available to approve this node's new instance, and each of this node's slots needs enough
+/// replicas to copy from. In a cluster with two voters, the other voter is enough, because it is
+/// part of every majority.
 pub fn can_restore_from_peers(ring: &Ring, me: NodeNum, serving: &BTreeSet<NodeNum>) -> bool {
     let others = || other_voters(ring, me);
     let votes_needed = majority(ring.topology().voters().count()).min(others().count());

@@ -248,9 +248,10 @@ impl BootstrapMachine {
 
     /// Returns the reply to an announcement.
     ///
-    /// If every reply listed every node, the traffic would be cubic in the cluster size. A large
-    /// cluster therefore exchanges full lists only with its lowest-numbered node, which needs them
-    /// to propose, and from which the others learn of each other.
+    /// If every reply listed every node, the traffic would be cubic in the cluster size. In a large
+    /// cluster, only replies to or from the lowest-numbered node therefore contain the full list.
+    /// That node needs the lists to propose the cluster, and the other nodes discover each other
+    /// through it.
     pub fn reply_to(&self, sender: NodeNum) -> Vec<Announcement> {
         let lower = sender.min(self.me.node);
         let involves_lowest = self.peers.keys().next().is_none_or(|(lowest, _)| lower <= *lowest);
@@ -459,8 +460,8 @@ pub fn check_may_accept(
     }
 }
 
-/// Whether this instance may store a commit of epoch 1. The commit must come from the proposer, and
-/// this instance must have accepted one of its proposals.
+/// Whether this instance may commit the cluster's first topology. The topology must come from its
+/// proposer, and this instance must already have accepted a proposal from that node.
 pub fn may_commit(
     me: &Announcement,
     from: (NodeNum, InstanceId),

@@ -47,8 +47,9 @@ pub fn with_replacement(topology: &Topology, newcomer: &Announcement) -> Option<
     Some(next)
 }
 
-/// Raises the feature level, which every member must support. Returns `None` if the level is
-/// already that high, or if a change is pending, because a new epoch would restart its transfers.
+/// Returns the topology with a higher feature level, which every member must support. Returns
+/// `None` if the level is already that high. It also returns `None` during a topology change,
+/// because a new epoch would restart the slot transfers.
 pub fn with_features(topology: &Topology, features: Features) -> Option<Topology> {
     let epoch = Epoch(topology.epoch.0 + 1);
     (features > topology.features && topology.moving.is_none()).then(|| Topology {
@@ -76,9 +77,9 @@ pub fn replaced_members(older: &Topology, newer: &Topology) -> Vec<NodeNum> {
         .collect()
 }
 
-/// Returns the members whose acknowledgements for `slot` no longer count after a topology change.
-/// They were removed or replaced, or are fetching the slot from scratch. If more than one change
-/// has taken place, it returns all members.
+/// Returns the members whose earlier acknowledgements of writes to `slot` no longer count after a
+/// topology change. These are the members that were removed or replaced, or that are fetching the
+/// slot from scratch. If more than one change has taken place, all members are returned.
 pub fn members_with_invalidated_acks(
     older: &Topology,
     newer: &Topology,
@@ -96,7 +97,7 @@ pub fn members_with_invalidated_acks(
     members
 }
 
-/// Whether a proposal is one step from the current topology.
+/// Whether the proposal is a valid direct successor of the current topology.
 fn is_next_epoch(topology: &Topology, proposal: &Topology) -> bool {
     proposal.check().is_ok()
         && (super::change::is_change_step(topology, proposal)

@@ -108,8 +108,9 @@ pub fn assess_losses(topology: &Topology, conditions: &MemberConditions) -> Loss
     losses
 }
 
-/// Whether the cluster cannot continue without a recovery: no majority can vote, or a new instance
-/// has too few sources for its rebuild.
+/// Whether the cluster cannot continue without a recovery. That is the case if a majority of the
+/// voters is no longer available, or if too few intact replicas remain to rebuild some member's
+/// slots.
 pub fn is_needed(topology: &Topology, conditions: &MemberConditions) -> bool {
     let intact = members_in_condition(conditions, MemberCondition::Intact);
     let lost = members_in_condition(conditions, MemberCondition::Lost);
@@ -167,8 +168,9 @@ fn surviving_replicas(
 
     let mut sources: Vec<NodeNum> = before.iter().filter(is_intact).copied().collect();
     if sources.is_empty() {
-        // Each member may have rows that the others lack. Complete copies come first, because the
-        // caller truncates this list to the replication factor.
+        // No previous replica is intact, so keep all survivors, each of which may have rows that
+        // the others lack. Intact members come first, because the caller truncates this list to the
+        // replication factor.
         sources.extend(before.iter().chain(gained()).filter(is_survivor));
         sources.sort_by_key(|node| !is_intact(&node));
     } else if !quorums_overlap(sources.len(), before.len()) {
@@ -203,7 +205,8 @@ pub fn recovered_topology(
     }
     next.ring = planner::plan(&next.members, next.rf, Some(&source_ring));
 
-    // A slot with no surviving copy has nothing to transfer, so it starts at its new replicas.
+    // A slot with no surviving copy has nothing to transfer, so assign it directly to its new
+    // replicas.
     for (sources, homes) in source_ring.iter_mut().zip(&next.ring) {
         if sources.is_empty() {
             sources.clone_from(homes);

@@ -70,7 +70,8 @@ impl Ring {
             move_to_front(&mut nearest, topology.home_replicas(slot));
         }
 
-        // The second lap records the order at each slot.
+        // Walk the ring a second time, and build each slot's preference list from the current
+        // order.
         let mut placements = Vec::with_capacity(Slot::COUNT);
         for slot in Slot::all().rev() {
             placements.push(Arc::new(compute_placement(&topology, slot, &nearest)));
@@ -152,8 +153,8 @@ impl Placement {
         self.write_sets.iter().any(|set| set.contains(&node))
     }
 
-    /// Whether the node was a home replica before the pending topology change, if there is one.
-    /// Such a node has had the whole slot from the start.
+    /// Whether the node is a home replica that did not just gain the slot in a pending topology
+    /// change. Such a node already has all of the slot's data.
     pub fn was_home(&self, node: NodeNum) -> bool {
         self.write_sets.first().is_some_and(|set| set.contains(&node))
     }

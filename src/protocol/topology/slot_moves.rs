@@ -80,8 +80,8 @@ impl SlotMoves {
     }
 }
 
-/// Returns the number of copies that cannot stay where they are. Either their member may not own
-/// slots after the change, or its zone would have too many copies of the slot.
+/// Returns the number of copies that have to move, either because the member that holds them may no
+/// longer own slots, or because its zone would have too many copies of the same slot.
 fn displaced_copies(before: &Topology, after: &Topology) -> usize {
     let eligible: Vec<&Member> = after.slot_owners().collect();
     let zone_sizes = count_by_zone(eligible.iter().copied());

@@ -24,7 +24,7 @@ use smallvec::SmallVec;
 
 use crate::topology::ring::{Placement, WriteSet};
 
-/// The sources of one slot, and how many of them must reply.
+/// The replicas from which a slot can be copied, and how many of them must reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSources {
     sets: SmallVec<[SourceQuorum; 2]>,
@@ -53,7 +53,8 @@ pub(crate) fn tolerates_one_dead_replica(copies: usize) -> bool {
     copies > 1
 }
 
-/// Returns how many replicas of a set must reply if one is dead: a majority, or all the others.
+/// Returns how many replicas must reply if one of them is dead. This is still a majority, except
+/// that with two replicas, the survivor is enough.
 fn quorum_size_if_one_dead(copies: usize) -> usize {
     if tolerates_one_dead_replica(copies) {
         majority(copies).min(copies - 1)
@@ -63,8 +64,8 @@ fn quorum_size_if_one_dead(copies: usize) -> usize {
 }
 
 impl SlotSources {
-    /// Returns the sources for a replica that owns the slot after the change. If it owned the slot
-    /// before, it counts as one of the replicas that have the writes.
+    /// Returns the replicas from which `me` must copy a slot that it will own after the topology
+    /// change. If `me` already owned the slot, its own copy counts toward the required majority.
     pub fn for_catch_up(placement: &Placement, me: NodeNum) -> Self {
         let before = placement.write_sets.iter().take(1).map(|set| {
             let own_copies = usize::from(set.contains(&me));
@@ -79,7 +80,7 @@ impl SlotSources {
         Self::new(before.collect(), placement)
     }
 
-    /// Returns the sources for a new instance of a home replica.
+    /// Returns the replicas from which `me` must copy a slot after starting over as a new instance.
     pub fn for_rebuild(placement: &Placement, me: NodeNum) -> Self {
         let mut sets: SmallVec<[SourceQuorum; 2]> = SmallVec::new();
         for (index, set) in placement.write_sets.iter().enumerate() {

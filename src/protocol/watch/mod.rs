@@ -103,7 +103,7 @@ enum FollowState {
     Recovering {
         at: LogPosition,
         since_ms: u64,
-        /// The members whose logs must still be read to the end.
+        /// The other members whose logs must be read to the end before the gap counts as filled.
         waiting_for: BTreeSet<NodeNum>,
     },
 }
@@ -113,7 +113,7 @@ struct FollowedLog {
     state: FollowState,
     /// Whether the member has replied since the watch began.
     has_replied: bool,
-    /// When we sent the latest request whose reply reached the end of the log.
+    /// When the log was last read to the end, measured at the time the request was sent.
     read_to_end_ms: Option<u64>,
     /// When the last reply with changes arrived.
     last_change_ms: Option<u64>,
@@ -140,7 +140,7 @@ pub struct WatchMachine {
     slots: SlotSet,
     members: BTreeMap<NodeNum, FollowedLog>,
     reported: ReportedVersions,
-    /// The changes for [`Self::take_duplicates`], or `None` if this watch is not a feed.
+    /// The changes for [`Self::take_duplicates`], or `None` unless other watches share this one.
     duplicates: Option<Vec<(KeyChange, u64)>>,
     /// Whether the watch was resumed from a cursor.
     has_cursor: bool,
@@ -291,8 +291,8 @@ impl WatchMachine {
             member.read_to_end_ms = Some(sent_ms);
         }
 
-        // If the log no longer contains our position, we have missed changes. A new watch has no
-        // position yet, so its first page is exempt.
+        // If the log no longer contains our position, we have missed changes. This does not apply
+        // to the first page of a new watch, which has no position yet.
         match &mut member.state {
             FollowState::Recovering { at, .. } if page.reaches => *at = page.at,
             state if page.reaches || (is_starting && *state == FollowState::Unknown) => {
@@ -318,7 +318,8 @@ impl WatchMachine {
     fn record_changes(&mut self, node: NodeNum, changes: Vec<KeyChange>) -> Vec<KeyChange> {
         let mut new_changes = Vec::new();
         for change in changes {
-            // A member that is gaining a slot mostly logs old writes as it catches up.
+            // Ignore changes from a member that is still copying this slot, because most of them
+            // are old writes.
             let slot = self.ring.token(&change.key).slot();
             if self.ring.placement(slot).is_home(node)
                 && !covering_replicas(&self.ring, slot).contains(&node)
@@ -335,8 +336,8 @@ impl WatchMachine {
         new_changes
     }
 
-    /// Starts collecting duplicate changes for [`Self::take_duplicates`], as a shared feed
-    /// requires.
+    /// Starts collecting duplicate changes for [`Self::take_duplicates`]. This is needed only if
+    /// other watches share this one as their feed.
     pub fn track_duplicates(&mut self) {
         self.duplicates = Some(Vec::new());
     }
@@ -361,18 +362,18 @@ impl WatchMachine {
         self.members.iter().filter(|(_, log)| is_busy(log)).map(|(node, _)| *node).collect()
     }
 
-    /// Whether this watch has seen everything that the shared feed had reported before `since_ms`.
-    /// Since then, the watch must have read to the end of enough logs to cover every slot. These
-    /// must include the logs of `busy`, the members that had [just sent
-    /// changes](Self::members_with_recent_changes) to the feed, because their latest writes may not
-    /// have reached any other replica yet.
+    /// Whether this watch has seen every change that the node's shared feed reported before
+    /// `since_ms`. For that, it must have read enough logs to the end after that time to cover
+    /// every slot. It must also have read the log of every member in `busy`. Those members had just
+    /// sent changes to the feed, which other replicas may not have received yet.
     pub fn has_caught_up(&self, since_ms: u64, busy: &[NodeNum]) -> bool {
         let is_read = |log: &FollowedLog| log.read_to_end_ms.is_some_and(|at| at > since_ms);
         busy.iter().all(|node| self.members.get(node).is_some_and(is_read))
             && self.slots.iter().all(|slot| self.covers(slot, |_, log| is_read(log)))
     }
 
-    /// Like [`Self::has_caught_up`], but compares with the feed's cursor, which saves a request.
+    /// Like [`Self::has_caught_up`], but compares this watch's log positions with the shared feed's
+    /// cursor, so that the logs need not be read again.
     pub fn has_reached_cursor(&self, feed: &Cursor, busy: &[NodeNum]) -> bool {
         let is_in_feed = |node: NodeNum| feed.places.iter().any(|(member, _)| *member == node);
         busy.iter().all(|node| is_in_feed(*node))
@@ -399,8 +400,9 @@ impl WatchMachine {
         }
     }
 
-    /// Records that a member's log has been read to the end. This helps fill the gaps left by
-    /// members that restarted at least [`WRITE_IN_FLIGHT_MS`] before the request.
+    /// Records that a member's log has been read to the end. A gap in another member's log counts
+    /// as filled once all remaining logs have been read to the end, at least [`WRITE_IN_FLIGHT_MS`]
+    /// after the gap was noticed.
     fn on_end_of_log(&mut self, node: NodeNum, sent_ms: u64) {
         for member in self.members.values_mut() {
             if let FollowState::Recovering { at, since_ms, waiting_for } = &mut member.state

@@ -66,7 +66,7 @@ struct InfoTable {
 /// What the decoder has learned since the last call to [`GossipCodec::take_received`].
 #[derive(Default)]
 pub(super) struct ReceivedInfo {
-    /// The status report versions that are newer than any seen before.
+    /// The new version of each member's status report that has changed.
     pub(super) new_versions: Vec<InfoVersion>,
     /// Whether a packet reported the state of any member, apart from its sender.
     pub(super) has_member_updates: bool,

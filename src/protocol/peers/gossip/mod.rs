@@ -86,7 +86,7 @@ pub struct Effects {
     pub timers: Vec<(Duration, Timer)>,
     /// Members with a new state or a new address.
     pub changes: Vec<(GossipId, State)>,
-    /// The status report versions that are newer than any seen before.
+    /// The new version of each member's status report that has changed.
     pub news: Vec<InfoVersion>,
     /// Whether this node renewed its identity, because others reported it as down.
     pub renewed: bool,
@@ -174,9 +174,9 @@ impl Membership {
             return Effects::default();
         }
 
-        // Declare the suspect down locally without telling others, because we may just have missed
-        // its refutation. If it is alive, our announcement prompts it to rejoin under a new
-        // identity.
+        // Declare the suspect down on this node only, because we may simply have missed the message
+        // in which it proved that it is alive. If so, announcing ourselves to the suspect prompts
+        // it to rejoin under a new identity.
         self.step(|foca, out| {
             let down = Member::down(suspect.id().clone());
             foca.apply_many([down].into_iter(), false, &mut *out)?;
@@ -255,7 +255,8 @@ impl Membership {
             }
         }
 
-        // Give each new suspicion a deadline, in case the node that raised it stops.
+        // Set our own timer for each new suspect, in case the node that first suspected it stops
+        // before declaring it down.
         for suspect in self.suspects.iter().filter(|suspect| !earlier_suspects.contains(suspect)) {
             let timer = Timer(GossipTimerKind::SuspicionDeadline(suspect.clone()));
             effects.timers.push((self.interval * SUSPICION_INTERVALS_MAX, timer));

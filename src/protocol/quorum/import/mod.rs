@@ -61,9 +61,9 @@ use super::replies::{QuorumState, Replies, Reply};
 use super::{Reachability, ReachabilityOf, WriteToSend};
 use crate::topology::ring::{Placement, WriteSet};
 
-/// The maximum age of a record for which hints are sent. It is roughly as long as an import keeps
-/// retrying, and far too short for a purge to have reached the record
-/// ([`crate::repair::purge::seal_age_ms`]).
+/// The maximum age of a record for which hints are sent. This is roughly as long as an import keeps
+/// retrying, and a record this young cannot be below a purge floor yet (see
+/// [`crate::repair::purge::seal_age_ms`]).
 pub(super) const HINTED_RECORD_AGE_MS_MAX: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,7 +126,7 @@ enum ImportReply {
 }
 
 impl ImportReply {
-    /// Returns the reason if the replica does not have the record.
+    /// Returns why the replica does not have the record, or `None` if it does.
     fn error(self) -> Option<ReplyError> {
         match self {
             ImportReply::Inserted
@@ -144,7 +144,8 @@ fn has_record(reply: &Reply<ImportReply>) -> bool {
     matches!(reply, Reply::Given(given) if given.error().is_none())
 }
 
-/// Returns the refusal if it is permanent, because it concerns the record rather than the replica.
+/// Returns the replica's refusal if a retry cannot help, because the problem lies with the record
+/// itself.
 fn permanent_refusal(reply: &Reply<ImportReply>) -> Option<Refusal> {
     let Reply::Failed(ReplyError::Refused(refusal)) = reply else { return None };
     let is_final =
@@ -336,7 +337,8 @@ impl ImportMachine {
         self.homes.failed_only_from_full_disks(has_record)
     }
 
-    /// Whether hints are safe: the record is recent, a home replica has it, and none has objected.
+    /// Whether it is safe to send hints. The record must be recent, at least one home replica must
+    /// have stored it, and no home replica may have rejected it permanently.
     fn may_send_hints(&self) -> bool {
         let forbids = |reply: &Reply<ImportReply>| match reply {
             Reply::Given(given) => given.error().is_some(),

@@ -137,7 +137,8 @@ impl ReadMachine {
             self.fetching_from = None;
         }
 
-        // Remember how far the slot was purged, since a missing record may have been a tombstone.
+        // Remember the highest purge floor reported. If no replica has a record, the key may have
+        // had a tombstone up to that version.
         if let Ok(ReplicaReply::Record { floor, .. } | ReplicaReply::Version { floor, .. }) =
             &result
             && self.placement().is_home(from)
@@ -162,7 +163,8 @@ impl ReadMachine {
             other => Reply::from_failure(&other),
         };
 
-        // A fallback without a hint knows nothing about the key, so it cannot answer alone.
+        // A fallback without a hint knows nothing about the key, so its reply cannot satisfy a read
+        // at level `one`.
         let no_hint = self.level == Level::One
             && seen == Reply::Given(None)
             && !self.placement().is_home(from);
@@ -203,8 +205,8 @@ impl ReadMachine {
             self.wants_all_copies && self.replies.any(|reply| *reply == Reply::Pending);
         let is_given = |reply: &Reply<_>| matches!(reply, Reply::Given(_));
         let may_be_met = if waits_for_copy || !self.has_enough_replies(is_given, 0) {
-            // There are too few replies so far. A pending one from either write set may still help,
-            // because it may bring a newer topology.
+            // There are too few replies so far. Count every pending request as a possible reply,
+            // whichever write set it went to, because its reply may tell us about a newer topology.
             let pending = self.replies.iter().filter(|(_, reply)| reply.may_still_arrive()).count();
             self.has_enough_replies(is_given, pending)
         } else if !self.has_result() {
@@ -318,8 +320,9 @@ impl ReadMachine {
         })
     }
 
-    /// Counts how many of a moving slot's new replicas act as fallbacks for `set`. They only
-    /// replace replicas that have failed, to avoid a sloppy quorum whenever possible.
+    /// Counts how many of a moving slot's new replicas act as fallbacks for `set`. A new replica is
+    /// counted only in place of one that has failed, so that the quorum stays strict whenever
+    /// possible.
     fn new_replicas_standing_in(
         &self,
         set: &WriteSet,
@@ -338,8 +341,9 @@ impl ReadMachine {
         stand_ins.zip(failed_homes).count()
     }
 
-    /// Returns the next node to ask, and whether it is a home replica. Reachable home replicas come
-    /// first, then reachable fallbacks. Nodes that timed out recently come last, in the same order.
+    /// Returns the next node to ask, and whether it is a home replica. The order is: reachable home
+    /// replicas, reachable fallbacks, slow or unresponsive home replicas, and finally slow or
+    /// unresponsive fallbacks.
     fn next_node(&self, reachability: ReachabilityOf<'_>) -> Option<(NodeNum, bool)> {
         if let Some(home) = self.uncontacted_nodes(&self.candidates).next() {
             return Some((home, true));

@@ -120,7 +120,8 @@ pub struct WriteMachine {
     maybe_stored: bool,
     /// Some replica held a live value from a different write.
     had_live_value: bool,
-    /// A majority of home replicas had replied before the write was restamped.
+    /// False if the write was retried with a newer timestamp before a majority of the home replicas
+    /// had replied.
     majority_replied: bool,
 }
 
@@ -228,8 +229,8 @@ impl WriteMachine {
                 self.record_replaced(replaced.as_ref());
                 ACKED
             }
-            // The replica has this write already, or a newer one. In the first round, a newer one
-            // may only mean that our clock lags.
+            // The replica already has this write or a newer one. In the first round, the other
+            // write may only look newer because our clock is behind, so we need a higher timestamp.
             Ok(ReplicaReply::Superseded { by }) => {
                 self.record_replaced(Some(by));
                 let own = by.version.has_same_base_write(&self.version);
@@ -303,9 +304,9 @@ impl WriteMachine {
             return WriteState::Restamp { above };
         }
 
-        // Otherwise, keep waiting as long as the outstanding replies could still add up to W. In
-        // the first round a replica with a newer version may still acknowledge the restamped write.
-        // A hint and a later acknowledgement of its home replica are one copy.
+        // Otherwise, keep waiting as long as the write could still reach W copies. In the first
+        // round, that includes replicas with a newer version, because they may acknowledge the
+        // retry. A hint is not counted if its target replica is already counted.
         let may_have_copy = |reply: &Reply<WriteReply>| match reply {
             Reply::Given(WriteReply::NeedsTimestampAbove(_)) => self.round == WriteRound::First,
             reply => !matches!(reply, Reply::Failed(_)),
@@ -404,8 +405,8 @@ impl WriteMachine {
     /// Returns best-effort hints for the home replicas that have neither a copy nor a hint. Call it
     /// once no more replies are expected.
     ///
-    /// If there is no fallback, a home replica that has the record stores the hints. The
-    /// coordinator `me` is preferred, so that they are easy to find.
+    /// If there is no fallback, the hints are stored on a home replica that has the record. The
+    /// coordinator, `me`, is preferred, because that makes the hints easy to find.
     pub fn uncounted_hints(
         &self,
         me: NodeNum,
@@ -519,8 +520,8 @@ impl WriteMachine {
             .filter(move |n| !self.hints.has_refused(*n) && is_eligible(*n))
     }
 
-    /// Sends hints for the home replicas that are unreachable or have timed out. Hints that count
-    /// toward the quorum never expire, so they are counted only if the quorum needs them.
+    /// Sends hints for the home replicas that are unreachable or have timed out. A hint is marked
+    /// as counting toward the quorum only when necessary, because such hints never expire.
     fn send_to_fallbacks(
         &mut self,
         reachability: ReachabilityOf<'_>,
@@ -530,8 +531,8 @@ impl WriteMachine {
             return requests;
         }
 
-        // Hints count only if the replicas that have acknowledged, or are still expected to, are
-        // too few.
+        // Count hints toward the quorum only if the home replicas cannot form one by themselves,
+        // even when all pending requests succeed.
         let counted =
             !self.homes.meets(self.level, |reply| *reply == ACKED || *reply == Reply::Pending);
         let targets: SmallVec<[NodeNum; 4]> =
@@ -565,7 +566,8 @@ impl WriteMachine {
         counted: bool,
         reachability: ReachabilityOf<'_>,
     ) -> Option<NodeNum> {
-        // Prefer a fallback that holds no hint of this write yet, because a disk counts only once.
+        // Prefer a fallback that does not hold a hint for this write yet, because two hints on the
+        // same node count as only one copy.
         let busy = |n: NodeNum| self.hints.sent.iter().any(|h| h.holder == n);
         let free = self.fallbacks(reachability).find(|n| !busy(*n));
 

@@ -13,7 +13,7 @@ use crate::peers::median_clock::MedianTime;
 use crate::register::promised_state::PromisedState;
 use crate::register::results::ResultHistoryBuilder;
 
-/// The combined effect of a ballot's operations, which is tentative until it has been chosen.
+/// The combined effect of a batch of operations. It is tentative until a majority has accepted it.
 pub(super) struct Decision {
     /// The resulting record. An expired value has been replaced by its tombstone.
     pub(super) current: Option<Record>,

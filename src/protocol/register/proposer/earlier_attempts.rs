@@ -10,15 +10,16 @@ use crate::register::promised_state::PromisedState;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct SentAccept {
     pub(super) ballot: Ballot,
-    /// The state's operation ID and version, if this accept proposed a new record.
+    /// The operation ID and version of the new record, if this request proposed one.
     pub(super) new_record: Option<(OpId, Version)>,
     /// The results to report once the proposed state has been written.
     pub(super) verdicts: Vec<Verdict>,
 }
 
 impl ProposerMachine {
-    /// Returns the first ballot that proposed this operation's write, or a result for its
-    /// idempotency key. From then on, the operation's outcome is unknown until a ballot completes.
+    /// Returns the first ballot whose accept request included this operation, either as a write or
+    /// as a result stored under its idempotency key. Once such a request has been sent, the
+    /// operation's outcome is unknown until a ballot succeeds.
     pub(super) fn first_proposed_in(&self, index: usize) -> Option<Ballot> {
         let has_key = self.proposals[index].idempotency.is_some();
         let decides = |sent: &&SentAccept| match sent.verdicts[index] {
@@ -46,8 +47,8 @@ impl ProposerMachine {
         self.sent_accepts.iter().any(|sent| sent.new_record.is_some())
     }
 
-    /// Checks whether the accepted state is one that we proposed earlier, and if so returns its
-    /// verdicts. This works even if another proposer has since proposed the same state again.
+    /// If the accepted state is one that we proposed earlier, returns the verdicts that we computed
+    /// at that time. This works even if another proposer has since proposed the same state again.
     pub(super) fn recover_verdicts(&self, state: &PromisedState<'_>) -> Option<Vec<Verdict>> {
         let found = state.accepted?;
         if !self.may_have_written_any() {
@@ -64,7 +65,8 @@ impl ProposerMachine {
     }
 
     /// Whether it is impossible to tell if this operation took effect. That happens if a later
-    /// state may have built on it and no result was recorded.
+    /// ballot may have overwritten our proposal, and there is no result under an idempotency key to
+    /// consult.
     pub(super) fn is_outcome_unknown(&self, index: usize, state: &PromisedState<'_>) -> bool {
         let Some(first) = self.first_proposed_in(index) else { return false };
         let result_is_retained =
@@ -73,8 +75,9 @@ impl ProposerMachine {
             || (!result_is_retained && state.accepted.is_some_and(|a| a.ballot > first))
     }
 
-    /// Whether a replica stores a version that we proposed (or its expiry tombstone), although no
-    /// promise reports it as accepted. A higher ballot must have chosen it, so we need to retry.
+    /// Whether a higher ballot has completed one of our proposals, in which case we must retry. The
+    /// evidence is that a replica stores a version that we proposed (or the tombstone left when
+    /// that version expired), although none of the promises reports it as accepted.
     pub(super) fn is_preempted(&self, state: &PromisedState<'_>) -> bool {
         let Some(first) = self.sent_accepts.iter().find(|sent| sent.new_record.is_some()) else {
             return false;

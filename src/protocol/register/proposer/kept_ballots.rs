@@ -34,8 +34,8 @@ impl ProposerMachine {
 
     /// Whether the reused ballot is older than the key's current record, and must be abandoned.
     ///
-    /// A purge synchronizes only the records that are older than its floor. It therefore relies on
-    /// ballots below the floor never proposing a record that is newer than the floor.
+    /// A purge synchronizes the replicas only up to its floor. That is safe only if an old ballot,
+    /// from below the floor, never proposes a record that is newer than the floor.
     pub(super) fn is_reused_ballot_stale(&self, state: &PromisedState<'_>) -> bool {
         self.is_ballot_reused && state.base().is_some_and(|base| base.version.hlc > self.ballot.hlc)
     }

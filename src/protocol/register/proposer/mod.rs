@@ -100,9 +100,11 @@ pub struct ProposerMachine {
     expired_operations: Vec<usize>,
     /// How long results are kept for retries, or `None` if the cluster lacks that feature.
     result_retention_ms: Option<u64>,
-    /// The version to build on if the key has no record, unless a higher version has been purged.
+    /// If the key has no record, its next version is derived from this one or from the highest
+    /// purged version, whichever is greater.
     base_version: Version,
-    /// The lowest version to build on after a data loss, so that lost versions are not reused.
+    /// After a data loss, new versions start above this one, so that the versions of lost writes
+    /// are not reused.
     base_after_loss: Version,
     /// A replica whose promise we wait for even after a majority has replied.
     required_replica: Option<NodeNum>,
@@ -164,9 +166,10 @@ impl ProposerMachine {
         }
     }
 
-    /// Sets the proposing node. A node that is finishing an incomplete write in its own register
-    /// must wait for its own promise. If its disk is slow, the other replicas would otherwise
-    /// always form a majority first, and the write would never be found.
+    /// Sets the proposing node. A node that is finishing an incomplete write must wait for its own
+    /// promise, because it may be the only replica that has accepted the write. Otherwise, if its
+    /// disk were slow, the other replicas would always form a majority first, and the write would
+    /// never be found.
     #[must_use]
     pub fn proposed_by(self, node: NodeNum) -> Self {
         let settles =
@@ -198,8 +201,8 @@ impl ProposerMachine {
         self.placement.home_replicas().to_vec()
     }
 
-    /// Starts the prepare phase with a ballot above all earlier ones. `next` is reserved for the
-    /// following operation, and must be unused and even higher.
+    /// Starts the prepare phase with `ballot`, which must be higher than all earlier ones. `next`
+    /// is an unused ballot above `ballot`, and is reserved for the next operation on this key.
     pub fn prepare(
         &mut self,
         ballot: Ballot,
@@ -371,7 +374,7 @@ impl ProposerMachine {
             return self.back_off();
         }
 
-        // 2. If an earlier ballot of ours left this state, finish it rather than apply it twice.
+        // 2. If we proposed this state earlier, finish it instead of redoing the operations.
         if let Some(verdicts) = self.recover_verdicts(&state) {
             return self.accept_again(&state, verdicts, reachability);
         }
@@ -391,8 +394,9 @@ impl ProposerMachine {
 
         // 4. Ask the replicas to accept the resulting state.
         let Decision { current, has_written, recent_results: recent, verdicts } = decision;
-        // If the record is unchanged, keep its operation ID so that its proposer can still
-        // recognize it. With a new ID, a failed condition could be mistaken for an applied write.
+        // If the record is unchanged, keep its operation ID, so that the proposer that wrote the
+        // record can still recognize it. If we used our own ID, a retry could mistake the record
+        // for our write, even though our condition failed.
         let origin = state.base_state().filter(|a| a.record == current);
         let op = if has_written { self.new_op_id() } else { origin.map_or(NO_OPERATION, |a| a.op) };
         let accepted = Accepted { ballot: self.ballot, op, record: current, recent };
@@ -495,7 +499,7 @@ impl ProposerMachine {
         }
     }
 
-    /// Starts writing the chosen state to the replicas' rows.
+    /// Starts writing the chosen record to the replicas, which makes it visible to ordinary reads.
     pub fn start_write_round(&mut self) -> ProposerStep {
         let ProposerPhase::Accept { accepted, verdicts, .. } =
             std::mem::replace(&mut self.round, ProposerPhase::Idle)

@@ -26,8 +26,8 @@ enum PathStep {
 struct PathSearch {
     /// For each step, the cost of the cheapest path to it, and the step before it.
     cheapest: Vec<Option<(i32, Option<PathStep>)>>,
-    /// For each zone, an upper bound on the cost of reaching any of its members. The search prunes
-    /// paths that are no cheaper.
+    /// For each zone, the highest known cost of reaching one of its members. A path that costs at
+    /// least this much cannot improve on any of them, so the search skips it.
     zone_cost_bound: Vec<i32>,
     slots: usize,
     zones: usize,
@@ -87,8 +87,8 @@ impl Layout {
 
     /// Finds and applies the cheapest path from any of `slots`. Returns whether there was one.
     ///
-    /// `min_cost` is a lower bound at which the search can stop early. If it is 0, only paths that
-    /// create no new copy are considered.
+    /// No path can cost less than `min_cost`, so the search stops as soon as it finds one with that
+    /// cost. If `min_cost` is 0, only paths that move no data are considered.
     fn apply_cheapest_path(&mut self, slots: &[usize], min_cost: i32) -> bool {
         let mut paths = PathSearch::new(self);
         for &slot in slots {
@@ -130,7 +130,8 @@ impl Layout {
         }
     }
 
-    /// Extends a path to the zone's members, and back to the slot so that it can try other zones.
+    /// Extends a path to the zone's members, and also back to the slot, so that the search can try
+    /// other zones for this copy.
     fn expand_zone(
         &self,
         paths: &mut PathSearch,

@@ -13,8 +13,8 @@ impl Layout {
         while self.shift_first_replica() {}
     }
 
-    /// Transfers the role of first replica from a member that has it too often to one that has it
-    /// too rarely. Returns false if that is not possible.
+    /// Transfers the role of first replica from a member that is first in too many slots to one
+    /// that is first in too few. Returns false if that is not possible.
     fn shift_first_replica(&mut self) -> bool {
         let mut first_in = vec![Vec::new(); self.quota.len()];
         for (slot, homes) in self.homes.iter().enumerate() {
@@ -45,9 +45,10 @@ impl Layout {
         false
     }
 
-    /// Moves one first-replica role from `donor` to a suitable member, and returns whether that was
-    /// possible. The role is passed along a chain of shared slots, found by breadth-first search.
-    /// `first_in` lists the slots in which each member is first.
+    /// Makes `donor` the first replica of one slot fewer, and a suitable member the first replica
+    /// of one more. Returns whether that was possible. If the two share no slot, a breadth-first
+    /// search finds a chain of members that pass the role along. `first_in` lists the slots in
+    /// which each member is first.
     fn shift_first_replica_from(
         &mut self,
         donor: usize,

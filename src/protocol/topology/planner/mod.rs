@@ -93,8 +93,8 @@ pub fn fair_slot_counts(
 struct Layout {
     copies: usize,
     quota: Vec<usize>,
-    /// Each member's node number, which is hashed to break ties identically on every node. The
-    /// hash also makes a member share its slots with many different members.
+    /// Each member's node number, which is hashed together with the slot to break ties. Hashing
+    /// gives the same result on every node, and avoids always grouping the same members together.
     salt: Vec<u16>,
     zone_by_member: Vec<usize>,
     /// How many copies of the same slot each zone may hold.
@@ -225,10 +225,10 @@ impl Layout {
         }
     }
 
-    /// Places a copy of the slot on a member that is below its quota, and returns whether there was
-    /// one. The choice is pseudo-random, and favors emptier members. Always choosing the emptiest
-    /// would make the same members share many slots, so that only a few would absorb the load when
-    /// one of them fails.
+    /// Places a copy of the slot on a member that is below its quota, and returns false if no
+    /// member qualifies. The choice is pseudo-random, but favors members with more unused quota.
+    /// Always choosing the emptiest member would make the same few members share many slots, and
+    /// they alone would absorb the load when one of them fails.
     fn place_copy(&mut self, slot: usize) -> bool {
         let fits = |m: &usize| {
             self.load[*m] < self.quota[*m]

@@ -32,7 +32,9 @@ struct ZonePool<'a> {
     copies: u64,
 }
 
-/// Gives each zone that would exceed its limit a pool of its own. The other zones share one pool.
+/// Groups the zones into pools whose members divide copies by weight. A zone whose weight would
+/// give it more copies than it may hold becomes a separate, capped pool. All other zones share one
+/// pool.
 fn group_zones_into_pools<'a>(
     weights: &[u64],
     zones: &'a [Vec<usize>],
