@@ -36,8 +36,18 @@ pub struct TimelineEvent {
     pub message: Option<MessageKind>,
     /// The value that the event concerns, truncated if it is long.
     pub value: Option<String>,
+    /// A short name that tells the value apart from the others in this timeline. Each holder of a
+    /// lock gets its own, such as `locked #2`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub short_value: Option<String>,
+    /// When the value expires, in Unix time on the cluster's clock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
     #[serde(skip_serializing_if = "Not::not")]
     pub tombstone: bool,
+    /// Whether the record is the tombstone of an expired value.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub expired: bool,
     pub version: Option<String>,
     /// The version's rank among all versions in this timeline. The oldest has rank 1.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -52,6 +62,15 @@ pub struct TimelineEvent {
     pub status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub strict: Option<bool>,
+    /// Explains a response that its status alone does not, such as a failure or a retry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+    /// Whether a failed write took effect: `applied`, `not_applied` or `unknown`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<String>,
+    /// Whether the request repeats an earlier one with the same idempotency key.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub retry: bool,
     /// Whether a replica rejected the message, or a response never reached its client.
     #[serde(skip_serializing_if = "Not::not")]
     pub failed: bool,
