@@ -6,6 +6,7 @@
 mod collector;
 pub(crate) mod frame;
 pub(crate) mod history;
+mod memory;
 mod network;
 mod recorder;
 
@@ -16,6 +17,7 @@ pub use crate::observation::{
 };
 pub use collector::Collector;
 pub use history::{ActiveFault, RecentKey};
+pub use memory::MemoryRecording;
 pub use network::{RecordingHandler, RecordingPeers};
 pub use recorder::Recorder;
 

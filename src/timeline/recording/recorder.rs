@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{CommitObserver, DiskChange, DiskChangeReason};
-use a3_types::{Key, Version};
+use a3_types::{Key, NodeNum, Version};
 use parking_lot::Mutex;
 
 use super::frame::{self, FrameHead, Topic};
-use super::{Moment, now, spawn};
+use super::{MemoryRecording, Moment, now, spawn};
 use crate::Cause;
 use crate::observation::{ClientRequest, ClientResponse, Observation, RecordExcerpt};
 
@@ -27,6 +27,17 @@ const BUFFER_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]
 pub struct Recorder {
+    sink: Sink,
+}
+
+#[derive(Debug)]
+enum Sink {
+    Socket(Arc<SocketSink>),
+    Memory(NodeNum, Arc<MemoryRecording>),
+}
+
+#[derive(Debug)]
+struct SocketSink {
     socket: UnixStream,
     buffer: Mutex<FrameBuffer>,
     /// The frames taken from `buffer` that have yet to be written to the socket. The lock is held
@@ -62,11 +73,16 @@ impl Recorder {
         socket.set_read_timeout(Some(FLUSH_INTERVAL))?;
         socket.set_write_timeout(Some(WRITE_TIMEOUT))?;
 
-        let recorder =
-            Arc::new(Self { socket, buffer: Mutex::default(), outgoing: Mutex::default() });
-        let flusher = Arc::clone(&recorder);
+        let sink =
+            Arc::new(SocketSink { socket, buffer: Mutex::default(), outgoing: Mutex::default() });
+        let flusher = Arc::clone(&sink);
         spawn(move || flusher.flush_loop())?;
-        Ok(recorder)
+        Ok(Arc::new(Self { sink: Sink::Socket(sink) }))
+    }
+
+    /// Reports the observations of `node` to a recording in the same process.
+    pub fn in_memory(node: NodeNum, recording: &Arc<MemoryRecording>) -> Arc<Self> {
+        Arc::new(Self { sink: Sink::Memory(node, Arc::clone(recording)) })
     }
 
     /// Records a client request, and returns an ID to pass to [`Self::record_response`].
@@ -85,11 +101,26 @@ impl Recorder {
     /// Stops recording and flushes the buffered frames. This leaves no partial frame in the stream,
     /// so a node that restarts itself can keep using the same socket.
     pub fn close(&self) {
+        if let Sink::Socket(sink) = &self.sink {
+            sink.close();
+        }
+    }
+
+    pub(crate) fn record(&self, key: &Key, observation: &Observation<'_>) -> Moment {
+        match &self.sink {
+            Sink::Socket(sink) => sink.record(key, observation),
+            Sink::Memory(node, recording) => recording.record(*node, Some(key), observation),
+        }
+    }
+}
+
+impl SocketSink {
+    fn close(&self) {
         self.buffer.lock().is_closed = true;
         self.flush();
     }
 
-    pub(crate) fn record(&self, key: &Key, observation: &Observation<'_>) -> Moment {
+    fn record(&self, key: &Key, observation: &Observation<'_>) -> Moment {
         let topic = match observation {
             Observation::Request(_) => Topic::Request,
             Observation::Row { .. } => Topic::Row,
@@ -143,7 +174,10 @@ impl Recorder {
 
 impl CommitObserver for Recorder {
     fn before_commit(&self, changes: &[DiskChange]) {
-        self.buffer.lock().push(&FrameHead::Committing);
+        if let Sink::Socket(sink) = &self.sink {
+            sink.buffer.lock().push(&FrameHead::Committing);
+        }
+
         for change in changes {
             let copy = change.record.as_ref().map(RecordExcerpt::from_record);
             let cause = match change.reason {
@@ -160,12 +194,16 @@ impl CommitObserver for Recorder {
             self.record(&change.key, &observation);
         }
 
-        if !self.buffer.lock().is_stalled {
-            self.flush();
+        if let Sink::Socket(sink) = &self.sink
+            && !sink.buffer.lock().is_stalled
+        {
+            sink.flush();
         }
     }
 
     fn after_commit(&self) {
-        self.buffer.lock().push(&FrameHead::Committed);
+        if let Sink::Socket(sink) = &self.sink {
+            sink.buffer.lock().push(&FrameHead::Committed);
+        }
     }
 }
