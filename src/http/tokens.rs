@@ -137,7 +137,7 @@ async fn restore(
             min_length = 1,
         ),
     ),
-    responses((status = 200, description = "The token is revoked.", body = RevocationBody)),
+    responses((status = 200, description = "The token was revoked.", body = RevocationBody)),
 )]
 async fn revoke(
     State(api): Api,

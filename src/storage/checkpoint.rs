@@ -124,7 +124,8 @@ impl Checkpointer {
         if !was_pinned {
             log::warn!(
                 bytes = log.bytes(),
-                "the write-ahead log may exceed its limit because a reader holds an old snapshot"
+                "the write-ahead log may exceed its limit because a reader is holding an old \
+                 snapshot"
             );
         }
     }

@@ -67,7 +67,7 @@ fn learn_until_two_nodes_are_dead(home: &Path) {
 
     learner.answer(" >", "next");
     learner.answer("Your guess", "1");
-    assert!(learner.answer("Press Enter to continue >", "").contains("On the disks"));
+    assert!(learner.answer("Press Enter to continue >", "").contains("Stored on each node"));
 
     learner.until("Does n1 accept a write?");
     learner.answer("Your guess", "2");

@@ -28,8 +28,8 @@ fn render(report: &TombstonesBody) -> String {
         report.waiting_for.iter().map(|w| format!("{} ({})", w.node, w.reason)).collect();
     let headline = match (report.tombstones, waiting.is_empty()) {
         (0, true) => "none".to_owned(),
-        (_, true) => "no member delays the purge: tombstones are purged after the grace period \
-             (GC_GRACE).\nBy default, expect up to 45 more minutes, or about 30 minutes after a \
+        (_, true) => "no member is delaying the purge: tombstones are purged after the grace \
+             period (GC_GRACE).\nBy default, expect up to 45 more minutes, or about 30 minutes after a \
              restart"
             .to_owned(),
         (_, false) => format!("waiting for {}", waiting.join(", ")),
@@ -69,6 +69,8 @@ mod tests {
         assert_eq!(lines[3].split_whitespace().collect::<Vec<_>>(), ["n1", "3", "2"]);
         assert_eq!(lines[4].split_whitespace().collect::<Vec<_>>(), ["n2", "-", "-"]);
 
-        assert!(render(&response(serde_json::json!([]))).starts_with("no member delays the purge"));
+        assert!(
+            render(&response(serde_json::json!([]))).starts_with("no member is delaying the purge")
+        );
     }
 }

@@ -184,10 +184,10 @@ impl ControlRequest {
             }
             Self::Load { on: false, .. } => "the clients have stopped".into(),
             Self::Drop { node } => {
-                format!("{} will apply its next write, and lose the response", one_or_each(node))
+                format!("{} will apply its next write but drop the response", one_or_each(node))
             }
             Self::TakeDrop { node } => {
-                format!("n{node} has applied a write, and lost the response")
+                format!("n{node} applied a write but dropped the response")
             }
             Self::Heal { node, only: Some(kind), .. } => {
                 format!("the fault \"{}\" of {} is healed", kind.name(), one_or_each(node))

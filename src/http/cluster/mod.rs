@@ -112,7 +112,7 @@ parameters! {
     params(PlacementParameters),
     responses((
         status = 200,
-        description = "The slot and the replicas of the key.",
+        description = "The key's slot and replicas.",
         body = PlacementBody
     )),
 )]

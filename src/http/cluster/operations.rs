@@ -78,7 +78,7 @@ async fn operation(
     params(("id" = inline(OperationId), Path, description = "The `id` of the operation.")),
     responses((
         status = 200,
-        description = "The operation. It may take a moment to stop.",
+        description = "The operation, which may take a moment to stop.",
         body = OperationBody
     )),
 )]

@@ -171,8 +171,8 @@ const VIEW_PARAMETER: ParameterKind<()> = ParameterKind::new(
         ),
         (
             status = 304,
-            description = "The value has not changed: its version is in If-None-Match, or it was \
-                not written since If-Modified-Since.",
+            description = "The value has not changed: its version is in If-None-Match, or it has \
+                           not been written since If-Modified-Since.",
             headers(("ETag" = String, description = "The version in quotes.")),
         ),
         (
@@ -227,8 +227,8 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
         ),
         (
             status = 304,
-            description = "The value has not changed: its version is in If-None-Match, or it was \
-                not written since If-Modified-Since.",
+            description = "The value has not changed: its version is in If-None-Match, or it has \
+                           not been written since If-Modified-Since.",
             headers(("ETag" = String, description = "The version in quotes.")),
         ),
     ),
@@ -259,7 +259,7 @@ pub(super) async fn head(state: Api, request: Request) -> Result<Response, Probl
     params(KeyInPath, PutParameters, WriteConditions),
     request_body(
         content = ValueBytes,
-        description = "The value, with any content type. Without a body, the value is empty.",
+        description = "The value, with any content type. Omit the body to store an empty value.",
         content_type = "application/octet-stream",
     ),
     responses(

@@ -102,7 +102,7 @@ const IMPORT_STALLED: (u16, &str) = (
 const UNSUPPORTED_ENCODING: (u16, &str) =
     (415, "The body has a Content-Encoding, which is not supported.");
 const UNSUPPORTED_PATCH: (u16, &str) =
-    (415, "The body is not of the type `application/merge-patch+json`, or has a Content-Encoding.");
+    (415, "The body is not of type `application/merge-patch+json`, or has a Content-Encoding.");
 const STATE_CONDITION_FAILED: (u16, &str) =
     (412, "A condition, such as If-Match, was not met. Nothing was written.");
 

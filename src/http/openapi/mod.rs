@@ -113,7 +113,7 @@ pub(super) fn base_document() -> OpenApi {
             tag("operations", "Start repairs and track their progress."),
             tag("tokens", "Create and revoke client access tokens."),
             tag("observe", "Check a node's health and metrics."),
-            tag("docs", "Read the description of the API."),
+            tag("docs", "Read the API documentation."),
         ]))
         .build()
 }
@@ -325,7 +325,7 @@ fn describe_failed_condition(response: &mut Response, is_write: bool) {
     if is_write {
         describe(
             "Preference-Applied",
-            "`return=representation`, if the body is the current value.",
+            "Set to `return=representation` when the body contains the current value.",
         );
         let value = ContentBuilder::new().schema(Some(Ref::from_schema_name("Value"))).build();
         response.content.insert("*/*".to_owned(), RefOr::T(value));

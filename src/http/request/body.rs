@@ -268,7 +268,7 @@ fn append_chunk(buffer: &mut Vec<u8>, chunk: &[u8], expected_bytes: usize) {
 }
 
 const NODE_LIMIT_LABEL: &str = "on this node (VALUE_BYTES_MAX)";
-const PREFIX_LIMIT_LABEL: &str = "under this key (PREFIX_BYTES_MAX)";
+const PREFIX_LIMIT_LABEL: &str = "for this key (PREFIX_BYTES_MAX)";
 
 fn value_too_large(max: usize, setting: &str) -> Problem {
     Problem::new(Code::ValueTooLarge, format!("a value can be at most {max} bytes long {setting}"))

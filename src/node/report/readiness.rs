@@ -56,7 +56,8 @@ impl Node {
             format!("epoch {}", self.parts.routing.epoch())
         } else if has_topology {
             let rebuild_status = self.transfer.rebuild_status();
-            rebuild_status.unwrap_or_else(|| "is comparing its clock with the other members".into())
+            rebuild_status
+                .unwrap_or_else(|| "is comparing its clock with those of the other members".into())
         } else {
             self.rollback.wait_reason().unwrap_or_else(|| self.bootstrap.wait_reason())
         };

@@ -146,7 +146,7 @@ fn describe_request(request: &ReplicaRequest, is_follow_up: bool) -> (String, St
         }
         ReplicaRequest::Hint { target, counted, .. } => {
             let detail = if *counted {
-                format!("counts in place of {target}")
+                format!("stands in for {target}")
             } else {
                 format!("kept until {target} is back")
             };

@@ -116,7 +116,7 @@ pub enum RestoreError {
     NewerSchema { path: PathBuf, found: u32 },
     #[error("{}: this is not a valid backup: {reason}", path.display())]
     Unsound { path: PathBuf, reason: String },
-    #[error("{}: this is not a file", path.display())]
+    #[error("{}: this is not a regular file", path.display())]
     NotAFile { path: PathBuf },
     #[error(
         "{}: the backup is in the destination directory; move it elsewhere",

@@ -20,7 +20,7 @@ use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 /// The maximum number of rows per chunk. Reading this many takes a millisecond or two.
 const CHUNK_ROWS_MAX: usize = 2048;
-/// The number of verified bytes at which a chunk ends, even if it is below the row limit.
+/// A chunk ends once this many bytes have been read, even if it has not reached the row limit.
 const CHUNK_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Reads the records under selected Merkle leaves of one slot. A scan of all leaves also checks the

@@ -61,7 +61,7 @@ pub(super) fn renewed_identity(identity: Identity, entropy: &dyn Entropy) -> Ide
             let new = identity.successor(InstanceId(entropy.uuid()));
             log::warn!(
                 was = %identity.instance, instance = %new.instance,
-                "{} starts as a new instance with its existing records", new.node
+                "{} is starting as a new instance with its existing records", new.node
             );
             new
         }

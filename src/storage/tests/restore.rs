@@ -151,7 +151,7 @@ fn unusable_backup_paths_are_rejected_without_changes() {
         backup_file.options.file = file;
         let error = backup_file.restore().unwrap_err().to_string();
         assert!(error.starts_with(&*backup_file.options.file.to_string_lossy()), "{error}");
-        assert!(error.contains("not a file"), "{error}");
+        assert!(error.contains("not a regular file"), "{error}");
         assert!(!backup_file.options.data_dir.exists());
     }
 

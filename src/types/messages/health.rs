@@ -62,7 +62,7 @@ impl Degradation {
             }
             Self::DiskFull => format!("delete keys, or give {node} a larger disk"),
             Self::Unreached => {
-                format!("check the firewall of {node}, its ADVERTISE_ADDR and its GRPC_PORT")
+                format!("check the firewall, ADVERTISE_ADDR and GRPC_PORT on {node}")
             }
             Self::Slow => format!("check the network and the load on {node}"),
             Self::HintsFull => {

@@ -152,7 +152,7 @@ pub enum Refusal {
     /// The key's prefix has reached its disk limit. Other keys can still be written.
     #[error("the disk has no more space for this prefix (PREFIX_DISK_MAX)")]
     PrefixFull,
-    #[error("the node's database no longer accepts writes")]
+    #[error("the node's database is no longer accepting writes")]
     NotWriting,
     #[error("the node has no space for more hints (HINT_BYTES_MAX)")]
     HintsFull,

@@ -65,7 +65,7 @@ def late(_options: argparse.Namespace) -> None:
             finally:
                 for other in others:
                     other.send(signal.SIGCONT)
-            wait_until("n3 is a new instance", lambda: told(victim, "starts as a new instance"), 30)
+            wait_until("n3 is a new instance", lambda: told(victim, "is starting as a new instance"), 30)
             victim.wait_ready(30)
             cluster.settle(30)
             old_answers(victim, keys)

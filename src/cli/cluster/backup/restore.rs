@@ -259,7 +259,7 @@ impl Restore<'_> {
             differences.summary("would return, unless deleted here", "would stay, if newer")
         });
         if self.args.includes_tokens() && self.backup.manifest.tokens.is_some() {
-            self.print_note("The access tokens would return, too.");
+            self.print_note("The access tokens would also be restored.");
         }
 
         Ok(differences)

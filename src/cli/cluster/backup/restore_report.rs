@@ -95,7 +95,7 @@ impl RestoreReport {
         let mut failures = self.gaps;
         if let Some(first) = self.first_refusal {
             failures.push(format!(
-                "the cluster refused {}. The first one is {first}",
+                "the cluster refused {}. The first was {first}",
                 pluralize(self.refused, "key")
             ));
         }

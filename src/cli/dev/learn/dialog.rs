@@ -170,7 +170,7 @@ impl<'a> Dialog<'a> {
             if !self.progress.has_begun.get() {
                 let reasons = join_phrases(&changes, SetupChange::reason);
                 self.print_paragraph(&format!(
-                    "The lessons need {REQUIREMENTS}. This cluster {reasons}."
+                    "The lessons need {REQUIREMENTS}, but this cluster {reasons}."
                 ))?;
                 let actions = join_phrases(&changes, SetupChange::action);
                 self.wait_for_enter(&format!("Pressing Enter {actions}")).await?;
@@ -226,7 +226,7 @@ impl<'a> Dialog<'a> {
     /// Formats a paragraph that shows what each node has stored during the lesson.
     async fn render_disks(&self, lesson: &Lesson) -> Result<String, CliError> {
         let Some(timeline) = self.runner.timeline(lesson).await? else { return Ok(String::new()) };
-        let heading = format!("On the disks (details: a3 dev timeline {})", timeline.key);
+        let heading = format!("Stored on each node (details: a3 dev timeline {})", timeline.key);
         Ok(format!(
             "\n{}\n{}",
             self.screen.faint(&heading),

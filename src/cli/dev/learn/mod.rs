@@ -158,7 +158,7 @@ impl Learn {
         }
 
         let cluster = if session.owns_cluster() {
-            "A real cluster of three nodes is now running on this machine, until you quit."
+            "A real cluster of three nodes is now running on this machine. It stops when you quit."
         } else {
             "The lessons use the `a3 dev` that is running on this machine. They will kill its \
              nodes and overwrite some keys."

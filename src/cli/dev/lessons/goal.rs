@@ -73,7 +73,7 @@ fn non_monotonic_read(events: &[TimelineEvent]) -> Option<String> {
             // Two "not found" results look the same to a client, whatever their versions.
             && (first.status, read.status) != (Some(404), Some(404))
         {
-            return Some(format!("first {}, and afterward {}", first.text, read.text));
+            return Some(format!("first {}, and then {}", first.text, read.text));
         }
 
         if newest.last().is_none_or(|(_, previous)| previous.rank < read.rank) {

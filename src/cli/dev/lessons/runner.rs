@@ -140,7 +140,7 @@ impl LessonRunner {
         if !changes.is_empty() {
             let commands: Vec<String> = changes.iter().map(SetupChange::command).collect();
             return Err(CliError::Failed(format!(
-                "lessons need {REQUIREMENTS}. This cluster {}. To change that, run: {}",
+                "lessons need {REQUIREMENTS}, but this cluster {}; to fix that, run: {}",
                 join_phrases(&changes, SetupChange::reason),
                 commands.join("; ")
             )));

@@ -289,7 +289,7 @@ impl Increment {
     }
 
     fn write_operation(&self) -> CounterOperation {
-        let suffix = if self.acked_version.is_some() { "" } else { ", without an acknowledgement" };
+        let suffix = if self.acked_version.is_some() { "" } else { ", which is not acknowledged" };
         CounterOperation {
             node: self.node,
             kind: CounterOperationKind::Write,

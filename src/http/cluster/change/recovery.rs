@@ -62,7 +62,7 @@ async fn recovery(State(api): Api, _: NoParameters) -> Result<Json<RecoveryBody>
     ),
     responses((
         status = 200,
-        description = "The cluster continues without the lost members.",
+        description = "The lost members were removed from the cluster.",
         body = RecoveredBody
     )),
 )]

@@ -175,7 +175,10 @@ impl ConditionalWrites {
         may_retry: bool,
         mut call: impl Future<Output = Result<PeerReply, PeerError>> + Unpin,
     ) -> Result<PeerReply, PeerError> {
-        trace::record_note("probe", "the proposer is slow; checking whether it still responds");
+        trace::record_note(
+            "probe",
+            "the proposer is slow; checking whether it is still responding",
+        );
 
         let probe_timeout = self.parts.health.timeout(to).max(PROBE_TIMEOUT_MIN);
         loop {

@@ -69,8 +69,8 @@ impl TopologyConsensus {
         Ok(PeerReply::Replaced { topology })
     }
 
-    /// Proposes adding `newcomer` to the topology of `epoch`. Returns `None` if the newcomer should
-    /// ask again.
+    /// Proposes adding `newcomer` as a member, provided that the cluster is still at `epoch`.
+    /// Returns the resulting topology, or `None` if the newcomer should retry its join request.
     async fn decide_join(
         &self,
         epoch: Epoch,

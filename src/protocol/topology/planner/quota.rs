@@ -32,9 +32,10 @@ struct ZonePool<'a> {
     copies: u64,
 }
 
-/// Groups the zones into pools whose members divide copies by weight. A zone whose weight would
-/// give it more copies than it may hold becomes a separate, capped pool. All other zones share one
-/// pool.
+/// Groups the zones into pools so that slot copies can be allocated by weight within each pool.
+///
+/// A zone may hold only a limited number of copies of each slot. If its weighted share exceeds that
+/// limit, it gets its own pool, capped at the limit. The other zones share the remaining copies.
 fn group_zones_into_pools<'a>(
     weights: &[u64],
     zones: &'a [Vec<usize>],

@@ -77,7 +77,7 @@ async fn counted_hint_and_refused_write_are_explained() {
     w.net.set(other.0, Mode::Down);
 
     let (_, recording) = recorded(w.put(&key, "v", Level::Quorum)).await;
-    assert_in_order(&recording, &["counts in place of", "hint stored: 2 of 2: enough"]);
+    assert_in_order(&recording, &["stands in for", "hint stored: 2 of 2: enough"]);
 
     let (_, recording) = recorded(w.put(&key, "v", Level::All)).await;
     assert_in_order(&recording, &["level all needs 2", "n1 not asked: too few", "unreachable"]);
