@@ -47,7 +47,9 @@ fn check_conflicts(config: &Config, problems: &mut Vec<String>) {
 
     if config.seeds.is_empty() && (config.rejoin || config.place == JoinMode::JoinOnly) {
         let setting = if config.rejoin { "REJOIN" } else { "NODE_NUM=hostname" };
-        problems.push(format!("{setting} needs SEEDS, or the node would start a second cluster"));
+        problems.push(format!(
+            "{setting} requires SEEDS; without it, the node would start a second cluster"
+        ));
     }
 
     match (&config.tls_cert, &config.tls_key, &config.cluster_ca) {

@@ -153,8 +153,8 @@ parameters! {
         verbose: bool = FLAG,
             "Includes the result of each check. `?verbose` is short for `?verbose=true`.";
         majority: bool = FLAG,
-            "Also fails if the node is cut off: more than half of the members do not reply within \
-             a second.";
+            "Also fails the check if the node is cut off, meaning that more than half of the \
+             members do not reply within a second.";
     }
 }
 

@@ -67,7 +67,7 @@ impl MeshPeers {
     /// queued, and all others fail with `Unreachable`. Only the first call has any effect.
     pub fn bind(&self, handler: Weak<dyn PeerHandler>) {
         if self.shared.handler.set(handler).is_err() {
-            tracing::error!("the mesh was bound to a node twice");
+            tracing::error!("the mesh client is already bound to a node");
         }
     }
 

@@ -69,7 +69,8 @@ pub fn client_config_from_pem(file: &Path) -> io::Result<ClientConfig> {
 /// Returns the CLI's crypto provider. It includes P-384, which a proxy may require.
 #[expect(
     deprecated,
-    reason = "ring lacks post-quantum key exchange, but replacing it adds a minute to the build"
+    reason = "the `ring` crate lacks post-quantum key exchange, but replacing it adds a minute \
+     to the build"
 )]
 pub fn crypto_provider() -> CryptoProvider {
     // List the fastest algorithms first, because a client prefers the first entry of each list. The

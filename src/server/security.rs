@@ -111,7 +111,7 @@ async fn check_ca_rotation(ids: Vec<String>, data_dir: PathBuf, node: Arc<Node>)
         tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
     if let Err(error) = tokio::fs::write(&path, current_ids).await {
-        tracing::warn!(%error, file = %path.display(), "cannot record which CAs are in use");
+        tracing::warn!(%error, file = %path.display(), "cannot save the IDs of the cluster's CAs");
     }
 }
 

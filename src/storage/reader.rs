@@ -292,7 +292,9 @@ fn load_newest(
     } else if let Some(seed) = source.seed
         && !slot_walk::is_absent(conn, seed, slot, key).map_err(sqlite_error)?
     {
-        return Err(ReadError::damaged("a damaged neighboring row may belong to this key"));
+        return Err(ReadError::damaged(
+            "cannot tell whether the key exists because an adjacent row is damaged",
+        ));
     }
     source.cache.add(source.last_commit, key, newest.as_ref());
 

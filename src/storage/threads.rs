@@ -7,10 +7,7 @@ use std::time::Duration;
 
 use super::status::StoreStatus;
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "storage owns its threads, and this is the one place that starts them"
-)]
+#[expect(clippy::disallowed_methods, reason = "all storage threads are started here")]
 pub(crate) fn spawn<T: Send + 'static>(
     name: &'static str,
     status: &Arc<StoreStatus>,

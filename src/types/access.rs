@@ -151,7 +151,10 @@ fn is_prefix_granted(granted: &[String], prefix: &[u8]) -> bool {
     granted.iter().any(|granted| prefix.starts_with(granted.as_bytes()))
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "`skip_serializing_if` requires a function that takes a reference"
+)]
 fn is_false(flag: &bool) -> bool {
     !flag
 }

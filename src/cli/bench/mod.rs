@@ -133,7 +133,7 @@ impl Bench {
             _ => tokio::runtime::Builder::new_multi_thread(),
         };
         let runtime = builder.worker_threads(usize::from(self.threads)).enable_all().build();
-        runtime.map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))
+        runtime.map_err(|e| CliError::Failed(format!("cannot start the async runtime: {e}")))
     }
 
     /// Checks the combinations of options that clap cannot check.
@@ -235,7 +235,10 @@ impl Bench {
         let keys = pluralize(report.operations, "key");
         eprintln!("loaded {keys}, {:.0} per second", report.operations_per_second);
         if report.operations < self.keys {
-            return Err(CliError::Failed(format!("cannot load all keys\n{}", report.render())));
+            return Err(CliError::Failed(format!(
+                "failed to preload some of the keys\n{}",
+                report.render()
+            )));
         }
         Ok(())
     }

@@ -29,8 +29,8 @@ fn render(report: &TombstonesBody) -> String {
     let headline = match (report.tombstones, waiting.is_empty()) {
         (0, true) => "none".to_owned(),
         (_, true) => "no member is delaying the purge: tombstones are purged after the grace \
-             period (GC_GRACE).\nBy default, expect up to 45 more minutes, or about 30 minutes \
-             after a restart"
+         period (GC_GRACE).\nBy default, this takes up to another 45 minutes, or about 30 after \
+         a restart"
             .to_owned(),
         (_, false) => format!("waiting for {}", waiting.join(", ")),
     };

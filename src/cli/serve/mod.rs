@@ -89,7 +89,7 @@ impl Serve {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .build()
-            .map_err(|e| CliError::Failed(format!("cannot start the runtime: {e}")))?;
+            .map_err(|e| CliError::Failed(format!("cannot start the async runtime: {e}")))?;
 
         // Drop the logging guard before the runtime, because flushing the last traces requires a
         // running runtime.

@@ -93,22 +93,22 @@ fn summary(options: &RestoreOptions, restored: &RestoreSummary) -> String {
     let next_steps = if *rebuilding && *members == 2 {
         // With two members, the surviving one is not a majority and cannot admit the new instance.
         format!(
-            "The cluster has 2 members. The other member cannot accept this instance without a \
-             majority, so this node will not serve.\n\
-             See docs/operations/recover.md for how to use `a3 recover`. Never run both this \
-             instance and instance {old_instance}."
+            "The cluster has 2 members. The other member cannot admit this instance without a \
+             majority, so this node will not serve requests.\nSee docs/operations/recover.md \
+             for how to use `a3 recover`. Never run both this instance and instance \
+             {old_instance}."
         )
     } else if *rebuilding {
         format!(
             "The cluster has {members} members. Once instance {old_instance} has been down for \
-             60 s, the others accept the new one.\n\
+             60 s, the others will admit the new one.\n\
              It then catches up with them and starts serving. Never run both instances."
         )
     } else {
         format!(
-            "The node is the only member of its cluster and can serve immediately. Never start \
-             instance {old_instance} again, nor an earlier\n\
-             restore of this file: each would be a second copy of the cluster."
+            "The node is the only member of its cluster and can serve requests immediately. Do \
+             not start instance {old_instance} or any earlier\nrestore of this file: each would \
+             be a second copy of the cluster."
         )
     };
 
@@ -169,7 +169,7 @@ mod tests {
             summary(&options, &RestoreSummary { about, instance, members, rebuilding })
         };
 
-        assert!(summary_for(3, true).contains("the others accept the new one"));
+        assert!(summary_for(3, true).contains("the others will admit the new one"));
         let two = summary_for(2, true);
         assert!(two.contains("will not serve"), "{two}");
         assert!(two.contains("recover.md"), "{two}");

@@ -109,9 +109,9 @@ parameters! {
             (ImportLines = "application/jsonl"),
             (ImportLines = "text/csv")
         ),
-        description = "Lines with these fields: `key` or `key_base64`; `value`, `value_base64` or \
-            `deleted`; `content_type`; `expires_at_ms` or `ttl`; `version` and `written`. A CSV \
-            file begins with a header row."
+        description = "One record per line, with these fields: `key` or `key_base64`; `value`, \
+         `value_base64` or `deleted`; `content_type`; `expires_at_ms` or `ttl`; `version` and \
+         `written`. A CSV file begins with a header row."
     ),
     responses((
         status = 200,

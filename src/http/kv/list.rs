@@ -53,7 +53,7 @@ parameters! {
             "A separator of 1 to 64 bytes that groups keys, like `/` in a file system. Keys that \
              contain the delimiter after the prefix are rolled up into a common prefix, which \
              extends through the first such delimiter and is listed once.";
-        values: bool = FLAG, "Includes the values.";
+        values: bool = FLAG, "Includes each key's value in the listing.";
         partial: bool = FLAG,
             "Skips slots that lack a quorum and lists them in `unreachable_slots` instead of \
              returning 503.";

@@ -83,7 +83,7 @@ parameters! {
              linearizable read sees every previously acknowledged write that was linearizable, was \
              conditional or returned `strict: true`.";
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
-        view: () = VIEW_PARAMETER, "`record` returns the record and its copies as JSON.";
+        view: () = VIEW_PARAMETER, "Set to `record` to return the record and each replica's copy as JSON.";
         wait: Duration = TIMEOUT,
             "How long to wait for the key to change, from 50ms to 60s (long polling). With \
              If-None-Match, the request waits instead of returning 304; without that header, it \

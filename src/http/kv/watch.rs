@@ -110,7 +110,8 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
         WatchParameters,
         (
             "Last-Event-ID" = inline(String), Header,
-            description = "Like `cursor`. Browsers send this header when they reconnect."
+            description = "Equivalent to the `cursor` parameter. Browsers send this header when \
+             they reconnect."
         ),
     ),
     responses(

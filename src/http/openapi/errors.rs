@@ -27,7 +27,7 @@ const NOT_FOUND: (u16, &str) = (404, "The API has no such path.");
 const NO_OPERATION: (u16, &str) = (404, "The operation was not found on this node.");
 const NO_TRACE: (u16, &str) = (404, "The trace was not found on this node.");
 const NO_TOKEN: (u16, &str) = (404, "The token was not found, so nothing was revoked.");
-const NO_MEMBER: (u16, &str) = (404, "There is no such member.");
+const NO_MEMBER: (u16, &str) = (404, "The member was not found.");
 const NO_CA: (u16, &str) = (
     409,
     "`no-cluster-ca`: the cluster has no CA, so clients need no access tokens. `too-many-tokens`: \
@@ -36,8 +36,8 @@ const NO_CA: (u16, &str) = (
 const NO_CHANGE: (u16, &str) = (404, "No topology change is in progress.");
 const CHANGE_REJECTED: (u16, &str) = (
     409,
-    "Nothing was started. `change-under-way`: another change is in progress. `change-unfit`: the \
-     change is not possible, and `detail` explains why.",
+    "The change was not started. `change-under-way`: another change is in progress. \
+     `change-unfit`: the change is not possible, and `detail` explains why.",
 );
 const CHANGE_UNDECIDED: (u16, &str) = (
     504,

@@ -297,8 +297,15 @@ fn describe_routing_hints(operation: &mut Operation) {
             && status.parse().is_ok_and(is_replica_result)
         {
             let headers = [
-                ("A3-Node", "The node that sent this response. Requires A3-Route."),
-                ("A3-Home", "The best node to contact for this key. Requires A3-Route."),
+                (
+                    "A3-Node",
+                    "The node that sent this response. Sent only if the request includes A3-Route.",
+                ),
+                (
+                    "A3-Home",
+                    "The best node to contact for this key. Sent only if the request \
+                 includes A3-Route.",
+                ),
             ];
             response
                 .headers

@@ -68,8 +68,8 @@ codes! {
     BadParameters = "bad-parameters", BAD_REQUEST, false, "Invalid query parameters",
         "The `parameters` field lists each invalid, unknown or repeated query parameter.";
     BadBody = "bad-body", BAD_REQUEST, false, "Invalid request body",
-        "The `parameters` field lists each invalid or unknown field in the body. Nothing was \
-         started.";
+        "The `parameters` field lists each invalid or unknown field in the body. The request \
+         had no effect.";
     BadLine = "bad-line", BAD_REQUEST, false, "Invalid import line",
         "This line of the import is not a valid record; see `detail` for the reason. Correct the \
          line and import it again. The other lines are not affected. If every line is rejected, \
@@ -104,8 +104,8 @@ codes! {
     MethodNotAllowed = "method-not-allowed", METHOD_NOT_ALLOWED, false, "Method not allowed",
         "The Allow header lists the methods that the path supports.";
     BodyTimeout = "body-timeout", REQUEST_TIMEOUT, true, "Timed out reading the request body",
-        "The body was not complete before the timeout, or an import received no data for too long. \
-         Nothing was written, except what the `import` field reports.";
+        "The body did not arrive in full before the timeout, or an import received no data for \
+         too long. Nothing was written, except what the `import` field reports.";
     Mistimed = "mistimed", REQUEST_TIMEOUT, true, "The write arrived outside its time window",
         "The cluster's clock is past the A3-Deadline of the request, or has not reached its \
          A3-Not-Before. Nothing was written. Retry with a new deadline, computed from the A3-Time \
@@ -117,9 +117,9 @@ codes! {
     VersionConflict = "version-conflict", CONFLICT, false,
         "The version already exists with a different value",
         "The key already has this version with a different value, and was left unchanged. This \
-         happens if two clusters continue from the same export, or if an exported line was edited. \
-         To write the line as a newer version, import it with restamp=true, or remove its \
-         `version` and `written` fields.";
+         happens if two clusters were loaded from the same export and then diverged, or if an \
+         exported line was edited. To write the line as a newer version, import it with \
+         restamp=true, or remove its `version` and `written` fields.";
     Exhausted = "condition-count-exhausted", CONFLICT, false,
         "The key's version counter is exhausted",
         "The key was imported with a version that cannot be incremented any further. PUT the key \
@@ -137,10 +137,11 @@ codes! {
          changed the state. Run `terraform plan` or `tofu plan` again.";
     ChangeUnderWay = "change-under-way", CONFLICT, true, "Another topology change is in progress",
         "Only one topology change can be in progress. GET /cluster/change reports its progress, \
-         and DELETE /cluster/change aborts it. Nothing was started.";
+         and DELETE /cluster/change aborts it. The requested change was not started.";
     ChangeUnfit = "change-unfit", CONFLICT, false, "This topology change is not possible",
-        "See `detail` for the reason. For example, the change would have no effect, there would be \
-         fewer members than copies, or the node is already a member. Nothing was started.";
+        "See `detail` for the reason. For example, the change would have no effect, there would \
+         be fewer members than copies, or the node is already a member. The change was not \
+         started.";
     WatchGone = "watch-gone", GONE, false, "The cursor is too old",
         "Each node remembers its last 100,000 changes until it restarts. Too few nodes still have \
          all the changes since this cursor, or the topology has changed, so the watch may have \
@@ -156,8 +157,8 @@ codes! {
         "The value exceeds VALUE_BYTES_MAX, the limit for its prefix, or the limit for merges. See \
          `detail` for the exact limit. Nothing was written.";
     BodyTooLarge = "body-too-large", PAYLOAD_TOO_LARGE, false, "The request body is too large",
-        "The body is larger than this endpoint accepts. See `detail` for the limit. Nothing was \
-         started.";
+        "The body is larger than this endpoint accepts. See `detail` for the limit. The request \
+         had no effect.";
     LineTooLong = "line-too-long", PAYLOAD_TOO_LARGE, false, "Import line too long",
         "This line of the import is too long, even for the largest allowed value. It was not \
          written. The other lines are not affected.";
@@ -216,7 +217,7 @@ codes! {
         "This node's database contains a damaged page or row, so it cannot be backed up. Start a \
          repair (POST /repair, or GET /cluster/convergence?deep=true), then try again.";
     Overloaded = "overloaded", SERVICE_UNAVAILABLE, true, "Too many requests",
-        "The node or its replicas have reached a limit. Send the request again later.";
+        "The node or its replicas are overloaded. Try again later.";
     Unavailable = "unavailable", SERVICE_UNAVAILABLE, true, "Not enough replicas",
         "Too few replicas are reachable for the consistency level. `required` is the number of \
          replies needed, `acked` lists the home replicas that replied, and `failed` explains why \

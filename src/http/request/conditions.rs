@@ -175,7 +175,8 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<&[u8]>, Problem> {
         || !key.iter().all(u8::is_ascii_graphic)
     {
         let detail = format!(
-            "an Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"
+            "an Idempotency-Key must consist of 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII \
+             characters"
         );
         return Err(Problem::new(Code::BadRequest, detail));
     }

@@ -37,7 +37,7 @@ pub(in crate::http) async fn check_digests(
         if ![actual.as_bytes(), actual.trim_end_matches('=').as_bytes()].contains(&claimed) {
             let name = algorithm.escape_ascii();
             let detail = format!(
-                "the {name} of the body is {actual} in base64, which does not match the digest \
+                "the body's {name} digest is {actual} (base64), which does not match the digest \
                  that was sent; the Content-Digest header must have the form {name}=:base64:"
             );
             return Err(Problem::new(Code::WrongDigest, detail));

@@ -189,7 +189,7 @@ pub(in crate::http) fn string_schema() -> ObjectBuilder {
 
 /// Adds an example. Use this only for required parameters, because Swagger UI fills in and sends
 /// every example.
-#[expect(deprecated, reason = "Swagger UI reads `example`, and not `examples`")]
+#[expect(deprecated, reason = "Swagger UI reads `example` but ignores `examples`")]
 pub(super) fn with_example(schema: ObjectBuilder, example: &str) -> ObjectBuilder {
     schema.example(Some(example.into()))
 }

@@ -33,7 +33,7 @@ replica_replies! { ChunkHashReply = ChunkHashes; RangeReply = Differences; }
 
 fn check_spans(spans: Vec<Span>) -> Result<Vec<Span>, Malformed> {
     if spans.len() > CHUNK_HASH_SPANS_MAX {
-        return Err("the request has too many spans".into());
+        return Err("the request has too many Merkle tree spans".into());
     }
 
     let digits = spans.first().map(|span| span.digits());
@@ -164,7 +164,7 @@ pub(super) fn check_difference(
     let unexpected =
         if request.names_only { !reply.records.is_empty() } else { !reply.names.is_empty() };
     if unexpected {
-        return Err("the peer sent full records when asked for keys only, or vice versa".into());
+        return Err("the reply does not match the request's keys-only flag".into());
     }
     Ok(())
 }

@@ -212,7 +212,7 @@ oneof!(propose_reply::Verdict = Verdict {
         Unavailable { required, acked, failed },
     Unknown(propose_reply::Shortfall { required, acked, failed }) =
         Unknown { required, acked, failed },
-} else "unknown verdict type");
+} else "the reply to a proposal has an unknown result type");
 
 impl WireValue<Option<propose_reply::UpdateError>> for UpdateError {
     fn into_wire(self) -> Option<propose_reply::UpdateError> {

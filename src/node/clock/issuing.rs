@@ -146,7 +146,7 @@ impl NodeClock {
 
             let Some(limit) = self.next_reservation() else { continue };
             if let Some(by_ms) = self.skewed_by_ms() {
-                log::debug!(by_ms, "not reserving timestamps while the clock is skewed");
+                log::debug!(by_ms, "cannot reserve timestamps while the clock is skewed");
                 self.on_reservation_failed();
                 continue;
             }

@@ -187,13 +187,13 @@ impl AccessList {
             Ok(())
         } else if has_ttl {
             Err(format!(
-                "the token list already has the maximum of {ACCESS_LIST_MAX} tokens with a ttl; \
-                 each is removed one day after it expires"
+                "the limit of {ACCESS_LIST_MAX} tokens with a ttl has been reached; a token \
+                 stops counting one day after it expires"
             ))
         } else {
             Err(format!(
-                "the token list already has the maximum of {ACCESS_LIST_MAX} tokens without a ttl, \
-                 which are kept even after they are revoked; create this token with a ttl"
+                "the limit of {ACCESS_LIST_MAX} tokens without a ttl (including revoked ones) \
+                 has been reached; create this token with a ttl"
             ))
         }
     }

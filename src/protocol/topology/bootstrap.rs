@@ -436,7 +436,10 @@ pub fn check_may_accept(
 ) -> Result<(), String> {
     proposal.check().map_err(|e| e.to_string())?;
     if proposer(proposal) != Some(from) || proposal.epoch != Epoch::FIRST {
-        return Err("a proposal must come from the lowest-numbered node and be for epoch 1".into());
+        return Err(
+            "a bootstrap proposal must come from the lowest-numbered node and be for epoch 1"
+                .into(),
+        );
     }
     if !has_member(proposal, me) {
         return Err(format!(

@@ -38,7 +38,7 @@ use crate::startup::page_check;
 /// Why an export stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    #[error("{}: this is not a valid backup: {reason}", path.display())]
+    #[error("{}: not a valid backup: {reason}", path.display())]
     Unsound { path: PathBuf, reason: String },
     #[error("{} cannot be read: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },

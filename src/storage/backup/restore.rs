@@ -114,9 +114,9 @@ pub enum RestoreError {
          supports up to {SCHEMA_VERSION}); use the newer release", path.display()
     )]
     NewerSchema { path: PathBuf, found: u32 },
-    #[error("{}: this is not a valid backup: {reason}", path.display())]
+    #[error("{}: not a valid backup: {reason}", path.display())]
     Unsound { path: PathBuf, reason: String },
-    #[error("{}: this is not a regular file", path.display())]
+    #[error("{}: not a regular file", path.display())]
     NotAFile { path: PathBuf },
     #[error(
         "{}: the backup is in the destination directory; move it elsewhere",

@@ -44,7 +44,7 @@ impl Batch<'_> {
         }
 
         if rows.contains(&None) {
-            return Err(RegisterReadError::Damaged("checksum mismatch in a stored result"));
+            return Err(RegisterReadError::Damaged("checksum mismatch in an idempotency record"));
         }
         let matching = rows.into_iter().flatten().filter(|(found, _)| *found == id);
         Ok(matching.map(|(_, result)| result).max_by_key(|result| result.until_ms))

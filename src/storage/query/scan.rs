@@ -380,7 +380,11 @@ fn read_records(
             // The first key without the prefix ends the scan of this slot. If that key is damaged,
             // however, we may be stopping too early, so flag the slot as possibly incomplete.
             if !slot_walk::is_intact(row, seed)? {
-                metrics.report_damaged_row(slot, &key, &"a damaged key may match the prefix");
+                metrics.report_damaged_row(
+                    slot,
+                    &key,
+                    &"a row's key is damaged, so the listing may be incomplete",
+                );
                 doubtful.insert(slot);
             }
             return Ok(());

@@ -164,7 +164,7 @@ pub(crate) fn load_head(
         let mut select = conn.prepare_cached(neighbor_query)?;
         if select.query_row(primary_key, |row| Ok(has_intact_key(row))).optional()? == Some(false) {
             return Err(RegisterReadError::Damaged(
-                "a damaged neighboring register may belong to this key",
+                "cannot tell whether the key has a register because an adjacent one is damaged",
             ));
         }
     }

@@ -131,7 +131,7 @@ pub(crate) fn delete_sums_checksum(conn: &Connection) -> rusqlite::Result<()> {
 /// Returns [`StoreError::Damaged`] if a value has an unknown name.
 pub(crate) fn check_names(conn: &Connection) -> Result<(), StoreError> {
     let damaged =
-        |reason: String| StoreError::Damaged(format!("cannot read the facts table: {reason}"));
+        |reason: String| StoreError::Damaged(format!("cannot read the `facts` table: {reason}"));
     let names = read_names(conn).map_err(|e| damaged(e.to_string()))?;
 
     let known = [

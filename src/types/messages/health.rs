@@ -58,7 +58,7 @@ impl Degradation {
     pub fn advice(self, node: NodeNum) -> String {
         match self {
             Self::DiskFrozen => {
-                format!("check the disk of {node}. The node will resume automatically")
+                format!("check the disk on {node}. The node will resume automatically")
             }
             Self::DiskFull => format!("delete keys, or give {node} a larger disk"),
             Self::Unreached => {

@@ -287,7 +287,7 @@ impl Topology {
 
         self.check_members()?;
         if self.data_losses.len() > Slot::COUNT {
-            return invalid("it records more data losses than there are slots");
+            return invalid("the list of slots that lost data is longer than the ring");
         }
 
         let copies = rf.min(self.slot_owners().count().max(1));

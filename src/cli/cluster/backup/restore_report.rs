@@ -104,8 +104,9 @@ impl RestoreReport {
         let missing = purged.count + if has_prefixes { deleted.count } else { 0 };
         if missing > 0 {
             failures.push(format!(
-                "the cluster is still missing {}. Run the command again with --missing. That also \
-                 restores keys that clients have deleted, so consider adding --prefix",
+                "the cluster is still missing {}. Run the command again with --missing. This \
+                 option also restores keys that clients have deleted, so consider adding \
+                 --prefix",
                 pluralize(missing, "key")
             ));
         }

@@ -157,8 +157,8 @@ fn describe_risks(recovery: &RecoveryBody) -> String {
 
     if slots.lost > 0 {
         risks.push(format!(
-            "{} of 256 slots have no complete copy left: their keys are lost, except those that \
-             another member has fetched.",
+            "{} of 256 slots have no complete copy left: their keys are lost unless another \
+             member has already fetched them.",
             slots.lost
         ));
     }
@@ -171,7 +171,7 @@ fn describe_risks(recovery: &RecoveryBody) -> String {
     }
     if slots.safe > 0 {
         risks.push(format!(
-            "{} of 256 slots lost copies, but still have every strict write.",
+            "{} of 256 slots lost copies, but no writes acknowledged by a strict quorum.",
             slots.safe
         ));
     }

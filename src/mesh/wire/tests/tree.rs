@@ -175,7 +175,10 @@ fn malformed_digest_requests_are_rejected() {
     };
 
     assert!(read(vec![0x1fff; CHUNK_HASH_SPANS_MAX], &[7; 32]).is_ok());
-    assert_rejected(read(vec![1; CHUNK_HASH_SPANS_MAX + 1], b""), "the request has too many spans");
+    assert_rejected(
+        read(vec![1; CHUNK_HASH_SPANS_MAX + 1], b""),
+        "the request has too many Merkle tree spans",
+    );
     for no_span in [0, 2, 0x20, 0x8000_0000, 0x0010_0000, u32::MAX] {
         assert_rejected(read(vec![no_span], b""), "spans: invalid Merkle tree span");
     }
@@ -265,7 +268,7 @@ fn replies_outside_their_request_are_rejected() {
         "the peer asked for a record that this node did not offer",
     );
 
-    let mixed = "the peer sent full records when asked for keys only, or vice versa";
+    let mixed = "the reply does not match the request's keys-only flag";
     let names = proto::RangeReply { names: vec!["k".into()], ..Default::default() };
     assert_rejected(read_reply(&comparison, names.clone()), mixed);
     assert!(read_reply(&names_only, names).is_ok());

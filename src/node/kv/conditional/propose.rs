@@ -424,7 +424,7 @@ fn check_intact(key: &Key, reply: ReplicaReply) -> Result<ReplicaReply, PeerErro
 
     let accepted = promise.accepted.as_ref().and_then(|state| state.record.as_ref());
     if !promise.record.iter().chain(accepted).all(|record| record.is_intact(key)) {
-        let reason = "a record in the promise does not match its checksum";
+        let reason = "a record in a Paxos promise does not match its checksum";
         return Err(PeerError::Protocol(reason.into()));
     }
 

@@ -26,7 +26,7 @@ pub(super) fn record_proposer(
             coordinator.trace_majority("prepare", placement, &[]);
         }
         ProposerStep::BackOff { .. } => {
-            trace::record_note("retry", "the proposer needs a higher ballot")
+            trace::record_note("retry", "the proposer must retry with a higher ballot")
         }
         ProposerStep::Wait
         | ProposerStep::Remember { .. }

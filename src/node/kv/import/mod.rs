@@ -108,13 +108,13 @@ pub enum LineRefusal {
     )]
     Ahead { ahead_ms: u64 },
     #[error(
-        "its version is {ahead_ms} ms ahead of the clock; only an administrator may import it, \
-         unless you set restamp=true"
+        "its version is {ahead_ms} ms ahead of the clock; import it as an administrator, or \
+         with restamp=true"
     )]
     NeedsAdmin { ahead_ms: u64 },
     #[error(
-        "its version has a conditional-write counter above one billion; only an administrator \
-         may import it, unless you set restamp=true"
+        "its version has a conditional-write counter above one billion; import it as an \
+         administrator, or with restamp=true"
     )]
     CountNeedsAdmin,
     #[error("its expiry time is too far in the future")]

@@ -106,7 +106,7 @@ impl AntiEntropy {
         if damaged > 0 {
             log::warn!(damaged, "the scrub found damaged rows; repairing them from other replicas");
             let text = format!(
-                "found damaged rows in {damaged} of the Merkle tree's leaves, and is repairing \
+                "found damaged rows in {damaged} of the Merkle tree's leaves and is repairing \
                  them from other replicas"
             );
             self.parts.events.record(self.parts.me, EventKind::Damage, text);
@@ -230,7 +230,7 @@ impl AntiEntropy {
             match self.exchange_leaves(*peer, slot, leaves, newest).await {
                 Ok(()) => successes += 1,
                 Err(error) => {
-                    log::warn!(%slot, %peer, stop = %error, "cannot repair damaged rows via a peer")
+                    log::warn!(%slot, %peer, stop = %error, "cannot repair damaged rows from a peer's copy")
                 }
             }
         }
@@ -246,8 +246,8 @@ impl AntiEntropy {
         let Some(ring) = self.parts.routing.ring() else { return };
         if ring.topology().moving.is_some() {
             log::warn!(
-                "a register is damaged; the database cannot be replaced until the topology change \
-                 finishes, because moving slots cannot be compared"
+                "a register is damaged; the database cannot be replaced until the topology \
+                 change finishes, because slots cannot be compared while they are moving"
             );
             return;
         }
@@ -270,9 +270,9 @@ impl AntiEntropy {
             let text = "is moving its database aside because a register is damaged, and will \
                         rejoin as a new instance";
             self.parts.events.record(self.parts.me, EventKind::Damage, text);
-            self.parts
-                .store
-                .quarantine_database("the promised ballot in a damaged register was lost");
+            self.parts.store.quarantine_database(
+                "a Paxos register is damaged, and its promised ballot was lost",
+            );
         }
     }
 

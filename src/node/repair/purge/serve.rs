@@ -73,7 +73,9 @@ impl Purge {
                 QueuedStep::Drop(store.drop_tombstones(drops, self.register_age()))
             }
             PurgeStep::Status => {
-                return Err(PeerError::Protocol("a status request is not a purge step".into()));
+                return Err(PeerError::Protocol(
+                    "expected a purge step, but received a status request".into(),
+                ));
             }
         })
     }

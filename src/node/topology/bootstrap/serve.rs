@@ -29,7 +29,7 @@ impl Bootstrap {
             PeerRequest::Founded { topology: committed } => {
                 self.handle_commit(from, committed).await
             }
-            _ => Err(PeerError::Protocol("the request is not part of a bootstrap".into())),
+            _ => Err(PeerError::Protocol("expected a bootstrap request".into())),
         }
     }
 
@@ -122,7 +122,7 @@ impl Bootstrap {
         let sender = (from.node, from.instance);
         if !bootstrap::may_commit(&self.me, sender, &committed, accepted.as_deref()) {
             return Err(PeerError::Refused(
-                "this node never accepted the proposal that was committed".into(),
+                "cannot commit a bootstrap proposal that this node has not accepted".into(),
             ));
         }
 

@@ -374,7 +374,7 @@ impl SlotTransfer {
                 Err(FetchError::Peer(error)) => error.to_string(),
             };
 
-            log::debug!(%slot, %source, why = %reason, "cannot fetch a slot from a source");
+            log::debug!(%slot, %source, why = %reason, "cannot fetch a slot from a source replica");
             failed_sources.insert(source);
             pending.failures = pending.failures.saturating_add(1);
             pending.last_failure = Some((source, reason));
@@ -494,7 +494,9 @@ impl SlotTransfer {
                     return Err(FetchError::EpochMismatch(epoch));
                 }
                 Ok(_) => {
-                    return Err(protocol_error("expected a page of stored results in the reply"));
+                    return Err(protocol_error(
+                        "expected a page of idempotency records in the reply",
+                    ));
                 }
                 Err(error) => return Err(FetchError::Peer(error)),
             };

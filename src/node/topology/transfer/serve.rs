@@ -50,7 +50,7 @@ impl SlotTransfer {
         let (_, since) = leaving.get_or_insert_with(|| (epoch, Instant::now()));
 
         let is_draining = since.elapsed() < self.parts.options.drain_time;
-        is_draining.then(|| "its clients are switching to other nodes (DRAIN_TIME)".to_owned())
+        is_draining.then(|| "it is draining its client connections (DRAIN_TIME)".to_owned())
     }
 
     /// Returns a page of a slot: its registers, and the records of the given leaves.

@@ -396,7 +396,8 @@ async fn join_needs_a_free_number_and_replace_a_taken_one() {
 
     // Members that are not ready reject the request, which is temporary.
     world.network.cut_requests(|_, _, _| false);
-    wait_until("it is refused, and waits", || status().contains("not part of a bootstrap")).await;
+    wait_until("it is refused, and waits", || status().contains("expected a bootstrap request"))
+        .await;
     third.crash();
 
     let error = world.start(&new_disk(5, 5)).startup_error().await;
